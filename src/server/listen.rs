@@ -60,8 +60,32 @@ impl Listeners {
     }
 }
 
+/// The bound sockets of a member, each list in the order of its URLs.
+struct Sockets {
+    clients: Vec<Listener>,
+    peers: Vec<Listener>,
+    client_http: Vec<Listener>,
+    monitoring: Vec<Listener>,
+}
+
+/// The limits of each kind of port. They are separate, so that peers and health checks get through however busy the clients are.
+struct PortLimits {
+    client: Arc<Limits>,
+    /// For the callers at a node's peer port that have no certificate from the cluster's own CA.
+    uncertified: Arc<Limits>,
+    peer: Arc<Limits>,
+    monitoring: Arc<Limits>,
+}
+
+/// The services of the ports that are not for peers.
+struct ClientApps {
+    client: App,
+    client_http: App,
+    monitoring: App,
+}
+
 impl OpenMember {
-    /// Opens the listeners and begins to serve.
+    /// Opens the listeners and begins to serve: first the peers, and after the check for corruption the clients.
     pub(super) async fn listen(
         &self,
         config: &Config,
@@ -70,117 +94,28 @@ impl OpenMember {
         origin: &Origin,
         stop: &CancellationToken,
     ) -> Result<Listeners> {
-        let shared = config.socket_reuse_port;
         let threads = Arc::new(ConnectionThreads::start(&config.name, config.threads())?);
         if node.is_some() {
             self.member.controls().set_embedded();
         }
         self.member.controls().set_startup_delay(standalone.and_then(|hooks| hooks.startup_delay));
 
-        let offers_tls = node.is_some_and(|node| node.tls.is_some());
-        let bind = async |urls, tls, setting| bind_all(urls, tls, shared, offers_tls).await.map_err(|error| error.of_setting(setting));
-        let for_clients = if node.is_some() { "KV_CLIENT_PORT" } else { "listen-client-urls" };
-        let for_peers = if node.is_some() { "KV_PEER_PORT" } else { "listen-peer-urls" };
-        let (clients, peers, hooks) = match origin {
-            #[cfg(feature = "testing")]
-            Origin::Memory(memory) => (Vec::new(), vec![Listener::shared(&memory.peer_listener, None)?], Some(memory.hooks.clone())),
-            _ => (
-                bind(&config.listen_client_urls, &self.tls.client, for_clients).await?,
-                bind(&config.listen_peer_urls, &self.tls.peer, for_peers).await?,
-                node.and_then(|node| node.interceptor.clone()),
-            ),
-        };
-        let interceptor = hooks.map(|hooks| hooks.attach(&self.member));
-        let https = bind(&config.listen_client_http_urls, &self.tls.client, "listen-client-http-urls").await?;
-        let metrics_only = bind(&config.listen_metrics_urls, &self.tls.client, "listen-metrics-urls").await?;
-
         // A configured port may be 0, so the addresses and the advertised URLs take their ports from the listeners.
+        let Sockets { clients, peers, client_http, monitoring } = self.bind(config, node, origin).await?;
         let peer_addrs = addrs_of(&config.listen_peer_urls, &peers);
         let client_addrs = addrs_of(&config.listen_client_urls, &clients);
-        let bound = config.listen_client_urls.iter().zip(&clients);
-        let bound: Vec<Url> =
-            bound.map(|(url, at)| at.local_addr().map_or_else(|| url.clone(), |addr| url.with_port(addr.port()))).collect();
-        let info = api::Info {
-            client_urls: config.advertised_client_urls(&bound).iter().map(Url::to_string).collect(),
-            watch_progress_interval: config.watch_progress_notify_interval,
-        };
+        let api = self.api(config, node, origin, &clients, stop);
 
-        let client_urls = info.client_urls.clone();
-        let snapshots = Arc::new(Semaphore::new(SNAPSHOTS_MAX));
-        let api = Api {
-            member: self.member.clone(),
-            info: Arc::new(info),
-            stop: stop.child_token(),
-            snapshots,
-            interceptor: interceptor.clone(),
-        };
-
-        let options = ServeOptions { max_concurrent_streams: config.max_concurrent_streams, keepalive: config.grpc_keepalive() };
-        let closed = self.metrics.closed_connections();
-        let budget = &self.member.options.budget;
-        let limits_of = |port, options: &ServeOptions| Limits::of_port(port, budget, options.clone(), closed.clone());
-        let limits = match origin {
-            #[cfg(feature = "testing")]
-            Origin::Memory(memory) => memory.client_port.limits(|| limits_of(Port::Client, &options)),
-            _ => limits_of(Port::Client, &options),
-        };
-        let uncertified_limits = limits_of(Port::Uncertified, &options);
-        // Use separate limits, so that peers and health checks get through however busy the clients are.
-        let options = ServeOptions { max_concurrent_streams: u32::MAX, ..options };
-        let peer_limits = limits_of(Port::Peer, &options);
-        let metrics_limits = limits_of(Port::Monitoring, &options);
-
+        let limits = self.port_limits(config, origin);
         let metrics = self.metrics.clone();
-        metrics.set_source(Some(gauges(
-            self.member.clone(),
-            [&limits, &peer_limits, &metrics_limits].map(Arc::clone),
-            self.compacted_at.clone(),
-        )));
+        let measured = [&limits.client, &limits.peer, &limits.monitoring].map(Arc::clone);
+        metrics.set_source(Some(gauges(self.member.clone(), measured, self.compacted_at.clone())));
         metrics.set_write_source(write_gauges(&self.member));
 
-        let versions = Versions { server: ETCD_VERSION, cluster: STORAGE_VERSION, storage: STORAGE_VERSION };
-        let grpc = router(&api, config.warning_unary_request_duration, &metrics)?;
-        let grpc = Arc::new(concurrency::add_methods(grpc, &api).interceptor(interceptor));
-        let refuses_pages = node.is_some_and(|node| node.is_local_endpoint);
-        let http = |hosts: &[String]| {
-            let access = Access { origins: config.cors.clone(), hosts: hosts.to_vec(), refuses_pages };
-            Http::new(self.member.clone(), metrics.clone(), versions).with_access(access)
-        };
-        #[cfg(feature = "gateway")]
-        let gateway = config
-            .enable_grpc_gateway
-            .then(|| api::gateway::Gateway::new(api::transport::pipe_server(grpc.clone()), config.max_request_bytes))
-            .transpose()?;
-        #[cfg(not(feature = "gateway"))]
-        let gateway = None;
-
         let status = MemberStatus::new(api.clone(), metrics.clone(), node.map(|node| node.notes.clone()));
-        let for_users = StatusPage::new(status.clone(), Some(self.member.clone()));
-        let client_http = App {
-            grpc: None,
-            http: Some(Arc::new(http(&config.host_whitelist).with_gateway(gateway).with_status(for_users))),
-            ..App::default()
-        };
-        // With a separate HTTP port, the client port serves only gRPC, as in etcd.
-        let shared_http = if config.listen_client_http_urls.is_empty() { client_http.http.clone() } else { None };
-        let client = App { grpc: Some(grpc), http: shared_http, gate: Some(self.member.clone()), ..App::default() };
-        let plain =
-            App { grpc: None, http: Some(Arc::new(http(&[]).with_status(StatusPage::new(status.clone(), None)))), ..App::default() };
-
-        let mut router = api::peer::router(&self.member, node.map(|node| &node.handler), config.warning_unary_request_duration, &metrics);
-        if let Some(hooks) = standalone {
-            router = api::peer::standalone_router(router, &hooks.handler);
-        }
-        let sealed_only =
-            |node: &NodeHooks| Arc::new(api::peer::bootstrap_router(&node.handler, config.warning_unary_request_duration, &metrics));
-        let uncertified = node.map(|node| (uncertified_limits, sealed_only(node)));
-        let peer = App {
-            grpc: Some(Arc::new(router)),
-            http: Some(Arc::new(http(&[]).with_streams(self.member.transport().clone()))),
-            uncertified,
-            ..App::default()
-        };
-        let serving_peers: Vec<_> = peers.into_iter().map(|listener| Serving::start(listener, peer_limits.clone(), peer.clone())).collect();
+        let apps = self.client_apps(config, node, &api, &status)?;
+        let peer = self.peer_app(config, node, standalone, &limits);
+        let serving_peers: Vec<_> = peers.into_iter().map(|listener| Serving::start(listener, limits.peer.clone(), peer.clone())).collect();
 
         // Check before serving any client: this member's state may be corrupt.
         if config.initial_corrupt_check
@@ -195,7 +130,7 @@ impl OpenMember {
         #[cfg(feature = "testing")]
         let client_port = match origin {
             Origin::Memory(super::MemoryMember { client_port, .. }) => {
-                client_port.serve(client.clone(), self.tls.client.clone(), limits.clone())?;
+                client_port.serve(apps.client.clone(), self.tls.client.clone(), limits.client.clone())?;
                 Some(client_port.clone())
             }
             _ => None,
@@ -204,14 +139,18 @@ impl OpenMember {
         for (url, listener) in config.listen_client_urls.iter().zip(clients) {
             let how = if url.is_tls() { "securely" } else { "without TLS" };
             tracing::info!(%url, "serving client traffic {how}");
-            serving.push(Serving::start_on(threads.clone(), listener, limits.clone(), client.clone()));
+            serving.push(Serving::start_on(threads.clone(), listener, limits.client.clone(), apps.client.clone()));
         }
-        serving.extend(https.into_iter().map(|listener| Serving::start_on(threads.clone(), listener, limits.clone(), client_http.clone())));
+        for listener in client_http {
+            serving.push(Serving::start_on(threads.clone(), listener, limits.client.clone(), apps.client_http.clone()));
+        }
         // Do not serve metrics on the connection threads, because a scraper's connection would permanently take the slot meant for the
         // first client.
-        serving.extend(metrics_only.into_iter().map(|listener| Serving::start(listener, metrics_limits.clone(), plain.clone())));
+        for listener in monitoring {
+            serving.push(Serving::start(listener, limits.monitoring.clone(), apps.monitoring.clone()));
+        }
 
-        self.member.publish(client_urls);
+        self.member.publish(api.info.client_urls.clone());
         Ok(Listeners {
             api,
             status,
@@ -224,6 +163,110 @@ impl OpenMember {
             #[cfg(feature = "testing")]
             client_port,
         })
+    }
+
+    /// Binds all configured URLs. An error names the setting of its URL.
+    async fn bind(&self, config: &Config, node: Option<&NodeHooks>, origin: &Origin) -> Result<Sockets> {
+        let shared = config.socket_reuse_port;
+        let offers_tls = node.is_some_and(|node| node.tls.is_some());
+        let bind = async |urls, tls, setting| bind_all(urls, tls, shared, offers_tls).await.map_err(|error| error.of_setting(setting));
+        let for_clients = if node.is_some() { "KV_CLIENT_PORT" } else { "listen-client-urls" };
+        let for_peers = if node.is_some() { "KV_PEER_PORT" } else { "listen-peer-urls" };
+
+        let (clients, peers) = match origin {
+            // The test server keeps its ports open while a member restarts.
+            #[cfg(feature = "testing")]
+            Origin::Memory(memory) => (Vec::new(), vec![Listener::shared(&memory.peer_listener, None)?]),
+            _ => (
+                bind(&config.listen_client_urls, &self.tls.client, for_clients).await?,
+                bind(&config.listen_peer_urls, &self.tls.peer, for_peers).await?,
+            ),
+        };
+        let client_http = bind(&config.listen_client_http_urls, &self.tls.client, "listen-client-http-urls").await?;
+        let monitoring = bind(&config.listen_metrics_urls, &self.tls.client, "listen-metrics-urls").await?;
+        Ok(Sockets { clients, peers, client_http, monitoring })
+    }
+
+    /// The state that etcd's services share. Attaches the hooks of a test to the member.
+    fn api(&self, config: &Config, node: Option<&NodeHooks>, origin: &Origin, clients: &[Listener], stop: &CancellationToken) -> Api {
+        let hooks = match origin {
+            #[cfg(feature = "testing")]
+            Origin::Memory(memory) => Some(memory.hooks.clone()),
+            _ => node.and_then(|node| node.interceptor.clone()),
+        };
+        let interceptor = hooks.map(|hooks| hooks.attach(&self.member));
+
+        let bound = config.listen_client_urls.iter().zip(clients);
+        let bound: Vec<Url> =
+            bound.map(|(url, at)| at.local_addr().map_or_else(|| url.clone(), |addr| url.with_port(addr.port()))).collect();
+        let info = api::Info {
+            client_urls: config.advertised_client_urls(&bound).iter().map(Url::to_string).collect(),
+            watch_progress_interval: config.watch_progress_notify_interval,
+        };
+
+        let snapshots = Arc::new(Semaphore::new(SNAPSHOTS_MAX));
+        Api { member: self.member.clone(), info: Arc::new(info), stop: stop.child_token(), snapshots, interceptor }
+    }
+
+    fn port_limits(&self, config: &Config, origin: &Origin) -> PortLimits {
+        let options = ServeOptions { max_concurrent_streams: config.max_concurrent_streams, keepalive: config.grpc_keepalive() };
+        let closed = self.metrics.closed_connections();
+        let budget = &self.member.options.budget;
+        let limits_of = |port, options: &ServeOptions| Limits::of_port(port, budget, options.clone(), closed.clone());
+
+        let client = match origin {
+            #[cfg(feature = "testing")]
+            Origin::Memory(memory) => memory.client_port.limits(|| limits_of(Port::Client, &options)),
+            _ => limits_of(Port::Client, &options),
+        };
+        let uncertified = limits_of(Port::Uncertified, &options);
+        let options = ServeOptions { max_concurrent_streams: u32::MAX, ..options };
+        PortLimits { client, uncertified, peer: limits_of(Port::Peer, &options), monitoring: limits_of(Port::Monitoring, &options) }
+    }
+
+    fn client_apps(&self, config: &Config, node: Option<&NodeHooks>, api: &Api, status: &Arc<MemberStatus>) -> Result<ClientApps> {
+        let grpc = router(api, config.warning_unary_request_duration, &self.metrics)?;
+        let grpc = Arc::new(concurrency::add_methods(grpc, api).interceptor(api.interceptor.clone()));
+        #[cfg(feature = "gateway")]
+        let gateway = config
+            .enable_grpc_gateway
+            .then(|| api::gateway::Gateway::new(api::transport::pipe_server(grpc.clone()), config.max_request_bytes))
+            .transpose()?;
+        #[cfg(not(feature = "gateway"))]
+        let gateway = None;
+
+        let for_users = StatusPage::new(status.clone(), Some(self.member.clone()));
+        let http = self.http(config, node, &config.host_whitelist).with_gateway(gateway).with_status(for_users);
+        let client_http = App { http: Some(Arc::new(http)), ..App::default() };
+
+        // With a separate HTTP port, the client port serves only gRPC, as in etcd.
+        let shared_http = if config.listen_client_http_urls.is_empty() { client_http.http.clone() } else { None };
+        let client = App { grpc: Some(grpc), http: shared_http, gate: Some(self.member.clone()), ..App::default() };
+
+        let http = self.http(config, node, &[]).with_status(StatusPage::new(status.clone(), None));
+        let monitoring = App { http: Some(Arc::new(http)), ..App::default() };
+        Ok(ClientApps { client, client_http, monitoring })
+    }
+
+    fn peer_app(&self, config: &Config, node: Option<&NodeHooks>, standalone: Option<&StandaloneHooks>, limits: &PortLimits) -> App {
+        let slow = config.warning_unary_request_duration;
+        let mut router = api::peer::router(&self.member, node.map(|node| &node.handler), slow, &self.metrics);
+        if let Some(hooks) = standalone {
+            router = api::peer::standalone_router(router, &hooks.handler);
+        }
+
+        let sealed_only = |node: &NodeHooks| Arc::new(api::peer::bootstrap_router(&node.handler, slow, &self.metrics));
+        let uncertified = node.map(|node| (limits.uncertified.clone(), sealed_only(node)));
+        let http = self.http(config, node, &[]).with_streams(self.member.transport().clone());
+        App { grpc: Some(Arc::new(router)), http: Some(Arc::new(http)), uncertified, ..App::default() }
+    }
+
+    /// The HTTP paths that all ports have.
+    fn http(&self, config: &Config, node: Option<&NodeHooks>, hosts: &[String]) -> Http {
+        let versions = Versions { server: ETCD_VERSION, cluster: STORAGE_VERSION, storage: STORAGE_VERSION };
+        let refuses_pages = node.is_some_and(|node| node.is_local_endpoint);
+        let access = Access { origins: config.cors.clone(), hosts: hosts.to_vec(), refuses_pages };
+        Http::new(self.member.clone(), self.metrics.clone(), versions).with_access(access)
     }
 }
 

@@ -75,6 +75,15 @@ pub(crate) struct MemberParts {
     pub peer_filter: Option<SocketFilter>,
 }
 
+/// A member's open log and state, with the parts that they were opened with.
+struct Storage {
+    clock: Clock,
+    wal: Arc<Wal>,
+    history: HistoryOptions,
+    metrics: Arc<Metrics>,
+    machine: Arc<StateMachine>,
+}
+
 /// A running member without listeners.
 pub(crate) struct OpenMember {
     pub member: Arc<Member>,
@@ -106,78 +115,17 @@ impl OpenMember {
         let mut tls = node_tls.map_or_else(|| Tls::open(config), Ok)?;
         let tokens = Arc::new(TokenProvider::open(config)?);
 
+        // The steps are boxed, because nested futures count towards the compiler's recursion limit.
         let given_up = cancellation.given_up;
-        let path = config.effective_data_dir();
-        finish_interrupted(&path)?;
-        check_not_interrupted(&path)?;
-        if matches!(origin, Origin::Configured) && EtcdDirectory::exists(&path) {
-            from_etcd::convert(config, &mut tls, given_up).await?;
-        }
-        let mut dir = when_unlocked(|| DataDir::open(&path, config.wal_dir.as_deref())).await?;
-        remove_stray_database(&path);
+        let mut dir = Box::pin(open_directory(config, origin, &mut tls, given_up)).await?;
         if uses_files {
             tls.open_generated(config)?;
         }
 
         let connector = ChannelConnector::for_peers(tls.connector.clone(), config.member_address());
-        let mut discovered = None;
-        if dir.identity().is_none() {
-            if matches!(origin, Origin::Configured) {
-                discovered = discover(config, given_up).await?;
-            }
-            let config = discovered.as_ref().unwrap_or(config);
-            dir.set_identity(match origin {
-                Origin::Configured => {
-                    let peers = from_etcd::refuse_etcd_peers(bootstrap::initial_peer_urls(config, &config.name), &connector);
-                    let (peers, identity) = tokio::join!(peers, Self::identify(config, IdScheme::Sha1, &connector, given_up));
-                    peers.and(identity)?
-                }
-                origin => Self::identify_node(config, origin, &connector, given_up).await?,
-            })?;
-        }
-
-        let mut identity = dir.identity().cloned().ok_or_else(|| Error::Failed("the data directory has no identity".into()))?;
-        if identity.incarnation == 0 {
-            // The directory is new, or was created by a release without incarnations.
-            identity.incarnation = rand::random::<u64>().max(1);
-            dir.set_identity(identity.clone())?;
-        }
-
-        let clock = start_clock();
-        if config.unsafe_no_fsync {
-            tracing::warn!("unsafe-no-fsync: writes are not synced to disk, so a machine crash can lose acknowledged writes");
-        }
-        let cache_bytes = config.budget().log_cache_bytes;
-        let wal_options = WalOptions { cache_bytes, clock: Some(clock.clone()), fsync: !config.unsafe_no_fsync, ..WalOptions::default() };
-        let peers = damaged_state::peer_urls(&dir, config, &identity);
-        let is_embedded = !matches!(origin, Origin::Configured);
-        let explain = |err| damaged_state::explain_lost_log(err, config, is_embedded, &peers, &identity);
-        // The log is not modified until the state has been checked against it.
-        let (wal, recovered) = Wal::read(dir.wal(), wal_options).map_err(explain)?;
-        let wal = Arc::new(wal);
-        damaged_state::check_log_exists(&dir, &recovered.state).map_err(explain)?;
-
-        let history = history_options(config, &wal);
-        let metrics = Metrics::new(ETCD_VERSION, MINOR_VERSION);
-        let counters = metrics.counters.clone();
-        let had_state = dir.state().exists();
-        let opener = StateOpener {
-            config,
-            is_embedded,
-            state: dir.state(),
-            wal: &wal,
-            history: history.clone(),
-            clock: clock.clone(),
-            counters: counters.clone(),
-            connector,
-        };
-        let machine = match opener.open().await {
-            Ok(machine) => machine,
-            Err(err) => {
-                damaged_state::replace_state(err, had_state, &dir, &identity, &peers, &opener, cancellation).await?;
-                opener.open().await.map_err(OpenError::into_error)?
-            }
-        };
+        let (mut identity, mut discovered) = Box::pin(Self::establish_identity(config, origin, &mut dir, &connector, given_up)).await?;
+        let Storage { clock, wal, history, metrics, machine } =
+            Box::pin(open_storage(config, origin, &dir, &identity, connector.clone(), cancellation)).await?;
 
         machine.store().history().backend().accept()?;
         dir.set_rebuilt()?;
@@ -186,7 +134,7 @@ impl OpenMember {
 
         let membership = Self::checked_membership(config, origin, &identity, &wal, &machine)?;
         if matches!(origin, Origin::Configured) && !config.force_new_cluster && !is_blank(&identity, &wal, &machine) {
-            super::misplaced::check(config, &identity, &membership, &opener.connector).await?;
+            super::misplaced::check(config, &identity, &membership, &connector).await?;
         }
         if matches!(origin, Origin::Configured) && identity.name != config.name {
             tracing::info!(old = identity.name, new = config.name, "renaming the member");
@@ -195,7 +143,7 @@ impl OpenMember {
             ignore_full_disk(dir.set_name(&config.name))?;
         }
 
-        if config.force_new_cluster && super::force_new_cluster::leave_others(&mut dir, &wal, &membership, &opener.connector).await? {
+        if config.force_new_cluster && super::force_new_cluster::leave_others(&mut dir, &wal, &membership, &connector).await? {
             identity = dir.identity().cloned().ok_or(Error::Removed)?;
         } else if !config.force_new_cluster {
             dir.set_forced(false)?;
@@ -213,6 +161,40 @@ impl OpenMember {
             MemberParts { identity, wal, machine, metrics, history, clock, member_dir, dir, tls, tokens, peer_filter: None },
         )
         .await
+    }
+
+    /// Returns the directory's identity, after storing one if it is new. Also returns the configuration with the initial members, if they
+    /// had to be discovered for that.
+    async fn establish_identity(
+        config: &Config,
+        origin: &Origin,
+        dir: &mut DataDir,
+        connector: &ChannelConnector,
+        given_up: &(dyn Fn() -> bool + Sync),
+    ) -> Result<(Identity, Option<Config>)> {
+        let mut discovered = None;
+        if dir.identity().is_none() {
+            if matches!(origin, Origin::Configured) {
+                discovered = discover(config, given_up).await?;
+            }
+            let config = discovered.as_ref().unwrap_or(config);
+            dir.set_identity(match origin {
+                Origin::Configured => {
+                    let peers = from_etcd::refuse_etcd_peers(bootstrap::initial_peer_urls(config, &config.name), connector);
+                    let (peers, identity) = tokio::join!(peers, Self::identify(config, IdScheme::Sha1, connector, given_up));
+                    peers.and(identity)?
+                }
+                origin => Self::identify_node(config, origin, connector, given_up).await?,
+            })?;
+        }
+
+        let mut identity = dir.identity().cloned().ok_or_else(|| Error::Failed("the data directory has no identity".into()))?;
+        if identity.incarnation == 0 {
+            // The directory is new, or was created by a release without incarnations.
+            identity.incarnation = rand::random::<u64>().max(1);
+            dir.set_identity(identity.clone())?;
+        }
+        Ok((identity, discovered))
     }
 
     /// The latest membership in a member's data.
@@ -372,6 +354,68 @@ impl OpenMember {
         self.member.machine.close();
         self.wal.close()
     }
+}
+
+/// Opens and locks the data directory. First finishes an interrupted restore, and converts a directory of etcd.
+async fn open_directory(config: &Config, origin: &Origin, tls: &mut Tls, given_up: &(dyn Fn() -> bool + Sync)) -> Result<DataDir> {
+    let path = config.effective_data_dir();
+    finish_interrupted(&path)?;
+    check_not_interrupted(&path)?;
+    if matches!(origin, Origin::Configured) && EtcdDirectory::exists(&path) {
+        from_etcd::convert(config, tls, given_up).await?;
+    }
+
+    let dir = when_unlocked(|| DataDir::open(&path, config.wal_dir.as_deref())).await?;
+    remove_stray_database(&path);
+    Ok(dir)
+}
+
+/// Opens the log and the state, and checks them against each other. A [damaged state](damaged_state) is replaced.
+async fn open_storage(
+    config: &Config,
+    origin: &Origin,
+    dir: &DataDir,
+    identity: &Identity,
+    connector: ChannelConnector,
+    cancellation: damaged_state::Cancellation<'_>,
+) -> Result<Storage> {
+    let clock = start_clock();
+    if config.unsafe_no_fsync {
+        tracing::warn!("unsafe-no-fsync: writes are not synced to disk, so a machine crash can lose acknowledged writes");
+    }
+    let cache_bytes = config.budget().log_cache_bytes;
+    let wal_options = WalOptions { cache_bytes, clock: Some(clock.clone()), fsync: !config.unsafe_no_fsync, ..WalOptions::default() };
+
+    let peers = damaged_state::peer_urls(dir, config, identity);
+    let is_embedded = !matches!(origin, Origin::Configured);
+    let explain = |err| damaged_state::explain_lost_log(err, config, is_embedded, &peers, identity);
+    // The log is not modified until the state has been checked against it.
+    let (wal, recovered) = Wal::read(dir.wal(), wal_options).map_err(explain)?;
+    let wal = Arc::new(wal);
+    damaged_state::check_log_exists(dir, &recovered.state).map_err(explain)?;
+
+    let history = history_options(config, &wal);
+    let metrics = Metrics::new(ETCD_VERSION, MINOR_VERSION);
+    let counters = metrics.counters.clone();
+    let had_state = dir.state().exists();
+    let opener = StateOpener {
+        config,
+        is_embedded,
+        state: dir.state(),
+        wal: &wal,
+        history: history.clone(),
+        clock: clock.clone(),
+        counters: counters.clone(),
+        connector,
+    };
+    let machine = match opener.open().await {
+        Ok(machine) => machine,
+        Err(err) => {
+            damaged_state::replace_state(err, had_state, dir, identity, &peers, &opener, cancellation).await?;
+            opener.open().await.map_err(OpenError::into_error)?
+        }
+    };
+    Ok(Storage { clock, wal, history, metrics, machine })
 }
 
 /// Whether a member that was given its id has yet to receive an entry that could hold a write. The entries up to index 1 are the initial
