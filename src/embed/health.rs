@@ -29,7 +29,7 @@ use tokio::sync::watch;
 
 use super::availability::{Access, Availability};
 use super::backups::NodeBackups;
-use super::bootstrap::driver::BootstrapProgress;
+use super::bootstrap::driver::{BootstrapProgress, WaitCause};
 use super::bootstrap::paxos::Role;
 use super::config::EmbedConfig;
 use super::probe::Peer;
@@ -231,6 +231,7 @@ impl Report {
             warnings: warnings.into_iter().flatten().chain(misread).chain(of_cluster).chain(of_backups).collect(),
             uses_other_servers: router.is_some_and(|router| !router.uses_member()),
             is_starting: is_unprobed && self.waiting_for().is_none(),
+            awaits_restore: self.awaits_restore(),
             is_auto: false,
             clients: None,
         }
@@ -256,9 +257,14 @@ impl Report {
     fn waiting_for(&self) -> Option<String> {
         let progress = lock(&self.facts).progress.clone()?;
         match &*progress.borrow() {
-            BootstrapProgress::Waiting(why) => Some(why.clone()),
+            BootstrapProgress::Waiting(_, why) => Some(why.clone()),
             _ => None,
         }
+    }
+
+    fn awaits_restore(&self) -> bool {
+        let progress = lock(&self.facts).progress.clone();
+        progress.is_some_and(|progress| matches!(*progress.borrow(), BootstrapProgress::Waiting(WaitCause::Restore, _)))
     }
 
     /// Whether this node is due to succeed a server, and does not vote yet.
@@ -390,7 +396,7 @@ mod tests {
             assert!(can_write || (ready.1.contains("no server answers") && health.1.contains("no server answers")), "{ready:?} {health:?}");
         }
         assert!(report.to_json()["role"].is_null() && report.to_json()["backups"].is_null());
-        let (bootstrap, progress) = watch::channel(BootstrapProgress::Waiting("b:5707 is missing".into()));
+        let (bootstrap, progress) = watch::channel(BootstrapProgress::Waiting(WaitCause::Other, "b:5707 is missing".into()));
         report.set(|facts| facts.progress = Some(progress));
         assert_eq!((report.to_json()["bootstrap"].as_str(), get("/livez").await.0), (Some("b:5707 is missing"), 200));
         let ready = get("/readyz").await;

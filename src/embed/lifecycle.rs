@@ -27,7 +27,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::backups::restore;
-use super::bootstrap::driver::BootstrapProgress;
+use super::bootstrap::driver::{BootstrapProgress, WaitCause};
 use super::bootstrap::node_dir::NodeDir;
 use super::bootstrap::paxos::Role;
 use super::bootstrap::{state_file, wire};
@@ -47,7 +47,7 @@ use crate::embed::cluster::succession::Succession;
 use crate::error::{Error, Result};
 use crate::proxy::ProxyPorts;
 use crate::storage::files::vanished;
-use crate::storage::log_dir::LOG_GONE;
+use crate::storage::log_dir::is_log_gone;
 use crate::util::backoff::Backoff;
 use crate::util::sync::lock;
 
@@ -338,7 +338,9 @@ impl Supervisor<'_> {
         if self.health_port.is_none() {
             self.health_port = health::open(config.listening_ip()?, &config, &outputs.report).await?;
         }
-        let show = |why: String| outputs.report.set(|facts| facts.progress = Some(watch::channel(BootstrapProgress::Waiting(why)).1));
+        let show = |why: String| {
+            outputs.report.set(|facts| facts.progress = Some(watch::channel(BootstrapProgress::Waiting(WaitCause::Other, why)).1));
+        };
         tokio::select! {
             biased;
             () = start_check::confirm_successor(&node, show) => {
@@ -594,7 +596,7 @@ impl Supervisor<'_> {
             Error::Io { source, .. } => {
                 matches!(source.kind(), ErrorKind::AddrInUse | ErrorKind::AddrNotAvailable | ErrorKind::PermissionDenied)
             }
-            err => matches!(err, Error::Config(_) | Error::Locked { .. }) && !is_outdated(err) && !err.to_string().contains(LOG_GONE),
+            err => matches!(err, Error::Config(_) | Error::Locked { .. }) && !is_outdated(err) && !is_log_gone(err),
         };
         let has_others = node.known().is_some_and(|known| known.servers.iter().any(|server| server.node != node.me().node));
         // An abandoned cluster keeps running, to say why it does not serve, and to take part in a recovery.

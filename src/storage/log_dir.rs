@@ -30,7 +30,14 @@ const INSIDE: &str = "wal";
 const POINTER: &str = "wal-dir";
 
 /// A part of the error for a log whose disk is blank, or is not mounted yet.
-pub(crate) const LOG_GONE: &str = "at its last start this member had it in";
+const LOG_GONE: &str = "at its last start this member had it in";
+
+/// Whether a start has failed because the log is no longer in its directory.
+///
+/// The message has to tell: hosts know this error as [`Error::Config`], a released variant without a field for a typed cause.
+pub(crate) fn is_log_gone(err: &Error) -> bool {
+    matches!(err, Error::Config(what) if what.contains(LOG_GONE))
+}
 
 /// A member's id and its incarnation.
 pub(crate) type LogOwner = (u64, u64);

@@ -51,8 +51,8 @@ const REPORT_CHANGED: Duration = Duration::from_secs(1);
 /// The progress of a node's bootstrap.
 #[derive(Clone, Debug)]
 pub(crate) enum BootstrapProgress {
-    /// The node belongs to no cluster yet. The text names the nodes that it is waiting for.
-    Waiting(String),
+    /// The node belongs to no cluster yet. The text names the nodes that it is waiting for, or the state of the restore.
+    Waiting(WaitCause, String),
     /// The node belongs to this cluster, in this role.
     Bound(Role, ClusterView),
     /// An operator has removed the node.
@@ -61,6 +61,15 @@ pub(crate) enum BootstrapProgress {
     Copied,
     /// The driver has failed.
     Failed(Error),
+}
+
+/// The main reason why a node has no cluster yet.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum WaitCause {
+    /// Enough nodes are up. They check the backup store, or restore from it.
+    Restore,
+    /// Anything else, such as missing nodes.
+    Other,
 }
 
 impl BootstrapProgress {
@@ -113,7 +122,7 @@ impl Driver {
     pub fn start(mut paxos: PaxosNode, join: &[String], is_auto: bool, restores: bool, saver: Saver, dialer: &Dialer) -> Driver {
         let (inputs, queue) = mpsc::channel(INPUTS_MAX);
         let first = BootstrapProgress::of(paxos.state(), paxos.serves())
-            .unwrap_or_else(|| BootstrapProgress::Waiting("the node has just started".into()));
+            .unwrap_or_else(|| BootstrapProgress::Waiting(WaitCause::Other, "the node has just started".into()));
         let (progress_sender, progress) = watch::channel(first);
         let (promoted_sender, promoted) = watch::channel(false);
 
@@ -154,7 +163,7 @@ impl Driver {
         let stop = CancellationToken::new();
         let stopped = stop.clone().cancelled_owned();
         let searching = progress.clone();
-        let is_searching = move || matches!(*searching.borrow(), BootstrapProgress::Waiting(_));
+        let is_searching = move || matches!(*searching.borrow(), BootstrapProgress::Waiting(..));
         let task = tokio::spawn(environment::owned(async move {
             tokio::select! {
                 () = stopped => {}
@@ -631,8 +640,9 @@ impl Core {
         let greeted: Vec<bool> = self.entries.iter().map(|entry| entry.is_greeted).collect();
         let mut text = waiting_for(&self.paxos, &errors, &greeted);
         let restore = if *self.restore_task.borrow() == RestoreTask::Idle { None } else { self.verdict.description() };
+        let cause = if restore.is_some() && self.paxos.has_enough_nodes() { WaitCause::Restore } else { WaitCause::Other };
         if let Some(restore) = &restore {
-            text = if self.paxos.has_enough_nodes() { restore.clone() } else { format!("{text}; {restore}") };
+            text = if cause == WaitCause::Restore { restore.clone() } else { format!("{text}; {restore}") };
         }
 
         let pause = if text == self.logged { REPORT } else { REPORT_CHANGED };
@@ -650,7 +660,8 @@ impl Core {
         }
 
         self.progress.send_if_modified(|progress| match progress {
-            BootstrapProgress::Waiting(before) if *before != text => {
+            BootstrapProgress::Waiting(known_cause, before) if *before != text => {
+                *known_cause = cause;
                 *before = text;
                 true
             }

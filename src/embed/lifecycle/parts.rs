@@ -486,7 +486,7 @@ async fn close_backups(backups: Option<Arc<NodeBackups>>, limit: Duration) -> bo
 /// Waits until the node belongs to a cluster, or `late` is cancelled. Returns `None` if the node is a copy.
 async fn bound(driver: &Driver, late: &CancellationToken) -> Result<Option<(Role, ClusterView)>> {
     let mut progress = driver.progress();
-    let is_over = |progress: &BootstrapProgress| !matches!(progress, BootstrapProgress::Waiting(_));
+    let is_over = |progress: &BootstrapProgress| !matches!(progress, BootstrapProgress::Waiting(..));
     let over = tokio::select! {
         biased;
         over = progress.wait_for(is_over) => over.map(|progress| progress.clone()),
@@ -498,7 +498,7 @@ async fn bound(driver: &Driver, late: &CancellationToken) -> Result<Option<(Role
         Ok(BootstrapProgress::Copied) => Ok(None),
         Ok(BootstrapProgress::Removed) => Err(Error::Removed),
         Ok(BootstrapProgress::Failed(err)) => Err(err),
-        Ok(BootstrapProgress::Waiting(why)) => Err(Error::Founding(why)),
+        Ok(BootstrapProgress::Waiting(_, why)) => Err(Error::Founding(why)),
         Err(_) => Err(Error::Stopped),
     }
 }

@@ -25,6 +25,8 @@ pub(crate) struct NodeNotes {
     pub uses_other_servers: bool,
     /// Whether the node belongs to a cluster, and has yet to finish its first probe.
     pub is_starting: bool,
+    /// Whether the node has no cluster yet only because the nodes check the backup store, or restore from it.
+    pub awaits_restore: bool,
     /// Whether the members are standalone, and replace a lost one by themselves.
     pub is_auto: bool,
     /// The clients that a server has heard from since its start. Only a [`Status`] has them.

@@ -221,9 +221,8 @@ impl Status {
         problems.extend(self.memory_problem());
         let is_effect = |found: &NodeWarning| match found {
             NodeWarning::NotRedundant(_) => has_server_problem,
-            NodeWarning::ServerFailed(why) => {
-                self.notes.warnings.iter().any(|it| matches!(it, NodeWarning::RestoreAbandoned(cause) if why.contains(cause)))
-            }
+            // The server of an abandoned restore must never start.
+            NodeWarning::ServerFailed(_) => self.notes.warnings.iter().any(|it| matches!(it, NodeWarning::RestoreAbandoned(_))),
             NodeWarning::JoinUnreachable(_) => self.awaits_choice(),
             _ => false,
         };
@@ -330,7 +329,7 @@ impl Status {
     fn no_cluster(&self) -> Option<Problem> {
         let reason = self.access.refusal.as_ref()?;
         if self.role == NodeRole::Starting && !self.notes.is_starting {
-            let action = if reason.starts_with("KV_RESTORE") {
+            let action = if self.notes.awaits_restore {
                 "Wait a minute while the nodes check the backup store and restore. If this lasts, start all nodes of `JOIN`, and run \
                  `quorate backup check STORE`, which tells what prevents the restore (docs/recovery.md)."
             } else {
