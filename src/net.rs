@@ -5,7 +5,7 @@
 //! | `dns` | queries to name servers |
 //! | [`tls`] | certificates and their files |
 //! | [`channel`] | a connection to another member or node: TLS, reconnecting, limits |
-//! | [`peer`] | the transport between members: standing streams in three lanes, and unary calls where streams do not pass |
+//! | [`peer`] | the transport between members: long-lived streams in three lanes, and unary calls where streams do not pass |
 
 pub(crate) mod channel;
 #[cfg(feature = "dns")]

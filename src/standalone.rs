@@ -6,7 +6,7 @@
 //! ```text
 //!           +-- a leader answers ------------ join, in place of its former member --+
 //! waiting --+-- all are empty, it is first -- bootstrap or restore, for all --------+--> running
-//!    ^      +-- a cluster lists its ticket -- take that seat -----------------------+       |
+//!    ^      +-- a cluster lists its reserved id -- become that member --------------+       |
 //!    +------------------- its cluster has a successor, or can never form -------------------+
 //! ```
 //!
@@ -21,10 +21,10 @@
 //! | [`root_password`] | reports a password that is not in effect, and resets a lost one |
 //! | [`admin`] | `quorate cluster shrink` and `recover` |
 //!
-//! # Tickets
-//! Only the member with the first name bootstraps. It has each of the others draw a random ticket, and asks again: equal tickets prove that
-//! all were empty at one moment. The tickets become the member ids, so all listed members vote from the first entry on. A process keeps
-//! its ticket in memory, and gives it up when it draws another or acts. So an outdated answer commits it to nothing.
+//! # Reserved ids
+//! Only the member with the first name bootstraps. It has each of the others reserve a random id, and asks again: equal answers prove that
+//! all were empty at one moment. These ids become the member ids, so all listed members vote from the first entry on. A process keeps
+//! its reserved id in memory, and gives it up when it reserves another or acts. So an outdated answer commits it to nothing.
 //!
 //! # Invariants
 //! - A member id is used by one data directory only, and each bootstrap has a new cluster id.

@@ -25,7 +25,7 @@ use super::segment::{Segment, Span, TimelineKey};
 use super::store::{BackupInfo, BackupKind, BackupStore, LOG_FOLDER};
 use crate::error::{Error, Result};
 use crate::proto::internal::TimelinePoint;
-use crate::proto::recovery::Pulse;
+use crate::proto::recovery::Watermark;
 
 mod read;
 
@@ -209,18 +209,18 @@ impl Catalog {
     }
 
     /// The last signs of life of a timeline.
-    pub fn pulse(&self, key: TimelineKey) -> Pulse {
+    pub fn watermark(&self, key: TimelineKey) -> Watermark {
         let log = self.logs.get(&key);
         let beat = log.and_then(|log| log.heartbeat);
         let quiet = if log.is_some() { heartbeat::quiet_time(beat) } else { Duration::ZERO };
         let beat_ms = beat.unwrap_or_default().at_ms;
-        Pulse { cluster_id: key.0, timeline: key.1, index: self.end(key).index, beat_ms, quiet_ms: quiet.as_millis() as u64 }
+        Watermark { cluster_id: key.0, timeline: key.1, index: self.end(key).index, beat_ms, quiet_ms: quiet.as_millis() as u64 }
     }
 
-    pub fn pulses(&self) -> Vec<Pulse> {
+    pub fn watermarks(&self) -> Vec<Watermark> {
         let backed_up = readable(&self.backups).map(|(_, lineage)| lineage.point.key());
         let timelines: BTreeSet<TimelineKey> = backed_up.chain(self.logs.keys().copied()).collect();
-        timelines.into_iter().map(|key| self.pulse(key)).collect()
+        timelines.into_iter().map(|key| self.watermark(key)).collect()
     }
 
     /// The highest revision that the store knows of.

@@ -15,7 +15,7 @@ use super::{format, lineage};
 use crate::config::BackupConfig;
 use crate::error::Result;
 use crate::proto::recovery::source::Kind;
-use crate::proto::recovery::{History, LogEnd, Pulse, Source};
+use crate::proto::recovery::{History, LogEnd, Source, Watermark};
 use crate::raft::history::is_write;
 use crate::telemetry::status::unix_ms;
 
@@ -87,7 +87,7 @@ fn describe(chain: Chain, usable: &Catalog, all: &Catalog, store: &dyn BackupSto
         revision: point.revision,
         created_ms: unix_ms(point.created),
         history: Some(History { end, last_write, committed: point.index, revision: point.revision, ..of_base }),
-        pulse: Some(all.pulse(chain.end.key())),
+        watermark: Some(all.watermark(chain.end.key())),
         gap: gap.unwrap_or_default(),
         is_reported: false,
     };
@@ -119,10 +119,10 @@ impl StoreReader<StoreContent> {
     }
 }
 
-impl StoreReader<Vec<Pulse>> {
+impl StoreReader<Vec<Watermark>> {
     /// [Polls](Self::poll) for the last signs of life of each timeline.
-    pub async fn pulses(&mut self, config: &BackupConfig) -> Result<Option<Vec<Pulse>>> {
-        self.poll(&Handle::current(), || OpenStore::new(config), |store| Ok(Catalog::read_ends(store)?.pulses())).await
+    pub async fn watermarks(&mut self, config: &BackupConfig) -> Result<Option<Vec<Watermark>>> {
+        self.poll(&Handle::current(), || OpenStore::new(config), |store| Ok(Catalog::read_ends(store)?.watermarks())).await
     }
 }
 

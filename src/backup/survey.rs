@@ -162,17 +162,17 @@ impl StoreSurvey {
 
     /// Withholds a finding until the store has been quiet for long enough.
     fn observe(&mut self, ends: Catalog, finding: Finding, read_time: Duration) -> Finding {
-        let pulses = ends.pulses();
-        self.seen_running = self.watch.record(&pulses).unwrap_or(self.seen_running);
+        let watermarks = ends.watermarks();
+        self.seen_running = self.watch.record(&watermarks).unwrap_or(self.seen_running);
         if self.last.as_ref().is_some_and(|(earlier, _)| *earlier == ends) {
             // While a store hangs, it takes no heartbeat either.
             self.watch.discount(read_time);
         } else {
-            self.watch.restart(&pulses);
+            self.watch.restart(&watermarks);
         }
         self.last = Some((ends, finding.clone()));
 
-        let is_anothers = pulses.iter().any(|pulse| pulse.cluster_id == self.seen_running);
+        let is_anothers = watermarks.iter().any(|watermark| watermark.cluster_id == self.seen_running);
         let needed = self.watch.duration();
         let store = self.open.store.path("");
         let reason = match finding {

@@ -155,12 +155,12 @@ impl Takeover {
             let consents = timeline.forks.iter().filter(|fork| fork.cluster_id == cluster_id).map(Fork::consent);
             matches!(consents.max(), Some(Consent::None | Consent::Tail))
         };
-        let pulses = if self.is_recovery() {
-            self.resolution.pulses.clone()
+        let watermarks = if self.is_recovery() {
+            self.resolution.watermarks.clone()
         } else {
-            stores.iter().flat_map(Catalog::pulses).filter(|pulse| must_have_stopped(pulse.cluster_id)).collect()
+            stores.iter().flat_map(Catalog::watermarks).filter(|watermark| must_have_stopped(watermark.cluster_id)).collect()
         };
-        Confirmation { cause: self.cause.into(), pulses }
+        Confirmation { cause: self.cause.into(), watermarks }
     }
 }
 

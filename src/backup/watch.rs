@@ -1,7 +1,7 @@
 //! Tells from successive reads of a store whether the clusters that write to it have stopped. A cluster that is only cut off from the
 //! reader still ships its log, and renews its heartbeat. A self-restore, `recover` and a restored server all decide by this one rule:
 //!
-//! | a timeline's [`Pulse`] | conclusion |
+//! | a timeline's [`Watermark`] | conclusion |
 //! |---|---|
 //! | is unchanged for its quiet time | its cluster has stopped |
 //! | appears, or moves for the first time | the quiet time begins again: it may be the last upload of a leader that has lost its quorum |
@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::proto::recovery::Pulse;
+use crate::proto::recovery::Watermark;
 
 /// How often the store is to be read during the quiet time.
 const READS: u32 = 4;
@@ -31,27 +31,27 @@ pub(crate) enum Activity {
 
 #[derive(Clone, Debug)]
 pub(crate) struct Watch {
-    /// The pulses that have been read. The latest of each timeline counts.
-    pulses: Vec<Pulse>,
+    /// The watermarks that have been read. The latest of each timeline counts.
+    watermarks: Vec<Watermark>,
     quiet_since: Instant,
     /// Whether the next move may still be a last upload.
     allows_move: bool,
 }
 
 impl Watch {
-    /// Begins with the pulses of a first read.
-    pub fn new(pulses: &[Pulse]) -> Watch {
-        Watch { pulses: pulses.to_vec(), quiet_since: Instant::now(), allows_move: true }
+    /// Begins with the watermarks of a first read.
+    pub fn new(watermarks: &[Watermark]) -> Watch {
+        Watch { watermarks: watermarks.to_vec(), quiet_since: Instant::now(), allows_move: true }
     }
 
-    /// Watches pulses that were recorded after the last upload, so that any move is evidence.
-    pub fn of_final(pulses: &[Pulse], quiet_since: Instant) -> Watch {
-        Watch { pulses: pulses.to_vec(), quiet_since, allows_move: false }
+    /// Watches watermarks that were recorded after the last upload, so that any move is evidence.
+    pub fn of_final(watermarks: &[Watermark], quiet_since: Instant) -> Watch {
+        Watch { watermarks: watermarks.to_vec(), quiet_since, allows_move: false }
     }
 
     /// How long the store has to be quiet.
     pub fn duration(&self) -> Duration {
-        Duration::from_millis(self.pulses.iter().map(|pulse| pulse.quiet_ms).max().unwrap_or(0))
+        Duration::from_millis(self.watermarks.iter().map(|watermark| watermark.quiet_ms).max().unwrap_or(0))
     }
 
     /// The part of that time that has yet to pass.
@@ -60,24 +60,24 @@ impl Watch {
     }
 
     /// Records a read. Returns the id of a cluster that runs.
-    pub(super) fn record(&mut self, pulses: &[Pulse]) -> Option<u64> {
-        let moved = pulses.iter().find(|pulse| pulse.is_beyond(&self.pulses));
-        if let Some(pulse) = moved
+    pub(super) fn record(&mut self, watermarks: &[Watermark]) -> Option<u64> {
+        let moved = watermarks.iter().find(|watermark| watermark.is_beyond(&self.watermarks));
+        if let Some(watermark) = moved
             && !std::mem::take(&mut self.allows_move)
         {
-            return Some(pulse.cluster_id);
+            return Some(watermark.cluster_id);
         }
 
-        if moved.is_some() || pulses.iter().any(|pulse| !pulse.is_among(&self.pulses)) {
-            self.pulses.extend(pulses);
+        if moved.is_some() || watermarks.iter().any(|watermark| !watermark.is_among(&self.watermarks)) {
+            self.watermarks.extend(watermarks);
             self.quiet_since = Instant::now();
         }
         None
     }
 
     /// Records a read, and tells what to do next.
-    pub fn observe(&mut self, pulses: &[Pulse]) -> Activity {
-        match (self.record(pulses), self.remaining()) {
+    pub fn observe(&mut self, watermarks: &[Watermark]) -> Activity {
+        match (self.record(watermarks), self.remaining()) {
             (Some(id), _) => {
                 Activity::Running(format!("cluster {id:x} has gone on: it has saved later writes or a later heartbeat in the backup store"))
             }
@@ -89,9 +89,9 @@ impl Watch {
         }
     }
 
-    /// Begins the quiet time again, with only these pulses. A move that was seen stays counted.
-    pub(super) fn restart(&mut self, pulses: &[Pulse]) {
-        *self = Watch { allows_move: self.allows_move, ..Watch::new(pulses) };
+    /// Begins the quiet time again, with only these watermarks. A move that was seen stays counted.
+    pub(super) fn restart(&mut self, watermarks: &[Watermark]) {
+        *self = Watch { allows_move: self.allows_move, ..Watch::new(watermarks) };
     }
 
     /// Takes a time out of the quiet time that has passed.
@@ -100,18 +100,18 @@ impl Watch {
     }
 }
 
-impl Pulse {
-    fn is_of_timeline(&self, other: &Pulse) -> bool {
+impl Watermark {
+    fn is_of_timeline(&self, other: &Watermark) -> bool {
         (self.cluster_id, self.timeline) == (other.cluster_id, other.timeline)
     }
 
-    /// Whether one of these pulses is of the same timeline.
-    pub(crate) fn is_among(&self, pulses: &[Pulse]) -> bool {
-        pulses.iter().any(|other| self.is_of_timeline(other))
+    /// Whether one of these watermarks is of the same timeline.
+    pub(crate) fn is_among(&self, watermarks: &[Watermark]) -> bool {
+        watermarks.iter().any(|other| self.is_of_timeline(other))
     }
 
-    /// Whether the timeline has moved since the `earlier` pulses. A new leader's clock may be behind, but its first entry raises the index.
-    fn is_beyond(&self, earlier: &[Pulse]) -> bool {
+    /// Whether the timeline has moved since the `earlier` watermarks. A new leader's clock may be behind, but its first entry raises the index.
+    fn is_beyond(&self, earlier: &[Watermark]) -> bool {
         let last = earlier.iter().filter(|other| self.is_of_timeline(other)).map(|other| (other.index, other.beat_ms)).max();
         last.is_some_and(|last| (self.index, self.beat_ms) > last)
     }
@@ -125,8 +125,8 @@ mod tests {
 
     const QUIET: Duration = Duration::from_secs(8);
 
-    fn beat(beat_ms: u64) -> [Pulse; 1] {
-        [Pulse { cluster_id: 1, timeline: 2, index: 3, beat_ms, quiet_ms: QUIET.as_millis() as u64 }]
+    fn beat(beat_ms: u64) -> [Watermark; 1] {
+        [Watermark { cluster_id: 1, timeline: 2, index: 3, beat_ms, quiet_ms: QUIET.as_millis() as u64 }]
     }
 
     #[tokio::test(start_paused = true)]
@@ -163,8 +163,8 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn final_pulse_must_not_move_at_all() {
-        let next_leader = Pulse { index: 4, ..beat(1)[0] };
+    async fn final_watermark_must_not_move_at_all() {
+        let next_leader = Watermark { index: 4, ..beat(1)[0] };
         assert_eq!(Watch::of_final(&beat(5), Instant::now()).record(&[next_leader]), Some(1), "its clock is behind");
         assert_eq!(Watch::of_final(&beat(5), Instant::now()).record(&beat(4)), None, "a stale read is no move");
     }

@@ -89,7 +89,7 @@ pub(in crate::embed) async fn absorb(node: &NodeContext, Reply { response, exten
 
     // A restore over this directory inherits the cluster's claims. A server has them in its own files.
     if node.role() == Role::Client
-        && let Some(history) = extension.report.as_ref().and_then(|report| report.standing.as_ref()?.history.as_ref())
+        && let Some(history) = extension.report.as_ref().and_then(|report| report.profile.as_ref()?.history.as_ref())
         && !history.forks.is_empty()
     {
         let received = history.clone().without_separate().forks;
@@ -129,7 +129,7 @@ pub(super) async fn observe(
 ) -> Sender {
     let Some(ours) = node.known() else {
         // Do not join a cluster that is read-only because it has discovered an older cluster, or that will never serve.
-        let is_abandoned = report.and_then(|report| report.standing.as_ref()).is_some_and(|standing| !standing.abandoned.is_empty());
+        let is_abandoned = report.and_then(|report| report.profile.as_ref()).is_some_and(|profile| !profile.abandoned.is_empty());
         let is_writable = report.is_none_or(|report| report.older_clusters.is_empty() && report.claims.is_empty());
         if is_writable
             && !is_abandoned

@@ -28,7 +28,7 @@
 //!
 //! | step | evidence | module |
 //! |---|---|---|
-//! | bootstrap a cluster | all listed members were empty at one moment, as their tickets prove | `lifecycle` |
+//! | bootstrap a cluster | all listed members were empty at one moment, as their reserved ids prove | `lifecycle` |
 //! | bootstrap or restore with `restore=auto` | also, the store is empty; or it has one history, whose cluster was never seen running | `lifecycle` |
 //! | remove a former member for one that has no data | a quorum commits it; the member is silent, and the new process answers at its URL | `port` |
 //! | remove an unlisted member | an operator; a majority of the listed members is up, and the cluster has not diverged | `port`, `admin` |

@@ -4,7 +4,7 @@
 //! operator                          nodes
 //! survey, of every known node  -->  each reports its server, the data that it has set aside, and its backups
 //! plan: refuse, or choose one side. If that has a quorum, one of its servers commits the choice; otherwise:
-//! pledge, to nodes with data   -->  each promises to support no other node's recovery for a while
+//! promise, of nodes with data  -->  each promises to support no other node's recovery for a while
 //! order, to the chosen node    -->  it stops its server, restores the source as a new cluster, and restarts in that
 //! invitation, to that node     -->  it announces the new cluster; the others set their data aside, and join
 //!                                   its reconciler promotes clients until there are as many servers as before
@@ -21,7 +21,7 @@
 //! # Invariants
 //! - Only an operator starts a recovery, because a partition looks like a loss.
 //! - No data is deleted. The chosen node keeps its former content in `old-<time>/`, and the others in `removed-<time>/`.
-//! - Two operators get one cluster if a node with data answers both: they choose alike, or that node's pledge stops one of them.
+//! - Two operators get one cluster if a node with data answers both: they choose alike, or that node's promise stops one of them.
 
 pub(super) mod answers;
 pub(super) mod rebuild;

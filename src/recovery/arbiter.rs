@@ -34,7 +34,7 @@ use crate::config::BackupConfig;
 use crate::error::{Error, Result};
 use crate::member::Member;
 use crate::proto::internal::Fork;
-use crate::proto::recovery::{History, LogEnd, Standing, VerdictFile};
+use crate::proto::recovery::{History, LogEnd, ServerProfile, VerdictFile};
 use crate::storage::verdict_file;
 use crate::util::environment;
 use crate::util::log_limiter::LogLimiter;
@@ -84,7 +84,7 @@ struct State {
     /// Whether the history in the verdicts is that of the stopped server's whole log.
     is_final: bool,
     /// The meeting that has told the server to leave, and whether its final log has confirmed one.
-    leaving: Option<(Standing, Meeting)>,
+    leaving: Option<(ServerProfile, Meeting)>,
     has_left: bool,
 }
 
@@ -148,9 +148,9 @@ impl Arbiter {
     }
 
     /// The server's description of itself. It waits for no disk.
-    pub fn standing(&self) -> Standing {
+    pub fn profile(&self) -> ServerProfile {
         let state = self.state();
-        Standing { name: self.name.clone(), has_quorum: state.has_leader, ..state.verdicts.standing() }
+        ServerProfile { name: self.name.clone(), has_quorum: state.has_leader, ..state.verdicts.profile() }
     }
 
     /// The history of the data that a recovery could use. `None` if there is none.
@@ -196,8 +196,8 @@ impl Arbiter {
         }
     }
 
-    /// Handles the standing of another server. If [`must_leave`](Self::must_leave) holds afterwards, the caller has to act on it.
-    pub async fn meet(&self, other: &Standing, are_listed_together: bool) -> Verdict {
+    /// Handles the profile of another server. If [`must_leave`](Self::must_leave) holds afterwards, the caller has to act on it.
+    pub async fn meet(&self, other: &ServerProfile, are_listed_together: bool) -> Verdict {
         if other.cluster_id == self.cluster_id {
             self.meet_peer(other).await;
             return Verdict::Apart;
@@ -218,7 +218,7 @@ impl Arbiter {
         verdict
     }
 
-    async fn meet_peer(&self, peer: &Standing) {
+    async fn meet_peer(&self, peer: &ServerProfile) {
         {
             let mut state = self.state();
             if peer.is_running && state.verdicts.file.voters.values().any(|id| *id == peer.member_id) {
@@ -447,7 +447,7 @@ impl Arbiter {
     /// Stops or allows the writes of the running server.
     fn apply(&self) {
         if let Some(member) = self.member() {
-            member.controls().set_divergence(self.standing().divergence());
+            member.controls().set_divergence(self.profile().divergence());
         }
     }
 

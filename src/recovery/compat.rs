@@ -2,7 +2,7 @@
 
 use crate::proto::internal::Fork;
 use crate::proto::internal::fork::Consent;
-use crate::proto::recovery::{History, LogEnd, Standing};
+use crate::proto::recovery::{History, LogEnd, ServerProfile};
 use crate::raft::timeline::forks;
 
 impl History {
@@ -39,13 +39,13 @@ impl History {
     }
 }
 
-impl Standing {
-    /// The standing of a server whose cluster has served. It joins a successor whatever its writes, so they count as lying before
+impl ServerProfile {
+    /// The profile of a server whose cluster has served. It joins a successor whatever its writes, so they count as lying before
     /// any fork.
-    pub(crate) fn assumed(cluster_id: u64, name: &str, former: &[u64], has_quorum: bool) -> Standing {
+    pub(crate) fn assumed(cluster_id: u64, name: &str, former: &[u64], has_quorum: bool) -> ServerProfile {
         let end = Some(LogEnd { term: 0, index: u64::MAX });
         let history =
             History { last_write: Some(LogEnd::default()), has_majority: has_quorum, ..History::assumed(cluster_id, end, former) };
-        Standing { cluster_id, name: name.into(), history: Some(history), has_quorum, ..Standing::default() }
+        ServerProfile { cluster_id, name: name.into(), history: Some(history), has_quorum, ..ServerProfile::default() }
     }
 }

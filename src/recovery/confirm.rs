@@ -11,15 +11,15 @@ pub(crate) use crate::backup::Activity;
 use crate::backup::{StoreReader, Watch};
 use crate::config::BackupConfig;
 use crate::proto::recovery::confirmation::Cause;
-use crate::proto::recovery::{Confirmation, Pulse};
+use crate::proto::recovery::{Confirmation, Watermark};
 
 /// The delay before a store that has failed is read again.
 const RETRY: Duration = Duration::from_secs(5);
 
-/// Compares the store with the pulses that a restore has recorded.
+/// Compares the store with the watermarks that a restore has recorded.
 #[derive(Default)]
 pub(crate) struct StoreCheck {
-    reader: StoreReader<Vec<Pulse>>,
+    reader: StoreReader<Vec<Watermark>>,
     /// The end of the first read that has succeeded.
     since: Option<Instant>,
 }
@@ -28,7 +28,7 @@ impl StoreCheck {
     /// Reads the store for the successor `cluster_id`. `restores` says whether self-restore is still enabled.
     pub async fn poll(&mut self, cluster_id: u64, confirmation: &Confirmation, store: Option<&BackupConfig>, restores: bool) -> Activity {
         let Some(store) = store else { return Activity::Stopped };
-        if confirmation.pulses.is_empty() {
+        if confirmation.watermarks.is_empty() {
             return Activity::Stopped;
         }
 
@@ -39,8 +39,8 @@ impl StoreCheck {
             Activity::Wait(RETRY, format!("this server has restored its cluster, but {problem}. {remedy}"))
         };
 
-        match self.reader.pulses(store).await {
-            Ok(Some(pulses)) => self.judge(cluster_id, confirmation, pulses).unwrap_or_else(|| {
+        match self.reader.watermarks(store).await {
+            Ok(Some(watermarks)) => self.judge(cluster_id, confirmation, watermarks).unwrap_or_else(|| {
                 if needs_store { wait("the backup store no longer has the former cluster".into()) } else { Activity::Stopped }
             }),
             Ok(None) => Activity::Wait(Duration::ZERO, "reading the backup store".into()),
@@ -52,16 +52,16 @@ impl StoreCheck {
         }
     }
 
-    /// The meaning of the store's `pulses`; `None` if it knows neither the successor nor the former clusters.
-    fn judge(&mut self, cluster_id: u64, confirmation: &Confirmation, mut pulses: Vec<Pulse>) -> Option<Activity> {
+    /// The meaning of the store's `watermarks`; `None` if it knows neither the successor nor the former clusters.
+    fn judge(&mut self, cluster_id: u64, confirmation: &Confirmation, mut watermarks: Vec<Watermark>) -> Option<Activity> {
         // Other members of the successor have passed this check, and have served.
-        if pulses.iter().any(|pulse| pulse.cluster_id == cluster_id) {
+        if watermarks.iter().any(|watermark| watermark.cluster_id == cluster_id) {
             return Some(Activity::Stopped);
         }
 
-        pulses.retain(|pulse| pulse.is_among(&confirmation.pulses));
-        let mut watch = Watch::of_final(&confirmation.pulses, *self.since.get_or_insert_with(Instant::now));
-        (!pulses.is_empty()).then(|| match watch.observe(&pulses) {
+        watermarks.retain(|watermark| watermark.is_among(&confirmation.watermarks));
+        let mut watch = Watch::of_final(&confirmation.watermarks, *self.since.get_or_insert_with(Instant::now));
+        (!watermarks.is_empty()).then(|| match watch.observe(&watermarks) {
             // The other kinds of restore have watched the store before they began.
             Activity::Wait(..) if confirmation.cause() != Cause::ManualRestore => Activity::Stopped,
             activity => activity,
@@ -77,12 +77,12 @@ mod tests {
     const SUCCESSOR: u64 = 2;
     const QUIET: Duration = Duration::from_secs(9);
 
-    fn beat(cluster_id: u64, beat_ms: u64) -> Pulse {
-        Pulse { cluster_id, timeline: 2, index: 3, beat_ms, quiet_ms: QUIET.as_millis() as u64 }
+    fn beat(cluster_id: u64, beat_ms: u64) -> Watermark {
+        Watermark { cluster_id, timeline: 2, index: 3, beat_ms, quiet_ms: QUIET.as_millis() as u64 }
     }
 
     fn confirmation(cause: Cause) -> Confirmation {
-        Confirmation { cause: cause.into(), pulses: vec![beat(FORMER, 1)] }
+        Confirmation { cause: cause.into(), watermarks: vec![beat(FORMER, 1)] }
     }
 
     #[tokio::test(start_paused = true)]
@@ -98,7 +98,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn former_cluster_that_has_moved_runs_unless_the_successor_has_served() {
-        let judge = |pulses| StoreCheck::default().judge(SUCCESSOR, &confirmation(Cause::SelfRestore), pulses);
+        let judge = |watermarks| StoreCheck::default().judge(SUCCESSOR, &confirmation(Cause::SelfRestore), watermarks);
         assert!(matches!(judge(vec![beat(FORMER, 2)]), Some(Activity::Running(_))));
         assert_eq!(judge(vec![beat(FORMER, 2), beat(SUCCESSOR, 1)]), Some(Activity::Stopped));
     }

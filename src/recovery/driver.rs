@@ -99,7 +99,7 @@ async fn try_order<T: Transport>(transport: &mut T, confirmed: &Plan, watch: &mu
     let Some((current, answers)) = transport.replan().await? else { return Ok(None) };
     let choice = current.choice.as_ref().ok_or_else(changed)?;
 
-    match watch.observe(&choice.resolution.pulses) {
+    match watch.observe(&choice.resolution.watermarks) {
         Activity::Wait(delay, _) => Ok(Some(delay)),
         Activity::Running(evidence) => Err(ineligible(
             HAS_QUORUM,

@@ -332,8 +332,9 @@ fn choose(side: &Side, sides: &[Side], candidates: &[Candidate], participants: &
 
     // A cluster whose majority answers is known to run. Any other has to be quiet in the store.
     let is_known_to_run = |id: u64| participants.iter().any(|it| it.is_in_majority && it.cluster_id == id);
-    let pulses = candidates.iter().filter_map(|it| it.source.pulse).filter(|pulse| !is_known_to_run(pulse.cluster_id)).collect();
-    Choice { side: side.clone(), action, resolution: Resolution { forks, pulses } }
+    let watermarks =
+        candidates.iter().filter_map(|it| it.source.watermark).filter(|watermark| !is_known_to_run(watermark.cluster_id)).collect();
+    Choice { side: side.clone(), action, resolution: Resolution { forks, watermarks } }
 }
 
 /// Records that `kept` takes the place of `other`.
@@ -378,8 +379,8 @@ impl Plan {
         };
 
         // A backup store that fails during the watch does not show that a cluster has stopped.
-        let is_watched =
-            now.action != Action::Rebuild || before.resolution.pulses.iter().all(|pulse| pulse.is_among(&now.resolution.pulses));
+        let is_watched = now.action != Action::Rebuild
+            || before.resolution.watermarks.iter().all(|watermark| watermark.is_among(&now.resolution.watermarks));
         has_same_sides && keeps_as_much && is_watched
     }
 }

@@ -25,7 +25,7 @@ use crate::backup::{Progress, RestoreOptions, RestorePoint, Takeover};
 use crate::error::{Error, Result};
 use crate::member::membership::promotion::{ineligible, reason};
 use crate::proto::recovery::source::Kind;
-use crate::proto::recovery::{History, LogEnd, Resolution, Standing};
+use crate::proto::recovery::{History, LogEnd, Resolution, ServerProfile};
 use crate::util::environment;
 use crate::util::sync::lock;
 
@@ -83,12 +83,12 @@ impl Rebuilder {
         Rebuilder { sources, state: Mutex::default(), ordered: Notify::new(), job: Arc::default() }
     }
 
-    /// Accepts an order to rebuild the cluster from an offered source. A repeated order has no further effect. `own` is the standing of
+    /// Accepts an order to rebuild the cluster from an offered source. A repeated order has no further effect. `own` is the profile of
     /// this node's server.
     ///
     /// # Errors
     /// `Busy` if the last survey had no such source, or if the source's cluster has a quorum again.
-    pub fn accept(&self, source: &str, resolution: Resolution, own: &Standing) -> Result<()> {
+    pub fn accept(&self, source: &str, resolution: Resolution, own: &ServerProfile) -> Result<()> {
         let mut state = lock(&self.state);
         if state.is_rebuilding {
             return Ok(());
@@ -132,13 +132,13 @@ impl Rebuilder {
 
     /// Stages and confirms the new cluster. Returns whether the caller is to install it; otherwise the order has failed.
     ///
-    /// `server` is the node's own, which must be stopped. `others` asks the other servers for their standings, and is awaited last.
+    /// `server` is the node's own, which must be stopped. `others` asks the other servers for their profiles, and is awaited last.
     pub async fn stage(
         &self,
         order: Order,
         staging: Arc<dyn Staging>,
         server: Option<&Arbiter>,
-        others: BoxFuture<'_, Vec<Standing>>,
+        others: BoxFuture<'_, Vec<ServerProfile>>,
     ) -> bool {
         let source = order.offer.source.name.clone();
         tracing::warn!(source, "an operator has ordered a recovery: building a new cluster");
@@ -189,7 +189,7 @@ impl Rebuilder {
     }
 
     /// Makes the checks that the lifecycle asks for, until the staged cluster may be installed.
-    async fn confirm(&self, staged: ServerDir, server: Option<&Arbiter>, mut others: BoxFuture<'_, Vec<Standing>>) -> Result<()> {
+    async fn confirm(&self, staged: ServerDir, server: Option<&Arbiter>, mut others: BoxFuture<'_, Vec<ServerProfile>>) -> Result<()> {
         let read = blocking(move || Ok(staged.verdicts().and_then(|file| Some((staged.stored_history(&file)?, file.confirmation?)))));
         let (new, confirmation) = read.await?.ok_or_else(|| Error::Failed("the staged cluster cannot be read".into()))?;
 
@@ -349,7 +349,7 @@ mod tests {
     #[test]
     fn order_cannot_name_a_path() {
         let rebuilder = Rebuilder::new(Sources::new(None, Arc::new(|| Ok(Vec::new()))));
-        let refusal = rebuilder.accept("/etc", Resolution::default(), &Standing::default()).unwrap_err();
+        let refusal = rebuilder.accept("/etc", Resolution::default(), &ServerProfile::default()).unwrap_err();
         assert!(refusal.to_string().contains("no longer offered"), "{refusal}");
         assert!(!rebuilder.progress().0);
     }

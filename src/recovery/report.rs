@@ -97,7 +97,7 @@ impl Outline {
 impl Plan {
     /// Begins to watch the clusters that the plan takes for stopped.
     pub fn watch(&self) -> Watch {
-        Watch::new(self.choice.as_ref().map_or(&[], |choice| &choice.resolution.pulses))
+        Watch::new(self.choice.as_ref().map_or(&[], |choice| &choice.resolution.watermarks))
     }
 
     /// Whether the chosen side serves already, and nothing has to be decided.

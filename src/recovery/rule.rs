@@ -24,7 +24,7 @@
 
 use crate::proto::internal::Fork;
 use crate::proto::internal::fork::Consent;
-use crate::proto::recovery::{History, LogEnd, Standing};
+use crate::proto::recovery::{History, LogEnd, ServerProfile};
 use crate::raft::timeline::forks::are_related;
 
 #[cfg(test)]
@@ -66,7 +66,7 @@ pub(crate) struct Meeting {
 }
 
 impl Meeting {
-    pub fn with(other: &Standing, are_listed_together: bool) -> Meeting {
+    pub fn with(other: &ServerProfile, are_listed_together: bool) -> Meeting {
         // Only a server that names its voters has counted them.
         let has_majority = !other.voters.is_empty() && other.history.as_ref().is_some_and(|history| history.has_majority);
         Meeting { has_quorum: other.has_quorum || has_majority, are_listed_together }
@@ -139,10 +139,10 @@ pub(crate) fn successor_in_store<'a>(own: &History, ends: &'a [History]) -> Opti
 
 /// Describes a cluster that the `staged` one takes for lost, and that has a quorum. It may have returned during the recovery, or be hidden
 /// only from the operator.
-pub(crate) fn running_predecessor(staged: &History, others: &[Standing]) -> Option<String> {
+pub(crate) fn running_predecessor(staged: &History, others: &[ServerProfile]) -> Option<String> {
     let abandons =
-        |other: &&Standing| other.history.as_ref().is_some_and(|it| meet(staged, it, Meeting::with(other, false)) == Verdict::Abandon);
-    let Standing { cluster_id, name, .. } = others.iter().find(abandons)?;
+        |other: &&ServerProfile| other.history.as_ref().is_some_and(|it| meet(staged, it, Meeting::with(other, false)) == Verdict::Abandon);
+    let ServerProfile { cluster_id, name, .. } = others.iter().find(abandons)?;
     Some(format!("cluster {cluster_id:x} has a quorum at {name}"))
 }
 

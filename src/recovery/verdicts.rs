@@ -12,7 +12,7 @@ use super::lifecycle::Fate;
 use super::rule::{self, Loss, Meeting, Verdict};
 use crate::proto::Divergence;
 use crate::proto::recovery::confirmation::Cause;
-use crate::proto::recovery::{History, LogEnd, Rival, Standing, VerdictFile};
+use crate::proto::recovery::{History, LogEnd, Rival, ServerProfile, VerdictFile};
 use crate::util::environment;
 
 #[cfg(test)]
@@ -62,8 +62,8 @@ impl Verdicts {
     }
 
     /// The server's description of itself, without its name and its leader.
-    pub fn standing(&self) -> Standing {
-        Standing {
+    pub fn profile(&self) -> ServerProfile {
+        ServerProfile {
             cluster_id: self.file.cluster_id,
             history: self.history().map(History::with_separate),
             rivals: self.file.rivals.clone(),
@@ -71,12 +71,12 @@ impl Verdicts {
             member_id: self.file.member_id,
             is_running: self.is_running,
             voters: self.file.voters.clone(),
-            ..Standing::default()
+            ..ServerProfile::default()
         }
     }
 
     /// Applies the rule to a server of another cluster, and records a divergence.
-    pub fn judge(&mut self, other: &Standing, meeting: Meeting) -> Verdict {
+    pub fn judge(&mut self, other: &ServerProfile, meeting: Meeting) -> Verdict {
         let (Some(own), Some(theirs)) = (self.history(), &other.history) else { return Verdict::Apart };
         let verdict = rule::meet(&own, theirs, meeting);
         if let Verdict::Diverged { stops_writes } = verdict {
@@ -88,7 +88,7 @@ impl Verdicts {
 
     /// The addresses at which a rival may have servers, each with this cluster's voter there. A rival without a majority is not assumed
     /// to be at the addresses of this cluster's voters, unless it was met there.
-    fn servers_of(&self, rival: &Standing, has_majority: bool) -> BTreeMap<String, u64> {
+    fn servers_of(&self, rival: &ServerProfile, has_majority: bool) -> BTreeMap<String, u64> {
         // Without its voters, this server could not tell a new member from an old one.
         if self.file.voters.is_empty() {
             return BTreeMap::new();
@@ -115,7 +115,7 @@ impl Verdicts {
     }
 
     /// Takes over the verdicts of another server of this cluster, so that the whole cluster stops together.
-    pub fn adopt(&mut self, peer: &Standing) {
+    pub fn adopt(&mut self, peer: &ServerProfile) {
         let own = self.history().unwrap_or_default();
         for rival in &peer.rivals {
             // The peer may not have applied the end of the verdict yet.
@@ -209,7 +209,7 @@ impl Rival {
     }
 }
 
-impl Standing {
+impl ServerProfile {
     /// The effect of the rivals on the cluster, if it has any.
     pub(crate) fn divergence(&self) -> Option<Divergence> {
         let rival = self.rivals.iter().max_by_key(|rival| rival.stops_writes)?;

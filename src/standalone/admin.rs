@@ -15,7 +15,7 @@ use crate::net::channel::ChannelConnector;
 use crate::net::tls::Tls;
 use crate::proto::standalone::request::Order;
 use crate::proto::standalone::response::State;
-use crate::proto::standalone::{Request, Running, Seat, Shrink};
+use crate::proto::standalone::{Peer, Request, Running, Shrink};
 use crate::recovery::stall::StallTimer;
 
 mod recover;
@@ -37,9 +37,9 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(15);
 /// Access to the members in `initial-cluster`.
 pub struct ClusterAdmin {
     caller: Caller,
-    listed: Vec<Seat>,
+    listed: Vec<Peer>,
     /// The members of an earlier list, which are asked too.
-    previous: Vec<Seat>,
+    previous: Vec<Peer>,
 }
 
 impl ClusterAdmin {
@@ -60,14 +60,14 @@ impl ClusterAdmin {
     /// Asks the listed members, and the further members that those know.
     async fn survey(&self, order: Option<Order>) -> Vec<Answer> {
         let mut answers = self.caller.survey(&self.listed, order.clone()).await;
-        let urls: Vec<String> = self.listed.iter().chain(&self.previous).flat_map(|seat| seat.peer_urls.clone()).collect();
+        let urls: Vec<String> = self.listed.iter().chain(&self.previous).flat_map(|peer| peer.peer_urls.clone()).collect();
         decision::dismiss_strangers(&mut answers, &urls);
 
         let mut further = Vec::new();
-        let known = answers.iter().flat_map(|answer| answer.running().map_or(&answer.details.listed, |member| &member.seats));
-        for seat in known.chain(&self.previous) {
-            if !seat.is_among(&self.listed) && !seat.is_among(&further) {
-                further.push(seat.clone());
+        let known = answers.iter().flat_map(|answer| answer.running().map_or(&answer.details.listed, |member| &member.membership));
+        for peer in known.chain(&self.previous) {
+            if !peer.is_among(&self.listed) && !peer.is_among(&further) {
+                further.push(peer.clone());
             }
         }
         answers.extend(self.caller.survey(&further, order).await);
@@ -76,11 +76,11 @@ impl ClusterAdmin {
     }
 
     /// Refuses a list that has a member's name with another URL. That is a typing error, and no order to remove the member.
-    fn check_urls(&self, seats: &[Seat]) -> Result<(), String> {
-        for seat in seats.iter().filter(|seat| !seat.is_among(&self.listed)) {
-            if let Some(listed) = self.listed.iter().find(|listed| listed.name == seat.name && !listed.is_among(seats)) {
-                let [actual, given] = [seat, listed].map(|seat| seat.peer_urls.join(","));
-                return Err(format!("{} is a member at {actual}, not at {given}; correct initial-cluster", seat.name));
+    fn check_urls(&self, peers: &[Peer]) -> Result<(), String> {
+        for peer in peers.iter().filter(|peer| !peer.is_among(&self.listed)) {
+            if let Some(listed) = self.listed.iter().find(|listed| listed.name == peer.name && !listed.is_among(peers)) {
+                let [actual, given] = [peer, listed].map(|peer| peer.peer_urls.join(","));
+                return Err(format!("{} is a member at {actual}, not at {given}; correct initial-cluster", peer.name));
             }
         }
         Ok(())
@@ -101,7 +101,7 @@ impl ClusterAdmin {
     }
 
     /// Does the work of [`shrink`](Self::shrink), and notes in `barred` the members that it may have kept from joining.
-    async fn remove_unlisted(&self, allows_unreachable: bool, barred: &mut Vec<Seat>) -> Result<String, String> {
+    async fn remove_unlisted(&self, allows_unreachable: bool, barred: &mut Vec<Peer>) -> Result<String, String> {
         let order = |remove| Some(Order::Shrink(Shrink { listed: self.listed.clone(), remove }));
         let began = Instant::now();
         let mut stall = StallTimer::start(STALL_TIMEOUT);
@@ -110,7 +110,7 @@ impl ClusterAdmin {
         loop {
             let answers = self.survey(None).await;
             check_token(&answers)?;
-            if let Some(divergence) = answers.iter().find_map(|answer| answer.standing()?.divergence()) {
+            if let Some(divergence) = answers.iter().find_map(|answer| answer.profile()?.divergence()) {
                 return Err(format!("cannot shrink the cluster: {}; run `quorate cluster recover` first", divergence.reason));
             }
 
@@ -118,7 +118,7 @@ impl ClusterAdmin {
             let current = decision::holders(&answers).ok().and_then(|holders| Some(holders.first()?.1.cluster_id));
             let members = || {
                 let running = answers.iter().filter_map(Answer::running);
-                running.filter(|member| !member.seats.is_empty() && current.is_none_or(|id| id == member.cluster_id))
+                running.filter(|member| !member.membership.is_empty() && current.is_none_or(|id| id == member.cluster_id))
             };
             let newest = members().max_by_key(|member| (member.last_term, member.last_index));
 
@@ -134,8 +134,8 @@ impl ClusterAdmin {
             let allows_silence = allows_unreachable && !has_found_unlisted && answers.len() == self.listed.len();
 
             obstacle = if let Some(newest) = newest {
-                self.check_urls(&newest.seats)?;
-                let has_unlisted = newest.seats.iter().any(|seat| !seat.is_among(&self.listed));
+                self.check_urls(&newest.membership)?;
+                let has_unlisted = newest.membership.iter().any(|peer| !peer.is_among(&self.listed));
                 has_found_unlisted |= has_unlisted;
                 match (has_unlisted, has_found_unlisted) {
                     (false, false) => {
@@ -143,19 +143,21 @@ impl ClusterAdmin {
                         self.survey(order(false)).await;
                         return Ok("all members are listed; nothing was changed".into());
                     }
-                    (false, true) if newest.is_membership_committed => return Ok(format!("the members are now {}", names(&newest.seats))),
+                    (false, true) if newest.is_membership_committed => {
+                        return Ok(format!("the members are now {}", names(&newest.membership)));
+                    }
                     _ => {}
                 }
 
                 decision::holders(&answers)?;
-                let up = answers.iter().filter(|answer| answer.seat.is_among(&self.listed) && answer.running().is_some()).count();
+                let up = answers.iter().filter(|answer| answer.peer.is_among(&self.listed) && answer.running().is_some()).count();
                 match decision::leader(members()) {
                     Some(_) if up * 2 <= self.listed.len() => {
                         Some(format!("only {up} of the {} listed members are up and vote, which is no majority", self.listed.len()))
                     }
                     Some(leader) => {
                         if barred.is_empty() {
-                            barred.extend(answers.iter().flat_map(|answer| answer.details.listed.iter().chain([&answer.seat])).cloned());
+                            barred.extend(answers.iter().flat_map(|answer| answer.details.listed.iter().chain([&answer.peer])).cloned());
                         }
                         self.survey(order(false)).await;
                         self.caller.call(leader, order(true), STEP_TIMEOUT).await.err()
@@ -175,34 +177,34 @@ impl ClusterAdmin {
 }
 
 /// The steps that a shrink has yet to take, as a member sees them: to find a listed leader, and to begin and to commit each removal.
-fn remaining_steps(member: &Running, listed: &[Seat]) -> usize {
-    let has_listed_leader = member.seats.iter().any(|seat| seat.id == member.leader && seat.is_among(listed));
-    let unlisted = member.seats.iter().filter(|seat| !seat.is_among(listed)).count();
+fn remaining_steps(member: &Running, listed: &[Peer]) -> usize {
+    let has_listed_leader = member.membership.iter().any(|peer| peer.id == member.leader && peer.is_among(listed));
+    let unlisted = member.membership.iter().filter(|peer| !peer.is_among(listed)).count();
     usize::from(!has_listed_leader) + 2 * unlisted + usize::from(!member.is_membership_committed)
 }
 
 /// Fails if a member has refused the command's token. That member must not be taken for a lost one.
 fn check_token(answers: &[Answer]) -> Result<(), String> {
     // Beside a member with data that accepts the token, a process that refuses it is a stranger at a reused address.
-    if answers.iter().any(|answer| answer.standing().is_some()) {
+    if answers.iter().any(|answer| answer.profile().is_some()) {
         return Ok(());
     }
     match answers.iter().find(|answer| answer.state.as_ref().is_err_and(|why| why.contains(OTHER_TOKEN))) {
-        Some(answer) => Err(format!("{} refuses the command: {OTHER_TOKEN}", answer.seat.name)),
+        Some(answer) => Err(format!("{} refuses the command: {OTHER_TOKEN}", answer.peer.name)),
         None => Ok(()),
     }
 }
 
-fn names(seats: &[Seat]) -> String {
-    let name = |seat: &Seat| if seat.name.is_empty() { seat.peer_urls.join(",") } else { seat.name.clone() };
-    let mut names: Vec<_> = seats.iter().map(name).collect();
+fn names(peers: &[Peer]) -> String {
+    let name = |peer: &Peer| if peer.name.is_empty() { peer.peer_urls.join(",") } else { peer.name.clone() };
+    let mut names: Vec<_> = peers.iter().map(name).collect();
     names.sort();
     names.join(", ")
 }
 
 /// The reasons why members have not answered, to be appended to a message.
 fn failures(answers: &[Answer]) -> String {
-    answers.iter().filter_map(|answer| Some(format!("; {} does not answer ({})", answer.seat.name, answer.state.as_ref().err()?))).collect()
+    answers.iter().filter_map(|answer| Some(format!("; {} does not answer ({})", answer.peer.name, answer.state.as_ref().err()?))).collect()
 }
 
 #[cfg(test)]
@@ -212,12 +214,12 @@ mod tests {
     /// Whether a shrink to the first member stalls. Each state has the number of members, the leader, and whether the membership is
     /// committed, and lasts for most of the timeout.
     async fn stalls(states: &[(u64, u64, bool)]) -> bool {
-        let seats = |count| (1..=count).map(|id| Seat { id, peer_urls: vec![format!("http://m{id}")], ..Seat::default() }).collect();
-        let listed: Vec<Seat> = seats(1);
+        let peers = |count| (1..=count).map(|id| Peer { id, peer_urls: vec![format!("http://m{id}")], ..Peer::default() }).collect();
+        let listed: Vec<Peer> = peers(1);
 
         let mut stall = StallTimer::start(STALL_TIMEOUT);
         for &(members, leader, is_membership_committed) in states {
-            let member = Running { seats: seats(members), leader, is_membership_committed, ..Running::default() };
+            let member = Running { membership: peers(members), leader, is_membership_committed, ..Running::default() };
             stall.record(remaining_steps(&member, &listed));
             sleep(STALL_TIMEOUT * 3 / 4).await;
             if stall.is_stalled() {

@@ -1,9 +1,9 @@
 //! The rules of `initial-cluster-state=auto`, as functions of the other members' answers.
 
 use super::peers::Answer;
-use crate::proto::recovery::{History, Standing};
+use crate::proto::recovery::{History, ServerProfile};
 use crate::proto::standalone::response::State;
-use crate::proto::standalone::{Empty, Running, Seat};
+use crate::proto::standalone::{Empty, Peer, Running};
 use crate::raft::timeline::forks::are_related;
 use crate::recovery::rule;
 use crate::util::environment::{Fault, has_fault};
@@ -17,13 +17,13 @@ pub(super) const RECOVER: &str = "if a majority of the members is lost for good,
 /// The next step of a member without usable data.
 #[derive(Debug, PartialEq)]
 pub(super) enum Step {
-    /// Take the seat that a new cluster holds for this member's ticket.
+    /// Become the member that a new cluster lists under this process's reserved id.
     Claim {
         cluster_id: u64,
-        ticket: u64,
+        reserved_id: u64,
     },
-    /// Ask this leader for a seat.
-    Join(Seat),
+    /// Ask this leader to add this member.
+    Join(Peer),
     /// Create a cluster of all listed members.
     Bootstrap,
     Wait(String),
@@ -40,16 +40,16 @@ pub(super) fn next_step(name: &str, own: Option<&Empty>, answers: &[Answer]) -> 
         running.filter(|member| holders.iter().all(|(_, holder)| holder.cluster_id == member.cluster_id))
     };
 
-    if let Some(&Empty { ticket, .. }) = own
-        && let Some(member) = members().find(|member| member.seats.iter().any(|seat| seat.id == ticket))
+    if let Some(&Empty { reserved_id, .. }) = own
+        && let Some(member) = members().find(|member| member.membership.iter().any(|peer| peer.id == reserved_id))
     {
-        return Step::Claim { cluster_id: member.cluster_id, ticket };
+        return Step::Claim { cluster_id: member.cluster_id, reserved_id };
     }
     if let Some(leader) = leader(members()) {
         return Step::Join(leader.clone());
     }
-    if let Some((seat, holder)) = holders.first() {
-        return Step::Wait(format!("{} has the data of cluster {:x}, which has no leader; {RECOVER}", seat.name, holder.cluster_id));
+    if let Some((peer, holder)) = holders.first() {
+        return Step::Wait(format!("{} has the data of cluster {:x}, which has no leader; {RECOVER}", peer.name, holder.cluster_id));
     }
 
     let Some(own) = own else { return Step::Wait(format!("no cluster answers, and {}", has_former_data(name))) };
@@ -59,7 +59,7 @@ pub(super) fn next_step(name: &str, own: Option<&Empty>, answers: &[Answer]) -> 
     }
 
     let empty = answers.iter().filter_map(|answer| match &answer.state {
-        Ok(State::Empty(empty)) => Some((answer.seat.name.as_str(), &empty.reason)),
+        Ok(State::Empty(empty)) => Some((answer.peer.name.as_str(), &empty.reason)),
         _ => None,
     });
     match empty.min() {
@@ -74,14 +74,14 @@ pub(super) fn next_step(name: &str, own: Option<&Empty>, answers: &[Answer]) -> 
 /// cluster grows, it has to have the name that the caller lists for it.
 pub(super) fn dismiss_strangers(answers: &mut [Answer], urls: &[String]) {
     let family =
-        |standing: Standing| -> Vec<u64> { standing.history.iter().flat_map(History::family).chain([standing.cluster_id]).collect() };
-    let familiar: Vec<u64> = answers.iter().filter(|answer| answer.lists(urls)).filter_map(Answer::standing).flat_map(family).collect();
+        |profile: ServerProfile| -> Vec<u64> { profile.history.iter().flat_map(History::family).chain([profile.cluster_id]).collect() };
+    let familiar: Vec<u64> = answers.iter().filter(|answer| answer.lists(urls)).filter_map(Answer::profile).flat_map(family).collect();
 
     for answer in answers {
-        let Some(standing) = answer.standing().filter(|_| !answer.lists(urls)) else { continue };
+        let Some(profile) = answer.profile().filter(|_| !answer.lists(urls)) else { continue };
         let belongs = match familiar[..] {
-            [] => standing.name.is_empty() || standing.name == answer.seat.name,
-            _ => are_related(family(standing), familiar.iter().copied()),
+            [] => profile.name.is_empty() || profile.name == answer.peer.name,
+            _ => are_related(family(profile), familiar.iter().copied()),
         };
         if !belongs {
             answer.dismiss("a member of another cluster, with another initial-cluster, has that address");
@@ -90,7 +90,7 @@ pub(super) fn dismiss_strangers(answers: &mut [Answer], urls: &[String]) {
 }
 
 /// Why an answer rules out a new cluster, if it does.
-fn obstacle(own: &Empty, Answer { seat: Seat { name, .. }, state, .. }: &Answer) -> Option<String> {
+fn obstacle(own: &Empty, Answer { peer: Peer { name, .. }, state, .. }: &Answer) -> Option<String> {
     Some(match state {
         Ok(State::Empty(other)) if other.settings == own.settings => return None,
         Ok(State::Empty(_)) => {
@@ -114,26 +114,26 @@ fn has_former_data(name: &str) -> String {
 ///
 /// # Errors
 /// A description of the conflict, if they belong to more than one cluster.
-pub(super) fn holders(answers: &[Answer]) -> Result<Vec<(&Seat, &Running)>, String> {
-    let running = answers.iter().filter_map(|answer| Some((&answer.seat, answer.running()?)));
+pub(super) fn holders(answers: &[Answer]) -> Result<Vec<(&Peer, &Running)>, String> {
+    let running = answers.iter().filter_map(|answer| Some((&answer.peer, answer.running()?)));
     let holders: Vec<_> = running.filter(|(_, member)| !member.is_blank && !has_successor(member.cluster_id, answers)).collect();
     if holders.windows(2).all(|pair| pair[0].1.cluster_id == pair[1].1.cluster_id) {
         return Ok(holders);
     }
 
-    let clusters: Vec<_> = holders.iter().map(|(seat, member)| format!("{} to {:x}", seat.name, member.cluster_id)).collect();
+    let clusters: Vec<_> = holders.iter().map(|(peer, member)| format!("{} to {:x}", peer.name, member.cluster_id)).collect();
     Err(format!("the members belong to unrelated clusters ({}): `quorate cluster recover` shows the sides", clusters.join(", ")))
 }
 
 /// The leader according to the most current of `members` that has one.
-pub(super) fn leader<'a>(members: impl Iterator<Item = &'a Running>) -> Option<&'a Seat> {
+pub(super) fn leader<'a>(members: impl Iterator<Item = &'a Running>) -> Option<&'a Peer> {
     let member = members.filter(|member| member.leader != 0).max_by_key(|member| (member.last_term, member.last_index))?;
-    member.seats.iter().find(|seat| seat.id == member.leader)
+    member.membership.iter().find(|peer| peer.id == member.leader)
 }
 
 /// Whether a running cluster takes the place of this one. It does not count before it has had a leader, since it may never form.
 fn has_successor(cluster_id: u64, answers: &[Answer]) -> bool {
-    let histories = answers.iter().filter(|answer| answer.running().is_some()).filter_map(|answer| answer.standing()?.history);
+    let histories = answers.iter().filter(|answer| answer.running().is_some()).filter_map(|answer| answer.profile()?.history);
     let (own, others): (Vec<_>, Vec<_>) = histories.partition(|history| history.cluster_id == cluster_id);
     !own.is_empty() && others.iter().any(|other| other.has_served() && own.iter().all(|own| rule::succeeds(other, own)))
 }
@@ -157,13 +157,13 @@ pub(super) fn is_stranded(own: &Running, answers: &[Answer]) -> bool {
         return false;
     }
 
-    let present: Vec<u64> = peers.iter().map(|peer| peer.member_id).chain(answers.iter().filter_map(Answer::ticket)).collect();
-    !peers.iter().any(|peer| has_majority(&peer.seats, &present))
+    let present: Vec<u64> = peers.iter().map(|peer| peer.member_id).chain(answers.iter().filter_map(Answer::reserved_id)).collect();
+    !peers.iter().any(|peer| has_majority(&peer.membership, &present))
 }
 
-fn has_majority(seats: &[Seat], present: &[u64]) -> bool {
-    let voters = || seats.iter().filter(|seat| seat.votes);
-    voters().filter(|seat| present.contains(&seat.id)).count() * 2 > voters().count()
+fn has_majority(peers: &[Peer], present: &[u64]) -> bool {
+    let voters = || peers.iter().filter(|peer| peer.votes);
+    voters().filter(|peer| present.contains(&peer.id)).count() * 2 > voters().count()
 }
 
 /// Why a cluster has not lost its quorum, if the answers show that.
@@ -171,7 +171,7 @@ pub(super) fn evidence_of_quorum(cluster_id: u64, answers: &[Answer]) -> Option<
     let peers: Vec<_> = answers.iter().filter_map(Answer::running).filter(|peer| peer.cluster_id == cluster_id).collect();
     let newest = peers.iter().max_by_key(|peer| (peer.last_term, peer.last_index))?;
     let present: Vec<u64> = peers.iter().map(|peer| peer.member_id).collect();
-    if has_majority(&newest.seats, &present) {
+    if has_majority(&newest.membership, &present) {
         return Some("the cluster has not lost its quorum: a majority of its members answers");
     }
     let has_leader = peers.iter().any(|peer| peer.leader != 0);

@@ -25,7 +25,7 @@ const RETRY: Duration = Duration::from_millis(100);
 
 /// Returns when a new member may serve clients.
 pub(super) async fn complete(member: &Member, password: Option<&Password>) {
-    while !has_seat(member) {
+    while !is_in_membership(member) {
         sleep(RETRY).await;
     }
 
@@ -54,7 +54,7 @@ pub(super) async fn catch_up(member: &Member) {
 }
 
 /// Whether the member votes, and the others know its directory.
-fn has_seat(member: &Member) -> bool {
+fn is_in_membership(member: &Member) -> bool {
     let (_, members) = member.membership.members();
     members.get(&member.identity.member_id).is_some_and(|own| own.votes && (own.published || members.len() == 1))
 }

@@ -12,17 +12,17 @@ use super::decision::{self, RECOVER, Step};
 use super::directory::{self, Content};
 use super::meeting::{self, Visitor};
 use super::peers::{Answer, Caller, listed};
-use super::port::{Phase, Port, describe, seats};
+use super::port::{Phase, Port, describe, membership_of};
 use super::{first_start, restore, root_password};
 use crate::backup::{Backups, Finding, StoreSurvey};
 use crate::config::{ClusterState, Config, Password, StandaloneOptions};
 use crate::error::{Error, Result};
 use crate::member::Member;
 use crate::net::channel::ChannelConnector;
-use crate::proto::recovery::Standing;
+use crate::proto::recovery::ServerProfile;
 use crate::proto::standalone::request::Order;
 use crate::proto::standalone::response::State;
-use crate::proto::standalone::{Join, Reserve, Response, Seat};
+use crate::proto::standalone::{Join, Peer, Reserve, Response};
 use crate::recovery::arbiter::Arbiter;
 use crate::recovery::lifecycle::{Facts, Obstacle, Peers, Step as DataStep, Subject};
 use crate::recovery::{blocking, rebuild};
@@ -70,10 +70,10 @@ pub(crate) struct Lifecycle<'a, M> {
     pub machine: M,
 }
 
-/// The outcome of an attempt to get a seat.
+/// The outcome of an attempt to become a member.
 enum Attempt {
     /// The directory has a member. If that bootstraps its cluster, these are the ids of all members, by name.
-    Seated(BTreeMap<String, u64>),
+    Admitted(BTreeMap<String, u64>),
     /// Try again after this delay.
     Wait(String, Duration),
 }
@@ -106,12 +106,12 @@ impl<M: Machine> Lifecycle<'_, M> {
         let stop = self.stop;
         loop {
             let Some(member_ids) = stop.run_until_cancelled(Box::pin(self.prepare(password.is_some()))).await else { return Ok(()) };
-            let standing = self.port.standing();
-            let divergence = standing.as_ref().and_then(Standing::divergence);
+            let profile = self.port.profile();
+            let divergence = profile.as_ref().and_then(ServerProfile::divergence);
             let config = Config {
                 member_ids: member_ids?,
                 divergence,
-                has_arbiter: standing.is_some(),
+                has_arbiter: profile.is_some(),
                 is_auto: self.options.is_auto,
                 ..self.config.clone()
             };
@@ -126,8 +126,8 @@ impl<M: Machine> Lifecycle<'_, M> {
     }
 
     /// The other listed members.
-    fn others(&self) -> Vec<Seat> {
-        listed(self.config).into_iter().filter(|seat| seat.name != self.config.name).collect()
+    fn others(&self) -> Vec<Peer> {
+        listed(self.config).into_iter().filter(|peer| peer.name != self.config.name).collect()
     }
 
     /// Publishes why the member does not serve. Returns whether the reason is new.
@@ -138,12 +138,12 @@ impl<M: Machine> Lifecycle<'_, M> {
 
     // ---- Without a server
 
-    /// Returns when the server can be started on the directory, with the ids of [`Attempt::Seated`].
+    /// Returns when the server can be started on the directory, with the ids of [`Attempt::Admitted`].
     async fn prepare(&mut self, has_password: bool) -> Result<BTreeMap<String, u64>> {
         let config = self.config;
         if self.options.is_auto {
             self.port.rebuilder.sources.open().await;
-            return self.find_seat().await;
+            return self.find_cluster().await;
         }
 
         when_unlocked(|| directory::install_recovered(config)).await?;
@@ -154,7 +154,7 @@ impl<M: Machine> Lifecycle<'_, M> {
         Ok(BTreeMap::new())
     }
 
-    async fn find_seat(&mut self) -> Result<BTreeMap<String, u64>> {
+    async fn find_cluster(&mut self) -> Result<BTreeMap<String, u64>> {
         if when_unlocked(|| directory::read(self.config)).await? == Content::Etcd {
             return Ok(BTreeMap::new());
         }
@@ -164,7 +164,7 @@ impl<M: Machine> Lifecycle<'_, M> {
         let mut logged_at = Instant::now();
         loop {
             let (reason, delay) = match self.attempt(&caller, &mut store).await {
-                Ok(Attempt::Seated(member_ids)) => return Ok(member_ids),
+                Ok(Attempt::Admitted(member_ids)) => return Ok(member_ids),
                 Ok(Attempt::Wait(reason, delay)) => (reason, delay),
                 // The operator may be restoring a backup into the directory.
                 Err(error @ Error::Locked { .. }) => {
@@ -195,7 +195,7 @@ impl<M: Machine> Lifecycle<'_, M> {
             Content::Member(_) if self.port.is_held() => {}
             Content::Member(_) | Content::Etcd => self.port.enter(Phase::Starting),
             Content::Removed => self.port.enter(Phase::Removed),
-            Content::Empty if self.port.empty().is_none() => self.port.enter(Phase::Empty { ticket: 0 }),
+            Content::Empty if self.port.empty().is_none() => self.port.enter(Phase::Empty { reserved_id: 0 }),
             Content::Empty => {}
         }
         Ok(content)
@@ -203,7 +203,7 @@ impl<M: Machine> Lifecycle<'_, M> {
 
     async fn attempt(&self, caller: &Caller, store: &mut Option<StoreSurvey>) -> Result<Attempt> {
         match self.publish_content()? {
-            Content::Etcd => return Ok(Attempt::Seated(BTreeMap::new())),
+            Content::Etcd => return Ok(Attempt::Admitted(BTreeMap::new())),
             Content::Member(identity) => return self.resume(caller, &identity).await,
             Content::Empty | Content::Removed => self.config.validate_bootstrap()?,
         }
@@ -217,7 +217,7 @@ impl<M: Machine> Lifecycle<'_, M> {
 
         match decision::next_step(&self.config.name, self.port.empty().as_ref(), &answers) {
             Step::Wait(reason) => Ok(Attempt::wait(reason)),
-            Step::Claim { cluster_id, ticket } if self.port.claim(ticket) => self.take_seat(cluster_id, ticket),
+            Step::Claim { cluster_id, reserved_id } if self.port.claim(reserved_id) => self.become_member(cluster_id, reserved_id),
             Step::Claim { .. } => Ok(Attempt::wait("another bootstrap has begun")),
             Step::Join(leader) => self.join(caller, &leader).await,
             Step::Bootstrap => self.bootstrap(caller, store).await,
@@ -239,7 +239,7 @@ impl<M: Machine> Lifecycle<'_, M> {
         let peers = async {
             let answers =
                 Visitor { arbiter: &arbiter, connector: &caller.connector, member_id, port: self.port }.meet(&self.others()).await;
-            let has_leader = answers.iter().filter_map(Answer::standing).any(|peer| peer.cluster_id == cluster_id && peer.has_quorum);
+            let has_leader = answers.iter().filter_map(Answer::profile).any(|peer| peer.cluster_id == cluster_id && peer.has_quorum);
             Peers { is_removed: decision::is_removed(cluster_id, &answers), has_leader, ..Peers::default() }
         };
         let step = arbiter.decide(Facts { obstacle, ..Facts::new(Subject::Member) }, peers).await;
@@ -250,7 +250,7 @@ impl<M: Machine> Lifecycle<'_, M> {
         }
         let held = match step {
             DataStep::SetAside(reason) => {
-                if !arbiter.standing().abandoned.is_empty() {
+                if !arbiter.profile().abandoned.is_empty() {
                     // The operator's command may still be waiting for the new cluster.
                     self.port.rebuilder.finish(Some(reason.clone()));
                 }
@@ -260,46 +260,46 @@ impl<M: Machine> Lifecycle<'_, M> {
             }
             DataStep::Wait(delay, reason) => Attempt::Wait(reason, delay),
             DataStep::Fail(reason) => Attempt::Wait(reason, RUNNING_POLL),
-            DataStep::Start => return Ok(Attempt::Seated(BTreeMap::new())),
+            DataStep::Start => return Ok(Attempt::Admitted(BTreeMap::new())),
             step => return Err(Error::Failed(format!("a member cannot take the step {step:?}"))),
         };
         self.port.enter(Phase::Held);
         Ok(held)
     }
 
-    async fn join(&self, caller: &Caller, leader: &Seat) -> Result<Attempt> {
+    async fn join(&self, caller: &Caller, leader: &Peer) -> Result<Attempt> {
         let attempt = environment::random();
         self.port.enter(Phase::Joining { attempt });
 
-        let Seat { name, peer_urls, .. } = listed(self.config).into_iter().find(|seat| seat.name == self.config.name).unwrap_or_default();
+        let Peer { name, peer_urls, .. } = listed(self.config).into_iter().find(|peer| peer.name == self.config.name).unwrap_or_default();
         let token = self.config.initial_cluster_token.clone();
         let limit = Duration::from_millis(self.config.election_timeout_ms) * JOIN_TIMEOUTS;
         match caller.call(leader, Some(Order::Join(Join { name, peer_urls, attempt, token })), limit).await {
-            Ok(Response { state: Some(State::Running(leader)), added, standing, .. }) => {
-                let seated = self.take_seat(leader.cluster_id, added)?;
+            Ok(Response { state: Some(State::Running(leader)), added, profile, .. }) => {
+                let admitted = self.become_member(leader.cluster_id, added)?;
                 // A cluster that has diverged must take no write through its new member either.
                 self.publish_content()?;
-                if let (Some(arbiter), Some(standing)) = (self.port.arbiter(), standing) {
-                    arbiter.meet(&standing, true).await;
+                if let (Some(arbiter), Some(profile)) = (self.port.arbiter(), profile) {
+                    arbiter.meet(&profile, true).await;
                 }
-                Ok(seated)
+                Ok(admitted)
             }
             Ok(_) => Ok(Attempt::wait("the leader has stopped")),
             Err(why) => Ok(Attempt::wait(format!("cannot join through {} yet: {why}", leader.name))),
         }
     }
 
-    fn take_seat(&self, cluster_id: u64, member_id: u64) -> Result<Attempt> {
+    fn become_member(&self, cluster_id: u64, member_id: u64) -> Result<Attempt> {
         tracing::info!(cluster = %format_args!("{cluster_id:x}"), member = %format_args!("{member_id:x}"), "joining the cluster");
         let incarnation = environment::random().max(1);
         directory::create(self.config, Identity { cluster_id, member_id, name: self.config.name.clone(), joined: true, incarnation })?;
-        Ok(Attempt::Seated(BTreeMap::new()))
+        Ok(Attempt::Admitted(BTreeMap::new()))
     }
 
     /// Creates a cluster of all listed members, empty or from the backup store.
     async fn bootstrap(&self, caller: &Caller, store: &mut Option<StoreSurvey>) -> Result<Attempt> {
         if self.options.restores && store.is_none() {
-            let own_urls = listed(self.config).into_iter().flat_map(|seat| seat.peer_urls).collect();
+            let own_urls = listed(self.config).into_iter().flat_map(|peer| peer.peer_urls).collect();
             store.insert(StoreSurvey::new(&self.options.backup, own_urls)?).seen_running = directory::seen_running(self.config);
         }
         let point = match store {
@@ -315,7 +315,7 @@ impl<M: Machine> Lifecycle<'_, M> {
         };
 
         // The store may have taken long to answer, so the members are asked last.
-        let Some(member_ids) = self.collect_tickets(caller).await? else { return Ok(Attempt::wait("a member has changed its state")) };
+        let Some(member_ids) = self.reserve_ids(caller).await? else { return Ok(Attempt::wait("a member has changed its state")) };
         self.port.enter(Phase::Starting);
         let config = Config { member_ids, ..self.config.clone() };
 
@@ -333,22 +333,25 @@ impl<M: Machine> Lifecycle<'_, M> {
         tracing::info!("all members are empty: bootstrapping a new cluster");
         let identity = bootstrap_identity(&config, &[], IdScheme::Sha1)?;
         directory::create(&config, Identity { incarnation: environment::random().max(1), ..identity })?;
-        Ok(Attempt::Seated(config.member_ids))
+        Ok(Attempt::Admitted(config.member_ids))
     }
 
-    /// Returns a new [ticket](super#tickets) of each member, if all were empty at one moment.
-    async fn collect_tickets(&self, caller: &Caller) -> Result<Option<BTreeMap<String, u64>>> {
+    /// Returns a new [reserved id](super#reserved-ids) of each member, if all were empty at one moment.
+    async fn reserve_ids(&self, caller: &Caller) -> Result<Option<BTreeMap<String, u64>>> {
         let others = self.others();
         let drawn = caller.survey(&others, Some(Order::Reserve(Reserve {}))).await;
         let confirmed = caller.survey(&others, None).await;
         self.publish_content()?;
 
         let are_empty = |answers: &[Answer]| decision::next_step(&self.config.name, self.port.empty().as_ref(), answers) == Step::Bootstrap;
-        if !are_empty(&drawn) || !are_empty(&confirmed) || !drawn.iter().map(Answer::ticket).eq(confirmed.iter().map(Answer::ticket)) {
+        if !are_empty(&drawn)
+            || !are_empty(&confirmed)
+            || !drawn.iter().map(Answer::reserved_id).eq(confirmed.iter().map(Answer::reserved_id))
+        {
             return Ok(None);
         }
-        let tickets = drawn.iter().filter_map(|answer| Some((answer.seat.name.clone(), answer.ticket()?)));
-        Ok(Some(tickets.chain([(self.config.name.clone(), environment::random().max(1))]).collect()))
+        let reserved_ids = drawn.iter().filter_map(|answer| Some((answer.peer.name.clone(), answer.reserved_id()?)));
+        Ok(Some(reserved_ids.chain([(self.config.name.clone(), environment::random().max(1))]).collect()))
     }
 
     // ---- With a server
@@ -442,7 +445,7 @@ impl<M: Machine> Lifecycle<'_, M> {
             let sources = &self.port.rebuilder.sources;
             sources.find_tails().await;
             loop {
-                member.controls().set_writes_set_aside(arbiter.standing().history.and_then(|own| sources.unacknowledged_tails(&own)));
+                member.controls().set_writes_set_aside(arbiter.profile().history.and_then(|own| sources.unacknowledged_tails(&own)));
                 sleep(RUNNING_POLL).await;
             }
         };
@@ -466,13 +469,13 @@ impl<M: Machine> Lifecycle<'_, M> {
         let mut logged_at = Instant::now();
         loop {
             sleep(RUNNING_POLL).await;
-            let mut peers = seats(member);
-            peers.retain(|seat| seat.id != member_id);
-            let unknown: Vec<_> = self.others().into_iter().filter(|seat| !seat.is_among(&peers)).collect();
+            let mut peers = membership_of(member);
+            peers.retain(|peer| peer.id != member_id);
+            let unknown: Vec<_> = self.others().into_iter().filter(|peer| !peer.is_among(&peers)).collect();
             if member.leadership.has_leader() {
                 logged_at = Instant::now();
                 if member.controls().divergence().is_none() {
-                    peers.retain(|seat| !member.transport().get(seat.id).is_some_and(|link| link.is_connected()));
+                    peers.retain(|peer| !member.transport().get(peer.id).is_some_and(|link| link.is_connected()));
                 }
             }
             peers.extend(unknown);
@@ -484,7 +487,7 @@ impl<M: Machine> Lifecycle<'_, M> {
             }
 
             let own = describe(member);
-            let has_asked_all = self.others().iter().all(|seat| seat.is_among(&peers));
+            let has_asked_all = self.others().iter().all(|peer| peer.is_among(&peers));
             if own.leader == 0 && has_asked_all && decision::is_stranded(&own, &answers) {
                 return End::Stranded;
             }
@@ -501,8 +504,8 @@ impl<M: Machine> Lifecycle<'_, M> {
         let caller = self.port.caller(self.machine.listen().await?);
         self.show("building a new cluster");
 
-        let seats = self.others();
-        let others = Box::pin(async move { caller.survey(&seats, None).await.iter().filter_map(Answer::standing).collect() });
+        let peers = self.others();
+        let others = Box::pin(async move { caller.survey(&peers, None).await.iter().filter_map(Answer::profile).collect() });
         let staging = Arc::new(restore::MemberStaging(self.config.clone()));
         if self.port.rebuilder.stage(order, staging, self.port.arbiter().as_deref(), others).await {
             let config = self.config.clone();

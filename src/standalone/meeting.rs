@@ -1,6 +1,6 @@
 //! Compares a member's cluster with its list: before each start, and then for as long as a listed member is not a connected peer.
 //!
-//! Each call carries the caller's standing, and each response that of the receiver, so both apply the [rule](crate::recovery::rule). A
+//! Each call carries the caller's profile, and each response that of the receiver, so both apply the [rule](crate::recovery::rule). A
 //! member with another token counts as silent. One with the same token belongs to the deployment if each lists the other, or by a claim.
 
 use super::directory;
@@ -10,7 +10,7 @@ use crate::backup;
 use crate::config::Config;
 use crate::error::Result;
 use crate::net::channel::ChannelConnector;
-use crate::proto::standalone::{Request, Seat};
+use crate::proto::standalone::{Peer, Request};
 use crate::recovery::arbiter::Arbiter;
 use crate::recovery::blocking;
 
@@ -23,30 +23,30 @@ pub(super) struct Visitor<'a> {
 }
 
 impl Visitor<'_> {
-    /// Asks the processes at `seats`, and applies the rule to each.
-    pub async fn meet(&self, seats: &[Seat]) -> Vec<Answer> {
-        let has_majority = || self.arbiter.standing().history.map(|history| history.has_majority);
+    /// Asks the `peers`, and applies the rule to each.
+    pub async fn meet(&self, peers: &[Peer]) -> Vec<Answer> {
+        let has_majority = || self.arbiter.profile().history.map(|history| history.has_majority);
         let told = has_majority();
-        let answers = self.visit(seats).await;
+        let answers = self.visit(peers).await;
 
         // A stopped member reads its history only once it meets another cluster, and counts its peers only once they answer. The other
         // cluster needs both before this member serves.
-        if told == has_majority() { answers } else { self.visit(seats).await }
+        if told == has_majority() { answers } else { self.visit(peers).await }
     }
 
-    async fn visit(&self, seats: &[Seat]) -> Vec<Answer> {
-        let own = self.arbiter.standing();
+    async fn visit(&self, peers: &[Peer]) -> Vec<Answer> {
+        let own = self.arbiter.profile();
         let cluster_id = own.cluster_id;
         let mut caller = self.port.caller(self.connector.clone());
         caller.sender =
-            Request { member_id: self.member_id, standing: Some(own), caller_urls: self.port.peer_urls.clone(), ..caller.sender };
-        let answers = caller.survey(seats, None).await;
+            Request { member_id: self.member_id, profile: Some(own), caller_urls: self.port.peer_urls.clone(), ..caller.sender };
+        let answers = caller.survey(peers, None).await;
 
         // The peers come first, because they count towards the quorum, and their verdicts have evidence that this member may lack.
-        let mut met: Vec<_> = answers.iter().filter_map(|answer| Some((answer.standing()?, answer.lists(&self.port.peer_urls)))).collect();
-        met.sort_by_key(|(standing, _)| standing.cluster_id != cluster_id);
-        for (standing, lists_this_member) in met {
-            self.arbiter.meet(&standing, lists_this_member).await;
+        let mut met: Vec<_> = answers.iter().filter_map(|answer| Some((answer.profile()?, answer.lists(&self.port.peer_urls)))).collect();
+        met.sort_by_key(|(profile, _)| profile.cluster_id != cluster_id);
+        for (profile, lists_this_member) in met {
+            self.arbiter.meet(&profile, lists_this_member).await;
         }
         answers
     }
@@ -56,7 +56,7 @@ impl Visitor<'_> {
 /// common with the settings. Such a member would dial the original's peers.
 pub(super) async fn is_copy(config: &Config, member_id: u64, peer_urls: &[String]) -> Result<bool> {
     let advertised = config.initial_advertise_peer_urls.iter().map(ToString::to_string);
-    let configured: Vec<String> = listed(config).into_iter().flat_map(|seat| seat.peer_urls).chain(advertised).collect();
+    let configured: Vec<String> = listed(config).into_iter().flat_map(|peer| peer.peer_urls).chain(advertised).collect();
 
     // The scheme changes during a move to TLS.
     let address = |url: &String| url.rsplit("://").next().map(str::to_ascii_lowercase);

@@ -9,11 +9,11 @@ use tonic::Code;
 use crate::config::{Config, Url};
 use crate::net::channel::ChannelConnector;
 use crate::net::channel::peer::PeerChannel;
-use crate::proto::recovery::Standing;
+use crate::proto::recovery::ServerProfile;
 use crate::proto::standalone::request::Order;
 use crate::proto::standalone::response::State;
 use crate::proto::standalone::standalone_client::StandaloneClient;
-use crate::proto::standalone::{Request, Response, Running, Seat};
+use crate::proto::standalone::{Peer, Request, Response, Running};
 use crate::util::tasks::join_few;
 
 /// How long a process may take to report its state.
@@ -22,74 +22,74 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
 /// The state of the process at a member's URLs, or the reason why it is unknown.
 #[derive(Clone, Debug)]
 pub(super) struct Answer {
-    pub seat: Seat,
+    pub peer: Peer,
     pub state: Result<State, String>,
     /// The rest of the response.
     pub details: Response,
 }
 
 impl Answer {
-    pub fn new(seat: &Seat, response: Result<Response, String>) -> Answer {
+    pub fn new(peer: &Peer, response: Result<Response, String>) -> Answer {
         let (state, details) = match response {
             Ok(mut response) => (response.state.take().ok_or_else(|| "its state is unknown to this release".into()), response),
             Err(why) => (Err(why), Response::default()),
         };
-        Answer { seat: seat.clone(), state, details }
+        Answer { peer: peer.clone(), state, details }
     }
 
-    /// The standing of a member with data. One of release 0.1.4, or without `auto`, sends only the clusters that its own replaces.
-    pub fn standing(&self) -> Option<Standing> {
-        self.details.standing.clone().or_else(|| {
+    /// The profile of a member with data. One of release 0.1.4, or without `auto`, sends only the clusters that its own replaces.
+    pub fn profile(&self) -> Option<ServerProfile> {
+        self.details.profile.clone().or_else(|| {
             let member = self.running().filter(|member| !member.is_blank)?;
-            Some(Standing::assumed(member.cluster_id, &self.seat.name, &member.predecessors, member.leader != 0))
+            Some(ServerProfile::assumed(member.cluster_id, &self.peer.name, &member.predecessors, member.leader != 0))
         })
     }
 
     /// Whether the process has one of these URLs in its list or its membership, apart from its own.
     pub fn lists(&self, urls: &[String]) -> bool {
-        let members = self.running().into_iter().flat_map(|member| &member.seats);
-        self.details.listed.iter().chain(members).any(|seat| seat.is_at(urls) && !seat.is_at(&self.seat.peer_urls))
+        let members = self.running().into_iter().flat_map(|member| &member.membership);
+        self.details.listed.iter().chain(members).any(|peer| peer.is_at(urls) && !peer.is_at(&self.peer.peer_urls))
     }
 
     /// Makes the process count as an address at which nobody answers.
     pub fn dismiss(&mut self, reason: &str) {
-        *self = Answer::new(&self.seat, Err(reason.into()));
+        *self = Answer::new(&self.peer, Err(reason.into()));
     }
 
     pub fn running(&self) -> Option<&Running> {
         if let Ok(State::Running(running)) = &self.state { Some(running) } else { None }
     }
 
-    /// The ticket of an empty process, if it has drawn one.
-    pub fn ticket(&self) -> Option<u64> {
+    /// The reserved id of an empty process, if it has one.
+    pub fn reserved_id(&self) -> Option<u64> {
         match &self.state {
-            Ok(State::Empty(empty)) if empty.ticket != 0 => Some(empty.ticket),
+            Ok(State::Empty(empty)) if empty.reserved_id != 0 => Some(empty.reserved_id),
             _ => None,
         }
     }
 }
 
-impl Seat {
+impl Peer {
     pub(super) fn is_at(&self, urls: &[String]) -> bool {
         self.peer_urls.iter().any(|url| urls.contains(url))
     }
 
-    pub(super) fn is_among(&self, seats: &[Seat]) -> bool {
-        seats.iter().any(|seat| self.is_at(&seat.peer_urls))
+    pub(super) fn is_among(&self, peers: &[Peer]) -> bool {
+        peers.iter().any(|peer| self.is_at(&peer.peer_urls))
     }
 }
 
 /// The members in `initial-cluster`, sorted by name; only this one if there is no list.
-pub(super) fn listed(config: &Config) -> Vec<Seat> {
+pub(super) fn listed(config: &Config) -> Vec<Peer> {
     let mut members = config.initial_members().unwrap_or_default();
     if members.is_empty() {
         members.push((config.name.clone(), config.advertised_peer_urls(&config.listen_peer_urls)));
     }
-    members.into_iter().map(|(name, urls)| Seat { name, peer_urls: urls.iter().map(Url::to_string).collect(), ..Seat::default() }).collect()
+    members.into_iter().map(|(name, urls)| Peer { name, peer_urls: urls.iter().map(Url::to_string).collect(), ..Peer::default() }).collect()
 }
 
 /// Whether the tokens of two processes show that they belong to different deployments. The members of one cluster may differ in them.
-pub(super) fn is_stranger(own: Option<&Standing>, theirs: &Standing, token_digests: [u64; 2]) -> bool {
+pub(super) fn is_stranger(own: Option<&ServerProfile>, theirs: &ServerProfile, token_digests: [u64; 2]) -> bool {
     let is_peer = own.is_some_and(|own| own.cluster_id == theirs.cluster_id);
     !is_peer && !token_digests.contains(&0) && token_digests[0] != token_digests[1]
 }
@@ -106,16 +106,16 @@ impl Caller {
         Caller { connector, sender: Request::default() }
     }
 
-    /// Asks all of `seats` at once.
-    pub async fn survey(&self, seats: &[Seat], order: Option<Order>) -> Vec<Answer> {
-        let asked: Vec<_> = seats.iter().map(|seat| self.ask(seat, order.clone())).collect();
+    /// Asks all of `peers` at once.
+    pub async fn survey(&self, peers: &[Peer], order: Option<Order>) -> Vec<Answer> {
+        let asked: Vec<_> = peers.iter().map(|peer| self.ask(peer, order.clone())).collect();
         join_few(asked).await
     }
 
-    pub async fn ask(&self, seat: &Seat, order: Option<Order>) -> Answer {
-        let mut answer = Answer::new(seat, self.call(seat, order, ANSWER_TIMEOUT).await);
+    pub async fn ask(&self, peer: &Peer, order: Option<Order>) -> Answer {
+        let mut answer = Answer::new(peer, self.call(peer, order, ANSWER_TIMEOUT).await);
         let tokens = [self.sender.token_digest, answer.details.token_digest];
-        if answer.standing().is_some_and(|theirs| is_stranger(self.sender.standing.as_ref(), &theirs, tokens)) {
+        if answer.profile().is_some_and(|theirs| is_stranger(self.sender.profile.as_ref(), &theirs, tokens)) {
             answer.dismiss("it has the data of a cluster that was started with another initial-cluster-token");
         }
         answer
@@ -126,10 +126,10 @@ impl Caller {
     /// # Errors
     /// The member's refusal, or the reason why it cannot be reached.
     #[inline(never)]
-    pub fn call<'a>(&'a self, seat: &'a Seat, order: Option<Order>, limit: Duration) -> BoxFuture<'a, Result<Response, String>> {
+    pub fn call<'a>(&'a self, peer: &'a Peer, order: Option<Order>, limit: Duration) -> BoxFuture<'a, Result<Response, String>> {
         Box::pin(async move {
             let mut failure = "it has no peer URL".to_owned();
-            for url in &seat.peer_urls {
+            for url in &peer.peer_urls {
                 let mut channel = PeerChannel::new(self.connector.clone());
                 match timeout(ANSWER_TIMEOUT, channel.connect(|| Ok(url.clone()))).await {
                     Ok(Ok(())) => {

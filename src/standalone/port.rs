@@ -16,10 +16,10 @@ use crate::config::{Config, StandaloneOptions};
 use crate::member::Member;
 use crate::member::membership::checked_urls;
 use crate::net::channel::ChannelConnector;
-use crate::proto::recovery::{History, Standing, SurveyRequest};
+use crate::proto::recovery::{History, ServerProfile, SurveyRequest};
 use crate::proto::standalone::request::Order;
 use crate::proto::standalone::response::State;
-use crate::proto::standalone::{Empty, Join, Recover, Removed, Request, Response, Running, Seat, Starting};
+use crate::proto::standalone::{Empty, Join, Peer, Recover, Removed, Request, Response, Running, Starting};
 use crate::raft::voters::is_voter;
 use crate::recovery::arbiter::{Arbiter, StoreSettings};
 use crate::recovery::plan::{Participant, plan};
@@ -45,7 +45,7 @@ pub(super) enum Phase {
     /// The member has data, and does not start yet.
     Held,
     Empty {
-        ticket: u64,
+        reserved_id: u64,
     },
     Joining {
         attempt: u64,
@@ -58,7 +58,7 @@ pub(super) enum Phase {
 pub(crate) struct Port {
     /// The URLs under which this process answers.
     pub(super) peer_urls: Vec<String>,
-    listed: Vec<Seat>,
+    listed: Vec<Peer>,
     token: String,
     token_digest: u64,
     store: StoreSettings,
@@ -75,29 +75,29 @@ struct Shared {
     phase: Phase,
     reason: Option<String>,
     /// The list of the last shrink, and the end of its [`BAR`].
-    admitted: Option<(Vec<Seat>, Instant)>,
+    admitted: Option<(Vec<Peer>, Instant)>,
     /// The verdicts of the member in the directory.
     arbiter: Option<(Identity, Arc<Arbiter>)>,
     /// The cluster of a removed member, and its predecessors.
-    former: Option<Standing>,
+    former: Option<ServerProfile>,
 }
 
 impl Port {
     pub fn new(config: &Config, options: &StandaloneOptions) -> Arc<Port> {
-        let seats = listed(config);
-        let entries = seats.iter().flat_map(|seat| seat.peer_urls.iter().map(|url| format!("{}={url},", seat.name)));
+        let peers = listed(config);
+        let entries = peers.iter().flat_map(|peer| peer.peer_urls.iter().map(|url| format!("{}={url},", peer.name)));
         let token = config.initial_cluster_token.clone();
         let has_password = options.root_password.is_some() || options.root_password_file.is_some();
         let settings = member_ids::member_id(entries.collect(), &format!("{token} {} {has_password}", options.restores), None);
 
-        let own = seats.iter().filter(|seat| seat.name == config.name).flat_map(|seat| seat.peer_urls.clone());
+        let own = peers.iter().filter(|peer| peer.name == config.name).flat_map(|peer| peer.peer_urls.clone());
         let peer_urls = own.chain(config.initial_advertise_peer_urls.iter().map(ToString::to_string)).collect();
 
         let config = config.clone();
         let rebuilder = Rebuilder::new(Sources::new(options.backups().cloned(), Arc::new(move || directory::former_members(&config))));
         Arc::new(Port {
             peer_urls,
-            listed: seats,
+            listed: peers,
             token_digest: member_ids::member_id(Vec::new(), &token, None).max(1),
             token,
             store: StoreSettings { store: options.backups().cloned(), restores: options.restores },
@@ -123,7 +123,7 @@ impl Port {
 
     // ---- For the lifecycle
 
-    /// Enters a phase, and gives up the ticket.
+    /// Enters a phase, and gives up the reserved id.
     pub(super) fn enter(&self, phase: Phase) {
         lock(&self.shared).phase = phase;
     }
@@ -149,7 +149,7 @@ impl Port {
     pub(super) fn close_arbiter(&self, config: &Config) {
         let former = directory::server(config).verdicts().map(|file| {
             let history = History::of_state(file.cluster_id, &file.timeline.unwrap_or_default(), None, 0);
-            Standing { cluster_id: file.cluster_id, history: Some(history), ..Standing::default() }
+            ServerProfile { cluster_id: file.cluster_id, history: Some(history), ..ServerProfile::default() }
         });
         let mut shared = lock(&self.shared);
         shared.arbiter = None;
@@ -160,8 +160,8 @@ impl Port {
         lock(&self.shared).arbiter.as_ref().map(|(_, arbiter)| arbiter.clone())
     }
 
-    pub(super) fn standing(&self) -> Option<Standing> {
-        self.arbiter().map(|arbiter| arbiter.standing()).or_else(|| lock(&self.shared).former.clone())
+    pub(super) fn profile(&self) -> Option<ServerProfile> {
+        self.arbiter().map(|arbiter| arbiter.profile()).or_else(|| lock(&self.shared).former.clone())
     }
 
     /// This process's answer, if it is empty.
@@ -169,10 +169,10 @@ impl Port {
         if let State::Empty(empty) = self.state(0) { Some(empty) } else { None }
     }
 
-    /// Uses up a ticket. Returns false if the process has drawn another since.
+    /// Uses up a reserved id. Returns false if the process has reserved another since.
     pub(super) fn claim(&self, claimed: u64) -> bool {
         let phase = &mut lock(&self.shared).phase;
-        let is_valid = matches!(*phase, Phase::Empty { ticket } if ticket == claimed);
+        let is_valid = matches!(*phase, Phase::Empty { reserved_id } if reserved_id == claimed);
         if is_valid {
             *phase = Phase::Starting;
         }
@@ -196,11 +196,12 @@ impl Port {
     // ---- For callers
 
     async fn serve(&self, request: Request) -> Result<Response, String> {
-        let Request { peer_url, member_id, order, standing, caller_urls, token, token_digest } = request;
+        let Request { peer_url, member_id, order, profile, caller_urls, token, token_digest } = request;
         let member = self.member();
-        let has_seat_there =
-            |member: &Member| seats(member).iter().any(|seat| seat.id == member.identity.member_id && seat.peer_urls.contains(&peer_url));
-        if !self.peer_urls.contains(&peer_url) && !member.as_deref().is_some_and(has_seat_there) {
+        let is_member_there = |member: &Member| {
+            membership_of(member).iter().any(|peer| peer.id == member.identity.member_id && peer.peer_urls.contains(&peer_url))
+        };
+        if !self.peer_urls.contains(&peer_url) && !member.as_deref().is_some_and(is_member_there) {
             return Err(format!("{peer_url} leads to the member with the peer URL {}", self.peer_urls.first().map_or("", String::as_str)));
         }
 
@@ -210,12 +211,12 @@ impl Port {
         }
 
         let arbiter = self.arbiter();
-        if let (Some(arbiter), Some(theirs)) = (&arbiter, &standing) {
+        if let (Some(arbiter), Some(theirs)) = (&arbiter, &profile) {
             // The caller lists this member, or it would not call. Its claim alone is not enough: it may stem from a clone in another
             // deployment, with a wrong entry in its list.
-            let own = arbiter.standing();
-            let members = member.as_deref().map(seats).unwrap_or_default();
-            let is_listed = self.listed.iter().chain(&members).any(|seat| seat.is_at(&caller_urls));
+            let own = arbiter.profile();
+            let members = member.as_deref().map(membership_of).unwrap_or_default();
+            let is_listed = self.listed.iter().chain(&members).any(|peer| peer.is_at(&caller_urls));
             let is_claimed = own.history.iter().flat_map(History::family).any(|id| id == theirs.cluster_id && id != own.cluster_id);
             if (is_listed || is_claimed) && !is_stranger(Some(&own), theirs, [self.token_digest, token_digest]) {
                 arbiter.meet(theirs, is_listed).await;
@@ -226,15 +227,15 @@ impl Port {
         let mut inventory = None;
         match (order, &member) {
             (Some(Order::Reserve(_)), _) => {
-                if let Phase::Empty { ticket } = &mut lock(&self.shared).phase {
-                    *ticket = environment::random().max(1);
+                if let Phase::Empty { reserved_id } = &mut lock(&self.shared).phase {
+                    *reserved_id = environment::random().max(1);
                 }
             }
             (Some(Order::Join(join)), Some(member)) => added = self.admit(member, join).await?,
             (Some(Order::Shrink(shrink)), Some(member)) => {
                 lock(&self.shared).admitted = Some((shrink.listed.clone(), Instant::now() + BAR));
                 if self.is_auto {
-                    member.controls().set_listed_members(self.listed.iter().filter(|seat| seat.is_among(&shrink.listed)).count());
+                    member.controls().set_listed_members(self.listed.iter().filter(|peer| peer.is_among(&shrink.listed)).count());
                 }
                 if shrink.remove {
                     remove_one_unlisted(member, &shrink.listed).await?;
@@ -257,12 +258,12 @@ impl Port {
         let (is_rebuilding, recovery_failure) = self.rebuilder.progress();
         let state = Some(self.state(member_id));
         let Port { listed, token_digest, .. } = self;
-        let standing = self.standing();
+        let profile = self.profile();
         Ok(Response {
             state,
             added,
             listed: listed.clone(),
-            standing,
+            profile,
             inventory,
             is_rebuilding,
             recovery_failure,
@@ -275,8 +276,8 @@ impl Port {
         match phase {
             Phase::Starting => State::Starting(Starting { is_held: false }),
             Phase::Held => State::Starting(Starting { is_held: true }),
-            Phase::Empty { ticket } => {
-                State::Empty(Empty { ticket, settings: self.settings, reason: self.reason().unwrap_or_else(|| "starting".into()) })
+            Phase::Empty { reserved_id } => {
+                State::Empty(Empty { reserved_id, settings: self.settings, reason: self.reason().unwrap_or_else(|| "starting".into()) })
             }
             Phase::Joining { attempt } => State::Joining(attempt),
             Phase::Removed => State::Removed(Removed {}),
@@ -293,12 +294,12 @@ impl Port {
         if token != self.token {
             return Err("the leader was started with another initial-cluster-token".into());
         }
-        let joiner = Seat { name, peer_urls: checked_urls(&peer_urls).map_err(|err| err.to_string())?, ..Seat::default() };
+        let joiner = Peer { name, peer_urls: checked_urls(&peer_urls).map_err(|err| err.to_string())?, ..Peer::default() };
         self.check_not_barred(&joiner)?;
 
         // The former member is determined before the call back, so that a delayed request cannot remove the result of a later one.
-        let (former, others): (Vec<_>, Vec<_>) = seats(member).into_iter().partition(|seat| seat.is_at(&joiner.peer_urls));
-        if let Some(Seat { id, name, peer_urls, .. }) = others.iter().find(|other| other.name == joiner.name) {
+        let (former, others): (Vec<_>, Vec<_>) = membership_of(member).into_iter().partition(|peer| peer.is_at(&joiner.peer_urls));
+        if let Some(Peer { id, name, peer_urls, .. }) = others.iter().find(|other| other.name == joiner.name) {
             return Err(format!("member {id:x} at {} is named {name} too: remove it, or choose another name", peer_urls.join(",")));
         }
 
@@ -306,12 +307,12 @@ impl Port {
         for answer in caller.survey(if former.is_empty() { std::slice::from_ref(&joiner) } else { &former }, None).await {
             match answer.state {
                 Ok(State::Joining(found)) if found == attempt => {}
-                Ok(_) => return Err(format!("another process is running at {}", answer.seat.peer_urls.join(","))),
+                Ok(_) => return Err(format!("another process is running at {}", answer.peer.peer_urls.join(","))),
                 Err(why) => return Err(format!("the leader cannot reach this member ({why})")),
             }
         }
 
-        for Seat { id, .. } in former {
+        for Peer { id, .. } in former {
             member.membership.remove_dead(id).await.map_err(|err| format!("cannot remove the former member {id:x}: {err}"))?;
             tracing::warn!(member = %format_args!("{id:x}"), name = joiner.name, "removed a member that has returned without its data");
         }
@@ -320,9 +321,9 @@ impl Port {
         member.membership.add(&joiner.peer_urls, false).await.map_err(|err| err.to_string())
     }
 
-    fn check_not_barred(&self, joiner: &Seat) -> Result<(), String> {
+    fn check_not_barred(&self, joiner: &Peer) -> Result<(), String> {
         let is_barred =
-            lock(&self.shared).admitted.as_ref().is_some_and(|(seats, until)| *until > Instant::now() && !joiner.is_among(seats));
+            lock(&self.shared).admitted.as_ref().is_some_and(|(peers, until)| *until > Instant::now() && !joiner.is_among(peers));
         if is_barred {
             return Err(format!("`quorate cluster shrink` has excluded this member: run it with a list that has it, or wait {BAR:?}"));
         }
@@ -338,22 +339,22 @@ impl Port {
         if resolution.is_none() {
             let request = SurveyRequest { without_backups, ..SurveyRequest::default() };
             let sources = self.rebuilder.sources.survey(self.arbiter().as_deref(), &request).await.sources;
-            let rivals = self.standing().unwrap_or_default().rivals;
+            let rivals = self.profile().unwrap_or_default().rivals;
             let planned = plan(&[Participant { cluster_id, sources, rivals, ..Participant::default() }], None);
             let choice =
                 planned.ok().and_then(|plan| plan.choice).ok_or("no source has all writes; use the command of this member's release")?;
             source = choice.side.head.source.name;
             resolution = Some(choice.resolution);
         }
-        self.rebuilder.accept(&source, resolution.unwrap_or_default(), &self.standing().unwrap_or_default()).map_err(|err| err.to_string())
+        self.rebuilder.accept(&source, resolution.unwrap_or_default(), &self.profile().unwrap_or_default()).map_err(|err| err.to_string())
     }
 }
 
 /// As the leader, removes one member that is not listed. A leader that is not listed itself hands over instead.
-async fn remove_one_unlisted(member: &Member, listed: &[Seat]) -> Result<(), String> {
+async fn remove_one_unlisted(member: &Member, listed: &[Peer]) -> Result<(), String> {
     let contact = member.membership.voter_contact().ok_or("the leader has changed")?;
-    let is_up = |seat: &&Seat| contact.voters.get(&seat.id).is_some_and(|contact| contact.recent);
-    let (staying, leaving): (Vec<_>, Vec<_>) = seats(member).into_iter().partition(|seat| seat.is_among(listed));
+    let is_up = |peer: &&Peer| contact.voters.get(&peer.id).is_some_and(|contact| contact.recent);
+    let (staying, leaving): (Vec<_>, Vec<_>) = membership_of(member).into_iter().partition(|peer| peer.is_among(listed));
 
     // Members that are down go first, because each such removal makes the quorum safer.
     let Some(next) = leaving.iter().min_by_key(is_up) else { return Ok(()) };
@@ -362,7 +363,7 @@ async fn remove_one_unlisted(member: &Member, listed: &[Seat]) -> Result<(), Str
         return Err(format!("only {} of the {} listed members are up and vote, which is no majority", up.len(), listed.len()));
     }
 
-    let done = if leaving.iter().any(|seat| seat.id == member.identity.member_id) {
+    let done = if leaving.iter().any(|peer| peer.id == member.identity.member_id) {
         // A random choice, because the last attempt may have failed on an unfit member.
         member.transfer.move_leader_when_ready(up[environment::random() as usize % up.len()].id).await
     } else {
@@ -372,16 +373,16 @@ async fn remove_one_unlisted(member: &Member, listed: &[Seat]) -> Result<(), Str
 }
 
 /// The latest membership in a member's log.
-pub(super) fn seats(member: &Member) -> Vec<Seat> {
+pub(super) fn membership_of(member: &Member) -> Vec<Peer> {
     let membership = member.membership.latest();
     let known = lock(&member.machine.members);
-    let seats = membership.nodes().map(|(&id, node)| Seat {
+    let peers = membership.nodes().map(|(&id, node)| Peer {
         id,
         name: known.attributes(id).map_or(&node.name, |attributes| &attributes.name).clone(),
         peer_urls: node.peer_urls.clone(),
         votes: is_voter(&membership, id),
     });
-    seats.collect()
+    peers.collect()
 }
 
 /// The state of a running member.
@@ -392,7 +393,7 @@ pub(super) fn describe(member: &Member) -> Running {
         cluster_id,
         member_id: member.identity.member_id,
         leader: if member.leadership.has_leader() { member.leadership.leader() } else { 0 },
-        seats: seats(member),
+        membership: membership_of(member),
         is_membership_committed: member.membership.voter_sets().1,
         last_term: last.map_or(0, |last| last.term),
         last_index: last.map_or(0, |last| last.index),

@@ -117,7 +117,7 @@ async fn second_process_does_not_displace_a_live_member() {
     twin.spawn();
     until_waiting(&twin, "another process is running").await;
 
-    // A silent member keeps its seat too, because the twin does not answer at its URL.
+    // A silent member keeps its place too, because the twin does not answer at its URL.
     cluster[2].kill();
     until_waiting(&twin, "the leader cannot reach this member").await;
     cluster[2].spawn();

@@ -7,7 +7,7 @@
 //! |---|---|
 //! | one cluster | another cluster acknowledges a write only if no disk that had served was left, and the former one never does again |
 //! | history | every member has every write that its cluster acknowledged, and no directory that has served becomes empty by itself |
-//! | seats | a member of a healthy cluster that keeps its disk keeps its id |
+//! | member ids | a member of a healthy cluster that keeps its disk keeps its id |
 //! | liveness | all members vote and serve, unless a cluster with data has lost a majority of its disks |
 //!
 //! `cargo sim auto_seeds` runs it, with the variables in `main.rs`.
@@ -154,7 +154,7 @@ impl Run {
             self.heal(is_majority).await?;
 
             if let Some(host) = spared.iter().find(|host| !is_majority && self.ids[**host] != before[**host]) {
-                return Err(format!("seats: member {host} has kept its disk, but was replaced"));
+                return Err(format!("member ids: member {host} has kept its disk, but was replaced"));
             }
             if !is_majority && self.ids != before {
                 self.count("replacements");

@@ -243,7 +243,7 @@ mod tests {
         let mut all = ends.clone();
         all.list_all(&store).unwrap();
         assert_eq!((all.segments(TIMELINE).len(), ends.segments(TIMELINE).len()), (100, 1));
-        assert_eq!(ends.pulses(), all.pulses());
+        assert_eq!(ends.watermarks(), all.watermarks());
 
         for index in 0..=last {
             let mut catalog = ends.clone();

@@ -100,9 +100,9 @@ impl Subject {
         let survey = node.survey.as_ref()?;
 
         // A builder that has installed the new cluster never answers under its old id again.
-        let failure = match node.report.standing.as_ref().filter(|standing| !standing.abandoned.is_empty()) {
+        let failure = match node.report.profile.as_ref().filter(|profile| !profile.abandoned.is_empty()) {
             _ if survey.is_rebuilding => return None,
-            Some(standing) if self.has_joined(node) => &standing.abandoned,
+            Some(profile) if self.has_joined(node) => &profile.abandoned,
             _ if census.answers().any(|other| self.has_joined(other)) => return None,
             _ if node.who.node != builder => "the former cluster has returned, and the node has joined it again",
             _ if survey.failure.is_empty() => "it was restarted during the recovery, and has changed nothing",
@@ -284,7 +284,7 @@ impl Nodes<'_> {
 }
 
 impl Transport for Nodes<'_> {
-    // It outlasts a pledge to another node.
+    // It outlasts a promise to another node.
     const STALL_TIMEOUT: Duration = Duration::from_secs(90);
 
     /// With the number of servers that the cluster had.
@@ -329,7 +329,7 @@ impl Transport for Nodes<'_> {
         // nodes with a source can be chosen, and have to be asked.
         for (url, answer) in census.answers.values() {
             if answer.sources().next().is_some() {
-                self.admin.command_at(url, answer.who.node, Kind::Pledge(wire::id(chosen.0))).await?;
+                self.admin.command_at(url, answer.who.node, Kind::Promise(wire::id(chosen.0))).await?;
             }
         }
         let order = RecoveryOrder { source: head.source.name.clone(), servers, resolution: Some(choice.resolution.clone()) };
@@ -359,7 +359,7 @@ impl Transport for Nodes<'_> {
         }
 
         let joined: Vec<&Answer> = joined.iter().map(|(_, answer)| answer).collect();
-        if let Some(divergence) = joined.iter().find_map(|node| node.report.standing.as_ref()?.divergence()) {
+        if let Some(divergence) = joined.iter().find_map(|node| node.report.profile.as_ref()?.divergence()) {
             return Ok(Observation::Diverged(divergence.reason));
         }
         let names: Vec<&str> = waiting.iter().map(|(_, node)| node.name.as_str()).collect();

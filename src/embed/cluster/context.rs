@@ -31,7 +31,7 @@ use crate::embed::config::EmbedConfig;
 use crate::member::{Member, wall_clock_ms};
 use crate::net::tls::{Subject, Trust};
 use crate::proto::node::{Report, ServerTarget};
-use crate::proto::recovery::{History, Standing};
+use crate::proto::recovery::{History, ServerProfile};
 use crate::recovery::lifecycle::{self, Facts, Step};
 use crate::telemetry::status::StatusSource;
 use crate::util::log_limiter::LogLimiter;
@@ -78,7 +78,7 @@ pub(in crate::embed) struct NodeContext {
     pub refusals: LogLimiter,
     failures: LogLimiter,
     /// The parts of this node's report that never change.
-    profile: Report,
+    static_report: Report,
     pub server: LocalServer,
     pub identity: IdentityCheck,
     pub reachability: Reachability,
@@ -102,7 +102,7 @@ impl NodeContext {
         dialer: Dialer,
         record: RecordStore,
     ) -> Self {
-        let profile = Report {
+        let static_report = Report {
             version: env!("CARGO_PKG_VERSION").into(),
             zone: config.zone.clone(),
             is_ineligible: !config.eligible,
@@ -128,7 +128,7 @@ impl NodeContext {
             departure: watch::Sender::default(),
             refusals: LogLimiter::default(),
             failures: LogLimiter::default(),
-            profile,
+            static_report,
             server: LocalServer::default(),
             identity: IdentityCheck::default(),
             reachability: Reachability::default(),
@@ -273,15 +273,15 @@ impl NodeContext {
     pub fn report(&self) -> Report {
         let (mut origin, older_clusters): (_, Vec<Bytes>) =
             self.record.get(|record| (record.origin.clone(), record.undismissed_clusters().cloned().collect()));
-        let is_ineligible = self.profile.is_ineligible || self.is_drained.load(Ordering::Relaxed);
+        let is_ineligible = self.static_report.is_ineligible || self.is_drained.load(Ordering::Relaxed);
         let is_server = self.role() == Role::Server;
         let mut claims = self.claims.current(Instant::now());
         self.record.get(|record| claims.retain(|claim| !record.dismissed_clusters.contains(&claim.cluster)));
         let digest = self.record.digest();
 
         // Releases up to 0.1.4 would join an abandoned cluster.
-        let standing = self.standing();
-        if !standing.abandoned.is_empty() {
+        let profile = self.profile();
+        if !profile.abandoned.is_empty() {
             origin = None;
         }
 
@@ -301,31 +301,32 @@ impl NodeContext {
             claims,
             restore: if self.known().is_none() { self.driver.restore.borrow().report.clone() } else { None },
             slowdown_steps: self.slowdown().steps,
-            standing: Some(standing),
+            profile: Some(profile),
             is_disk_full: self.is_disk_full.load(Ordering::Relaxed),
             is_quorum_full: self.member().is_some_and(|member| member.fitness.is_quorum_full()),
-            ..self.profile.clone()
+            ..self.static_report.clone()
         }
     }
 
-    /// The standing of this node's server. A client relays that of the most reliable server, because the servers of another cluster may
+    /// The profile of this node's server. A client relays that of the most reliable server, because the servers of another cluster may
     /// reach only clients.
-    pub fn standing(&self) -> Standing {
+    pub fn profile(&self) -> ServerProfile {
         if let Some(arbiter) = self.recovery.arbiter() {
-            return arbiter.standing();
+            return arbiter.profile();
         }
 
-        let servers = self.roster.select(|contact| contact.report.member != 0 && contact.report.standing.is_some());
+        let servers = self.roster.select(|contact| contact.report.member != 0 && contact.report.profile.is_some());
         match servers.into_iter().max_by_key(|server| (server.is_recent(), server.report.has_quorum, server.last)) {
             // The server's quorum may be gone by now.
             Some(server) => {
-                let Standing { cluster_id, name, history, rivals, abandoned, .. } = server.report.standing.unwrap_or_default();
+                let ServerProfile { cluster_id, name, history, rivals, abandoned, .. } = server.report.profile.unwrap_or_default();
                 let history = history.map(|history| History { has_majority: false, ..history });
-                Standing { cluster_id, name, history, rivals, abandoned, ..Standing::default() }
+                ServerProfile { cluster_id, name, history, rivals, abandoned, ..ServerProfile::default() }
             }
-            None => {
-                Standing { cluster_id: self.known().and_then(|known| raft_cluster_id(&known.decision)).unwrap_or(0), ..Standing::default() }
-            }
+            None => ServerProfile {
+                cluster_id: self.known().and_then(|known| raft_cluster_id(&known.decision)).unwrap_or(0),
+                ..ServerProfile::default()
+            },
         }
     }
 
@@ -360,7 +361,7 @@ impl NodeContext {
 
     /// The reason that this cluster refuses writes, if it has met an older one, or has diverged from another.
     pub fn read_only_reason(&self) -> Option<String> {
-        self.older_cluster_reason().or_else(|| Some(self.standing().divergence()?.refusal()?.to_owned()))
+        self.older_cluster_reason().or_else(|| Some(self.profile().divergence()?.refusal()?.to_owned()))
     }
 
     /// Whether too many servers' disks are full for puts, which raises no alarm. A node without a server goes by the latest report.

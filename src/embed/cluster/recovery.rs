@@ -1,4 +1,4 @@
-//! A node's part in a [recovery](crate::embed::recovery): its pledge, its sources and orders, and the verdicts of its server.
+//! A node's part in a [recovery](crate::embed::recovery): its promise, its sources and orders, and the verdicts of its server.
 
 use std::sync::atomic::AtomicU32;
 use std::sync::{Arc, Mutex, OnceLock};
@@ -18,9 +18,9 @@ use crate::recovery::server_dir::ServerDir;
 use crate::recovery::sources::Sources;
 use crate::util::sync::lock;
 
-/// How long a pledge binds a node. It covers the time from an operator's choice until the chosen node is at work, and is the delay before
+/// How long a promise binds a node. It covers the time from an operator's choice until the chosen node is at work, and is the delay before
 /// another node can be chosen.
-const PLEDGE_LIFETIME: Duration = Duration::from_secs(30);
+const PROMISE_LIFETIME: Duration = Duration::from_secs(30);
 
 pub(in crate::embed) struct RecoveryState {
     /// The node's settings, which say where its data and its backups are.
@@ -29,8 +29,8 @@ pub(in crate::embed) struct RecoveryState {
     /// The number of servers in the last order.
     pub ordered_servers: AtomicU32,
     node: NodeId,
-    /// The node whose recovery this node supports, and the end of that pledge.
-    pledge: Mutex<Option<(NodeId, Instant)>>,
+    /// The node whose recovery this node supports, and the end of that promise.
+    promise: Mutex<Option<(NodeId, Instant)>>,
     arbiter: OnceLock<Arbiter>,
 }
 
@@ -44,7 +44,7 @@ impl RecoveryState {
             rebuilder: Rebuilder::new(sources),
             ordered_servers: AtomicU32::new(0),
             node,
-            pledge: Mutex::default(),
+            promise: Mutex::default(),
             arbiter: OnceLock::new(),
         }
     }
@@ -64,23 +64,23 @@ impl RecoveryState {
 
     /// The reason that this node's server must never start, if there is one.
     pub fn abandoned(&self) -> Option<String> {
-        Some(self.arbiter()?.standing().abandoned).filter(|reason| !reason.is_empty())
+        Some(self.arbiter()?.profile().abandoned).filter(|reason| !reason.is_empty())
     }
 
     /// Promises to support only the recovery at `chosen`.
     ///
     /// # Errors
-    /// `Busy` while a pledge to another node lasts.
-    pub fn pledge(&self, chosen: NodeId) -> Result<()> {
+    /// `Busy` while a promise to another node lasts.
+    pub fn promise(&self, chosen: NodeId) -> Result<()> {
         let now = Instant::now();
-        let mut pledge = lock(&self.pledge);
-        if let Some((other, end)) = *pledge
+        let mut promise = lock(&self.promise);
+        if let Some((other, end)) = *promise
             && other != chosen
             && now < end
         {
             return Err(ineligible(reason::BUSY, format!("another recovery has chosen node {other}")));
         }
-        *pledge = Some((chosen, now + PLEDGE_LIFETIME));
+        *promise = Some((chosen, now + PROMISE_LIFETIME));
         Ok(())
     }
 }
@@ -90,13 +90,13 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn pledge_excludes_other_nodes_until_it_expires() {
+    async fn promise_excludes_other_nodes_until_it_expires() {
         let state = RecoveryState::new(&EmbedConfig::default(), NodeId(3));
-        state.pledge(NodeId(1)).unwrap();
-        state.pledge(NodeId(1)).unwrap();
-        assert!(state.pledge(NodeId(2)).is_err());
+        state.promise(NodeId(1)).unwrap();
+        state.promise(NodeId(1)).unwrap();
+        assert!(state.promise(NodeId(2)).is_err());
 
-        tokio::time::sleep(PLEDGE_LIFETIME).await;
-        state.pledge(NodeId(2)).unwrap();
+        tokio::time::sleep(PROMISE_LIFETIME).await;
+        state.promise(NodeId(2)).unwrap();
     }
 }

@@ -105,10 +105,10 @@ pub(in crate::embed) fn clients(node: &NodeContext) -> Clients {
 
 pub(in crate::embed) fn all(node: &NodeContext) -> Vec<NodeWarning> {
     let pending = assessment(node).filter(|assessment| !assessment.pending.is_empty());
-    let standing = node.standing();
-    let tails = standing.history.as_ref().and_then(|history| node.recovery.rebuilder.sources.unacknowledged_tails(history));
+    let profile = node.profile();
+    let tails = profile.history.as_ref().and_then(|history| node.recovery.rebuilder.sources.unacknowledged_tails(history));
     let warnings = [
-        standing.divergence().map(|divergence| NodeWarning::Diverged(divergence.reason)),
+        profile.divergence().map(|divergence| NodeWarning::Diverged(divergence.reason)),
         node.recovery.abandoned().map(NodeWarning::RestoreAbandoned),
         tails.map(NodeWarning::WritesSetAside),
         claimant_warning(node).map(NodeWarning::OlderClusterSeen),

@@ -9,7 +9,7 @@ use crate::embed::bootstrap::paxos::{ClusterView, NodeInfo, NodeRequest, NodeRes
 use crate::embed::cluster::context::{Departure, NodeContext};
 use crate::embed::cluster::identity::{self, Accused, Run};
 use crate::proto::node::{Extension, Report};
-use crate::proto::recovery::Standing;
+use crate::proto::recovery::ServerProfile;
 
 /// How long a node's previous address has to answer. The sender of the poll that is being checked waits only a little longer.
 pub(super) const HOLDER_TIMEOUT: Duration = Duration::from_millis(1500);
@@ -38,8 +38,8 @@ pub(in crate::embed) struct Identified {
 }
 
 impl Identified {
-    pub fn standing(&self) -> Option<Standing> {
-        Some(compat::standing(&self.who, Some(&self.view), self.report.as_ref()?))
+    pub fn profile(&self) -> Option<ServerProfile> {
+        Some(compat::profile(&self.who, Some(&self.view), self.report.as_ref()?))
     }
 }
 

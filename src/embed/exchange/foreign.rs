@@ -10,13 +10,13 @@ use crate::embed::bootstrap::wire;
 use crate::embed::cluster::context::{Departure, NodeContext};
 use crate::embed::cluster::record::unite;
 use crate::proto::node::Report;
-use crate::proto::recovery::{History, Standing};
+use crate::proto::recovery::{History, ServerProfile};
 use crate::recovery::rule::{self, Meeting, Verdict};
 
 /// Applies the [rule](crate::recovery::rule) to a node of the cluster `cluster`, and records a departure if this node is to join that.
-pub(super) async fn apply_rule(node: &NodeContext, ours: &ClusterView, cluster: u128, theirs: &Standing, is_server: bool) -> Verdict {
+pub(super) async fn apply_rule(node: &NodeContext, ours: &ClusterView, cluster: u128, theirs: &ServerProfile, is_server: bool) -> Verdict {
     // A client relays a history that may be outdated. It counts only as the news of a successor.
-    let own = node.standing();
+    let own = node.profile();
     let is_successor = theirs.history.iter().flat_map(History::family).any(|id| id == own.cluster_id);
     if !is_server && !is_successor {
         return Verdict::Apart;
@@ -39,26 +39,26 @@ pub(super) async fn apply_rule(node: &NodeContext, ours: &ClusterView, cluster: 
     verdict
 }
 
-fn verdict_of(own: Option<&History>, theirs: &Standing) -> Verdict {
+fn verdict_of(own: Option<&History>, theirs: &ServerProfile) -> Verdict {
     own.zip(theirs.history.as_ref()).map_or(Verdict::Apart, |(own, other)| rule::meet(own, other, Meeting::default()))
 }
 
 /// Whether a server of this client answers, and would not join the successor. The host must not see older data before an operator has
 /// chosen it.
-async fn has_staying_server(node: &NodeContext, ours: &ClusterView, successor: &Standing) -> bool {
+async fn has_staying_server(node: &NodeContext, ours: &ClusterView, successor: &ServerProfile) -> bool {
     let asked: Vec<_> = ours.servers.iter().map(|server| identify(node, &server.peer_url)).collect();
     let mut found = join_all(asked).await.into_iter().flatten();
     found.any(|server| {
         let is_ours =
             server.view.decision.cluster == ours.decision.cluster && server.report.as_ref().is_some_and(|report| report.member != 0);
-        is_ours && !matches!(verdict_of(server.standing().and_then(|standing| standing.history).as_ref(), successor), Verdict::Join(_))
+        is_ours && !matches!(verdict_of(server.profile().and_then(|profile| profile.history).as_ref(), successor), Verdict::Join(_))
     })
 }
 
 /// Adopts the verdicts that another server of this cluster has reported.
 pub(super) async fn adopt_verdicts(node: &NodeContext, report: &Report) {
-    if let (Some(arbiter), Some(standing), 1..) = (node.recovery.arbiter(), &report.standing, report.member) {
-        arbiter.meet(standing, false).await;
+    if let (Some(arbiter), Some(profile), 1..) = (node.recovery.arbiter(), &report.profile, report.member) {
+        arbiter.meet(profile, false).await;
     }
 }
 
@@ -72,9 +72,9 @@ pub(super) async fn meet_foreign(
     view: Option<&ClusterView>,
     theirs: &Report,
 ) {
-    let standing = compat::standing(who, view, theirs);
-    let verdict = apply_rule(node, ours, cluster, &standing, theirs.member != 0).await;
-    if node.standing().rivals.iter().any(|rival| rival.cluster_id() == standing.cluster_id) {
+    let profile = compat::profile(who, view, theirs);
+    let verdict = apply_rule(node, ours, cluster, &profile, theirs.member != 0).await;
+    if node.profile().rivals.iter().any(|rival| rival.cluster_id() == profile.cluster_id) {
         node.rivals.note(who.clone(), theirs.clone());
     }
     if verdict != Verdict::Apart {

@@ -24,7 +24,7 @@ use crate::embed::cluster::context::NodeContext;
 use crate::embed::cluster::identity::Run;
 use crate::embed::config::EmbedConfig;
 use crate::proto::node::Report;
-use crate::proto::recovery::Standing;
+use crate::proto::recovery::ServerProfile;
 use crate::recovery::confirm::Activity;
 use crate::recovery::lifecycle::{Facts, Peers, Step, Subject};
 
@@ -96,11 +96,11 @@ fn ask_around(node: &NodeContext, urls: BTreeSet<String>) -> impl Stream<Item = 
     urls.into_iter().filter(|url| *url != node.me().peer_url).map(ask).collect::<FuturesUnordered<_>>().filter_map(ready)
 }
 
-/// The standings of the servers that answer at any address that this node knows.
-pub(in crate::embed) async fn standings(node: &NodeContext) -> Vec<Standing> {
+/// The profiles of the servers that answer at any address that this node knows.
+pub(in crate::embed) async fn profiles(node: &NodeContext) -> Vec<ServerProfile> {
     let mut urls = node.known().map(|known| known_urls(node, &known)).unwrap_or_default();
     urls.extend(node.roster.recent_servers().into_iter().map(|server| server.who.peer_url));
-    ask_around(node, urls).collect::<Vec<_>>().await.iter().filter_map(Identified::standing).collect()
+    ask_around(node, urls).collect::<Vec<_>>().await.iter().filter_map(Identified::profile).collect()
 }
 
 /// Applies the rule to the nodes that answer. Returns as soon as a server of this cluster has a quorum, as in a rolling restart.
@@ -123,11 +123,11 @@ async fn meet_others(node: &NodeContext, known: &ClusterView) -> Peers {
 
     answers.sort_by_key(|found| !is_ours(found));
     for found in &answers {
-        let (Some(report), Some(standing)) = (&found.report, found.standing()) else { continue };
+        let (Some(report), Some(profile)) = (&found.report, found.profile()) else { continue };
         if is_ours(found) {
             adopt_verdicts(node, report).await;
         } else {
-            apply_rule(node, known, found.view.decision.cluster, &standing, report.member != 0).await;
+            apply_rule(node, known, found.view.decision.cluster, &profile, report.member != 0).await;
         }
     }
     Peers { has_leader: has_quorum, ..Peers::default() }

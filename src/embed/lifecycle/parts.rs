@@ -286,7 +286,7 @@ impl NodeParts {
         let started = node.record.started_member();
         let has_run = started != 0 && grant.is_none_or(|grant| grant.member == started);
         let member =
-            Config { divergence: node.standing().divergence(), ..server_config(config, &self.dir, node.me(), grant, &known, has_run)? };
+            Config { divergence: node.profile().divergence(), ..server_config(config, &self.dir, node.me(), grant, &known, has_run)? };
 
         let others = other_voters(&known, node.me().node);
         let own = config.peer_url()?;

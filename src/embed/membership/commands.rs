@@ -33,7 +33,7 @@ pub(in crate::embed) async fn execute(node: &NodeContext, command: &Command, ide
     let outcome = async {
         let kind = command.kind.as_ref().ok_or_else(|| ineligible(reason::NOT_READY, "this node's release does not know the command"))?;
         let works_on_client =
-            matches!(kind, Kind::Drain(_) | Kind::Status(_) | Kind::Survey(_) | Kind::Pledge(_) | Kind::Recover(_) | Kind::Invite(_));
+            matches!(kind, Kind::Drain(_) | Kind::Status(_) | Kind::Survey(_) | Kind::Promise(_) | Kind::Recover(_) | Kind::Invite(_));
         if !works_on_client && node.member().is_none() {
             return Err(ineligible(reason::NOT_READY, "this node runs no server"));
         }
@@ -54,7 +54,7 @@ pub(in crate::embed) async fn execute(node: &NodeContext, command: &Command, ide
             Kind::Issue(request) => return credentials::issue(node, request).await,
             Kind::Revoke(revocation) => return credentials::revoke(node, revocation).await,
             Kind::Drain(_) => drain(node).await?,
-            Kind::Pledge(chosen) => node.recovery.pledge(NodeId(wire::from_id(chosen).unwrap_or_default()))?,
+            Kind::Promise(chosen) => node.recovery.promise(NodeId(wire::from_id(chosen).unwrap_or_default()))?,
             Kind::Recover(order) => rebuild::accept(node, order)?,
             Kind::Invite(invitation) => rebuild::invite(node, invitation.urls.clone()).await,
             Kind::Keep(resolution) => node.recovery.arbiter().ok_or(Error::Stopped)?.keep(resolution.forks.clone()).await?,

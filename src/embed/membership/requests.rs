@@ -199,7 +199,7 @@ async fn promote_nodes(
             Ok(()) | Err(Error::Apply(ApplyError::MemberNotFound)) => {}
             Err(err) => return Err(err),
         }
-        // To replace a node that does not vote yet is to take the seat that it was meant for.
+        // To replace a node that does not vote yet is to take the place that it was meant for.
         if replaces == [id] {
             replaces = stalled.member.replaces;
             even_alive = true;

@@ -55,19 +55,19 @@ impl Answer {
     }
 
     fn participant(&self, has_majority: bool) -> Participant {
-        let standing = self.report.standing.clone().unwrap_or_default();
-        let merits = [self.report.is_supervised, !self.lacks_ca_key(), self.report.standing.is_some(), !self.report.is_ineligible];
+        let profile = self.report.profile.clone().unwrap_or_default();
+        let merits = [self.report.is_supervised, !self.lacks_ca_key(), self.report.profile.is_some(), !self.report.is_ineligible];
         Participant {
             id: self.who.node.0,
             name: self.who.name.clone(),
             cluster_id: self.cluster(),
             former_clusters: self.replaced_clusters().to_vec(),
-            has_never_served: !standing.abandoned.is_empty(),
+            has_never_served: !profile.abandoned.is_empty(),
             is_in_majority: has_majority && self.is_up(),
             suitability: merits.into_iter().fold(0, |rank, merit| 2 * rank + u8::from(merit)),
             sources: self.sources().cloned().collect(),
             // A client only repeats the rivals of its servers.
-            rivals: if self.is_server { standing.rivals } else { Vec::new() },
+            rivals: if self.is_server { profile.rivals } else { Vec::new() },
         }
     }
 }
@@ -177,7 +177,7 @@ pub(in crate::embed) fn decide(answers: &[Answer], keep: Option<&str>) -> Result
             let is_refilling = target.is_some_and(|target| target.is_recovering);
             return if is_refilling || groups.len() > 1 { Ok(Decision::Completing(node.cluster())) } else { Err(has_quorum()) };
         }
-        Some((action, _, node)) if node.report.standing.is_none() && (action == Action::Keep || plan.sides.len() > 1) => {
+        Some((action, _, node)) if node.report.profile.is_none() && (action == Action::Keep || plan.sides.len() > 1) => {
             let problem = format!("node {} runs release 0.1.4, which cannot choose a side: upgrade it", node.who.name);
             return Err(ineligible(reason::NOT_READY, problem));
         }

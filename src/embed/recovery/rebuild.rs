@@ -41,7 +41,7 @@ pub(in crate::embed) fn accept(node: &NodeContext, order: &RecoveryOrder) -> Res
         return Err(ineligible(NOT_SUPERVISED, "this node cannot change its role by itself"));
     }
     node.recovery.ordered_servers.store(order.servers, Ordering::Relaxed);
-    node.recovery.rebuilder.accept(&order.source, order.resolution.clone().unwrap_or_default(), &node.standing())
+    node.recovery.rebuilder.accept(&order.source, order.resolution.clone().unwrap_or_default(), &node.profile())
 }
 
 /// Stages the new cluster in the node's directory. The node's server must be closed. Returns false after a failure, which the operator
@@ -50,7 +50,7 @@ pub(in crate::embed) async fn stage(node: &NodeContext, config: &EmbedConfig, di
     let recovery = &node.recovery;
     let inherited = inherited_record(node, recovery.ordered_servers.load(Ordering::Relaxed));
     let staging = Arc::new(NodeStaging { config: config.clone(), dir, inherited });
-    recovery.rebuilder.stage(order, staging, recovery.arbiter(), Box::pin(start_check::standings(node))).await
+    recovery.rebuilder.stage(order, staging, recovery.arbiter(), Box::pin(start_check::profiles(node))).await
 }
 
 struct NodeStaging {

@@ -47,9 +47,9 @@ fn known_nodes(node: &NodeContext) -> Vec<String> {
     let mut contacts = node.roster.select(|contact| contact.is_recent());
 
     // `node.rivals` keeps the nodes of settled divergences, which may belong to anyone by now. Releases up to 0.1.4 name no cluster.
-    let rivals = node.standing().rivals;
+    let rivals = node.profile().rivals;
     contacts.extend(node.rivals.select(|contact| {
-        rivals.iter().any(|rival| contact.report.standing.as_ref().is_none_or(|standing| standing.cluster_id == rival.cluster_id()))
+        rivals.iter().any(|rival| contact.report.profile.as_ref().is_none_or(|profile| profile.cluster_id == rival.cluster_id()))
     }));
     contacts.into_iter().map(|contact| contact.who.peer_url).collect()
 }
@@ -65,7 +65,7 @@ async fn inventory(node: &NodeContext, request: &SurveyRequest) -> Inventory {
 
     // The command of release 0.1.4 compares the terms of all sources.
     if !request.knows_timelines {
-        let own = node.standing();
+        let own = node.profile();
         let timeline = own.history.map_or(0, |history| history.timeline);
         inventory.sources.retain(|source| source.history.as_ref().is_some_and(|history| history.is_on(own.cluster_id, timeline)));
     }

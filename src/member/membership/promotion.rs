@@ -12,8 +12,8 @@
 //!
 //! The replacement of a dead server is promoted as soon as it runs, provided that the other voters can commit without it. Its vote can then
 //! elect one of them if the leader is lost while it catches up, which the dead server's cannot. If it stalls after that, it is not removed,
-//! because its seat would be empty: [`stalled_voters`](ClusterMembership::stalled_voters) reports it, so that it can be replaced. A
-//! single server that fills a free seat is promoted early too.
+//! because its place would be empty: [`stalled_voters`](ClusterMembership::stalled_voters) reports it, so that it can be replaced. A
+//! single server that fills a vacancy is promoted early too.
 //!
 //! The intent is stored in the membership: each learner records its group and the members it replaces. This record is written by the entry
 //! that adds the learners, so any leader can continue after a leader change or a restart. Any leader also completes a joint membership.
@@ -235,12 +235,12 @@ impl MembershipView {
             return Some(Step::Remove(format!("with {} others there would be {} voters", goal.len() - added.len(), goal.len())));
         }
 
-        // A server may vote before it has the log only if it takes no working server's seat, and no commit depends on it.
+        // A server may vote before it has the log only if it takes no working server's place, and no commit depends on it.
         let staying: BTreeSet<u64> = voters.difference(&replaced).copied().collect();
-        let fills_dead_seats = goal.len() == voters.len() && self.count_active(&replaced) == 0;
-        let fills_free_seat = replaced.is_empty() && added.len() == 1;
+        let replaces_dead_voters = goal.len() == voters.len() && self.count_active(&replaced) == 0;
+        let fills_vacancy = replaced.is_empty() && added.len() == 1;
         let may_lag =
-            (fills_dead_seats || fills_free_seat) && self.count_active(&staying) >= quorum(goal.len()) && !has_fault(Fault::HiddenVoters);
+            (replaces_dead_voters || fills_vacancy) && self.count_active(&staying) >= quorum(goal.len()) && !has_fault(Fault::HiddenVoters);
         let is_ready = added.keys().all(|id| self.is_active(*id) && (may_lag || self.is_in_sync(*id)));
 
         // The joint membership needs a majority of both sets.
@@ -538,7 +538,7 @@ mod tests {
     }
 
     #[test]
-    fn server_votes_before_it_has_the_log_only_in_a_dead_or_free_seat() {
+    fn server_votes_before_it_has_the_log_only_for_a_dead_voter_or_a_vacancy() {
         let empty = MemberStatus { matched: 0, ..LEARNER };
         let is_promoted =
             |before, change: &Enlist, new| matches!(after(before, change, &[new]).added_servers_step(), Some(Step::Promote(_)));

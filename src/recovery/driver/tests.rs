@@ -1,7 +1,7 @@
 use std::collections::VecDeque;
 
 use super::*;
-use crate::proto::recovery::{History, LogEnd, Pulse, Source};
+use crate::proto::recovery::{History, LogEnd, Source, Watermark};
 use crate::recovery::plan::{self, Participant};
 
 const QUIET: Duration = Duration::from_secs(45);
@@ -70,8 +70,8 @@ fn rebuild(index: u64) -> Plan {
 /// A plan that has seen this heartbeat of the lost cluster.
 fn with_beat(beat_ms: u64) -> Plan {
     let mut plan = rebuild(9);
-    let pulse = Pulse { cluster_id: 1, timeline: 1, index: 9, beat_ms, quiet_ms: QUIET.as_millis() as u64 };
-    plan.choice.as_mut().unwrap().resolution.pulses = vec![pulse];
+    let watermark = Watermark { cluster_id: 1, timeline: 1, index: 9, beat_ms, quiet_ms: QUIET.as_millis() as u64 };
+    plan.choice.as_mut().unwrap().resolution.watermarks = vec![watermark];
     plan
 }
 
@@ -112,7 +112,7 @@ async fn plan_that_does_not_hold_gives_no_order() {
 async fn recovery_of_another_operator_is_followed() {
     let mut fake = Fake::planning([rebuild(9)]);
     fake.plans.push_back(Ok(None));
-    fake.orders = [Err(ineligible(reason::BUSY, "pledged to another node"))].into();
+    fake.orders = [Err(ineligible(reason::BUSY, "promised to another node"))].into();
     fake.recover(&rebuild(9)).await.unwrap();
     assert_eq!(fake.ordered_at.len(), 1);
 }

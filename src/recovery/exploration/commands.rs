@@ -6,7 +6,7 @@ use crate::proto::internal::fork::Consent;
 use crate::proto::internal::{Fork, TimelinePoint};
 use crate::proto::recovery::confirmation::Cause;
 use crate::proto::recovery::source::Kind;
-use crate::proto::recovery::{Confirmation, History, Pulse, Source, VerdictFile};
+use crate::proto::recovery::{Confirmation, History, Source, VerdictFile, Watermark};
 use crate::raft::timeline::forks;
 use crate::recovery::confirm::Activity;
 use crate::recovery::lifecycle::{self, Check, Facts, Fate, Peers, Step, Subject};
@@ -56,14 +56,14 @@ impl World {
         }
 
         if disk.server.is_some() {
-            let standing = self.standing(at);
-            participant.cluster_id = standing.cluster_id;
+            let profile = self.profile(at);
+            participant.cluster_id = profile.cluster_id;
             participant.suitability = 1;
-            participant.has_never_served = !standing.abandoned.is_empty();
-            participant.is_in_majority = standing.has_quorum;
-            participant.rivals = standing.rivals;
-            if standing.abandoned.is_empty() {
-                participant.sources.push(source(Kind::Server, "member".into(), standing.history.unwrap()));
+            participant.has_never_served = !profile.abandoned.is_empty();
+            participant.is_in_majority = profile.has_quorum;
+            participant.rivals = profile.rivals;
+            if profile.abandoned.is_empty() {
+                participant.sources.push(source(Kind::Server, "member".into(), profile.history.unwrap()));
             }
         }
         participant
@@ -170,8 +170,8 @@ impl World {
                     self.exchange(1 << at, |_| {});
                     self.machines[at].disk.server.iter_mut().for_each(|server| server.phase = Phase::Stopped);
                     let others = self.reached_from(at).filter(|other| *other != at && self.server(*other).is_some());
-                    let standings: Vec<_> = others.map(|other| self.standing(other)).collect();
-                    facts.peers = Some(Peers { running_predecessor: rule::running_predecessor(&staged, &standings), ..Peers::default() });
+                    let profiles: Vec<_> = others.map(|other| self.profile(other)).collect();
+                    facts.peers = Some(Peers { running_predecessor: rule::running_predecessor(&staged, &profiles), ..Peers::default() });
                 }
                 Step::Install => break,
                 _ => return false,
@@ -257,8 +257,8 @@ impl World {
         let must_have_stopped =
             |fork: &&Fork| fork.is_claim() && !is_chosen_against(fork.cluster_id) && self.backups == Backups::Continuous;
         let watched = forks.iter().filter(must_have_stopped).filter(|_| cause != Some(Cause::Recovery));
-        let pulses: Vec<Pulse> = watched.map(|fork| Pulse { cluster_id: fork.cluster_id, ..Pulse::default() }).collect();
-        let confirmation = cause.map(|cause| Confirmation { cause: cause.into(), pulses });
+        let watermarks: Vec<Watermark> = watched.map(|fork| Watermark { cluster_id: fork.cluster_id, ..Watermark::default() }).collect();
+        let confirmation = cause.map(|cause| Confirmation { cause: cause.into(), watermarks });
         let file = Shared(VerdictFile { cluster_id: id, confirmation, ..VerdictFile::default() }.into());
 
         machines.iter().for_each(|at| cluster.voters[*at] = *at as u64 + 1);

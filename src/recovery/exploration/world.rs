@@ -12,7 +12,7 @@ use prost::Message;
 use super::Machines;
 use crate::proto::internal::Fork;
 use crate::proto::internal::fork::Consent;
-use crate::proto::recovery::{History, LogEnd, Standing, VerdictFile};
+use crate::proto::recovery::{History, LogEnd, ServerProfile, VerdictFile};
 use crate::recovery::confirm::Activity;
 use crate::recovery::lifecycle::{self, Check, Facts, Peers, Step, Subject};
 use crate::recovery::rule::{self, Loss, Meeting, Verdict};
@@ -277,8 +277,8 @@ impl World {
         result
     }
 
-    pub fn standing(&self, at: usize) -> Standing {
-        Standing { name: format!("m{at}"), has_quorum: self.has_leader(at), ..self.verdicts(at).standing() }
+    pub fn profile(&self, at: usize) -> ServerProfile {
+        ServerProfile { name: format!("m{at}"), has_quorum: self.has_leader(at), ..self.verdicts(at).profile() }
     }
 
     pub fn saved_clusters(&self) -> Vec<u64> {
@@ -481,8 +481,8 @@ impl World {
         }
     }
 
-    /// Meets the servers that a machine lists and reaches. Returns their answers, and the standing of one that tells it to leave.
-    fn poll(&mut self, at: usize) -> (Peers, Option<Standing>) {
+    /// Meets the servers that a machine lists and reaches. Returns their answers, and the profile of one that tells it to leave.
+    fn poll(&mut self, at: usize) -> (Peers, Option<ServerProfile>) {
         let mut peers = Peers::default();
         let mut leaving = None;
         if self.is_bystander(at) {
@@ -506,7 +506,7 @@ impl World {
                 self.judge(other, at);
             }
             if matches!(self.judge(at, other), Verdict::Join(_) | Verdict::Abandon) {
-                leaving = Some(self.standing(other));
+                leaving = Some(self.profile(other));
             }
         }
         (peers, leaving)
@@ -514,8 +514,8 @@ impl World {
 
     fn adopt(&mut self, at: usize, peer: usize) {
         if !self.server(peer).unwrap().file.0.rivals.is_empty() {
-            let standing = self.standing(peer);
-            self.update(at, |verdicts| verdicts.adopt(&standing));
+            let profile = self.profile(peer);
+            self.update(at, |verdicts| verdicts.adopt(&profile));
         }
     }
 
@@ -524,9 +524,9 @@ impl World {
         let is_quorum = !self.is_bystander(other) && self.has_quorum(other, |phase| phase != Phase::Stopped);
         self.note_cause(own, theirs, is_quorum);
 
-        let standing = self.standing(other);
-        let meeting = Meeting::with(&standing, !self.is_bystander(other));
-        let verdict = self.update(at, |verdicts| verdicts.judge(&standing, meeting));
+        let profile = self.profile(other);
+        let meeting = Meeting::with(&profile, !self.is_bystander(other));
+        let verdict = self.update(at, |verdicts| verdicts.judge(&profile, meeting));
         if self.is_bystander(other) && verdict != Verdict::Apart {
             self.violate(format!("no bystander effect: m{at} has reached the verdict {verdict:?} about one"));
         }
@@ -550,7 +550,7 @@ impl World {
     }
 
     /// Carries out the steps of the lifecycle for a server that is not running, or is about to stop.
-    fn decide(&mut self, at: usize, mut facts: Facts, mut leaving: Option<Standing>) {
+    fn decide(&mut self, at: usize, mut facts: Facts, mut leaving: Option<ServerProfile>) {
         loop {
             match lifecycle::next_step(&facts) {
                 Step::Check(Check::Predecessor) => facts.predecessor = Some(self.check_predecessor(at)),
@@ -582,7 +582,7 @@ impl World {
 
     fn check_predecessor(&mut self, at: usize) -> Activity {
         let confirmation = self.server(at).unwrap().file.0.confirmation.clone().unwrap_or_default();
-        if !confirmation.pulses.iter().any(|pulse| self.has_heartbeat(pulse.cluster_id)) {
+        if !confirmation.watermarks.iter().any(|watermark| self.has_heartbeat(watermark.cluster_id)) {
             return Activity::Stopped;
         }
         self.update(at, |verdicts| verdicts.abandon("its predecessor has a heartbeat"));
@@ -590,7 +590,7 @@ impl World {
     }
 
     /// Acts on a verdict to leave, and checks that the server may give up its writes.
-    fn leave(&mut self, at: usize, other: &Standing) -> bool {
+    fn leave(&mut self, at: usize, other: &ServerProfile) -> bool {
         let verdict = self.update(at, |verdicts| {
             let verdict = verdicts.judge(other, Meeting::with(other, true));
             match verdict {

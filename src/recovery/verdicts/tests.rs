@@ -14,7 +14,7 @@ fn server(replica: &Replica, url: &str, first_id: u64, has_majority: bool) -> Ve
 
 fn effect(verdicts: &mut Verdicts) -> Option<bool> {
     verdicts.drop_settled();
-    verdicts.standing().divergence().map(|divergence| divergence.stops_writes)
+    verdicts.profile().divergence().map(|divergence| divergence.stops_writes)
 }
 
 fn with_write(cluster_id: u64) -> Replica {
@@ -24,7 +24,7 @@ fn with_write(cluster_id: u64) -> Replica {
 #[test]
 fn report_of_a_stale_server_ends_once_a_new_member_has_joined_in_its_place() {
     let mut real = server(&with_write(1), "a", 10, true);
-    real.judge(&server(&with_write(2), "c", 20, false).standing(), LISTED);
+    real.judge(&server(&with_write(2), "c", 20, false).profile(), LISTED);
     assert_eq!(effect(&mut real), Some(false));
 
     real.file.voters.insert("c".into(), 13);
@@ -34,8 +34,8 @@ fn report_of_a_stale_server_ends_once_a_new_member_has_joined_in_its_place() {
 #[test]
 fn stop_ends_only_once_all_servers_of_the_other_quorum_have_joined() {
     let mut own = server(&with_write(1), "a", 10, true);
-    own.judge(&server(&with_write(2), "c", 20, true).standing(), LISTED);
-    let lagging_peer = own.standing();
+    own.judge(&server(&with_write(2), "c", 20, true).profile(), LISTED);
+    let lagging_peer = own.profile();
 
     own.file.voters.insert("c".into(), 13);
     assert_eq!(effect(&mut own), Some(true));
@@ -53,14 +53,14 @@ fn old_servers_that_return_one_by_one_do_not_stop_their_successor() {
     let mut successor = server(&saved.restore(2, Consent::None, &[]).append(2, true), "c", 20, true);
 
     let mut first = server(&old, "a", 10, false);
-    first.judge(&successor.standing(), LISTED);
+    first.judge(&successor.profile(), LISTED);
     let mut second = server(&old, "b", 10, true);
-    second.adopt(&first.standing());
-    successor.judge(&second.standing(), LISTED);
+    second.adopt(&first.profile());
+    successor.judge(&second.profile(), LISTED);
     assert_eq!([effect(&mut second), effect(&mut successor)], [Some(true), Some(false)]);
 
     // A quorum that has not heard of the verdict may have taken writes.
-    successor.judge(&server(&old, "b", 10, true).standing(), LISTED);
+    successor.judge(&server(&old, "b", 10, true).profile(), LISTED);
     assert_eq!(effect(&mut successor), Some(true));
 }
 
@@ -69,11 +69,11 @@ fn reason_tells_the_reader_which_side_this_is() {
     let saved = with_write(1);
     let mut old = server(&saved.append(2, true), "a", 10, true);
     let mut new = server(&saved.restore(2, Consent::None, &[]), "c", 20, true);
-    old.judge(&new.standing(), LISTED);
-    new.judge(&old.standing(), LISTED);
+    old.judge(&new.profile(), LISTED);
+    new.judge(&old.profile(), LISTED);
 
-    assert!(old.standing().divergence().unwrap().reason.contains("this one, the old side"));
-    assert!(new.standing().divergence().unwrap().reason.contains("This cluster, the new side"));
+    assert!(old.profile().divergence().unwrap().reason.contains("this one, the old side"));
+    assert!(new.profile().divergence().unwrap().reason.contains("This cluster, the new side"));
 }
 
 #[test]
@@ -91,7 +91,7 @@ fn verdict_that_release_0_1_5_has_stored_is_settled_by_a_choice() {
 fn copy_is_a_stranger_to_release_0_1_5_and_from_it() {
     let original = with_write(1);
     let copy = server(&original.restore(2, Consent::Unclaimed, &[]), "a", 20, true);
-    assert_eq!(copy.standing().history.unwrap().separate, [1]);
+    assert_eq!(copy.profile().history.unwrap().separate, [1]);
 
     let mut released = server(&original.restore(2, Consent::None, &[]), "a", 20, true);
     released.adopted = Some(Vec::new());

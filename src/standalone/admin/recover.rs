@@ -8,7 +8,7 @@ use crate::error::{Error, Result};
 use crate::proto::recovery::{LogEnd, Source, SurveyRequest};
 use crate::proto::standalone::request::Order;
 use crate::proto::standalone::response::State;
-use crate::proto::standalone::{Keep, Recover, Seat, Starting};
+use crate::proto::standalone::{Keep, Peer, Recover, Starting};
 use crate::recovery::driver::{self, Observation, Progress, Transport};
 use crate::recovery::plan::{self, Action, Choice, Participant, Plan, Refusal};
 use crate::recovery::report::{Outline, explain};
@@ -56,8 +56,9 @@ impl ClusterAdmin {
         }
 
         let peers = || answers.iter().filter_map(Answer::running).filter(|member| member.cluster_id == kept);
-        let seats = peers().max_by_key(|member| (member.last_term, member.last_index)).into_iter().flat_map(|newest| &newest.seats);
-        let missing = seats.filter(|seat| peers().all(|member| member.member_id != seat.id)).map(|seat| seat.name.clone()).collect();
+        let membership =
+            peers().max_by_key(|member| (member.last_term, member.last_index)).into_iter().flat_map(|newest| &newest.membership);
+        let missing = membership.filter(|peer| peers().all(|member| member.member_id != peer.id)).map(|peer| peer.name.clone()).collect();
 
         let sources: Vec<_> = participants.iter().flat_map(|it| &it.sources).collect();
         let outline = Outline::new(Some(&plan), &sources, missing, warnings);
@@ -79,7 +80,7 @@ impl ClusterAdmin {
 
         let is_busy = |it: &&Answer| it.details.is_rebuilding || matches!(it.state, Ok(State::Starting(Starting { is_held: false })));
         match answers.iter().find(is_busy) {
-            Some(busy) => Err(format!("cannot recover: {} is starting or recovering; try again when it has finished", busy.seat.name)),
+            Some(busy) => Err(format!("cannot recover: {} is starting or recovering; try again when it has finished", busy.peer.name)),
             None => Ok(answers),
         }
     }
@@ -95,11 +96,11 @@ impl ClusterAdmin {
             return Ok(first.clone());
         }
         loop {
-            match self.caller.call(&first.seat, Some(Order::Survey(request.clone())), ORDER_TIMEOUT).await {
+            match self.caller.call(&first.peer, Some(Order::Survey(request.clone())), ORDER_TIMEOUT).await {
                 Ok(response) if response.inventory.as_ref().is_some_and(|found| found.is_partial) => {}
-                Ok(response) => return Ok(Answer::new(&first.seat, Ok(response))),
+                Ok(response) => return Ok(Answer::new(&first.peer, Ok(response))),
                 Err(why) => {
-                    let name = &first.seat.name;
+                    let name = &first.peer.name;
                     return Err(format!("cannot recover: {name} answers, but has not reported its data ({why}); try again, or stop it"));
                 }
             }
@@ -134,12 +135,12 @@ struct Members<'a> {
 /// The circumstances of an order.
 #[derive(Default)]
 struct Ordered {
-    holder: Seat,
+    holder: Peer,
     is_rebuild: bool,
     /// The clusters that are given up.
     former: Vec<u64>,
     /// The members that have answered, and so are expected to join.
-    present: Vec<Seat>,
+    present: Vec<Peer>,
 }
 
 impl Transport for Members<'_> {
@@ -155,7 +156,7 @@ impl Transport for Members<'_> {
 
     async fn order(&mut self, choice: &Choice, RecoveryPlan { plan, answers, without_backups, .. }: RecoveryPlan) -> Result<()> {
         let head = &choice.side.head;
-        let holder = answers.iter().find(|it| Some(id_of(&it.seat)) == head.holder).expect("a side without a holder cannot be chosen");
+        let holder = answers.iter().find(|it| Some(id_of(&it.peer)) == head.holder).expect("a side without a holder cannot be chosen");
         let is_rebuild = choice.action == Action::Rebuild;
 
         // Release 0.1.4 ignores the resolution.
@@ -163,7 +164,7 @@ impl Transport for Members<'_> {
             return Err(Error::Failed(format!(
                 "cannot recover: {} runs release 0.1.4, or without initial-cluster-state=auto, and so cannot choose a side. Restart it \
                  with this release and that setting, and run the command again",
-                holder.seat.name
+                holder.peer.name
             )));
         }
 
@@ -174,13 +175,13 @@ impl Transport for Members<'_> {
         } else {
             Order::Keep(Keep { cluster_id, resolution })
         };
-        self.admin.caller.call(&holder.seat, Some(order), ORDER_TIMEOUT).await.map_err(|why| driver::failed_at(&holder.seat.name, &why))?;
+        self.admin.caller.call(&holder.peer, Some(order), ORDER_TIMEOUT).await.map_err(|why| driver::failed_at(&holder.peer.name, &why))?;
 
-        let running = answers.iter().filter_map(|answer| Some(answer.standing()?.cluster_id));
+        let running = answers.iter().filter_map(|answer| Some(answer.profile()?.cluster_id));
         let known = running.chain(choice.resolution.forks.iter().map(|fork| fork.cluster_id));
         let former = known.filter(|id| is_rebuild || *id != cluster_id).collect();
-        let present = answers.iter().filter(|it| it.state.is_ok()).map(|it| it.seat.clone()).collect();
-        self.ordered = Ordered { holder: holder.seat.clone(), is_rebuild, former, present };
+        let present = answers.iter().filter(|it| it.state.is_ok()).map(|it| it.peer.clone()).collect();
+        self.ordered = Ordered { holder: holder.peer.clone(), is_rebuild, former, present };
         Ok(())
     }
 
@@ -196,39 +197,39 @@ impl Transport for Members<'_> {
             Ok(State::Running(new)) if !former.contains(&new.cluster_id) && new.leader != 0 => new,
             _ => return Ok(Observation::Absent),
         };
-        new.seats.retain(|seat| seat.votes);
-        self.voters = names(&new.seats);
+        new.membership.retain(|peer| peer.votes);
+        self.voters = names(&new.membership);
 
         let answers = self.admin.survey(None).await;
-        let standings = answers.iter().filter_map(Answer::standing);
-        if let Some(divergence) = standings.filter(|it| it.cluster_id == new.cluster_id).find_map(|it| it.divergence()) {
+        let profiles = answers.iter().filter_map(Answer::profile);
+        if let Some(divergence) = profiles.filter(|it| it.cluster_id == new.cluster_id).find_map(|it| it.divergence()) {
             return Ok(Observation::Diverged(divergence.reason));
         }
 
         let is_settled = |answer: &Answer| match answer.running() {
-            Some(member) => member.cluster_id == new.cluster_id && !member.is_blank && answer.seat.is_among(&new.seats),
+            Some(member) => member.cluster_id == new.cluster_id && !member.is_blank && answer.peer.is_among(&new.membership),
             // A member closes its port while it changes its cluster.
-            None => answer.state.is_err() && !answer.seat.is_among(present),
+            None => answer.state.is_err() && !answer.peer.is_among(present),
         };
-        let unsettled: Vec<Seat> = answers.iter().filter(|answer| !is_settled(answer)).map(|answer| answer.seat.clone()).collect();
+        let unsettled: Vec<Peer> = answers.iter().filter(|answer| !is_settled(answer)).map(|answer| answer.peer.clone()).collect();
         let pending = (!unsettled.is_empty()).then(|| format!("{} should have joined by now", names(&unsettled)));
-        Ok(Observation::Serving(Progress { voters: new.seats.len(), pending, remaining: unsettled.len(), write_refusal: None }))
+        Ok(Observation::Serving(Progress { voters: new.membership.len(), pending, remaining: unsettled.len(), write_refusal: None }))
     }
 }
 
 /// Identifies a process in a plan. It also breaks ties, so that two operators choose the same member.
-fn id_of(seat: &Seat) -> u128 {
-    member_ids::member_id(seat.peer_urls.clone(), "", None).into()
+fn id_of(peer: &Peer) -> u128 {
+    member_ids::member_id(peer.peer_urls.clone(), "", None).into()
 }
 
 fn warnings(answer: &Answer) -> Vec<String> {
-    answer.details.inventory.iter().flat_map(|found| &found.warnings).map(|warning| format!("{}: {warning}", answer.seat.name)).collect()
+    answer.details.inventory.iter().flat_map(|found| &found.warnings).map(|warning| format!("{}: {warning}", answer.peer.name)).collect()
 }
 
 fn participant(answer: &Answer, all: &[Answer]) -> Participant {
     let running = answer.running();
-    let standing = answer.standing().unwrap_or_default();
-    let cluster_id = running.map_or(standing.cluster_id, |member| member.cluster_id);
+    let profile = answer.profile().unwrap_or_default();
+    let cluster_id = running.map_or(profile.cluster_id, |member| member.cluster_id);
     let is_in_majority = running.is_some() && evidence_of_quorum(cluster_id, all).is_some();
 
     let mut sources = match (&answer.details.inventory, running) {
@@ -247,14 +248,14 @@ fn participant(answer: &Answer, all: &[Answer]) -> Participant {
     // A removed member joins any cluster, so it only shows which data is related.
     let is_member = matches!(answer.state, Ok(State::Running(_) | State::Starting(_)));
     Participant {
-        id: id_of(&answer.seat),
-        name: answer.seat.name.clone(),
+        id: id_of(&answer.peer),
+        name: answer.peer.name.clone(),
         cluster_id: if is_member { cluster_id } else { 0 },
-        former_clusters: standing.history.iter().flat_map(|history| history.family()).chain([cluster_id]).collect(),
-        has_never_served: is_blank || !standing.abandoned.is_empty(),
+        former_clusters: profile.history.iter().flat_map(|history| history.family()).chain([cluster_id]).collect(),
+        has_never_served: is_blank || !profile.abandoned.is_empty(),
         is_in_majority,
         suitability: u8::from(is_member) + u8::from(answer.details.inventory.is_some()) * 2,
         sources,
-        rivals: standing.rivals,
+        rivals: profile.rivals,
     }
 }

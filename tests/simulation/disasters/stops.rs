@@ -30,7 +30,7 @@ const UPLOAD_TIME: Duration = Duration::from_secs(3);
 
 /// A server's place in its cluster.
 #[derive(Clone)]
-struct Seat {
+struct ServerView {
     cluster: ClusterId,
     member: u64,
     /// The voters in its log: two sets in a joint membership.
@@ -49,7 +49,7 @@ struct Silence {
 #[derive(Default)]
 pub struct Stops {
     /// The server that has last run from each disk.
-    seats: BTreeMap<DiskId, Seat>,
+    views: BTreeMap<DiskId, ServerView>,
     quorum_at: BTreeMap<ClusterId, Duration>,
     /// Each cluster, with another whose quorum it has met.
     met_quorums: BTreeSet<(ClusterId, ClusterId)>,
@@ -68,7 +68,7 @@ impl Stops {
 
     /// Notes that a restore has replaced the server on a disk.
     pub fn vacate(&mut self, disk: DiskId) {
-        self.seats.remove(&disk);
+        self.views.remove(&disk);
     }
 
     /// Notes that a cluster has acknowledged a write.
@@ -78,7 +78,7 @@ impl Stops {
 
         // A meeting that has stopped no server, with a cluster of which none is left, is no reason for a later stop.
         if !self.stopped.contains(&cluster) {
-            self.met_quorums.retain(|(own, other)| *own != cluster || self.seats.values().any(|seat| seat.cluster == *other));
+            self.met_quorums.retain(|(own, other)| *own != cluster || self.views.values().any(|view| view.cluster == *other));
         }
     }
 }
@@ -88,15 +88,15 @@ pub fn is_refusal(error: &Error) -> bool {
     matches!(error, Error::Refused { code, .. } if *code == Code::FailedPrecondition as i32)
 }
 
-fn running_seat(site: &Site, host: usize) -> Option<Seat> {
+fn running_view(site: &Site, host: usize) -> Option<ServerView> {
     let cluster = site.cluster.position(host).filter(|_| !site.is_bystander(host))?.cluster;
-    Some(Seat { cluster, member: site.cluster.id(host)?, voters: site.cluster.voter_sets(host)?.0 })
+    Some(ServerView { cluster, member: site.cluster.id(host)?, voters: site.cluster.voter_sets(host)?.0 })
 }
 
 /// The host and the member id of each running server of a cluster.
 fn running_servers(site: &Site, cluster: ClusterId) -> Vec<(usize, u64)> {
-    let seats = (0..=site.spare).filter_map(|host| Some((host, running_seat(site, host)?)));
-    seats.filter(|(_, seat)| seat.cluster == cluster).map(|(host, seat)| (host, seat.member)).collect()
+    let views = (0..=site.spare).filter_map(|host| Some((host, running_view(site, host)?)));
+    views.filter(|(_, view)| view.cluster == cluster).map(|(host, view)| (host, view.member)).collect()
 }
 
 fn is_majority(voters: &BTreeSet<u64>, present: &BTreeSet<u64>) -> bool {
@@ -108,23 +108,23 @@ pub fn observe(site: &Site) {
     let now = site.cluster.now();
     let stops = &mut *site.stops.borrow_mut();
 
-    let mut present: Vec<(usize, Seat)> = Vec::new();
+    let mut present: Vec<(usize, ServerView)> = Vec::new();
     for host in (0..=site.spare).filter(|host| site.cluster.is_up(*host) && !site.is_bystander(*host)) {
-        let running = running_seat(site, host);
-        if let Some(seat) = &running
+        let running = running_view(site, host);
+        if let Some(view) = &running
             && site.cluster.position(host).is_some_and(|server| server.is_mounted)
         {
-            stops.seats.insert(site.disk(host), seat.clone());
+            stops.views.insert(site.disk(host), view.clone());
         }
         let is_client = site.cluster.node(host).is_some_and(|node| node.cluster().is_some() && node.role() == Role::Client);
-        let starting = || stops.seats.get(&site.disk(host)).filter(|_| !is_client).cloned();
-        present.extend(running.or_else(starting).map(|seat| (host, seat)));
+        let starting = || stops.views.get(&site.disk(host)).filter(|_| !is_client).cloned();
+        present.extend(running.or_else(starting).map(|view| (host, view)));
     }
 
-    for (_, seat) in &present {
-        let peers = present.iter().filter(|(_, peer)| peer.cluster == seat.cluster).map(|(_, peer)| peer.member).collect();
-        if seat.voters.iter().any(|voters| is_majority(voters, &peers)) {
-            stops.quorum_at.insert(seat.cluster, now);
+    for (_, view) in &present {
+        let peers = present.iter().filter(|(_, peer)| peer.cluster == view.cluster).map(|(_, peer)| peer.member).collect();
+        if view.voters.iter().any(|voters| is_majority(voters, &peers)) {
+            stops.quorum_at.insert(view.cluster, now);
         }
     }
     for (host, own) in &present {
@@ -140,9 +140,9 @@ pub fn observe(site: &Site) {
         stops.refusals.clear();
         stops.silences.clear();
     }
-    for (_, seat) in present.iter().filter(|(host, _)| site.cluster.is_running(*host)) {
-        if !stops.refusals.contains_key(&(seat.cluster, seat.member)) {
-            stops.silences.remove(&seat.cluster);
+    for (_, view) in present.iter().filter(|(host, _)| site.cluster.is_running(*host)) {
+        if !stops.refusals.contains_key(&(view.cluster, view.member)) {
+            stops.silences.remove(&view.cluster);
         }
     }
 }
@@ -150,14 +150,14 @@ pub fn observe(site: &Site) {
 /// Checks a write that a host's server has just refused.
 pub async fn check_refusal(site: &Site, host: usize) {
     let Some(has_older_cluster) = has_older_cluster(site, host).await else { return };
-    let Some(seat) = running_seat(site, host) else { return };
-    site.note(&format!("host {host} of cluster {:x} refuses a write", seat.cluster));
+    let Some(view) = running_view(site, host) else { return };
+    site.note(&format!("host {host} of cluster {:x} refuses a write", view.cluster));
 
     observe(site);
-    site.stops.borrow_mut().stopped.insert(seat.cluster);
-    site.check(no_needless_stop(site, host, &seat, has_older_cluster));
+    site.stops.borrow_mut().stopped.insert(view.cluster);
+    site.check(no_needless_stop(site, host, &view, has_older_cluster));
     if !has_older_cluster {
-        site.check(a_stopped_side_is_silent(site, &seat));
+        site.check(a_stopped_side_is_silent(site, &view));
     }
 }
 
@@ -173,7 +173,12 @@ async fn has_older_cluster(site: &Site, host: usize) -> Option<bool> {
 
 /// A cluster with a quorum refuses writes only after it has met another quorum of its deployment, or a successor that claims it and has
 /// writes. The state `older-cluster` is the one exception.
-fn no_needless_stop(site: &Site, host: usize, Seat { cluster, voters, .. }: &Seat, has_older_cluster: bool) -> Result<(), String> {
+fn no_needless_stop(
+    site: &Site,
+    host: usize,
+    ServerView { cluster, voters, .. }: &ServerView,
+    has_older_cluster: bool,
+) -> Result<(), String> {
     let servers = running_servers(site, *cluster);
     let reached = servers.iter().filter(|(at, _)| site.are_connected(host, *at)).map(|(_, member)| *member).collect();
     if voters.is_empty() || !voters.iter().all(|voters| is_majority(voters, &reached)) {
@@ -206,7 +211,7 @@ fn no_needless_stop(site: &Site, host: usize, Seat { cluster, voters, .. }: &Sea
 /// A server that has stopped its writes for another cluster writes nothing to the backup store.
 ///
 /// An object names only its cluster. So it counts if all running servers have refused a write before it appeared, and again afterwards.
-fn a_stopped_side_is_silent(site: &Site, Seat { cluster, member, .. }: &Seat) -> Result<(), String> {
+fn a_stopped_side_is_silent(site: &Site, ServerView { cluster, member, .. }: &ServerView) -> Result<(), String> {
     let now = site.cluster.now();
     let stops = &mut *site.stops.borrow_mut();
     stops.refusals.insert((*cluster, *member), now);
