@@ -45,10 +45,10 @@ pub(crate) mod alarms;
 pub(crate) mod apply;
 mod commit_notice;
 pub(crate) mod config;
-pub(crate) mod history;
 pub(crate) mod log;
 #[cfg(feature = "cli")]
 pub mod log_dump;
+pub(crate) mod log_summary;
 #[cfg(test)]
 mod long_read_tests;
 pub(crate) mod machine;

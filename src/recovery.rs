@@ -41,8 +41,8 @@
 //!
 //! # Caveats
 //! - A partition that also hides the backup store looks like a loss. Both sides then take writes, until they meet.
-//! - Writes have no times. Those that old servers took after a recovery, and before their last restart, may count as the tail whose loss
-//!   was accepted. They are then set aside and reported.
+//! - Writes have no times. Those that old servers took after a recovery, and before their last restart, may count as the lost suffix that
+//!   an operator has accepted. They are then set aside and reported.
 //! - Servers of release 0.1.4 and earlier join any successor at once, and keep taking writes in a cluster that has diverged.
 
 pub(crate) mod arbiter;

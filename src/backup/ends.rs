@@ -15,8 +15,8 @@ use super::{format, lineage};
 use crate::config::BackupConfig;
 use crate::error::Result;
 use crate::proto::recovery::source::Kind;
-use crate::proto::recovery::{History, LogEnd, Source, Watermark};
-use crate::raft::history::is_write;
+use crate::proto::recovery::{LogEnd, LogSummary, Source, Watermark};
+use crate::raft::log_summary::is_write;
 use crate::telemetry::status::unix_ms;
 
 /// Maximum segments that are searched for a timeline's last write. Beyond it, the next segment counts as having one.
@@ -62,7 +62,7 @@ fn describe(chain: Chain, usable: &Catalog, all: &Catalog, store: &dyn BackupSto
     let base = &chain.base;
     let (header, timeline) = format::timeline(store.open(&base.name)?, &base.path).map_err(as_damage)?;
     let applied = LogEnd { term: header.applied.term, index: header.applied.index };
-    let of_base = History::of_state(header.cluster_id, &timeline, Some(applied), header.revision);
+    let of_base = LogSummary::of_state(header.cluster_id, &timeline, Some(applied), header.revision);
 
     let point = RestorePoint::of(chain.clone(), usable, &header);
     let end = Some(LogEnd { term: point.term, index: point.index });
@@ -86,7 +86,7 @@ fn describe(chain: Chain, usable: &Catalog, all: &Catalog, store: &dyn BackupSto
         end,
         revision: point.revision,
         created_ms: unix_ms(point.created),
-        history: Some(History { end, last_write, committed: point.index, revision: point.revision, ..of_base }),
+        log_summary: Some(LogSummary { end, last_write, committed: point.index, revision: point.revision, ..of_base }),
         watermark: Some(all.watermark(chain.end.key())),
         gap: gap.unwrap_or_default(),
         is_reported: false,
@@ -104,12 +104,12 @@ fn last_write(chain: &Chain, store: &dyn BackupStore) -> Option<LogEnd> {
     })
 }
 
-/// The histories at the ends of the timelines that go on, unless the catalog shows that none of them replaces this cluster.
-fn read_successors(store: &dyn BackupStore, cluster_id: u64) -> Result<Vec<History>> {
+/// The log summaries at the ends of the timelines that go on, unless the catalog shows that none of them replaces this cluster.
+fn read_successors(store: &dyn BackupStore, cluster_id: u64) -> Result<Vec<LogSummary>> {
     if !lineage::is_claimed(cluster_id, &store.list()?) {
         return Ok(Vec::new());
     }
-    Ok(StoreContent::read(store, &[])?.ends.into_iter().filter_map(|(source, _)| source.history).collect())
+    Ok(StoreContent::read(store, &[])?.ends.into_iter().filter_map(|(source, _)| source.log_summary).collect())
 }
 
 impl StoreReader<StoreContent> {
@@ -126,9 +126,9 @@ impl StoreReader<Vec<Watermark>> {
     }
 }
 
-impl StoreReader<Vec<History>> {
+impl StoreReader<Vec<LogSummary>> {
     /// [Polls](Self::poll) for the ends of the timelines, if one of them may be a successor of this cluster.
-    pub async fn successors(&mut self, config: &BackupConfig, cluster_id: u64) -> Result<Option<Vec<History>>> {
+    pub async fn successors(&mut self, config: &BackupConfig, cluster_id: u64) -> Result<Option<Vec<LogSummary>>> {
         self.poll(&Handle::current(), || OpenStore::new(config), move |store| read_successors(store, cluster_id)).await
     }
 }

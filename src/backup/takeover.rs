@@ -4,11 +4,11 @@
 //! |---|---|
 //! | by hand, without `--rejoin`, and no rollback | none: it makes a copy |
 //! | a self-restore | the backup's cluster; no writes |
-//! | by hand, with `--rejoin` | the same; the tail of the backup's timeline |
+//! | by hand, with `--rejoin` | the same; the lost suffix of the backup's timeline |
 //! | the same, over a directory of a cluster | also that cluster, and its claims; all of its writes: this is a rollback |
 //! | without `--rejoin`, over a member with its own list | the same, but none on a backup's cluster of another family |
-//! | either with `--latest`, over a client or from a shipped log | only the tail, because nothing is meant to be undone |
-//! | a recovery | all sides; the tail of its source's timeline, and the sides that the operator has chosen against |
+//! | either with `--latest`, over a client or from a shipped log | only the lost suffix, because nothing is meant to be undone |
+//! | a recovery | all sides; the lost suffix of its source's timeline, and the sides that the operator has chosen against |
 
 use std::path::Path;
 use std::sync::Arc;
@@ -126,7 +126,7 @@ impl Takeover {
 
     /// The new forks of a timeline that continues `parent` after an entry of `term`, and is put in the place of the `replaced` backups.
     pub(crate) fn forks(&self, parent: TimelinePoint, term: u64, replaced: &[TimelinePoint]) -> Vec<Fork> {
-        let consent = if self.cause == Cause::SelfRestore { Consent::None } else { Consent::Tail };
+        let consent = if self.cause == Cause::SelfRestore { Consent::None } else { Consent::LostSuffix };
         let parent = Fork { covers_later_terms: !self.is_from_server, ..Fork::at(parent, term, consent) };
         let replaced = replaced.iter().map(|point| Fork::replacing(point.cluster_id, point.timeline, Consent::None));
         [parent].into_iter().chain(self.resolution.forks.iter().copied()).chain(replaced).collect()
@@ -153,7 +153,7 @@ impl Takeover {
     pub(super) fn confirmation(&self, timeline: &Timeline, stores: &[Catalog]) -> Confirmation {
         let must_have_stopped = |cluster_id: u64| {
             let consents = timeline.forks.iter().filter(|fork| fork.cluster_id == cluster_id).map(Fork::consent);
-            matches!(consents.max(), Some(Consent::None | Consent::Tail))
+            matches!(consents.max(), Some(Consent::None | Consent::LostSuffix))
         };
         let watermarks = if self.is_recovery() {
             self.resolution.watermarks.clone()

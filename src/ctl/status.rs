@@ -66,7 +66,7 @@ impl ClusterStatus {
         Some(printable(&format!("the quorum is lost. {}", self.combined.lost_quorum()?.detail)))
     }
 
-    /// The document, without the history.
+    /// The document, without the samples.
     pub fn as_json(&self) -> &Value {
         &self.document
     }

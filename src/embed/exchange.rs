@@ -89,10 +89,10 @@ pub(in crate::embed) async fn absorb(node: &NodeContext, Reply { response, exten
 
     // A restore over this directory inherits the cluster's claims. A server has them in its own files.
     if node.role() == Role::Client
-        && let Some(history) = extension.report.as_ref().and_then(|report| report.profile.as_ref()?.history.as_ref())
-        && !history.forks.is_empty()
+        && let Some(log_summary) = extension.report.as_ref().and_then(|report| report.profile.as_ref()?.log_summary.as_ref())
+        && !log_summary.forks.is_empty()
     {
-        let received = history.clone().without_separate().forks;
+        let received = log_summary.clone().without_separate().forks;
         let merge = |file: &mut RecordFile| file.forks = forks::merged(&[&file.forks, &received]);
         node.log_failure("store the cluster record", node.record.update_file(merge).await);
     }

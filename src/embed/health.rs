@@ -340,11 +340,11 @@ impl StatusSource for Report {
             });
 
             let at = environment::now();
-            let history = self.client_status.history.samples();
+            let samples = self.client_status.samples.list();
             let backups = metrics.counters.backups.state(at);
             let mut health = store.as_ref().map(LocalHealth::from_status).unwrap_or_default();
             health.is_quorum_full = node.upgrade().is_some_and(|node| node.is_quorum_full());
-            Status { at, name: self.name.clone(), role, health, access, servers, store, backups, history, notes: self.notes() }
+            Status { at, name: self.name.clone(), role, health, access, servers, store, backups, samples, notes: self.notes() }
         })
     }
 }

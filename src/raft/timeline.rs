@@ -1,4 +1,4 @@
-//! A cluster's timeline: one unbroken sequence of revisions. Backups carry it, so that those of different histories are told apart.
+//! A cluster's timeline: one unbroken sequence of revisions. Backups carry it, so that those before and after a restore are told apart.
 //!
 //! The cluster id cannot serve, because members that lose their disks and start with the same flags get the same id again.
 //!

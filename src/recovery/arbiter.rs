@@ -11,7 +11,7 @@
 //!
 //! # Invariants
 //! - A server leaves only on a verdict about its final log, after it has stopped. A write that arrives in between keeps it in place.
-//! - The reported history may lag. A peer's verdict on it is then too mild, and the next meeting corrects that.
+//! - The reported log summary may lag. A peer's verdict on it is then too mild, and the next meeting corrects that.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -34,13 +34,13 @@ use crate::config::BackupConfig;
 use crate::error::{Error, Result};
 use crate::member::Member;
 use crate::proto::internal::Fork;
-use crate::proto::recovery::{History, LogEnd, ServerProfile, VerdictFile};
+use crate::proto::recovery::{LogEnd, LogSummary, ServerProfile, VerdictFile};
 use crate::storage::verdict_file;
 use crate::util::environment;
 use crate::util::log_limiter::LogLimiter;
 use crate::util::sync::lock;
 
-/// How often the history of a running server is updated, apart from meetings.
+/// How often the log summary of a running server is updated, apart from meetings.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How long a server that starts waits for the backup store. A restart must not depend on it.
@@ -69,7 +69,7 @@ pub(crate) struct Arbiter {
     /// The content of the file. The lock is held during all work on the disk.
     stored: Arc<tokio::sync::Mutex<VerdictFile>>,
     store_check: tokio::sync::Mutex<StoreCheck>,
-    store_reader: tokio::sync::Mutex<StoreReader<Vec<History>>>,
+    store_reader: tokio::sync::Mutex<StoreReader<Vec<LogSummary>>>,
     failures: LogLimiter,
     told_to_leave: Notify,
 }
@@ -81,7 +81,7 @@ struct State {
     has_leader: bool,
     /// The voters that were heard running since the server last had a leader.
     heard: BTreeMap<u64, Instant>,
-    /// Whether the history in the verdicts is that of the stopped server's whole log.
+    /// Whether the log summary in the verdicts is that of the stopped server's whole log.
     is_final: bool,
     /// The meeting that has told the server to leave, and whether its final log has confirmed one.
     leaving: Option<(ServerProfile, Meeting)>,
@@ -153,16 +153,16 @@ impl Arbiter {
         ServerProfile { name: self.name.clone(), has_quorum: state.has_leader, ..state.verdicts.profile() }
     }
 
-    /// The history of the data that a recovery could use. `None` if there is none.
-    pub(super) async fn readable_history(&self) -> Option<History> {
+    /// The log summary of the data that a recovery could use. `None` if there is none.
+    pub(super) async fn readable_summary(&self) -> Option<LogSummary> {
         self.refresh().await;
         let verdicts = &self.state().verdicts;
-        let History { end, last_write, committed, .. } = *verdicts.log.as_ref()?;
-        let history = History { end, last_write, committed, ..verdicts.history()?.with_separate() };
-        (end.is_some() && verdicts.file.abandoned.is_empty()).then_some(history)
+        let LogSummary { end, last_write, committed, .. } = *verdicts.log.as_ref()?;
+        let log_summary = LogSummary { end, last_write, committed, ..verdicts.log_summary()?.with_separate() };
+        (end.is_some() && verdicts.file.abandoned.is_empty()).then_some(log_summary)
     }
 
-    /// Keeps the history and the file up to date while the server runs, and checks the backup store when its backups ask for that.
+    /// Keeps the log summary and the file up to date while the server runs, and checks the backup store when its backups ask for that.
     pub async fn run(&self) -> Infallible {
         loop {
             self.refresh().await;
@@ -281,10 +281,10 @@ impl Arbiter {
         let verdict = self.state().verdicts.judge(&other, meeting);
         match verdict {
             Verdict::Join(loss) => {
-                let lost_writes = self.give_up(&other.history.unwrap_or_default(), loss).await;
+                let lost_writes = self.give_up(&other.log_summary.unwrap_or_default(), loss).await;
                 self.set_yielded(true, lost_writes);
-                // Without the file, health would not report the tail. The server stays, and tries again at the next meeting.
-                let is_recorded = self.store().await || loss != Loss::Tail;
+                // Without the file, health would not report the lost suffix. The server stays, and tries again at the next meeting.
+                let is_recorded = self.store().await || loss != Loss::Suffix;
                 if !is_recorded {
                     self.set_yielded(false, None);
                 }
@@ -306,10 +306,10 @@ impl Arbiter {
 
     /// Saves the data of the stopped server as a backup, if `successor` lacks some of it. Returns a description of a loss that health has to
     /// report.
-    pub(super) async fn give_up(&self, successor: &History, loss: Loss) -> Option<String> {
+    pub(super) async fn give_up(&self, successor: &LogSummary, loss: Loss) -> Option<String> {
         environment::count(match loss {
             Loss::None => "joins without a loss",
-            Loss::Tail => "joins, and reports its tail",
+            Loss::Suffix => "joins, and reports its lost suffix",
             Loss::Chosen | Loss::Unaccepted => "joins the side that an operator has chosen",
         });
         let own = self.state().verdicts.log.clone()?;
@@ -323,7 +323,7 @@ impl Arbiter {
         let saved = blocking(move || Ok(dir.save_given_up(&own, &data_dir))).await.ok().flatten();
 
         let cluster = self.cluster_id;
-        (loss == Loss::Tail).then(|| match saved {
+        (loss == Loss::Suffix).then(|| match saved {
             Some((file, last)) => {
                 format!("the writes of cluster {cluster:x} after revision {kept}, up to {last} (saved as {})", file.display())
             }
@@ -375,7 +375,7 @@ impl Arbiter {
         self.state().member.upgrade()
     }
 
-    /// Reads the history again if it may have changed, and drops the verdicts that it has made obsolete.
+    /// Reads the log summary again if it may have changed, and drops the verdicts that it has made obsolete.
     async fn refresh(&self) {
         let on_disk = self.stored.lock().await;
         let read = match self.member() {
@@ -385,7 +385,7 @@ impl Arbiter {
         drop(on_disk);
         if let Err(error) = read {
             self.state().verdicts.log = None;
-            self.log_failure("read this server's history", &error);
+            self.log_failure("summarise this server's log", &error);
         }
 
         self.state().verdicts.drop_settled();
@@ -403,20 +403,20 @@ impl Arbiter {
         let read = move || loop {
             // A snapshot changes the timeline and the log, and the two must fit together.
             let timeline = member.timeline();
-            let history = History::of_log(cluster_id, &timeline, member.wal(), member.store().revision(), earlier.as_ref());
+            let log_summary = LogSummary::of_log(cluster_id, &timeline, member.wal(), member.store().revision(), earlier.as_ref());
             if timeline == member.timeline() {
-                return Ok((history, timeline));
+                return Ok((log_summary, timeline));
             }
         };
         // An idle server reads no entry, and need not wake another thread.
-        let (history, timeline) = if is_unchanged { read()? } else { blocking(read).await? };
+        let (log_summary, timeline) = if is_unchanged { read()? } else { blocking(read).await? };
 
         let verdicts = &mut self.state().verdicts;
-        if history.has_served() {
+        if log_summary.has_served() {
             verdicts.file = VerdictFile { timeline: Some(timeline), peer_urls, member_id, voters, ..std::mem::take(&mut verdicts.file) };
         }
         verdicts.is_cut_short = false;
-        verdicts.log = Some(history);
+        verdicts.log = Some(log_summary);
         Ok(())
     }
 
@@ -433,12 +433,12 @@ impl Arbiter {
                 return Err(Error::Failed(format!("{} now holds a member of another cluster", dir.path.display())));
             }
             let timeline = timeline.or_else(|| Some(backup::cluster_in(&dir.path).ok()?.0)).unwrap_or_default();
-            dir.history(cluster_id, &timeline, revision)
+            dir.log_summary(cluster_id, &timeline, revision)
         });
-        let (history, is_whole) = read.await?;
+        let (log_summary, is_whole) = read.await?;
 
         let mut state = self.state();
-        state.verdicts.log = Some(history);
+        state.verdicts.log = Some(log_summary);
         state.verdicts.is_cut_short = !is_whole;
         state.is_final = true;
         Ok(())

@@ -2,13 +2,13 @@
 
 use crate::proto::internal::fork::Consent;
 use crate::proto::internal::{Fork, TimelinePoint};
-use crate::proto::recovery::{History, LogEnd};
+use crate::proto::recovery::{LogEnd, LogSummary};
 use crate::raft::timeline::forks;
 
 /// One timeline up to some entry.
 #[derive(Clone, Debug)]
 pub(super) struct Replica {
-    pub history: History,
+    pub log_summary: LogSummary,
     /// A bit for each write, also of the ancestors.
     pub writes: u32,
 }
@@ -20,28 +20,28 @@ impl Replica {
     /// A new cluster after its first election.
     pub fn bootstrap(cluster_id: u64) -> Replica {
         let end = Some(LogEnd { term: 1, index: 1 });
-        Replica { history: History { cluster_id, timeline: cluster_id, end, ..History::default() }, writes: 0 }.append(2, false)
+        Replica { log_summary: LogSummary { cluster_id, timeline: cluster_id, end, ..LogSummary::default() }, writes: 0 }.append(2, false)
     }
 
     pub fn append(&self, term: u64, is_write: bool) -> Replica {
         let mut next = self.clone();
-        let index = self.history.end.unwrap().index + 1;
-        next.history.end = Some(LogEnd { term, index });
-        next.history.committed = index;
+        let index = self.log_summary.end.unwrap().index + 1;
+        next.log_summary.end = Some(LogEnd { term, index });
+        next.log_summary.committed = index;
         if is_write {
-            next.history.last_write = next.history.end;
-            next.writes |= 1 << (self.history.cluster_id * 6 + index);
+            next.log_summary.last_write = next.log_summary.end;
+            next.writes |= 1 << (self.log_summary.cluster_id * 6 + index);
         }
         next
     }
 
     /// A cluster that was restored from this replica, after its first election.
     pub fn restore(&self, cluster_id: u64, consent: Consent, decided: &[Fork]) -> Replica {
-        let History { cluster_id: parent, timeline, end, .. } = self.history;
+        let LogSummary { cluster_id: parent, timeline, end, .. } = self.log_summary;
         let LogEnd { term, index } = end.unwrap();
         let fork = Fork::at(TimelinePoint::at_entry(parent, timeline, 0, index), term, consent);
-        let forks = forks::merged(&[&[fork], decided, &self.history.forks]);
-        Replica { history: History { forks, ..Replica::bootstrap(cluster_id).history }, writes: self.writes }
+        let forks = forks::merged(&[&[fork], decided, &self.log_summary.forks]);
+        Replica { log_summary: LogSummary { forks, ..Replica::bootstrap(cluster_id).log_summary }, writes: self.writes }
     }
 
     pub fn has_all_of(&self, other: &Replica) -> bool {
@@ -50,7 +50,7 @@ impl Replica {
 
     /// The most that an operator has agreed to lose of the other's timeline.
     pub fn consent_about(&self, other: &Replica) -> Option<Consent> {
-        self.history.forks.iter().filter(|fork| fork.cluster_id == other.history.cluster_id).map(Fork::consent).max()
+        self.log_summary.forks.iter().filter(|fork| fork.cluster_id == other.log_summary.cluster_id).map(Fork::consent).max()
     }
 }
 
@@ -70,7 +70,7 @@ pub(super) fn trees(timelines: u64) -> Vec<Tree> {
 
     for tree in trees(timelines - 1) {
         for parent in tree.iter().flatten() {
-            for consent in [Consent::None, Consent::Tail, Consent::All] {
+            for consent in [Consent::None, Consent::LostSuffix, Consent::All] {
                 let restored = parent.restore(timelines, consent, &[]);
                 let with_child = |is_write| [&tree[..], &[vec![restored.clone(), restored.append(2, is_write)]]].concat();
                 all.extend([false, true].map(with_child));

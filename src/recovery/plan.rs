@@ -14,7 +14,7 @@ use super::rule::{self, Loss};
 use crate::proto::internal::Fork;
 use crate::proto::internal::fork::Consent;
 use crate::proto::recovery::source::Kind;
-use crate::proto::recovery::{History, LogEnd, Resolution, Rival, Source};
+use crate::proto::recovery::{LogEnd, LogSummary, Resolution, Rival, Source};
 use crate::raft::timeline::forks;
 
 #[cfg(test)]
@@ -46,7 +46,7 @@ pub(crate) struct Candidate {
     pub holder: Option<u128>,
     pub holder_name: String,
     pub source: Source,
-    pub history: History,
+    pub log_summary: LogSummary,
     suitability: u8,
     /// Whether it is the most current server of a cluster with a majority, and whether that cluster has no rival either.
     has_quorum: bool,
@@ -109,8 +109,8 @@ impl Candidate {
 
     /// Whether this copy may take the place of `other` without a choice.
     fn covers(&self, other: &Candidate) -> bool {
-        let own = &self.history;
-        let theirs = &other.history;
+        let own = &self.log_summary;
+        let theirs = &other.log_summary;
         let loss = rule::loss(own, theirs);
         if self.holder.is_none() && other.holder.is_some() {
             return false;
@@ -120,7 +120,7 @@ impl Candidate {
         }
 
         // The other has fewer writes on purpose, as after a rollback.
-        if matches!(rule::loss(theirs, own), Loss::Chosen | Loss::Tail) {
+        if matches!(rule::loss(theirs, own), Loss::Chosen | Loss::Suffix) {
             return false;
         }
 
@@ -135,7 +135,7 @@ impl Candidate {
 
         match loss {
             Loss::None => true,
-            Loss::Chosen | Loss::Tail => is_running_successor || other.source.kind() == Kind::SetAside,
+            Loss::Chosen | Loss::Suffix => is_running_successor || other.source.kind() == Kind::SetAside,
             Loss::Unaccepted => false,
         }
     }
@@ -163,37 +163,39 @@ fn candidates(participants: &[Participant]) -> Vec<Candidate> {
     let mut all = Vec::new();
     for participant in participants {
         let Participant { id, cluster_id, former_clusters, suitability, .. } = participant;
-        let candidate = |holder, name: &str, source, history| Candidate {
+        let candidate = |holder, name: &str, source, log_summary| Candidate {
             holder,
             holder_name: name.into(),
             source,
-            history,
+            log_summary,
             suitability: *suitability,
             has_quorum: false,
             is_serving: false,
         };
         for source in &participant.sources {
-            let assumed = || History::assumed(*cluster_id, source.end, former_clusters);
-            let history = source.history.clone().map_or_else(assumed, History::without_separate);
+            let assumed = || LogSummary::assumed(*cluster_id, source.end, former_clusters);
+            let log_summary = source.log_summary.clone().map_or_else(assumed, LogSummary::without_separate);
             let has_quorum = participant.is_in_majority && source.kind() == Kind::Server;
-            all.push(Candidate { has_quorum, ..candidate(Some(*id), &participant.name, source.clone(), history) });
+            all.push(Candidate { has_quorum, ..candidate(Some(*id), &participant.name, source.clone(), log_summary) });
         }
         all.extend(
-            participant.rivals.iter().filter_map(|rival| Some(candidate(None, &rival.name, Source::default(), rival.history.clone()?))),
+            participant.rivals.iter().filter_map(|rival| Some(candidate(None, &rival.name, Source::default(), rival.log_summary.clone()?))),
         );
     }
     retain_related(&mut all, participants);
 
     // Every node of a large cluster may offer the same backup. Only the best of equal copies is compared with the others.
     all.sort_by_cached_key(|it| {
-        Reverse((it.history.end.map(LogEnd::rank), it.suitability, it.is_server(), it.holder, it.source.name.clone()))
+        Reverse((it.log_summary.end.map(LogEnd::rank), it.suitability, it.is_server(), it.holder, it.source.name.clone()))
     });
     let mut distinct: Vec<Candidate> = Vec::new();
     for mut candidate in all {
-        let cluster_id = candidate.history.cluster_id;
-        candidate.has_quorum &= !distinct.iter().any(|known| known.has_quorum && known.history.cluster_id == cluster_id);
+        let cluster_id = candidate.log_summary.cluster_id;
+        candidate.has_quorum &= !distinct.iter().any(|known| known.has_quorum && known.log_summary.cluster_id == cluster_id);
         candidate.is_serving = candidate.has_quorum && participants.iter().all(|it| it.cluster_id != cluster_id || it.rivals.is_empty());
-        if candidate.is_server() || !distinct.iter().any(|known| known.source == candidate.source && known.history == candidate.history) {
+        if candidate.is_server()
+            || !distinct.iter().any(|known| known.source == candidate.source && known.log_summary == candidate.log_summary)
+        {
             distinct.push(candidate);
         }
     }
@@ -202,7 +204,7 @@ fn candidates(participants: &[Participant]) -> Vec<Candidate> {
     let all = distinct.clone();
     distinct.sort_by_cached_key(|it| {
         let covered = all.iter().filter(|other| it.covers(other)).count();
-        let succeeded = all.iter().filter(|other| rule::succeeds(&it.history, &other.history)).count();
+        let succeeded = all.iter().filter(|other| rule::succeeds(&it.log_summary, &other.log_summary)).count();
         Reverse((covered, it.has_quorum, it.holder.is_some(), succeeded))
     });
     distinct
@@ -215,9 +217,9 @@ fn retain_related(candidates: &mut Vec<Candidate>, participants: &[Participant])
     related.sort_unstable();
     related.dedup();
 
-    let is_present = |it: &&Candidate| it.holder.is_none() || related.contains(&it.history.cluster_id);
-    let known: Vec<u64> = candidates.iter().filter(is_present).flat_map(|it| it.history.family()).collect();
-    candidates.retain(|it| it.history.family().any(|id| related.contains(&id) || known.contains(&id)));
+    let is_present = |it: &&Candidate| it.holder.is_none() || related.contains(&it.log_summary.cluster_id);
+    let known: Vec<u64> = candidates.iter().filter(is_present).flat_map(|it| it.log_summary.family()).collect();
+    candidates.retain(|it| it.log_summary.family().any(|id| related.contains(&id) || known.contains(&id)));
 }
 
 fn sides(candidates: &[Candidate]) -> Vec<Side> {
@@ -230,20 +232,22 @@ fn sides(candidates: &[Candidate]) -> Vec<Side> {
 
     // A cluster that takes writes is ahead of any survey, so it stands for its whole timeline.
     for server in candidates.iter().filter(|it| it.has_quorum) {
-        let is_same = |head: &&Candidate| head.holder.is_some() && head.history.shares_timeline(&server.history);
+        let is_same = |head: &&Candidate| head.holder.is_some() && head.log_summary.shares_timeline(&server.log_summary);
         if let Some(at) = heads.iter().position(is_same) {
             heads.retain(|head| !is_same(head));
             heads.insert(at, server);
         }
     }
 
-    // A reported tail does not hold up the recovery of a quorum. Once the cluster serves, the operator can acknowledge it, or go back.
+    // A reported suffix does not hold up the recovery of a quorum. Once the cluster serves, the operator can acknowledge it, or go back.
     if let [only] = heads[..]
         && only.is_serving
     {
-        for tail in candidates.iter().filter(|it| it.source.is_reported && rule::is_tail_open(&only.history, &it.history)) {
-            if !heads[1..].iter().any(|head| head.covers(tail)) {
-                heads.push(tail);
+        for suffix in
+            candidates.iter().filter(|it| it.source.is_reported && rule::is_suffix_unacknowledged(&only.log_summary, &it.log_summary))
+        {
+            if !heads[1..].iter().any(|head| head.covers(suffix)) {
+                heads.push(suffix);
             }
         }
     }
@@ -252,7 +256,7 @@ fn sides(candidates: &[Candidate]) -> Vec<Side> {
     // Host names need not be unique.
     let ambiguous: Vec<bool> = sides.iter().map(|side| sides.iter().filter(|other| other.is_called(&side.name)).count() > 1).collect();
     for (side, _) in sides.iter_mut().zip(ambiguous).filter(|(_, is_ambiguous)| *is_ambiguous) {
-        let History { cluster_id, timeline, end, .. } = side.head.history;
+        let LogSummary { cluster_id, timeline, end, .. } = side.head.log_summary;
         let reach = if side.head.holder.is_some() { format!("t{}", end.unwrap_or_default().term) } else { "absent".into() };
         side.name = format!("{cluster_id:x}-{timeline:x}-{reach}");
     }
@@ -260,14 +264,17 @@ fn sides(candidates: &[Candidate]) -> Vec<Side> {
 }
 
 fn side(head: &Candidate, candidates: &[Candidate]) -> Side {
-    let is_on_side = |it: &&Candidate| it.is_server() && it.history.shares_timeline(&head.history) && (head.has_quorum || head.covers(it));
+    let is_on_side =
+        |it: &&Candidate| it.is_server() && it.log_summary.shares_timeline(&head.log_summary) && (head.has_quorum || head.covers(it));
     let mut servers: Vec<String> = candidates.iter().filter(is_on_side).map(|server| server.holder_name.clone()).collect();
     servers.sort();
 
     let name = servers.first().cloned().unwrap_or_else(|| match head.source.kind() {
-        Kind::Server => format!("absent-{:x}", head.history.cluster_id),
+        Kind::Server => format!("absent-{:x}", head.log_summary.cluster_id),
         Kind::SetAside => format!("{}/{}", head.holder_name, head.source.name),
-        Kind::Backup => format!("backup-{:x}", if head.history.timeline == 0 { head.history.cluster_id } else { head.history.timeline }),
+        Kind::Backup => {
+            format!("backup-{:x}", if head.log_summary.timeline == 0 { head.log_summary.cluster_id } else { head.log_summary.timeline })
+        }
     });
     Side { name, head: head.clone(), servers }
 }
@@ -291,10 +298,10 @@ fn find_side<'a>(sides: &'a [Side], name: &str) -> Result<&'a Side, Refusal> {
 
 fn choose(side: &Side, sides: &[Side], candidates: &[Candidate], participants: &[Participant]) -> Choice {
     let kept = &side.head;
-    let clusters = participants.iter().map(|it| it.cluster_id).filter(|id| ![0, kept.history.cluster_id].contains(id));
-    let takes_over = |id: u64| kept.history.family().any(|claimed| claimed == id);
+    let clusters = participants.iter().map(|it| it.cluster_id).filter(|id| ![0, kept.log_summary.cluster_id].contains(id));
+    let takes_over = |id: u64| kept.log_summary.family().any(|claimed| claimed == id);
     // The backup store has no latest state as long as it lists another timeline.
-    let is_stray = |it: &Candidate| it.source.kind() == Kind::Backup && it.history.cluster_id != kept.history.cluster_id;
+    let is_stray = |it: &Candidate| it.source.kind() == Kind::Backup && it.log_summary.cluster_id != kept.log_summary.cluster_id;
     let is_saved = candidates.iter().any(|it| it.source.kind() == Kind::Backup && !is_stray(it));
     let is_settled = sides.len() == 1 && clusters.clone().all(takes_over) && !(is_saved && candidates.iter().any(is_stray));
     let action = match kept.has_quorum {
@@ -305,29 +312,29 @@ fn choose(side: &Side, sides: &[Side], candidates: &[Candidate], participants: &
 
     let mut decided = Vec::new();
     for other in candidates {
-        let is_other_side = sides.iter().any(|it| it.name != side.name && it.head.history == other.history);
+        let is_other_side = sides.iter().any(|it| it.name != side.name && it.head.log_summary == other.log_summary);
         let is_given_up = sides.len() > 1 && (is_other_side || !kept.covers(other));
         // Keeping the set-aside data clears the warning `writes-set-aside`.
-        decided.push(fork_from(other, kept, is_given_up || (kept.source.is_reported && other.history == kept.history)));
+        decided.push(fork_from(other, kept, is_given_up || (kept.source.is_reported && other.log_summary == kept.log_summary)));
     }
     // The clusters of which only clients are left join too. The other sides' claims and choices are inherited, unless the kept side has
     // its own record of that timeline.
-    let inherited = candidates.iter().flat_map(|it| &it.history.forks).filter(|fork| fork.is_claim());
+    let inherited = candidates.iter().flat_map(|it| &it.log_summary.forks).filter(|fork| fork.is_claim());
     for fork in clusters.map(|id| Fork::replacing(id, 0, Consent::None)).chain(inherited.copied()) {
         let Fork { cluster_id, timeline, revision, .. } = fork;
         let is_known = |forks: &[Fork]| forks.iter().any(|it| it.cluster_id == cluster_id && [0, it.timeline].contains(&timeline));
         let is_present = participants.iter().any(|it| it.cluster_id == cluster_id);
-        let is_new = !is_known(&kept.history.forks);
+        let is_new = !is_known(&kept.log_summary.forks);
         if !is_known(&decided) && (is_present || is_new) {
             let claim = if is_new { fork.inherited() } else { Fork::replacing(cluster_id, timeline, Consent::None) };
             decided.push(Fork { surveyed_revision: revision, ..claim });
         }
     }
     if kept.has_quorum {
-        decided.retain(|fork| !kept.history.is_on(fork.cluster_id, fork.timeline));
+        decided.retain(|fork| !kept.log_summary.is_on(fork.cluster_id, fork.timeline));
     }
 
-    let last_decision = candidates.iter().flat_map(|it| &it.history.forks).map(|fork| fork.decision).max().unwrap_or(0);
+    let last_decision = candidates.iter().flat_map(|it| &it.log_summary.forks).map(|fork| fork.decision).max().unwrap_or(0);
     let forks = forks::merged(&[&decided]).into_iter().map(|fork| Fork { decision: last_decision.saturating_add(1), ..fork }).collect();
 
     // A cluster whose majority answers is known to run. Any other has to be quiet in the store.
@@ -339,9 +346,9 @@ fn choose(side: &Side, sides: &[Side], candidates: &[Candidate], participants: &
 
 /// Records that `kept` takes the place of `other`.
 fn fork_from(other: &Candidate, kept: &Candidate, is_given_up: bool) -> Fork {
-    let History { cluster_id, timeline, end, revision, .. } = other.history;
+    let LogSummary { cluster_id, timeline, end, revision, .. } = other.log_summary;
     // Up to its end the other copy is known to have no write of its own. A later write is not covered by this decision.
-    let is_redundant = rule::loss(&kept.history, &other.history) == Loss::None;
+    let is_redundant = rule::loss(&kept.log_summary, &other.log_summary) == Loss::None;
     let LogEnd { term, index } = if is_redundant { end.unwrap_or_default() } else { LogEnd::default() };
     let consent = if is_given_up { Consent::All } else { Consent::None };
     Fork { term, index, surveyed_revision: revision.max(1), ..Fork::replacing(cluster_id, timeline, consent) }
@@ -350,8 +357,9 @@ fn fork_from(other: &Candidate, kept: &Candidate, is_given_up: bool) -> Fork {
 fn gaps(candidates: &[Candidate], participants: &[Participant]) -> Vec<String> {
     let mut gaps: Vec<String> = candidates.iter().map(|it| it.source.gap.clone()).filter(|gap| !gap.is_empty()).collect();
 
-    let is_continued =
-        |id: u64| candidates.iter().any(|it| it.history.cluster_id == id || it.history.forks.iter().any(|fork| fork.cluster_id == id));
+    let is_continued = |id: u64| {
+        candidates.iter().any(|it| it.log_summary.cluster_id == id || it.log_summary.forks.iter().any(|fork| fork.cluster_id == id))
+    };
     let mut lost: Vec<u64> = participants.iter().map(|it| it.cluster_id).filter(|id| *id != 0 && !is_continued(*id)).collect();
     lost.dedup();
     lost.retain(|id| !participants.iter().any(|it| it.cluster_id == *id && it.has_never_served));
@@ -366,10 +374,11 @@ impl Plan {
     /// Whether this plan does no more harm than the `confirmed` one, which the operator has seen.
     pub fn is_within(&self, confirmed: &Plan) -> bool {
         let (Some(now), Some(before)) = (&self.choice, &confirmed.choice) else { return false };
-        let is_known = |side: &Side| confirmed.sides.iter().any(|known| known.head.history.cluster_id == side.head.history.cluster_id);
+        let is_known =
+            |side: &Side| confirmed.sides.iter().any(|known| known.head.log_summary.cluster_id == side.head.log_summary.cluster_id);
         let has_same_sides = self.sides.len() <= confirmed.sides.len() && self.sides.iter().all(is_known);
 
-        let [now_kept, kept_before] = [now, before].map(|choice| &choice.side.head.history);
+        let [now_kept, kept_before] = [now, before].map(|choice| &choice.side.head.log_summary);
         let keeps_as_much = match now.action {
             Action::None | Action::Keep => now_kept.cluster_id == kept_before.cluster_id,
             Action::Rebuild => {

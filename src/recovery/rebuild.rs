@@ -25,7 +25,7 @@ use crate::backup::{Progress, RestoreOptions, RestorePoint, Takeover};
 use crate::error::{Error, Result};
 use crate::member::membership::promotion::{ineligible, reason};
 use crate::proto::recovery::source::Kind;
-use crate::proto::recovery::{History, LogEnd, Resolution, ServerProfile};
+use crate::proto::recovery::{LogEnd, LogSummary, Resolution, ServerProfile};
 use crate::util::environment;
 use crate::util::sync::lock;
 
@@ -97,7 +97,7 @@ impl Rebuilder {
         let (offer, store) =
             self.sources.offer(source).ok_or_else(|| ineligible(reason::BUSY, format!("{source:?} is no longer offered")))?;
         let is_own_timeline =
-            own.history.as_ref().zip(offer.source.history.as_ref()).is_some_and(|(own, source)| own.shares_timeline(source));
+            own.log_summary.as_ref().zip(offer.source.log_summary.as_ref()).is_some_and(|(own, source)| own.shares_timeline(source));
         if own.has_quorum && is_own_timeline {
             return Err(ineligible(reason::BUSY, "the server has a leader again"));
         }
@@ -190,7 +190,7 @@ impl Rebuilder {
 
     /// Makes the checks that the lifecycle asks for, until the staged cluster may be installed.
     async fn confirm(&self, staged: ServerDir, server: Option<&Arbiter>, mut others: BoxFuture<'_, Vec<ServerProfile>>) -> Result<()> {
-        let read = blocking(move || Ok(staged.verdicts().and_then(|file| Some((staged.stored_history(&file)?, file.confirmation?)))));
+        let read = blocking(move || Ok(staged.verdicts().and_then(|file| Some((staged.stored_summary(&file)?, file.confirmation?)))));
         let (new, confirmation) = read.await?.ok_or_else(|| Error::Failed("the staged cluster cannot be read".into()))?;
 
         let mut check = StoreCheck::default();
@@ -217,9 +217,9 @@ impl Rebuilder {
     }
 
     /// Applies the rule to this node's own server, as the others do when they meet the new cluster.
-    async fn replace_server(&self, server: Option<&Arbiter>, new: &History) -> Fate {
+    async fn replace_server(&self, server: Option<&Arbiter>, new: &LogSummary) -> Fate {
         let Some(server) = server else { return Fate::Replaced };
-        let Some(own) = server.readable_history().await else { return Fate::Replaced };
+        let Some(own) = server.readable_summary().await else { return Fate::Replaced };
 
         // The plan has not counted entries that are damaged, or a server that was not offered.
         let is_counted = self.sources.offer(&server.dir.name).is_some() && !self.sources.is_damaged(&server.dir.name);

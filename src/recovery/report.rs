@@ -9,7 +9,7 @@ use super::server_dir::GIVEN_UP;
 use crate::backup::Watch;
 use crate::error::Error;
 use crate::proto::recovery::source::Kind;
-use crate::proto::recovery::{History, Source};
+use crate::proto::recovery::{LogSummary, Source};
 
 /// The data from which a cluster is rebuilt.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -31,7 +31,7 @@ pub enum RecoverySource {
     },
 }
 
-/// One of the histories among which a recovery chooses.
+/// One of the sides among which a recovery chooses.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct RecoverySide {
@@ -119,8 +119,8 @@ pub fn explain(error: Error) -> String {
 }
 
 fn describe(side: &Side, plan: &Plan, sources: &[&Source]) -> RecoverySide {
-    let Candidate { history: own, source: head, .. } = &side.head;
-    let others = || plan.sides.iter().filter(|other| other.name != side.name).map(|other| &other.head.history);
+    let Candidate { log_summary: own, source: head, .. } = &side.head;
+    let others = || plan.sides.iter().filter(|other| other.name != side.name).map(|other| &other.head.log_summary);
 
     // The side's own revisions begin after the last fork between it and another side, or else with its cluster. Sides on one timeline
     // have no record of where they have parted.
@@ -134,9 +134,9 @@ fn describe(side: &Side, plan: &Plan, sources: &[&Source]) -> RecoverySide {
         Kind::SetAside => true,
         Kind::Backup => false,
     };
-    let inherited = History { last_write: None, ..own.clone() };
-    let has_all_writes = |saved: &History| saved.shares_timeline(own) && rule::loss(saved, own) == Loss::None;
-    let backups = sources.iter().filter(|source| source.kind() == Kind::Backup && source.history.as_ref().is_some_and(has_all_writes));
+    let inherited = LogSummary { last_write: None, ..own.clone() };
+    let has_all_writes = |saved: &LogSummary| saved.shares_timeline(own) && rule::loss(saved, own) == Loss::None;
+    let backups = sources.iter().filter(|source| source.kind() == Kind::Backup && source.log_summary.as_ref().is_some_and(has_all_writes));
 
     let end = own.end.unwrap_or_default();
     RecoverySide {
@@ -181,14 +181,14 @@ mod tests {
         let index = 1 + writes;
         let end = Some(LogEnd { term: 1, index });
         let revision = first_revision + writes as i64;
-        let known = History { cluster_id, timeline: cluster_id, first_revision, revision, ..History::default() };
-        Source { end, history: Some(History { end, last_write: end, committed: index, ..known }), ..Source::default() }
+        let known = LogSummary { cluster_id, timeline: cluster_id, first_revision, revision, ..LogSummary::default() };
+        Source { end, log_summary: Some(LogSummary { end, last_write: end, committed: index, ..known }), ..Source::default() }
     }
 
     /// A server of the cluster that was recovered from cluster 1 after its second write.
     fn successor(writes: u64) -> Source {
         let mut source = server(2, 1000, writes);
-        source.history.as_mut().unwrap().forks = vec![Fork::at(TimelinePoint::at_entry(1, 1, 3, 3), 1, Consent::Tail)];
+        source.log_summary.as_mut().unwrap().forks = vec![Fork::at(TimelinePoint::at_entry(1, 1, 3, 3), 1, Consent::LostSuffix)];
         source
     }
 
@@ -197,7 +197,7 @@ mod tests {
         let participant = |(id, source): (u128, &&Source)| plan::Participant {
             id,
             name: format!("n{id}"),
-            cluster_id: source.history.as_ref().unwrap().cluster_id,
+            cluster_id: source.log_summary.as_ref().unwrap().cluster_id,
             sources: vec![(*source).clone()],
             ..Default::default()
         };
@@ -209,7 +209,7 @@ mod tests {
     /// A server of cluster 1 that has gone on after the recovery.
     fn survivor(writes: u64) -> Source {
         let mut source = server(1, 1, writes);
-        source.history.as_mut().unwrap().has_recent_write = true;
+        source.log_summary.as_mut().unwrap().has_recent_write = true;
         source
     }
 
@@ -223,7 +223,7 @@ mod tests {
     #[test]
     fn count_is_a_lower_bound_if_a_write_may_not_be_applied() {
         let mut lagging = survivor(5);
-        lagging.history.as_mut().unwrap().committed -= 1;
+        lagging.log_summary.as_mut().unwrap().committed -= 1;
         assert!(sides(&[&lagging, &successor(1)])[0].may_have_more_writes);
     }
 

@@ -24,7 +24,7 @@
 
 use crate::proto::internal::Fork;
 use crate::proto::internal::fork::Consent;
-use crate::proto::recovery::{History, LogEnd, ServerProfile};
+use crate::proto::recovery::{LogEnd, LogSummary, ServerProfile};
 use crate::raft::timeline::forks::are_related;
 
 #[cfg(test)]
@@ -37,7 +37,7 @@ pub(crate) enum Loss {
     /// An operator has chosen against their side.
     Chosen,
     /// They are the last ones before a disaster, and an operator has accepted their loss unseen.
-    Tail,
+    Suffix,
     Unaccepted,
 }
 
@@ -68,13 +68,13 @@ pub(crate) struct Meeting {
 impl Meeting {
     pub fn with(other: &ServerProfile, are_listed_together: bool) -> Meeting {
         // Only a server that names its voters has counted them.
-        let has_majority = !other.voters.is_empty() && other.history.as_ref().is_some_and(|history| history.has_majority);
+        let has_majority = !other.voters.is_empty() && other.log_summary.as_ref().is_some_and(|log_summary| log_summary.has_majority);
         Meeting { has_quorum: other.has_quorum || has_majority, are_listed_together }
     }
 }
 
-/// The verdict for the server with the history `own`, which meets a server of another cluster.
-pub(crate) fn meet(own: &History, other: &History, meeting: Meeting) -> Verdict {
+/// The verdict for the server with the log summary `own`, which meets a server of another cluster.
+pub(crate) fn meet(own: &LogSummary, other: &LogSummary, meeting: Meeting) -> Verdict {
     if !other.has_served() || !(meeting.are_listed_together || are_related(own.family(), other.family())) {
         return Verdict::Apart;
     }
@@ -94,7 +94,7 @@ pub(crate) fn meet(own: &History, other: &History, meeting: Meeting) -> Verdict 
     meet_without_claim(own, other)
 }
 
-fn meet_successor(own: &History, successor: &History) -> Verdict {
+fn meet_successor(own: &LogSummary, successor: &LogSummary) -> Verdict {
     // A successor without a quorum and without writes may be the remains of a failed recovery.
     let counts = successor.has_majority || successor.last_write.is_some() || is_chosen_over(successor, own);
     match loss(successor, own) {
@@ -106,14 +106,14 @@ fn meet_successor(own: &History, successor: &History) -> Verdict {
 }
 
 /// The verdict between two clusters of one deployment of which neither claims the other, as after two recoveries.
-fn meet_without_claim(own: &History, other: &History) -> Verdict {
+fn meet_without_claim(own: &LogSummary, other: &LogSummary) -> Verdict {
     let has_all = loss(own, other) != Loss::Unaccepted;
-    // A server without entries does not know its cluster's history yet, and a new empty cluster may still dissolve by itself.
+    // A server without entries does not know its cluster's writes yet, and a new empty cluster may still dissolve by itself.
     if own.end.is_none() || (has_all && !own.has_served()) {
         return Verdict::Apart;
     }
 
-    let is_empty = |history: &History| history.last_write.is_none() && history.forks.is_empty();
+    let is_empty = |log_summary: &LogSummary| log_summary.last_write.is_none() && log_summary.forks.is_empty();
     let stops_writes = match (own.has_majority, other.has_majority) {
         _ if is_empty(own) != is_empty(other) => is_empty(own),
         // Neither can write. The first to have a quorum meets the other again.
@@ -125,30 +125,31 @@ fn meet_without_claim(own: &History, other: &History) -> Verdict {
 }
 
 /// The successor from which `own` has diverged, among the `ends` of the timelines that go on in the backup store.
-pub(crate) fn successor_in_store<'a>(own: &History, ends: &'a [History]) -> Option<&'a History> {
+pub(crate) fn successor_in_store<'a>(own: &LogSummary, ends: &'a [LogSummary]) -> Option<&'a LogSummary> {
     // This cluster has saved writes after its successor was made, so that one was a rehearsal, or a warning reports both.
     if ends.iter().any(|end| end.cluster_id == own.cluster_id) {
         return None;
     }
 
     // A server that lags gets the rest of its own timeline from its peers.
-    let whole = History { end: Some(LogEnd { term: u64::MAX, index: u64::MAX }), ..own.clone() };
-    let is_successor = |end: &&History| succeeds(end, own) && forks_from(end, own).any(Fork::is_claim);
+    let whole = LogSummary { end: Some(LogEnd { term: u64::MAX, index: u64::MAX }), ..own.clone() };
+    let is_successor = |end: &&LogSummary| succeeds(end, own) && forks_from(end, own).any(Fork::is_claim);
     ends.iter().filter(is_successor).find(|end| loss(&whole, end) != Loss::None)
 }
 
 /// Describes a cluster that the `staged` one takes for lost, and that has a quorum. It may have returned during the recovery, or be hidden
 /// only from the operator.
-pub(crate) fn running_predecessor(staged: &History, others: &[ServerProfile]) -> Option<String> {
-    let abandons =
-        |other: &&ServerProfile| other.history.as_ref().is_some_and(|it| meet(staged, it, Meeting::with(other, false)) == Verdict::Abandon);
+pub(crate) fn running_predecessor(staged: &LogSummary, others: &[ServerProfile]) -> Option<String> {
+    let abandons = |other: &&ServerProfile| {
+        other.log_summary.as_ref().is_some_and(|it| meet(staged, it, Meeting::with(other, false)) == Verdict::Abandon)
+    };
     let ServerProfile { cluster_id, name, .. } = others.iter().find(abandons)?;
     Some(format!("cluster {cluster_id:x} has a quorum at {name}"))
 }
 
 /// Whether `later` takes the place of `earlier`. If each has a fork from the other, the operator's last decision counts.
-pub(crate) fn succeeds(later: &History, earlier: &History) -> bool {
-    let decision = |of: &History, about: &History| {
+pub(crate) fn succeeds(later: &LogSummary, earlier: &LogSummary) -> bool {
+    let decision = |of: &LogSummary, about: &LogSummary| {
         let applies =
             |fork: &&Fork| fork.cluster_id == about.cluster_id && (of.cluster_id != about.cluster_id || fork.timeline == about.timeline);
         of.forks.iter().filter(|fork| fork.is_claim()).filter(applies).map(|fork| fork.decision).max()
@@ -157,30 +158,31 @@ pub(crate) fn succeeds(later: &History, earlier: &History) -> bool {
 }
 
 /// Whether an operator has chosen `keeper` over all writes of `other`.
-pub(crate) fn is_chosen_over(keeper: &History, other: &History) -> bool {
+pub(crate) fn is_chosen_over(keeper: &LogSummary, other: &LogSummary) -> bool {
     succeeds(keeper, other) && forks_from(keeper, other).any(|fork| fork.consent() == Consent::All)
 }
 
-/// Whether the loss of a `tail` that was set aside has yet to be acknowledged. The tail's own cluster may have been kept after all.
-pub(crate) fn is_tail_open(keeper: &History, tail: &History) -> bool {
-    // The readable part of a damaged tail may show no loss.
-    let is_left_behind = forks_from(keeper, tail).any(|fork| fork.consent() == Consent::Tail) || loss(keeper, tail) != Loss::None;
-    succeeds(keeper, tail) && !is_chosen_over(keeper, tail) && is_left_behind
+/// Whether the loss of a `suffix` that was set aside has yet to be acknowledged. Its own cluster may have been kept after all.
+pub(crate) fn is_suffix_unacknowledged(keeper: &LogSummary, suffix: &LogSummary) -> bool {
+    // The readable part of a damaged suffix may show no loss.
+    let is_left_behind = forks_from(keeper, suffix).any(|fork| fork.consent() == Consent::LostSuffix) || loss(keeper, suffix) != Loss::None;
+    succeeds(keeper, suffix) && !is_chosen_over(keeper, suffix) && is_left_behind
 }
 
 /// The forks of `keeper` from the timeline of `other`.
-pub(crate) fn forks_from<'a>(keeper: &'a History, other: &'a History) -> impl Iterator<Item = &'a Fork> {
+pub(crate) fn forks_from<'a>(keeper: &'a LogSummary, other: &'a LogSummary) -> impl Iterator<Item = &'a Fork> {
     keeper.forks.iter().filter(|fork| other.is_on(fork.cluster_id, fork.timeline))
 }
 
 /// The loss if `keeper` takes the place of `other`.
-pub(crate) fn loss(keeper: &History, other: &History) -> Loss {
+pub(crate) fn loss(keeper: &LogSummary, other: &LogSummary) -> Loss {
     let mut worst = loss_on_timeline(keeper, other);
 
     // A copy of any part of a timeline includes that timeline's ancestors.
     if !keeper.shares_timeline(other) && forks_from(keeper, other).all(|fork| fork.index == 0) {
         for &Fork { cluster_id, timeline, term, index, .. } in other.forks.iter().filter(|fork| fork.is_ancestor) {
-            let part = History { cluster_id, timeline, last_write: Some(LogEnd { term, index }), committed: index, ..History::default() };
+            let part =
+                LogSummary { cluster_id, timeline, last_write: Some(LogEnd { term, index }), committed: index, ..LogSummary::default() };
             // Another restored cluster has served these writes, so losing them needs new consent.
             if loss_on_timeline(keeper, &part) != Loss::None {
                 worst = Loss::Unaccepted;
@@ -191,13 +193,13 @@ pub(crate) fn loss(keeper: &History, other: &History) -> Loss {
     match worst {
         Loss::None => Loss::None,
         _ if is_chosen_over(keeper, other) => Loss::Chosen,
-        Loss::Tail if succeeds(keeper, other) => Loss::Tail,
+        Loss::Suffix if succeeds(keeper, other) => Loss::Suffix,
         _ => Loss::Unaccepted,
     }
 }
 
 /// As [`loss`], without the ancestors of `other`, and without choices.
-fn loss_on_timeline(keeper: &History, other: &History) -> Loss {
+fn loss_on_timeline(keeper: &LogSummary, other: &LogSummary) -> Loss {
     let Some(write) = other.last_write else { return Loss::None };
 
     // In Raft, a log with a later term has all committed entries of the earlier ones. That does not hold after a rollback of the
@@ -214,11 +216,11 @@ fn loss_on_timeline(keeper: &History, other: &History) -> Loss {
         // The consent is for the last writes before a disaster. It does not cover a server that has kept serving. Writes of a later term
         // may be from after the disaster too, so it covers them only if the source was a backup, and their cluster has no quorum.
         let is_of_later_term = fork.term != 0 && write.term > fork.term;
-        let is_beyond_tail = other.has_recent_write || (is_of_later_term && (other.has_majority || !fork.covers_later_terms));
+        let is_beyond_suffix = other.has_recent_write || (is_of_later_term && (other.has_majority || !fork.covers_later_terms));
         if includes_write(LogEnd { term: fork.term, index: fork.index }) {
             Loss::None
-        } else if fork.consent() == Consent::Tail && !is_beyond_tail {
-            Loss::Tail
+        } else if fork.consent() == Consent::LostSuffix && !is_beyond_suffix {
+            Loss::Suffix
         } else {
             Loss::Unaccepted
         }
@@ -228,7 +230,7 @@ fn loss_on_timeline(keeper: &History, other: &History) -> Loss {
 
 /// Whether a successor was made on the assumption that `other` no longer runs. That does not concern a cluster which was replaced earlier,
 /// or which the operator has seen running, as long as its servers would join.
-fn must_have_stopped(successor: &History, other: &History) -> bool {
+fn must_have_stopped(successor: &LogSummary, other: &LogSummary) -> bool {
     let is_parent = successor.forks.iter().find(|fork| fork.is_ancestor).is_some_and(|parent| parent.cluster_id == other.cluster_id);
     let would_join = succeeds(successor, other) && loss(successor, other) != Loss::Unaccepted;
     !is_chosen_over(successor, other) && (is_parent || !would_join)

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use crate::backup::{self, InspectOptions, Inspection};
 use crate::error::{Error, Result};
 use crate::proto::internal::Timeline;
-use crate::proto::recovery::{History, VerdictFile};
+use crate::proto::recovery::{LogSummary, VerdictFile};
 use crate::storage::dir::identity_in;
 use crate::storage::replace::MEMBER;
 use crate::storage::{files, log_dir, verdict_file, wal};
@@ -38,26 +38,26 @@ impl ServerDir {
         Some(verdict_file::read(&self.member(), self.cluster_id()?))
     }
 
-    /// The history up to the last readable entry, and whether that is the end of the log. `revision` is 0 if it is unknown.
-    pub(super) fn history(&self, cluster_id: u64, timeline: &Timeline, revision: i64) -> Result<(History, bool)> {
+    /// The log summary up to the last readable entry, and whether that is the end of the log. `revision` is 0 if it is unknown.
+    pub(super) fn log_summary(&self, cluster_id: u64, timeline: &Timeline, revision: i64) -> Result<(LogSummary, bool)> {
         let wal_dir = self.wal_dir.clone().map_or_else(|| log_dir::last_used(&self.member()), Ok)?;
         let (log, damage) = wal::readable_part(&wal_dir);
 
         // The log's disk may be late. Only a server that has never run has no state either.
         let is_whole = if log_dir::has_log(&wal_dir)? { damage.is_none() } else { !self.member().join("state").exists() };
-        Ok((History::of_log(cluster_id, timeline, &log, revision, None), is_whole))
+        Ok((LogSummary::of_log(cluster_id, timeline, &log, revision, None), is_whole))
     }
 
-    /// As [`history`](Self::history), with the timeline in the server's verdicts. `None` if it has no data.
-    pub(super) fn stored_history(&self, file: &VerdictFile) -> Option<History> {
+    /// As [`log_summary`](Self::log_summary), with the timeline in the server's verdicts. `None` if it has no data.
+    pub(super) fn stored_summary(&self, file: &VerdictFile) -> Option<LogSummary> {
         let timeline = file.timeline.clone().or_else(|| {
             // Release 0.1.4 has kept it only in the state. The file spares the next survey that work, so a failure to write it is harmless.
             let (timeline, _) = backup::cluster_in(&self.path).ok()?;
             let _ = verdict_file::write(&self.member(), &VerdictFile { timeline: Some(timeline.clone()), ..file.clone() });
             Some(timeline)
         });
-        let (history, _) = self.history(file.cluster_id, &timeline.unwrap_or_default(), 0).ok()?;
-        history.end.is_some().then_some(history)
+        let (log_summary, _) = self.log_summary(file.cluster_id, &timeline.unwrap_or_default(), 0).ok()?;
+        log_summary.end.is_some().then_some(log_summary)
     }
 
     /// Saves the state and the whole log as a backup.
@@ -66,16 +66,16 @@ impl ServerDir {
     }
 
     /// The last revision of data that was set aside, if it was [saved](Self::save_given_up) before. Its log does not tell that.
-    pub(super) fn given_up_revision(&self, history: &History) -> Option<i64> {
+    pub(super) fn given_up_revision(&self, log_summary: &LogSummary) -> Option<i64> {
         // The data directory is at most two levels up.
-        let mut files = self.path.ancestors().take(3).map(|dir| given_up_file(history, dir));
+        let mut files = self.path.ancestors().take(3).map(|dir| given_up_file(log_summary, dir));
         files.find_map(|file| backup::header(std::fs::File::open(&file).ok()?, &file).ok()).map(|(_, revision)| revision)
     }
 
     /// Saves a side that is given up as a backup in `data_dir`. Returns the file and its revision. A failure is only logged, because the
     /// server's files are kept too.
-    pub(super) fn save_given_up(&self, history: &History, data_dir: &Path) -> Option<(PathBuf, i64)> {
-        let file = given_up_file(history, data_dir);
+    pub(super) fn save_given_up(&self, log_summary: &LogSummary, data_dir: &Path) -> Option<(PathBuf, i64)> {
+        let file = given_up_file(log_summary, data_dir);
         let save = || {
             // The name identifies the content, so an existing file is that of an interrupted attempt.
             let partial = file.with_extension("partial");
@@ -98,7 +98,7 @@ impl ServerDir {
     }
 }
 
-fn given_up_file(history: &History, data_dir: &Path) -> PathBuf {
-    let end = history.end.unwrap_or_default();
-    data_dir.join(format!("{GIVEN_UP}{:x}-{:x}-t{}-i{}.backup", history.cluster_id, history.timeline, end.term, end.index))
+fn given_up_file(log_summary: &LogSummary, data_dir: &Path) -> PathBuf {
+    let end = log_summary.end.unwrap_or_default();
+    data_dir.join(format!("{GIVEN_UP}{:x}-{:x}-t{}-i{}.backup", log_summary.cluster_id, log_summary.timeline, end.term, end.index))
 }

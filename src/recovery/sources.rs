@@ -16,7 +16,7 @@ use crate::backup::{RestorePoint, StoreContent, StoreReader, is_missing};
 use crate::config::BackupConfig;
 use crate::error::Result;
 use crate::proto::recovery::source::Kind;
-use crate::proto::recovery::{History, Inventory, LogEnd, Source, SurveyRequest};
+use crate::proto::recovery::{Inventory, LogEnd, LogSummary, Source, SurveyRequest};
 use crate::util::sync::lock;
 
 /// Lists the servers that were set aside in a data directory. Blocks on the disk.
@@ -36,17 +36,18 @@ pub(super) struct Offer {
 }
 
 impl Offer {
-    fn of_directory(kind: Kind, dir: ServerDir, history: History) -> Offer {
-        let source = Source { kind: kind.into(), name: dir.name.clone(), end: history.end, history: Some(history), ..Source::default() };
+    fn of_directory(kind: Kind, dir: ServerDir, log_summary: LogSummary) -> Offer {
+        let source =
+            Source { kind: kind.into(), name: dir.name.clone(), end: log_summary.end, log_summary: Some(log_summary), ..Source::default() };
         Offer { source, location: Location::Directory(dir) }
     }
 
     /// Shortens the source to its readable end.
     fn cut(&mut self, end: Option<LogEnd>) {
         self.source.end = end;
-        if let Some(history) = &mut self.source.history {
-            history.end = end;
-            history.last_write = std::cmp::min_by_key(history.last_write, end, |entry| entry.map(LogEnd::rank));
+        if let Some(log_summary) = &mut self.source.log_summary {
+            log_summary.end = end;
+            log_summary.last_write = std::cmp::min_by_key(log_summary.last_write, end, |entry| entry.map(LogEnd::rank));
         }
     }
 }
@@ -67,8 +68,8 @@ struct State {
     content: Option<Arc<StoreContent>>,
     /// The readable ends of the damaged sources, by name; `None` for one without usable data.
     damaged: BTreeMap<String, Option<LogEnd>>,
-    /// The history and the description of each tail that was set aside.
-    tails: Vec<(History, String)>,
+    /// The log summary and the description of each lost suffix that was set aside.
+    lost_suffixes: Vec<(LogSummary, String)>,
 }
 
 impl Sources {
@@ -79,7 +80,7 @@ impl Sources {
     /// Prepares for surveys. Call this on the runtime of the node or the process, before its ports open.
     pub async fn open(&self) {
         self.runtime.get_or_init(Handle::current);
-        self.find_tails().await;
+        self.find_lost_suffixes().await;
     }
 
     /// Lists the sources. `server` is the node's own, if it has one that counts.
@@ -96,13 +97,13 @@ impl Sources {
             Ok(copies) => offers.extend(copies),
             Err(err) => inventory.warnings.push(format!("failed to read the data that it has set aside: {err}")),
         }
-        self.find_tails().await;
+        self.find_lost_suffixes().await;
 
-        // The server comes last, so that its history is current.
+        // The server comes last, so that its log summary is current.
         if let Some(server) = server
-            && let Some(history) = server.readable_history().await
+            && let Some(log_summary) = server.readable_summary().await
         {
-            offers.push(Offer::of_directory(Kind::Server, server.dir.clone(), history));
+            offers.push(Offer::of_directory(Kind::Server, server.dir.clone(), log_summary));
         }
 
         for offer in &mut offers {
@@ -161,24 +162,24 @@ impl Sources {
         lock(&self.state).damaged.remove(name);
     }
 
-    /// Looks for tails in the data that was set aside.
-    pub async fn find_tails(&self) {
+    /// Looks for lost suffixes in the data that was set aside.
+    pub async fn find_lost_suffixes(&self) {
         let list_copies = self.list_copies.clone();
-        let tail = |dir: ServerDir| {
+        let suffix = |dir: ServerDir| {
             let file = dir.verdicts().filter(|file| !file.lost_writes.is_empty())?;
-            let without_log = || History::of_state(file.cluster_id, &file.timeline.clone().unwrap_or_default(), None, 0);
-            let history = dir.stored_history(&file).unwrap_or_else(without_log);
-            Some((history, format!("{} were set aside in {}", file.lost_writes, dir.path.display())))
+            let without_log = || LogSummary::of_state(file.cluster_id, &file.timeline.clone().unwrap_or_default(), None, 0);
+            let log_summary = dir.stored_summary(&file).unwrap_or_else(without_log);
+            Some((log_summary, format!("{} were set aside in {}", file.lost_writes, dir.path.display())))
         };
-        if let Ok(tails) = blocking(move || Ok(list_copies()?.into_iter().filter_map(tail).collect())).await {
-            lock(&self.state).tails = tails;
+        if let Ok(lost_suffixes) = blocking(move || Ok(list_copies()?.into_iter().filter_map(suffix).collect())).await {
+            lock(&self.state).lost_suffixes = lost_suffixes;
         }
     }
 
-    /// Describes the tails whose loss no operator has acknowledged, by choosing the cluster with the history `current`.
-    pub fn unacknowledged_tails(&self, current: &History) -> Option<String> {
+    /// Describes the lost suffixes that no operator has acknowledged, by choosing the cluster with the log summary `current`.
+    pub fn unacknowledged_suffixes(&self, current: &LogSummary) -> Option<String> {
         let state = lock(&self.state);
-        let open = state.tails.iter().filter(|(tail, _)| rule::is_tail_open(current, tail));
+        let open = state.lost_suffixes.iter().filter(|(suffix, _)| rule::is_suffix_unacknowledged(current, suffix));
         let descriptions: Vec<&str> = open.map(|(_, description)| description.as_str()).collect();
         (!descriptions.is_empty()).then(|| descriptions.join("; "))
     }
@@ -186,9 +187,9 @@ impl Sources {
 
 fn read_copy(dir: ServerDir) -> Option<Offer> {
     let file = dir.verdicts().filter(|file| file.abandoned.is_empty())?;
-    let history = dir.stored_history(&file).filter(History::has_served)?;
-    let revision = dir.given_up_revision(&history).unwrap_or(0);
-    let mut offer = Offer::of_directory(Kind::SetAside, dir, history);
+    let log_summary = dir.stored_summary(&file).filter(LogSummary::has_served)?;
+    let revision = dir.given_up_revision(&log_summary).unwrap_or(0);
+    let mut offer = Offer::of_directory(Kind::SetAside, dir, log_summary);
     offer.source.revision = revision;
     offer.source.is_reported = !file.lost_writes.is_empty();
     Some(offer)

@@ -12,7 +12,7 @@ use super::lifecycle::Fate;
 use super::rule::{self, Loss, Meeting, Verdict};
 use crate::proto::Divergence;
 use crate::proto::recovery::confirmation::Cause;
-use crate::proto::recovery::{History, LogEnd, Rival, ServerProfile, VerdictFile};
+use crate::proto::recovery::{LogEnd, LogSummary, Rival, ServerProfile, VerdictFile};
 use crate::util::environment;
 
 #[cfg(test)]
@@ -24,8 +24,8 @@ const RIVALS_MAX: usize = 16;
 #[derive(Clone, Debug, Default)]
 pub(super) struct Verdicts {
     pub file: VerdictFile,
-    /// The history as the log shows it.
-    pub log: Option<History>,
+    /// The summary of the log alone.
+    pub log: Option<LogSummary>,
     /// Whether the log may have entries beyond the readable ones.
     pub is_cut_short: bool,
     /// The end of the log when the server first started in this process.
@@ -38,34 +38,34 @@ pub(super) struct Verdicts {
 }
 
 impl Verdicts {
-    /// The history, with the facts that are not in the log.
-    pub fn history(&self) -> Option<History> {
-        let mut history = self.log.clone()?;
+    /// The summary of the log, with the facts that are not in the log.
+    pub fn log_summary(&self) -> Option<LogSummary> {
+        let mut log_summary = self.log.clone()?;
         if let Some(adopted) = &self.adopted {
-            history.apply_adopted(adopted);
+            log_summary.apply_adopted(adopted);
         }
 
         let is_recent = |write: LogEnd| self.index_at_start.is_some_and(|start| write.index > start);
-        history.has_recent_write = self.file.has_recent_write || history.last_write.is_some_and(is_recent);
+        log_summary.has_recent_write = self.file.has_recent_write || log_summary.last_write.is_some_and(is_recent);
 
         // Old servers that return one by one learn of the verdict from each other, and take no write. Their successor can go on.
-        let has_stopped_in_time = !self.file.had_majority && self.file.rivals.iter().any(|it| it.stops_writes && it.succeeds(&history));
-        history.has_majority = self.has_majority && !has_stopped_in_time;
+        let has_stopped_in_time = !self.file.had_majority && self.file.rivals.iter().any(|it| it.stops_writes && it.succeeds(&log_summary));
+        log_summary.has_majority = self.has_majority && !has_stopped_in_time;
 
         if self.is_cut_short {
-            let end = LogEnd { index: u64::MAX, ..history.end.unwrap_or_default() };
-            history.last_write = Some(end);
-            history.committed = end.index;
-            history.end.get_or_insert(end);
+            let end = LogEnd { index: u64::MAX, ..log_summary.end.unwrap_or_default() };
+            log_summary.last_write = Some(end);
+            log_summary.committed = end.index;
+            log_summary.end.get_or_insert(end);
         }
-        Some(history)
+        Some(log_summary)
     }
 
     /// The server's description of itself, without its name and its leader.
     pub fn profile(&self) -> ServerProfile {
         ServerProfile {
             cluster_id: self.file.cluster_id,
-            history: self.history().map(History::with_separate),
+            log_summary: self.log_summary().map(LogSummary::with_separate),
             rivals: self.file.rivals.clone(),
             abandoned: self.file.abandoned.clone(),
             member_id: self.file.member_id,
@@ -77,11 +77,11 @@ impl Verdicts {
 
     /// Applies the rule to a server of another cluster, and records a divergence.
     pub fn judge(&mut self, other: &ServerProfile, meeting: Meeting) -> Verdict {
-        let (Some(own), Some(theirs)) = (self.history(), &other.history) else { return Verdict::Apart };
+        let (Some(own), Some(theirs)) = (self.log_summary(), &other.log_summary) else { return Verdict::Apart };
         let verdict = rule::meet(&own, theirs, meeting);
         if let Verdict::Diverged { stops_writes } = verdict {
             let servers = self.servers_of(other, theirs.has_majority);
-            self.add_rival(&Rival { name: other.name.clone(), history: other.history.clone(), stops_writes, servers }, &own);
+            self.add_rival(&Rival { name: other.name.clone(), log_summary: other.log_summary.clone(), stops_writes, servers }, &own);
         }
         verdict
     }
@@ -102,32 +102,33 @@ impl Verdicts {
     }
 
     /// Records a successor with writes among the `ends` of the timelines in the backup store.
-    pub fn judge_store(&mut self, ends: &[History]) {
-        if let Some(own) = self.history()
+    pub fn judge_store(&mut self, ends: &[LogSummary]) {
+        if let Some(own) = self.log_summary()
             && let Some(successor) = rule::successor_in_store(&own, ends)
             && self.file.rivals.iter().all(|rival| rival.cluster_id() != successor.cluster_id || !rival.stops_writes)
         {
             environment::count("finds its successor in the store");
-            let rival = Rival { name: "the backup store".into(), history: Some(successor.clone()), stops_writes: true, ..Rival::default() };
+            let rival =
+                Rival { name: "the backup store".into(), log_summary: Some(successor.clone()), stops_writes: true, ..Rival::default() };
             // This cluster has not met the successor's servers, and so has no reason to stop them.
-            self.add_rival(&rival, &History { has_majority: false, ..own });
+            self.add_rival(&rival, &LogSummary { has_majority: false, ..own });
         }
     }
 
     /// Takes over the verdicts of another server of this cluster, so that the whole cluster stops together.
     pub fn adopt(&mut self, peer: &ServerProfile) {
-        let own = self.history().unwrap_or_default();
+        let own = self.log_summary().unwrap_or_default();
         for rival in &peer.rivals {
             // The peer may not have applied the end of the verdict yet.
             if !rival.is_settled(&own, &self.file.voters) {
-                self.add_rival(rival, peer.history.as_ref().unwrap_or(&own));
+                self.add_rival(rival, peer.log_summary.as_ref().unwrap_or(&own));
             }
         }
     }
 
     /// Stores a rival, with the evidence of the server that has met it.
-    fn add_rival(&mut self, rival: &Rival, witness: &History) {
-        let last_write = |rival: &Rival| rival.history.as_ref().and_then(|history| history.last_write).map(LogEnd::rank);
+    fn add_rival(&mut self, rival: &Rival, witness: &LogSummary) {
+        let last_write = |rival: &Rival| rival.log_summary.as_ref().and_then(|log_summary| log_summary.last_write).map(LogEnd::rank);
         self.file.has_recent_write |= witness.has_recent_write;
         self.file.had_majority |= rival.stops_writes && witness.has_majority;
 
@@ -152,7 +153,7 @@ impl Verdicts {
 
     /// Drops the verdicts that the log has made obsolete.
     pub fn drop_settled(&mut self) {
-        let Some(own) = self.history() else { return };
+        let Some(own) = self.log_summary() else { return };
         let VerdictFile { rivals, voters, .. } = &mut self.file;
         rivals.retain(|rival| !rival.is_settled(&own, voters));
         if rivals.is_empty() {
@@ -161,7 +162,7 @@ impl Verdicts {
         }
 
         // An earlier release may have served the cluster, without asking.
-        if self.log.as_ref().is_some_and(History::has_served) {
+        if self.log.as_ref().is_some_and(LogSummary::has_served) {
             self.file.confirmation = None;
             self.file.abandoned.clear();
         }
@@ -194,16 +195,16 @@ impl Verdicts {
 
 impl Rival {
     pub(crate) fn cluster_id(&self) -> u64 {
-        self.history.as_ref().map_or(0, |history| history.cluster_id)
+        self.log_summary.as_ref().map_or(0, |log_summary| log_summary.cluster_id)
     }
 
-    fn succeeds(&self, own: &History) -> bool {
-        self.history.as_ref().is_some_and(|theirs| rule::succeeds(theirs, own))
+    fn succeeds(&self, own: &LogSummary) -> bool {
+        self.log_summary.as_ref().is_some_and(|theirs| rule::succeeds(theirs, own))
     }
 
-    /// Whether the rival's servers would now join the cluster with the history `own` and these voters, or all have.
-    fn is_settled(&self, own: &History, voters: &BTreeMap<String, u64>) -> bool {
-        let would_join = self.history.as_ref().is_none_or(|it| rule::succeeds(own, it) && rule::loss(own, it) != Loss::Unaccepted);
+    /// Whether the rival's servers would now join the cluster with the log summary `own` and these voters, or all have.
+    fn is_settled(&self, own: &LogSummary, voters: &BTreeMap<String, u64>) -> bool {
+        let would_join = self.log_summary.as_ref().is_none_or(|it| rule::succeeds(own, it) && rule::loss(own, it) != Loss::Unaccepted);
         let has_new_member = |(url, earlier): (&String, &u64)| voters.get(url).is_some_and(|current| current != earlier);
         would_join || (!self.servers.is_empty() && self.servers.iter().all(has_new_member))
     }
@@ -213,7 +214,7 @@ impl ServerProfile {
     /// The effect of the rivals on the cluster, if it has any.
     pub(crate) fn divergence(&self) -> Option<Divergence> {
         let rival = self.rivals.iter().max_by_key(|rival| rival.stops_writes)?;
-        let side = match self.history.as_ref().zip(rival.history.as_ref()) {
+        let side = match self.log_summary.as_ref().zip(rival.log_summary.as_ref()) {
             Some((own, theirs)) if rule::succeeds(theirs, own) => {
                 "That cluster was restored or recovered to replace this one, the old side"
             }

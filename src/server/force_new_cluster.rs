@@ -71,7 +71,7 @@ pub(super) async fn leave_others(dir: &mut DataDir, wal: &Wal, membership: &Memb
     let old = std::mem::replace(&mut identity.cluster_id, environment::random().max(1));
     dir.set_cluster(identity.cluster_id)?;
     let (term, index) = wal.log_state().last.map_or((0, 0), |last| (last.term, last.index));
-    let fork = Fork { term, index, is_ancestor: true, ..Fork::replacing(old, 0, Consent::Tail) };
+    let fork = Fork { term, index, is_ancestor: true, ..Fork::replacing(old, 0, Consent::LostSuffix) };
     append_forced(wal, identity.member_id, own, timeline::command(Change::ForcedFrom(old), vec![fork])).await?;
     dir.set_forced(true)?;
     tracing::warn!(

@@ -9,7 +9,7 @@ use crate::api::Api;
 use crate::member::Member;
 use crate::telemetry::metrics::Metrics;
 use crate::telemetry::metrics::node::WriteAccess;
-use crate::telemetry::status::history::{History, INTERVAL, Timed, Totals};
+use crate::telemetry::status::samples::{INTERVAL, RecentSamples, Timed, Totals};
 use crate::telemetry::status::{
     Check, LocalHealth, NodeRole, NotesSource, SERVER_TIMEOUT, ServerAnswer, ServerStatus, Status, StatusSource,
 };
@@ -18,13 +18,13 @@ use crate::util::environment;
 use crate::util::sync::lock;
 use crate::util::tasks::join_few;
 
-/// Collects a member's status and samples its history.
+/// Collects a member's status and samples its load.
 pub(super) struct MemberStatus {
     api: Api,
     metrics: Arc<Metrics>,
     /// Set if the member is a node's server.
     notes: Option<NotesSource>,
-    history: History,
+    samples: RecentSamples,
     /// The write access as of the last snapshot.
     access: Mutex<Option<WriteAccess>>,
     leaders: Mutex<LeaderLog>,
@@ -32,7 +32,14 @@ pub(super) struct MemberStatus {
 
 impl MemberStatus {
     pub fn new(api: Api, metrics: Arc<Metrics>, notes: Option<NotesSource>) -> Arc<MemberStatus> {
-        Arc::new(MemberStatus { api, metrics, notes, history: History::default(), access: Mutex::default(), leaders: Mutex::default() })
+        Arc::new(MemberStatus {
+            api,
+            metrics,
+            notes,
+            samples: RecentSamples::default(),
+            access: Mutex::default(),
+            leaders: Mutex::default(),
+        })
     }
 
     /// Takes a snapshot of the member's health, and records its changes. Call this on the member's thread, where the leader and the term
@@ -50,7 +57,7 @@ impl MemberStatus {
         loop {
             self.observe();
             let wal = member.wal().metrics();
-            self.history.record(Totals {
+            self.samples.record(Totals {
                 revision: Some(member.store().revision().unsigned_abs()),
                 reads: Some(member.counters().ranges.get()),
                 requests: Timed::of(&self.metrics.latencies("etcdserverpb.KV")),
@@ -105,7 +112,7 @@ impl StatusSource for MemberStatus {
                 servers,
                 store: Some(self.api.status_now()),
                 backups: self.metrics.counters.backups.state(at),
-                history: self.history.samples(),
+                samples: self.samples.list(),
                 notes,
             }
         })

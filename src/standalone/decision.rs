@@ -1,7 +1,7 @@
 //! The rules of `initial-cluster-state=auto`, as functions of the other members' answers.
 
 use super::peers::Answer;
-use crate::proto::recovery::{History, ServerProfile};
+use crate::proto::recovery::{LogSummary, ServerProfile};
 use crate::proto::standalone::response::State;
 use crate::proto::standalone::{Empty, Peer, Running};
 use crate::raft::timeline::forks::are_related;
@@ -73,8 +73,9 @@ pub(super) fn next_step(name: &str, own: Option<&Empty>, answers: &[Answer]) -> 
 /// A member belongs to the deployment if it lists one of `urls`, or is of one family with a member that does. If none does, as while a
 /// cluster grows, it has to have the name that the caller lists for it.
 pub(super) fn dismiss_strangers(answers: &mut [Answer], urls: &[String]) {
-    let family =
-        |profile: ServerProfile| -> Vec<u64> { profile.history.iter().flat_map(History::family).chain([profile.cluster_id]).collect() };
+    let family = |profile: ServerProfile| -> Vec<u64> {
+        profile.log_summary.iter().flat_map(LogSummary::family).chain([profile.cluster_id]).collect()
+    };
     let familiar: Vec<u64> = answers.iter().filter(|answer| answer.lists(urls)).filter_map(Answer::profile).flat_map(family).collect();
 
     for answer in answers {
@@ -133,8 +134,8 @@ pub(super) fn leader<'a>(members: impl Iterator<Item = &'a Running>) -> Option<&
 
 /// Whether a running cluster takes the place of this one. It does not count before it has had a leader, since it may never form.
 fn has_successor(cluster_id: u64, answers: &[Answer]) -> bool {
-    let histories = answers.iter().filter(|answer| answer.running().is_some()).filter_map(|answer| answer.profile()?.history);
-    let (own, others): (Vec<_>, Vec<_>) = histories.partition(|history| history.cluster_id == cluster_id);
+    let log_summaries = answers.iter().filter(|answer| answer.running().is_some()).filter_map(|answer| answer.profile()?.log_summary);
+    let (own, others): (Vec<_>, Vec<_>) = log_summaries.partition(|log_summary| log_summary.cluster_id == cluster_id);
     !own.is_empty() && others.iter().any(|other| other.has_served() && own.iter().all(|own| rule::succeeds(other, own)))
 }
 

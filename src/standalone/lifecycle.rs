@@ -441,11 +441,11 @@ impl<M: Machine> Lifecycle<'_, M> {
     /// Returns when a member with `auto` has lost its place.
     async fn watch(&self, member: &Member, arbiter: Option<&Arbiter>) -> End {
         let Some(arbiter) = arbiter else { return pending().await };
-        let report_tails = async {
+        let report_lost_suffixes = async {
             let sources = &self.port.rebuilder.sources;
-            sources.find_tails().await;
+            sources.find_lost_suffixes().await;
             loop {
-                member.controls().set_writes_set_aside(arbiter.profile().history.and_then(|own| sources.unacknowledged_tails(&own)));
+                member.controls().set_writes_set_aside(arbiter.profile().log_summary.and_then(|own| sources.unacknowledged_suffixes(&own)));
                 sleep(RUNNING_POLL).await;
             }
         };
@@ -453,7 +453,7 @@ impl<M: Machine> Lifecycle<'_, M> {
             biased;
             () = arbiter.until_told_to_leave() => End::Superseded,
             never = arbiter.run() => match never {},
-            never = report_tails => never,
+            never = report_lost_suffixes => never,
             end = self.poll_others(member, arbiter) => end,
         }
     }

@@ -25,11 +25,11 @@ pub(super) struct Visitor<'a> {
 impl Visitor<'_> {
     /// Asks the `peers`, and applies the rule to each.
     pub async fn meet(&self, peers: &[Peer]) -> Vec<Answer> {
-        let has_majority = || self.arbiter.profile().history.map(|history| history.has_majority);
+        let has_majority = || self.arbiter.profile().log_summary.map(|log_summary| log_summary.has_majority);
         let told = has_majority();
         let answers = self.visit(peers).await;
 
-        // A stopped member reads its history only once it meets another cluster, and counts its peers only once they answer. The other
+        // A stopped member reads its log summary only once it meets another cluster, and counts its peers only once they answer. The other
         // cluster needs both before this member serves.
         if told == has_majority() { answers } else { self.visit(peers).await }
     }

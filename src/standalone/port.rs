@@ -16,7 +16,7 @@ use crate::config::{Config, StandaloneOptions};
 use crate::member::Member;
 use crate::member::membership::checked_urls;
 use crate::net::channel::ChannelConnector;
-use crate::proto::recovery::{History, ServerProfile, SurveyRequest};
+use crate::proto::recovery::{LogSummary, ServerProfile, SurveyRequest};
 use crate::proto::standalone::request::Order;
 use crate::proto::standalone::response::State;
 use crate::proto::standalone::{Empty, Join, Peer, Recover, Removed, Request, Response, Running, Starting};
@@ -148,8 +148,8 @@ impl Port {
     /// Notes that the directory has no member, or a removed one.
     pub(super) fn close_arbiter(&self, config: &Config) {
         let former = directory::server(config).verdicts().map(|file| {
-            let history = History::of_state(file.cluster_id, &file.timeline.unwrap_or_default(), None, 0);
-            ServerProfile { cluster_id: file.cluster_id, history: Some(history), ..ServerProfile::default() }
+            let log_summary = LogSummary::of_state(file.cluster_id, &file.timeline.unwrap_or_default(), None, 0);
+            ServerProfile { cluster_id: file.cluster_id, log_summary: Some(log_summary), ..ServerProfile::default() }
         });
         let mut shared = lock(&self.shared);
         shared.arbiter = None;
@@ -217,7 +217,7 @@ impl Port {
             let own = arbiter.profile();
             let members = member.as_deref().map(membership_of).unwrap_or_default();
             let is_listed = self.listed.iter().chain(&members).any(|peer| peer.is_at(&caller_urls));
-            let is_claimed = own.history.iter().flat_map(History::family).any(|id| id == theirs.cluster_id && id != own.cluster_id);
+            let is_claimed = own.log_summary.iter().flat_map(LogSummary::family).any(|id| id == theirs.cluster_id && id != own.cluster_id);
             if (is_listed || is_claimed) && !is_stranger(Some(&own), theirs, [self.token_digest, token_digest]) {
                 arbiter.meet(theirs, is_listed).await;
             }

@@ -35,13 +35,13 @@ use crate::util::member_ids::member_label;
 #[cfg(feature = "cli")]
 pub(crate) mod combined;
 pub(crate) mod format;
-pub(crate) mod history;
 mod html;
 mod json;
 mod local;
 mod notes;
 mod plot;
 mod problems;
+pub(crate) mod samples;
 #[cfg(test)]
 mod tests;
 
@@ -69,7 +69,7 @@ pub(crate) struct Status {
     /// The store status from one server: this node, or else the leader, or else any other server that responds.
     pub store: Option<StatusResponse>,
     pub backups: Option<BackupState>,
-    pub history: Vec<history::Sample>,
+    pub samples: Vec<samples::Sample>,
     pub notes: NodeNotes,
 }
 
@@ -140,7 +140,7 @@ impl Status {
             servers: Vec::new(),
             store: None,
             backups: None,
-            history: Vec::new(),
+            samples: Vec::new(),
             notes: NodeNotes { is_auto, ..NodeNotes::default() },
         }
     }

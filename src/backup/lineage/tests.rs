@@ -289,7 +289,7 @@ fn two_clusters(second_url: &str) -> World {
 #[test]
 fn successor_and_a_predecessor_that_goes_on_are_rivals() {
     let mut world = two_clusters("b");
-    world.restore_first(Consent::Tail, "c");
+    world.restore_first(Consent::LostSuffix, "c");
     assert_eq!([0, 1, 2].map(|number| world.rival_of(number)), [Some(RivalBackup::Claimed(&world.store[1])), None, None]);
 
     world.go_on();
@@ -300,7 +300,7 @@ fn successor_and_a_predecessor_that_goes_on_are_rivals() {
 #[test]
 fn side_that_was_given_up_is_no_rival_even_before_the_next_backup() {
     let mut world = two_clusters("b");
-    world.restore_first(Consent::Tail, "c");
+    world.restore_first(Consent::LostSuffix, "c");
 
     let successor = world.store[1].point();
     let choice = Fork { cluster_id: RESTORED, timeline: successor.timeline, decision: 1, ..Fork::default() };
@@ -313,7 +313,7 @@ fn side_that_was_given_up_is_no_rival_even_before_the_next_backup() {
 #[test]
 fn parent_is_no_rival_before_the_first_backup_of_its_successor() {
     let mut world = two_clusters("b");
-    world.restore_first(Consent::Tail, "a");
+    world.restore_first(Consent::LostSuffix, "a");
     world.store.pop();
     assert_eq!(world.rival_of(2), None);
 }

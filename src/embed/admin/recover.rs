@@ -121,7 +121,7 @@ impl RecoveryPlan {
         Some(Rebuild { node, source: source?, term, index, missing_servers: missing.clone(), keeps_credentials: *keeps_credentials })
     }
 
-    /// The histories that were found. There is one after a plain loss of the quorum, and none if a recovery has already begun.
+    /// The sides that were found. There is one after a plain loss of the quorum, and none if a recovery has already begun.
     pub fn sides(&self) -> &[RecoverySide] {
         &self.outline.sides
     }
@@ -321,7 +321,7 @@ impl Transport for Nodes<'_> {
 
         if choice.action == Action::Keep {
             self.admin.command_at(chosen_url, chosen, Kind::Keep(choice.resolution.clone())).await?;
-            self.subject.kept = Some(head.history.cluster_id);
+            self.subject.kept = Some(head.log_summary.cluster_id);
             return Ok(());
         }
 

@@ -431,7 +431,7 @@ impl Core {
         }
 
         let (addresses, open) = self.join.current(&self.seen.borrow());
-        // An entry that stays in the list keeps its connection and its history.
+        // An entry that stays in the list keeps its connection and its past answers.
         let mut before = std::mem::take(&mut self.entries);
         for address in &addresses {
             self.entries.push(match before.iter().position(|entry| entry.address == *address) {

@@ -31,7 +31,7 @@ use crate::embed::config::EmbedConfig;
 use crate::member::{Member, wall_clock_ms};
 use crate::net::tls::{Subject, Trust};
 use crate::proto::node::{Report, ServerTarget};
-use crate::proto::recovery::{History, ServerProfile};
+use crate::proto::recovery::{LogSummary, ServerProfile};
 use crate::recovery::lifecycle::{self, Facts, Step};
 use crate::telemetry::status::StatusSource;
 use crate::util::log_limiter::LogLimiter;
@@ -319,9 +319,9 @@ impl NodeContext {
         match servers.into_iter().max_by_key(|server| (server.is_recent(), server.report.has_quorum, server.last)) {
             // The server's quorum may be gone by now.
             Some(server) => {
-                let ServerProfile { cluster_id, name, history, rivals, abandoned, .. } = server.report.profile.unwrap_or_default();
-                let history = history.map(|history| History { has_majority: false, ..history });
-                ServerProfile { cluster_id, name, history, rivals, abandoned, ..ServerProfile::default() }
+                let ServerProfile { cluster_id, name, log_summary, rivals, abandoned, .. } = server.report.profile.unwrap_or_default();
+                let log_summary = log_summary.map(|log_summary| LogSummary { has_majority: false, ..log_summary });
+                ServerProfile { cluster_id, name, log_summary, rivals, abandoned, ..ServerProfile::default() }
             }
             None => ServerProfile {
                 cluster_id: self.known().and_then(|known| raft_cluster_id(&known.decision)).unwrap_or(0),

@@ -106,11 +106,12 @@ pub(in crate::embed) fn clients(node: &NodeContext) -> Clients {
 pub(in crate::embed) fn all(node: &NodeContext) -> Vec<NodeWarning> {
     let pending = assessment(node).filter(|assessment| !assessment.pending.is_empty());
     let profile = node.profile();
-    let tails = profile.history.as_ref().and_then(|history| node.recovery.rebuilder.sources.unacknowledged_tails(history));
+    let lost_suffixes =
+        profile.log_summary.as_ref().and_then(|log_summary| node.recovery.rebuilder.sources.unacknowledged_suffixes(log_summary));
     let warnings = [
         profile.divergence().map(|divergence| NodeWarning::Diverged(divergence.reason)),
         node.recovery.abandoned().map(NodeWarning::RestoreAbandoned),
-        tails.map(NodeWarning::WritesSetAside),
+        lost_suffixes.map(NodeWarning::WritesSetAside),
         claimant_warning(node).map(NodeWarning::OlderClusterSeen),
         node.is_disk_full.load(Ordering::Relaxed).then(|| NodeWarning::DiskFull("it can neither become a server nor save a mirror".into())),
         node.identity.warning().map(NodeWarning::DuplicateNode),

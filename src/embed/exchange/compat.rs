@@ -5,7 +5,7 @@ use crate::embed::cluster::context::NodeContext;
 use crate::embed::cluster::member::raft_cluster_id;
 use crate::embed::placement::DEFAULT_PRIORITY;
 use crate::proto::node::Report;
-use crate::proto::recovery::{History, ServerProfile};
+use crate::proto::recovery::{LogSummary, ServerProfile};
 
 /// The assessment of a server of release 0.1.3 that has no quorum.
 const RELEASED_NO_QUORUM: &str = "this server reaches no quorum";
@@ -29,7 +29,7 @@ pub(super) fn has_quorum(server: &Report) -> bool {
 
 /// The profile in a report. Releases up to 0.1.4 send only the clusters that theirs replaces.
 pub(super) fn profile(who: &NodeInfo, view: Option<&ClusterView>, report: &Report) -> ServerProfile {
-    let received = |profile: ServerProfile| ServerProfile { history: profile.history.map(History::without_separate), ..profile };
+    let received = |profile: ServerProfile| ServerProfile { log_summary: profile.log_summary.map(LogSummary::without_separate), ..profile };
     report.profile.clone().map(received).unwrap_or_else(|| {
         let cluster_id = view.and_then(|view| raft_cluster_id(&view.decision)).unwrap_or(0);
         let former = report.origin.as_ref().map_or(&[][..], |origin| &origin.adopts);

@@ -10,14 +10,14 @@ use crate::embed::bootstrap::wire;
 use crate::embed::cluster::context::{Departure, NodeContext};
 use crate::embed::cluster::record::unite;
 use crate::proto::node::Report;
-use crate::proto::recovery::{History, ServerProfile};
+use crate::proto::recovery::{LogSummary, ServerProfile};
 use crate::recovery::rule::{self, Meeting, Verdict};
 
 /// Applies the [rule](crate::recovery::rule) to a node of the cluster `cluster`, and records a departure if this node is to join that.
 pub(super) async fn apply_rule(node: &NodeContext, ours: &ClusterView, cluster: u128, theirs: &ServerProfile, is_server: bool) -> Verdict {
-    // A client relays a history that may be outdated. It counts only as the news of a successor.
+    // A client relays a log summary that may be outdated. It counts only as the news of a successor.
     let own = node.profile();
-    let is_successor = theirs.history.iter().flat_map(History::family).any(|id| id == own.cluster_id);
+    let is_successor = theirs.log_summary.iter().flat_map(LogSummary::family).any(|id| id == own.cluster_id);
     if !is_server && !is_successor {
         return Verdict::Apart;
     }
@@ -28,7 +28,7 @@ pub(super) async fn apply_rule(node: &NodeContext, ours: &ClusterView, cluster: 
             (verdict, matches!(verdict, Verdict::Join(_) | Verdict::Abandon) && arbiter.must_leave())
         }
         None => {
-            let without_data = History { cluster_id: own.cluster_id, ..History::default() };
+            let without_data = LogSummary { cluster_id: own.cluster_id, ..LogSummary::default() };
             let verdict = verdict_of(Some(&without_data), theirs);
             (verdict, matches!(verdict, Verdict::Join(_)) && !has_staying_server(node, ours, theirs).await)
         }
@@ -39,8 +39,8 @@ pub(super) async fn apply_rule(node: &NodeContext, ours: &ClusterView, cluster: 
     verdict
 }
 
-fn verdict_of(own: Option<&History>, theirs: &ServerProfile) -> Verdict {
-    own.zip(theirs.history.as_ref()).map_or(Verdict::Apart, |(own, other)| rule::meet(own, other, Meeting::default()))
+fn verdict_of(own: Option<&LogSummary>, theirs: &ServerProfile) -> Verdict {
+    own.zip(theirs.log_summary.as_ref()).map_or(Verdict::Apart, |(own, other)| rule::meet(own, other, Meeting::default()))
 }
 
 /// Whether a server of this client answers, and would not join the successor. The host must not see older data before an operator has
@@ -51,7 +51,7 @@ async fn has_staying_server(node: &NodeContext, ours: &ClusterView, successor: &
     found.any(|server| {
         let is_ours =
             server.view.decision.cluster == ours.decision.cluster && server.report.as_ref().is_some_and(|report| report.member != 0);
-        is_ours && !matches!(verdict_of(server.profile().and_then(|profile| profile.history).as_ref(), successor), Verdict::Join(_))
+        is_ours && !matches!(verdict_of(server.profile().and_then(|profile| profile.log_summary).as_ref(), successor), Verdict::Join(_))
     })
 }
 
@@ -62,7 +62,7 @@ pub(super) async fn adopt_verdicts(node: &NodeContext, report: &Report) {
     }
 }
 
-/// Handles a node of another cluster. If the two clusters have a common history, the rule decides. If the other is an older cluster with
+/// Handles a node of another cluster. If the two clusters are of one family, the rule decides. If the other is an older cluster with
 /// the same JOIN list, this node's cluster becomes read-only: for good only if the older one has a quorum.
 pub(super) async fn meet_foreign(
     node: &NodeContext,

@@ -23,7 +23,7 @@ use crate::embed::lifecycle::endpoint;
 use crate::embed::membership::{HostRequest, REQUESTS_MAX};
 use crate::embed::probe::Peer;
 use crate::embed::probe::foreign::ForeignCluster;
-use crate::embed::probe::store::{AvailabilityPublisher, ProbeHistory, ProbeTargets, StoreProber};
+use crate::embed::probe::store::{AvailabilityPublisher, ProbeState, ProbeTargets, StoreProber};
 use crate::embed::security::{KeyUse, Security};
 use crate::error::{Error, Result};
 use crate::net::tls::NodeTls;
@@ -353,13 +353,13 @@ impl Outputs {
         }
 
         let mut targets = self.targets.subscribe();
-        let mut history = None;
+        let mut probe_state = None;
         loop {
             let prober = targets.borrow_and_update().clone().filter(|targets| !targets.is_paused).map(StoreProber::new);
             let probing = async {
                 let Some(prober) = prober else { return pending().await };
                 prober
-                    .run(history.get_or_insert_with(ProbeHistory::default), &self.publisher, &self.peers, &self.report.client_status)
+                    .run(probe_state.get_or_insert_with(ProbeState::default), &self.publisher, &self.peers, &self.report.client_status)
                     .await;
             };
             tokio::select! {

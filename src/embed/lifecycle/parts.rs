@@ -421,7 +421,7 @@ impl NodeParts {
                 rebuild::make_first_backup(node, backups).await;
             }
         };
-        let follow_history = async {
+        let run_arbiter = async {
             if let Some(arbiter) = node.recovery.arbiter() {
                 arbiter.run().await;
             }
@@ -430,7 +430,7 @@ impl NodeParts {
             tokio::join!(
                 record_start,
                 first_backup,
-                follow_history,
+                run_arbiter,
                 membership::requests::serve(server, node, config.peer_port),
                 cluster.reconcile()
             );

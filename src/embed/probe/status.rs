@@ -8,15 +8,15 @@ use tokio::time::Instant;
 
 use super::server::ServerProbe;
 use crate::proto::etcdserverpb::{Member, StatusResponse};
-use crate::telemetry::status::history::{History, Timed, Totals};
+use crate::telemetry::status::samples::{RecentSamples, Timed, Totals};
 use crate::telemetry::status::{SERVER_TIMEOUT, ServerAnswer, ServerStatus};
 use crate::util::sync::lock;
 use crate::util::tasks::join_few;
 
-/// Collects the history and the server statuses for a client node's status page.
+/// Collects the load samples and the server statuses for a client node's status page.
 #[derive(Default)]
 pub(in crate::embed) struct ClientStatus {
-    pub history: History,
+    pub samples: RecentSamples,
     connections: Mutex<Vec<Arc<ServerProbe>>>,
     probes: Mutex<Timed>,
     /// The last member list received, which provides the names when no server responds.
@@ -33,7 +33,7 @@ impl ClientStatus {
         }
 
         let revision = connections.iter().map(|connection| connection.revision()).max().filter(|revision| *revision > 0);
-        self.history.record(Totals { revision, requests: *probes, ..Totals::default() });
+        self.samples.record(Totals { revision, requests: *probes, ..Totals::default() });
     }
 
     /// The status of each server, and the status of the store from the most up-to-date one.

@@ -122,16 +122,16 @@ pub(in crate::embed) struct ProbeTargets {
 }
 
 /// The state of the probes that outlives a change of role.
-pub(in crate::embed) struct ProbeHistory {
+pub(in crate::embed) struct ProbeState {
     began: Instant,
     tracker: Tracker,
     kv: bool,
     kv_write: bool,
 }
 
-impl Default for ProbeHistory {
+impl Default for ProbeState {
     fn default() -> Self {
-        ProbeHistory { began: Instant::now(), tracker: Tracker::new(Duration::ZERO), kv: false, kv_write: false }
+        ProbeState { began: Instant::now(), tracker: Tracker::new(Duration::ZERO), kv: false, kv_write: false }
     }
 }
 
@@ -157,12 +157,12 @@ impl StoreProber {
     /// Probes until the future is dropped.
     pub async fn run(
         mut self,
-        history: &mut ProbeHistory,
+        probe_state: &mut ProbeState,
         publisher: &AvailabilityPublisher,
         peers: &watch::Sender<Vec<Peer>>,
         status: &ClientStatus,
     ) {
-        let ProbeHistory { began, tracker, kv, kv_write } = history;
+        let ProbeState { began, tracker, kv, kv_write } = probe_state;
         let mut latencies = BTreeMap::<String, Samples>::new();
         let mut servers = ServerTable::default();
 

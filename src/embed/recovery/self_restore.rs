@@ -14,7 +14,7 @@
 //! - Only a chosen cluster is moved into place, so the [guarantees of the bootstrap](crate::embed::bootstrap) hold unchanged.
 //! - The founder's id exists only in the staged directory, beside the data. So no node of any release can start the cluster empty.
 //! - A staged cluster that may have been chosen survives a restart: see [`restore::finish_interrupted`].
-//! - The new cluster is the successor of all clusters in its history, so the [rule](crate::recovery::rule) applies when they return.
+//! - The new cluster is the successor of all clusters in its ancestry, so the [rule](crate::recovery::rule) applies when they return.
 //!
 //! # Caveats
 //! - If the founder's disk is lost between the decision and the first backup, the other nodes wait for an operator's restore.

@@ -66,8 +66,10 @@ async fn inventory(node: &NodeContext, request: &SurveyRequest) -> Inventory {
     // The command of release 0.1.4 compares the terms of all sources.
     if !request.knows_timelines {
         let own = node.profile();
-        let timeline = own.history.map_or(0, |history| history.timeline);
-        inventory.sources.retain(|source| source.history.as_ref().is_some_and(|history| history.is_on(own.cluster_id, timeline)));
+        let timeline = own.log_summary.map_or(0, |log_summary| log_summary.timeline);
+        inventory
+            .sources
+            .retain(|source| source.log_summary.as_ref().is_some_and(|log_summary| log_summary.is_on(own.cluster_id, timeline)));
     }
     inventory
 }

@@ -29,9 +29,9 @@ impl Fork {
     }
 
     /// This claim, for a timeline that replaces the claimant without containing its writes. A choice against the earlier timeline stands.
-    /// The consent to a tail does not, because more than that tail may be missing now.
+    /// The consent to a lost suffix does not, because more than that suffix may be missing now.
     pub(crate) fn inherited(&self) -> Fork {
-        let consent = if self.consent() == Consent::Tail { Consent::None } else { self.consent() };
+        let consent = if self.consent() == Consent::LostSuffix { Consent::None } else { self.consent() };
         Fork::replacing(self.cluster_id, self.timeline, consent)
     }
 
@@ -93,7 +93,7 @@ impl Timeline {
 
         // A cluster's own point without an id only marks where its timeline was named.
         let is_fork = |point: &&TimelinePoint| point.key() != (cluster_id, 0);
-        let consent = |point: &TimelinePoint| if point.cluster_id == cluster_id { Consent::None } else { Consent::Tail };
+        let consent = |point: &TimelinePoint| if point.cluster_id == cluster_id { Consent::None } else { Consent::LostSuffix };
         let parent = self.parent.iter().filter(is_fork).map(|point| Fork::at(*point, 0, consent(point)));
         let others =
             self.predecessors.iter().filter(is_fork).map(|point| Fork { is_ancestor: false, ..Fork::at(*point, 0, consent(point)) });

@@ -1,7 +1,7 @@
 use std::collections::VecDeque;
 
 use super::*;
-use crate::proto::recovery::{History, LogEnd, Source, Watermark};
+use crate::proto::recovery::{LogEnd, LogSummary, Source, Watermark};
 use crate::recovery::plan::{self, Participant};
 
 const QUIET: Duration = Duration::from_secs(45);
@@ -62,8 +62,8 @@ fn serving(remaining: usize) -> Observation {
 /// The plan to rebuild a cluster from its only remaining server, whose log ends with a write at `index`.
 fn rebuild(index: u64) -> Plan {
     let end = Some(LogEnd { term: 2, index });
-    let history = History { cluster_id: 1, timeline: 1, end, last_write: end, committed: index, ..History::default() };
-    let source = Source { name: "member".into(), end, history: Some(history), ..Source::default() };
+    let log_summary = LogSummary { cluster_id: 1, timeline: 1, end, last_write: end, committed: index, ..LogSummary::default() };
+    let source = Source { name: "member".into(), end, log_summary: Some(log_summary), ..Source::default() };
     plan::plan(&[Participant { id: 1, name: "a".into(), cluster_id: 1, sources: vec![source], ..Participant::default() }], None).unwrap()
 }
 

@@ -6,7 +6,7 @@ use crate::proto::internal::fork::Consent;
 use crate::proto::internal::{Fork, TimelinePoint};
 use crate::proto::recovery::confirmation::Cause;
 use crate::proto::recovery::source::Kind;
-use crate::proto::recovery::{Confirmation, History, Source, VerdictFile, Watermark};
+use crate::proto::recovery::{Confirmation, LogSummary, Source, VerdictFile, Watermark};
 use crate::raft::timeline::forks;
 use crate::recovery::confirm::Activity;
 use crate::recovery::lifecycle::{self, Check, Facts, Fate, Peers, Step, Subject};
@@ -24,8 +24,8 @@ pub enum Restore {
     Bystander,
 }
 
-fn source(kind: Kind, name: String, history: History) -> Source {
-    Source { kind: kind.into(), name, end: history.end, history: Some(history), ..Source::default() }
+fn source(kind: Kind, name: String, log_summary: LogSummary) -> Source {
+    Source { kind: kind.into(), name, end: log_summary.end, log_summary: Some(log_summary), ..Source::default() }
 }
 
 fn set_of(clusters: impl IntoIterator<Item = u64>) -> Set {
@@ -48,11 +48,11 @@ impl World {
             Participant { id: at as u128, name: format!("m{at}"), sources: self.store_sources(), ..Participant::default() };
         let disk = &self.machines[at].disk;
         for (number, former) in disk.aside.iter().enumerate().filter(|(_, former)| former.len > 1 && former.file.0.abandoned.is_empty()) {
-            let found = source(Kind::SetAside, format!("old-{number}"), self.history(former.cluster, former.len));
+            let found = source(Kind::SetAside, format!("old-{number}"), self.log_summary(former.cluster, former.len));
             participant.sources.push(Source { is_reported: !former.file.0.lost_writes.is_empty(), ..found });
         }
         if let Some(last) = disk.server.as_ref().or(disk.aside.last()) {
-            participant.former_clusters = self.history(last.cluster, last.len).family().collect();
+            participant.former_clusters = self.log_summary(last.cluster, last.len).family().collect();
         }
 
         if disk.server.is_some() {
@@ -63,7 +63,7 @@ impl World {
             participant.is_in_majority = profile.has_quorum;
             participant.rivals = profile.rivals;
             if profile.abandoned.is_empty() {
-                participant.sources.push(source(Kind::Server, "member".into(), profile.history.unwrap()));
+                participant.sources.push(source(Kind::Server, "member".into(), profile.log_summary.unwrap()));
             }
         }
         participant
@@ -88,21 +88,21 @@ impl World {
         }
     }
 
-    fn writes_in(&self, history: &History) -> Set {
-        self.cluster(history.cluster_id).writes(history.committed as usize)
+    fn writes_in(&self, log_summary: &LogSummary) -> Set {
+        self.cluster(log_summary.cluster_id).writes(log_summary.committed as usize)
     }
 
     /// Runs `recover --yes`. Returns whether it has succeeded.
     pub fn recover(&mut self, at: usize, keep: Option<&str>) -> bool {
         let survey = self.survey(at);
         let Ok(Plan { sides, choice: Some(choice), .. }) = plan::plan(&survey, keep) else { return false };
-        if sides.iter().any(|side| self.cluster(side.head.history.cluster_id).truth.is_bystander) {
+        if sides.iter().any(|side| self.cluster(side.head.log_summary.cluster_id).truth.is_bystander) {
             self.violate("no bystander effect: `recover` shows one as a side".into());
         }
 
-        let kept = &choice.side.head.history;
+        let kept = &choice.side.head.log_summary;
         let holder = choice.side.head.holder.unwrap() as usize;
-        let copies = || survey.iter().flat_map(|it| &it.sources).filter_map(|source| source.history.as_ref());
+        let copies = || survey.iter().flat_map(|it| &it.sources).filter_map(|source| source.log_summary.as_ref());
         let rivals = survey.iter().flat_map(|it| &it.rivals).map(|rival| rival.cluster_id());
         let seen = copies().map(|copy| copy.cluster_id).chain(rivals).filter(|id| !self.cluster(*id).truth.is_bystander);
         let seen: Vec<u64> = seen.collect();
@@ -149,12 +149,12 @@ impl World {
     fn rebuild(&mut self, at: usize, choice: &Choice, survey: &[Participant], truth: Truth) -> bool {
         let head = &choice.side.head;
         let takeover = Takeover::recovery(choice.resolution.clone(), None, head.source.kind() == Kind::Backup);
-        let cluster = self.restored(&head.history, &takeover, truth);
-        let staged = History { cluster_id: u64::MAX, forks: cluster.log[0].forks.to_vec(), ..History::default() };
+        let cluster = self.restored(&head.log_summary, &takeover, truth);
+        let staged = LogSummary { cluster_id: u64::MAX, forks: cluster.log[0].forks.to_vec(), ..LogSummary::default() };
 
         let is_known_to_run = |id: u64| survey.iter().any(|it| it.is_in_majority && it.cluster_id == id);
         let is_cut_off = staged.family().any(|id| id != staged.cluster_id && !is_known_to_run(id) && self.has_heartbeat(id));
-        let own = self.server(at).filter(|server| server.file.0.abandoned.is_empty()).and_then(|_| self.verdicts(at).history());
+        let own = self.server(at).filter(|server| server.file.0.abandoned.is_empty()).and_then(|_| self.verdicts(at).log_summary());
 
         let mut facts = Facts::new(Subject::Staged);
         loop {
@@ -183,13 +183,13 @@ impl World {
 
     /// Restores the end of a cluster in the backup store on a machine, and starts that.
     pub fn restore(&mut self, at: usize, source: u64, kind: Restore) -> bool {
-        let previous = self.machines[at].disk.server.as_ref().map(|server| self.history(server.cluster, server.len));
+        let previous = self.machines[at].disk.server.as_ref().map(|server| self.log_summary(server.cluster, server.len));
         let is_of_bystander = previous.iter().map(|it| it.cluster_id).chain([source]).any(|id| self.cluster(id).truth.is_bystander);
         if is_of_bystander || (kind != Restore::Rejoin && previous.is_some()) {
             return false;
         }
 
-        let state = self.history(source, self.cluster(source).saved);
+        let state = self.log_summary(source, self.cluster(source).saved);
         let mut truth = Truth { is_bystander: kind == Restore::Bystander, ..Truth::default() };
         if kind == Restore::Rejoin {
             let stored = self.saved_clusters().into_iter().filter(|id| !self.cluster(*id).truth.is_bystander);
@@ -201,7 +201,7 @@ impl World {
         }
 
         let takeover = if kind == Restore::Rejoin || self.bug == Some(Bug::CopiesClaim) {
-            Takeover::rejoin(previous.map(|History { cluster_id, forks, .. }| Previous { cluster_id, forks, has_server: true }))
+            Takeover::rejoin(previous.map(|LogSummary { cluster_id, forks, .. }| Previous { cluster_id, forks, has_server: true }))
         } else {
             Takeover::copy()
         };
@@ -233,14 +233,14 @@ impl World {
     }
 
     /// A cluster with the state `source`, and with the forks that a restore gives it.
-    fn restored(&self, source: &History, takeover: &Takeover, truth: Truth) -> Cluster {
+    fn restored(&self, source: &LogSummary, takeover: &Takeover, truth: Truth) -> Cluster {
         let end = source.end.unwrap();
         let point = |id: u64, len: u64| TimelinePoint::at_entry(id, id, len as i64, len);
         let is_related = |id: &u64| self.cluster(*id).inherited & self.writes_in(source) != 0 || *id == 1 || *id == source.cluster_id;
         let replaces: Vec<_> = self.saved_clusters().into_iter().filter(is_related).map(|id| (id, self.cluster(id).saved)).collect();
         let replaced: Vec<_> = replaces.iter().map(|(id, len)| point(*id, *len as u64)).collect();
 
-        let is_stranger = |(id, len): &&(u64, usize)| !self.history(*id, *len).family().any(|id| source.family().any(|own| own == id));
+        let is_stranger = |(id, len): &&(u64, usize)| !self.log_summary(*id, *len).family().any(|id| source.family().any(|own| own == id));
         let strangers: Vec<u64> = replaces.iter().filter(is_stranger).map(|(id, _)| *id).collect();
         let mut forks = forks::merged(&[&takeover.forks(point(source.cluster_id, end.index), end.term, &replaced), &source.forks]);
         takeover.limit_claims(&mut forks, source.cluster_id, &strangers);

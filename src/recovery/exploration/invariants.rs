@@ -74,7 +74,7 @@ fn rivals_in_store(world: &World, id: u64) -> Vec<u64> {
 /// *No silent loss* and *saved means restorable*.
 fn check_serving(world: &World) -> Result<(), String> {
     let Some((at, id)) = serving(world).filter(|_| !is_diverged(world)) else { return Ok(()) };
-    let own = world.verdicts(at).history().unwrap();
+    let own = world.verdicts(at).log_summary().unwrap();
     let present = world.cluster(id).writes(own.committed as usize);
 
     let mut held = 0;
@@ -83,7 +83,7 @@ fn check_serving(world: &World) -> Result<(), String> {
     for copy in disks.flat_map(|disk| disk.server.iter().chain(&disk.aside)).filter(|it| !world.cluster(it.cluster).truth.is_bystander) {
         let writes = world.cluster(copy.cluster).writes(copy.len);
         held |= writes;
-        if !copy.file.0.lost_writes.is_empty() && rule::is_tail_open(&own, &world.history(copy.cluster, copy.len)) {
+        if !copy.file.0.lost_writes.is_empty() && rule::is_suffix_unacknowledged(&own, &world.log_summary(copy.cluster, copy.len)) {
             reported |= writes;
         }
     }
@@ -102,7 +102,7 @@ fn check_serving(world: &World) -> Result<(), String> {
     let mut saved = world.clone();
     if saved.save(at) && saved.takes_writes(at) && warned.iter().all(|other| world.cluster(*other).truth.is_bystander) {
         let client = Participant { cluster_id: id, sources: saved.store_sources(), ..Participant::default() };
-        let restored = plan::plan(&[client], None).ok().and_then(|plan| plan.choice).map(|choice| choice.side.head.history);
+        let restored = plan::plan(&[client], None).ok().and_then(|plan| plan.choice).map(|choice| choice.side.head.log_summary);
         if restored.is_none_or(|restored| (restored.cluster_id, restored.end) != (id, own.end)) {
             return Err(format!("saved means restorable: a recovery does not take the saved log of cluster {id}"));
         }

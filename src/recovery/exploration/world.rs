@@ -12,7 +12,7 @@ use prost::Message;
 use super::Machines;
 use crate::proto::internal::Fork;
 use crate::proto::internal::fork::Consent;
-use crate::proto::recovery::{History, LogEnd, ServerProfile, VerdictFile};
+use crate::proto::recovery::{LogEnd, LogSummary, ServerProfile, VerdictFile};
 use crate::recovery::confirm::Activity;
 use crate::recovery::lifecycle::{self, Check, Facts, Peers, Step, Subject};
 use crate::recovery::rule::{self, Loss, Meeting, Verdict};
@@ -231,10 +231,10 @@ impl World {
         self.backups == Backups::Continuous && self.cluster(id).saved > 0 && (0..MACHINES).any(serves)
     }
 
-    pub fn history(&self, id: u64, len: usize) -> History {
+    pub fn log_summary(&self, id: u64, len: usize) -> LogSummary {
         let log = &self.cluster(id).log[..len];
         let end_at = |at: usize| LogEnd { term: log[at].term, index: at as u64 + 1 };
-        History {
+        LogSummary {
             cluster_id: id,
             timeline: id,
             end: Some(end_at(len - 1)),
@@ -242,7 +242,7 @@ impl World {
             committed: len as u64,
             revision: len as i64,
             forks: log[len - 1].forks.to_vec(),
-            ..History::default()
+            ..LogSummary::default()
         }
     }
 
@@ -260,7 +260,7 @@ impl World {
         let has_majority = self.has_leader(at) || (is_running && (is_majority || self.bug == Some(Bug::LoneServerCountsAsQuorum)));
         Verdicts {
             file,
-            log: Some(self.history(server.cluster, server.len)),
+            log: Some(self.log_summary(server.cluster, server.len)),
             index_at_start,
             is_running,
             has_majority,
@@ -295,9 +295,9 @@ impl World {
     }
 
     /// The ends in the backup store that no cluster of their family supersedes.
-    pub fn open_ends(&self) -> Vec<History> {
-        let ends: Vec<History> = self.saved_clusters().into_iter().map(|id| self.history(id, self.cluster(id).saved)).collect();
-        let replaces = |later: &History, end: &History| {
+    pub fn open_ends(&self) -> Vec<LogSummary> {
+        let ends: Vec<LogSummary> = self.saved_clusters().into_iter().map(|id| self.log_summary(id, self.cluster(id).saved)).collect();
+        let replaces = |later: &LogSummary, end: &LogSummary| {
             let is_of_family = later.family().any(|id| end.family().any(|other| other == id));
             later != end && is_of_family && self.supersedes(later.cluster_id, later.committed as usize, end.cluster_id)
         };
@@ -318,7 +318,7 @@ impl World {
         assert!(world.write(0));
         world.save(0);
 
-        let with_tail = |has_election: bool| {
+        let with_suffix = |has_election: bool| {
             let mut world = world.clone();
             world.run_only(0b110);
             world.cluster_mut(1).has_leader = !has_election;
@@ -326,7 +326,7 @@ impl World {
             assert!(world.write(1));
             world
         };
-        [(with_tail(false), "m0 is down and lacks a write"), (with_tail(true), "the same after an election"), (world, "all run")]
+        [(with_suffix(false), "m0 is down and lacks a write"), (with_suffix(true), "the same after an election"), (world, "all run")]
             .into_iter()
     }
 
@@ -597,7 +597,7 @@ impl World {
                 Verdict::Abandon => verdicts.abandon("its predecessor has a quorum"),
                 Verdict::Join(loss) => {
                     verdicts.file.has_yielded = true;
-                    verdicts.file.lost_writes = if loss == Loss::Tail { "a tail".into() } else { String::new() };
+                    verdicts.file.lost_writes = if loss == Loss::Suffix { "a lost suffix".into() } else { String::new() };
                 }
                 _ => {}
             }
@@ -610,7 +610,7 @@ impl World {
         let successor = self.cluster(other.cluster_id);
         let unasked = own.writes(len) & !successor.writes(successor.log.len()) & !self.given_up_for(other.cluster_id);
         let is_recent = matches!(phase, Phase::Running(start) if unasked & !own.writes(start) != 0);
-        if is_recent || (unasked != 0 && loss != Loss::Tail) {
+        if is_recent || (unasked != 0 && loss != Loss::Suffix) {
             self.violate(format!("no unasked rollback: m{at} gives up the writes {unasked:b} for cluster {}", other.cluster_id));
         }
         true
@@ -627,10 +627,10 @@ impl World {
     fn find_cluster(&mut self, at: usize) {
         let is_running =
             |other: &usize| self.server(*other).is_some_and(|server| server.phase != Phase::Stopped) && !self.is_bystander(*other);
-        let running: Vec<(usize, History)> =
+        let running: Vec<(usize, LogSummary)> =
             self.reached_from(at).filter(is_running).map(|at| (at, self.verdicts(at).log.unwrap())).collect();
-        let is_replaced = |own: &History| running.iter().any(|(_, other)| other.has_served() && rule::succeeds(other, own));
-        let holders: Vec<&(usize, History)> = running.iter().filter(|(_, own)| !is_replaced(own)).collect();
+        let is_replaced = |own: &LogSummary| running.iter().any(|(_, other)| other.has_served() && rule::succeeds(other, own));
+        let holders: Vec<&(usize, LogSummary)> = running.iter().filter(|(_, own)| !is_replaced(own)).collect();
 
         if let Some((leader, own)) = holders.iter().find(|(other, _)| self.has_leader(*other))
             && holders.iter().all(|(_, other)| other.cluster_id == own.cluster_id)

@@ -6,26 +6,28 @@ use crate::recovery::rule::{Meeting, Verdict};
 const FORMS: [(Kind, bool); 4] = [(Kind::Server, false), (Kind::Server, true), (Kind::Backup, false), (Kind::SetAside, false)];
 
 fn participant(id: usize, replica: &Replica, (kind, is_in_majority): (Kind, bool)) -> Participant {
-    let history = replica.history.clone();
+    let log_summary = replica.log_summary.clone();
     Participant {
         id: id as u128,
         name: format!("n{id}"),
-        cluster_id: if kind == Kind::Server { history.cluster_id } else { 0 },
+        cluster_id: if kind == Kind::Server { log_summary.cluster_id } else { 0 },
         former_clusters: vec![1],
         is_in_majority,
-        sources: vec![Source { kind: kind.into(), end: history.end, history: Some(history), ..Source::default() }],
+        sources: vec![Source { kind: kind.into(), end: log_summary.end, log_summary: Some(log_summary), ..Source::default() }],
         ..Participant::default()
     }
 }
 
 /// The cluster that results from a choice.
-fn result(choice: &Choice, kept: &Replica) -> History {
-    let history = match choice.action {
-        Action::None => kept.history.clone(),
-        Action::Keep => History { forks: forks::merged(&[&choice.resolution.forks, &kept.history.forks]), ..kept.history.clone() },
-        Action::Rebuild => kept.restore(4, Consent::Tail, &choice.resolution.forks).history,
+fn result(choice: &Choice, kept: &Replica) -> LogSummary {
+    let log_summary = match choice.action {
+        Action::None => kept.log_summary.clone(),
+        Action::Keep => {
+            LogSummary { forks: forks::merged(&[&choice.resolution.forks, &kept.log_summary.forks]), ..kept.log_summary.clone() }
+        }
+        Action::Rebuild => kept.restore(4, Consent::LostSuffix, &choice.resolution.forks).log_summary,
     };
-    History { has_majority: true, ..history }
+    LogSummary { has_majority: true, ..log_summary }
 }
 
 /// Checks the plans for one survey, without a name and with each side's. Returns whether a name is needed.
@@ -54,9 +56,10 @@ fn check(found: &[(&Replica, (Kind, bool))]) -> bool {
         let choice = plan(&participants, Some(&side.name)).unwrap().choice.unwrap();
         assert_eq!(choice.side.head.holder, side.head.holder);
         let new = result(&choice, kept_by(&choice));
-        for (other, _) in found.iter().filter(|(other, (kind, _))| *kind == Kind::Server && other.history.cluster_id != new.cluster_id) {
-            assert!(matches!(rule::meet(&other.history, &new, Meeting::default()), Verdict::Join(_)), "{} of {found:?}", side.name);
-            assert_eq!(rule::meet(&new, &other.history, Meeting::default()), Verdict::Prevail, "{} of {found:?}", side.name);
+        for (other, _) in found.iter().filter(|(other, (kind, _))| *kind == Kind::Server && other.log_summary.cluster_id != new.cluster_id)
+        {
+            assert!(matches!(rule::meet(&other.log_summary, &new, Meeting::default()), Verdict::Join(_)), "{} of {found:?}", side.name);
+            assert_eq!(rule::meet(&new, &other.log_summary, Meeting::default()), Verdict::Prevail, "{} of {found:?}", side.name);
         }
     }
     unnamed.choice.is_none()
@@ -107,18 +110,23 @@ fn terms_of_an_abandoned_timeline_do_not_outrank_the_survivor() {
     let snapshot = Replica::bootstrap(1);
     let abandoned = snapshot.append(9, true).append(9, true);
     let mut survivor = snapshot.restore(1, Consent::None, &[]).append(3, true);
-    survivor.history.timeline = 2;
+    survivor.log_summary.timeline = 2;
 
     let found = [participant(0, &survivor, FORMS[0]), participant(1, &abandoned, FORMS[2])];
     assert!(plan(&found, None).unwrap().choice.is_none());
-    assert_eq!(plan(&found, Some("n0")).unwrap().choice.unwrap().side.head.history, survivor.history);
+    assert_eq!(plan(&found, Some("n0")).unwrap().choice.unwrap().side.head.log_summary, survivor.log_summary);
 }
 
 #[test]
 fn rival_that_is_out_of_reach_needs_a_choice_and_cannot_be_kept() {
     let old = Replica::bootstrap(1);
     let mut server = participant(0, &old.restore(2, Consent::None, &[]), FORMS[1]);
-    server.rivals.push(Rival { name: "gone".into(), history: Some(old.append(2, true).history), stops_writes: true, ..Rival::default() });
+    server.rivals.push(Rival {
+        name: "gone".into(),
+        log_summary: Some(old.append(2, true).log_summary),
+        stops_writes: true,
+        ..Rival::default()
+    });
     let found = [server];
 
     assert!(plan(&found, None).unwrap().choice.is_none());
@@ -132,7 +140,7 @@ fn backups_of_a_copy_are_no_side() {
     let original = Replica::bootstrap(1).append(2, true);
     let copy = original.restore(2, Consent::Unclaimed, &[]).append(2, true);
     let found = [participant(0, &original, FORMS[0]), participant(1, &copy, FORMS[2])];
-    assert_eq!(plan(&found, None).unwrap().choice.unwrap().side.head.history, original.history);
+    assert_eq!(plan(&found, None).unwrap().choice.unwrap().side.head.log_summary, original.log_summary);
 }
 
 #[test]

@@ -8,8 +8,8 @@ const LISTED: Meeting = Meeting { has_quorum: false, are_listed_together: true }
 /// The server at `url` of a cluster with voters at a, b and c. Their ids are `first_id` and the next two.
 fn server(replica: &Replica, url: &str, first_id: u64, has_majority: bool) -> Verdicts {
     let voters: BTreeMap<String, u64> = ["a", "b", "c"].map(String::from).into_iter().zip(first_id..).collect();
-    let file = VerdictFile { cluster_id: replica.history.cluster_id, member_id: voters[url], voters, ..VerdictFile::default() };
-    Verdicts { file, log: Some(replica.history.clone()), is_running: true, has_majority, ..Verdicts::default() }
+    let file = VerdictFile { cluster_id: replica.log_summary.cluster_id, member_id: voters[url], voters, ..VerdictFile::default() };
+    Verdicts { file, log: Some(replica.log_summary.clone()), is_running: true, has_majority, ..Verdicts::default() }
 }
 
 fn effect(verdicts: &mut Verdicts) -> Option<bool> {
@@ -78,7 +78,7 @@ fn reason_tells_the_reader_which_side_this_is() {
 
 #[test]
 fn verdict_that_release_0_1_5_has_stored_is_settled_by_a_choice() {
-    let rival = Rival { name: "c".into(), history: Some(with_write(2).history), stops_writes: true, ..Rival::default() };
+    let rival = Rival { name: "c".into(), log_summary: Some(with_write(2).log_summary), stops_writes: true, ..Rival::default() };
     let mut own = server(&with_write(1), "a", 10, true);
     own.file.rivals.push(rival);
     assert_eq!(effect(&mut own), Some(true));
@@ -91,12 +91,12 @@ fn verdict_that_release_0_1_5_has_stored_is_settled_by_a_choice() {
 fn copy_is_a_stranger_to_release_0_1_5_and_from_it() {
     let original = with_write(1);
     let copy = server(&original.restore(2, Consent::Unclaimed, &[]), "a", 20, true);
-    assert_eq!(copy.profile().history.unwrap().separate, [1]);
+    assert_eq!(copy.profile().log_summary.unwrap().separate, [1]);
 
     let mut released = server(&original.restore(2, Consent::None, &[]), "a", 20, true);
     released.adopted = Some(Vec::new());
-    assert_eq!(rule::meet(&original.history, &released.history().unwrap(), Meeting::default()), Verdict::Apart);
+    assert_eq!(rule::meet(&original.log_summary, &released.log_summary().unwrap(), Meeting::default()), Verdict::Apart);
 
-    let received = History { separate: vec![1], ..original.restore(2, Consent::None, &[]).history }.without_separate();
-    assert_eq!(rule::meet(&original.history, &received, Meeting::default()), Verdict::Apart);
+    let received = LogSummary { separate: vec![1], ..original.restore(2, Consent::None, &[]).log_summary }.without_separate();
+    assert_eq!(rule::meet(&original.log_summary, &received, Meeting::default()), Verdict::Apart);
 }

@@ -50,7 +50,7 @@ impl ClusterAdmin {
             }
             Refusal::Name(problem) => refuse(&problem),
         })?;
-        let kept = plan.choice.as_ref().map_or(0, |choice| choice.side.head.history.cluster_id);
+        let kept = plan.choice.as_ref().map_or(0, |choice| choice.side.head.log_summary.cluster_id);
         if plan.is_settled() {
             return Err(refuse(evidence_of_quorum(kept, &answers).unwrap_or_default()));
         }
@@ -168,7 +168,7 @@ impl Transport for Members<'_> {
             )));
         }
 
-        let cluster_id = head.history.cluster_id;
+        let cluster_id = head.log_summary.cluster_id;
         let resolution = Some(choice.resolution.clone());
         let order = if is_rebuild {
             Order::Recover(Recover { cluster_id, without_backups, source: head.source.name.clone(), resolution })
@@ -251,7 +251,7 @@ fn participant(answer: &Answer, all: &[Answer]) -> Participant {
         id: id_of(&answer.peer),
         name: answer.peer.name.clone(),
         cluster_id: if is_member { cluster_id } else { 0 },
-        former_clusters: profile.history.iter().flat_map(|history| history.family()).chain([cluster_id]).collect(),
+        former_clusters: profile.log_summary.iter().flat_map(|log_summary| log_summary.family()).chain([cluster_id]).collect(),
         has_never_served: is_blank || !profile.abandoned.is_empty(),
         is_in_majority,
         suitability: u8::from(is_member) + u8::from(answer.details.inventory.is_some()) * 2,

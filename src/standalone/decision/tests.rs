@@ -124,8 +124,8 @@ fn member_with_a_list_of_its_own_is_a_stranger_unless_it_is_of_the_family() {
 
     let peer = |name: &str| Peer { name: name.into(), peer_urls: vec![format!("http://{name}")], ..Peer::default() };
     let answer = |at: &str, name: &str, list: &[&str], cluster_id, forks| {
-        let history = Some(History { cluster_id, forks, ..History::default() });
-        let profile = Some(ServerProfile { cluster_id, name: name.into(), history, ..ServerProfile::default() });
+        let log_summary = Some(LogSummary { cluster_id, forks, ..LogSummary::default() });
+        let profile = Some(ServerProfile { cluster_id, name: name.into(), log_summary, ..ServerProfile::default() });
         let listed = list.iter().map(|name| peer(name)).collect();
         Answer::new(&peer(at), Ok(Response { state: Some(State::Running(Running::default())), listed, profile, ..Response::default() }))
     };

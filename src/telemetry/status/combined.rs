@@ -146,7 +146,7 @@ impl Combined {
         self.basis.problems.iter().find(|problem| ["no-quorum", "no-server"].contains(&problem.id.as_str()))
     }
 
-    /// The document of the basis with these conclusions, and without its history.
+    /// The document of the basis with these conclusions, and without its samples.
     pub fn to_json(&self) -> Value {
         let problems = self.problems.iter().map(|(problem, reporter)| {
             let mut problem = problem.to_json();

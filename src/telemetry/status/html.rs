@@ -5,9 +5,9 @@
 //! - Names and errors come from other machines, so they all go through [`escape`].
 
 use super::format::{bytes, number, past, percent, time};
-use super::history::{INTERVAL, SERIES};
 use super::plot::plot;
 use super::problems::{Problem, SPACE_WARNING_PERCENT, Severity};
+use super::samples::{INTERVAL, SERIES};
 use super::{NodeRole, ServerStatus, Status};
 
 const STYLE: &str = include_str!("page.css");
@@ -122,7 +122,7 @@ impl Status {
     }
 
     fn plots_html(&self) -> String {
-        match (0..SERIES.len()).filter_map(|series| plot(&self.history, series)).collect::<String>() {
+        match (0..SERIES.len()).filter_map(|series| plot(&self.samples, series)).collect::<String>() {
             plots if plots.is_empty() => format!("<p>No samples yet. One is taken every {} seconds.</p>", INTERVAL.as_secs()),
             plots => format!(r#"<div class="columns">{plots}</div>"#),
         }

@@ -2,8 +2,8 @@
 
 use serde_json::{Value, json};
 
-use super::history::{SERIES, Sample};
 use super::problems::Problem;
+use super::samples::{SERIES, Sample};
 use super::{Clients, NodeRole, ServerStatus, Status, unix_ms};
 use crate::proto::stream::Problem as Cause;
 
@@ -42,7 +42,7 @@ impl Status {
             "criticalZones": self.critical_zones(),
             "space": self.space().map(|(used, quota)| json!({ "usedBytes": used, "quotaBytes": quota })),
             "backups": backups,
-            "history": self.history.iter().map(sample).collect::<Value>(),
+            "history": self.samples.iter().map(sample).collect::<Value>(),
         })
     }
 

@@ -1,9 +1,9 @@
-//! Plots one series of the history as inline SVG that stretches to any width, with its values as text beside it.
+//! Plots one series of samples as inline SVG that stretches to any width, with its values as text beside it.
 
 use std::time::Duration;
 
 use super::format::{duration, number};
-use super::history::{SERIES, Sample, WINDOW};
+use super::samples::{SERIES, Sample, WINDOW};
 
 /// The time axis spans the first of these durations that covers all samples, or else the whole window.
 const SPANS: [Duration; 2] = [Duration::from_secs(120), Duration::from_secs(900)];

@@ -1,6 +1,6 @@
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use super::history::{History, INTERVAL, Timed, Totals};
+use super::samples::{INTERVAL, RecentSamples, Timed, Totals};
 use super::*;
 use crate::proto::etcdserverpb::{AlarmMember, AlarmType, ResponseHeader};
 
@@ -20,7 +20,7 @@ fn healthy() -> Status {
         servers: (1..=3).map(server).collect(),
         store: Some(store),
         backups: None,
-        history: Vec::new(),
+        samples: Vec::new(),
         notes: NodeNotes::default(),
     }
 }
@@ -163,17 +163,17 @@ fn untrusted_text_is_escaped() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn history_keeps_one_hour_of_rates_and_means() {
-    let history = History::default();
+async fn samples_cover_one_hour_of_rates_and_means() {
+    let recent = RecentSamples::default();
     for step in 0..1000 {
         let requests = Timed { count: step * 4, seconds: step as f64 };
-        history.record(Totals { revision: Some(step * 15), requests, ..Totals::default() });
+        recent.record(Totals { revision: Some(step * 15), requests, ..Totals::default() });
         tokio::time::advance(INTERVAL / 2).await;
     }
-    let samples = history.samples();
+    let samples = recent.list();
     assert_eq!(samples.len(), 360);
     assert!(samples.iter().all(|sample| sample.values == [Some(3.0), None, Some(250.0), None]), "{samples:?}");
-    let page = Status { history: samples, ..healthy() }.to_html(false);
+    let page = Status { samples, ..healthy() }.to_html(false);
     assert!(page.matches("<svg").count() == 2 && page.contains("<b>250 ms</b>") && page.contains("60 minutes ago"), "{page}");
 }
 

@@ -63,7 +63,7 @@ pub fn no_silent_loss(site: &Site, outcome: &Outcome) -> Result<(), String> {
 /// A cluster that has kept serving gives up a write only by an operator's choice of the other side.
 ///
 /// It has kept serving if it acknowledged the write while the side that has won already existed. After a restart, a predecessor's writes
-/// may look like the tail from before the loss, so a report of them is enough.
+/// may look like the lost suffix from before the disaster, so a report of them is enough.
 pub fn no_unasked_rollback(site: &Site, outcome: &Outcome) -> Result<(), String> {
     let ledger = site.ledger.borrow();
     let disks = site.disks_seen_from(0);

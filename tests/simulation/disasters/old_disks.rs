@@ -129,7 +129,7 @@ pub async fn revert(site: &Site) -> Result<(), String> {
     let snapshots = Vec::from_iter(site.hosts().map(|host| (host, site.cluster.image(host))));
     site.hosts().for_each(|host| site.start(host));
 
-    // The new writes soon overtake a short tail.
+    // The new writes soon overtake a few lost ones.
     let before = writes();
     site.is_idle.set(true);
     for _ in 0..site.pick(&[0, 0, 3, 30]) {

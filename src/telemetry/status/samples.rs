@@ -66,7 +66,7 @@ pub(crate) struct Sample {
 
 /// The load and latency samples of the last hour.
 #[derive(Default)]
-pub(crate) struct History(Mutex<Recorded>);
+pub(crate) struct RecentSamples(Mutex<Recorded>);
 
 #[derive(Default)]
 struct Recorded {
@@ -74,7 +74,7 @@ struct Recorded {
     samples: VecDeque<(Instant, Values)>,
 }
 
-impl History {
+impl RecentSamples {
     /// Adds a sample if one is due.
     pub fn record(&self, totals: Totals) {
         let now = Instant::now();
@@ -93,7 +93,7 @@ impl History {
     }
 
     /// Returns the samples, oldest first.
-    pub fn samples(&self) -> Vec<Sample> {
+    pub fn list(&self) -> Vec<Sample> {
         let recorded = lock(&self.0);
         recorded.samples.iter().map(|&(at, values)| Sample { age: at.elapsed(), values }).filter(|sample| sample.age <= WINDOW).collect()
     }

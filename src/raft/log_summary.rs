@@ -1,4 +1,4 @@
-//! Describes the writes in a copy of a cluster's data, as a [`History`].
+//! Describes the writes in a copy of a cluster's data, as a [`LogSummary`].
 //!
 //! # Invariants
 //! - The last write is an upper bound. Entries that cannot be examined count as writes, and so do those that are not known to be committed,
@@ -12,7 +12,7 @@ use prost::Message;
 
 use crate::proto::internal::command::{Op, Users};
 use crate::proto::internal::{self, Command, Timeline};
-use crate::proto::recovery::{History, LogEnd};
+use crate::proto::recovery::{LogEnd, LogSummary};
 use crate::raft::log::decode;
 use crate::raft::timeline::forks;
 use crate::storage::wal::{LogEntry, LogId, Wal};
@@ -46,16 +46,16 @@ pub(crate) fn is_write(entry: &LogEntry) -> bool {
     }
 }
 
-impl History {
-    /// The history of a state at the entry `applied`, without a log. `revision` is 0 if it is unknown.
-    pub(crate) fn of_state(cluster_id: u64, timeline: &Timeline, applied: Option<LogEnd>, revision: i64) -> History {
+impl LogSummary {
+    /// The log summary of a state at the entry `applied`, without a log. `revision` is 0 if it is unknown.
+    pub(crate) fn of_state(cluster_id: u64, timeline: &Timeline, applied: Option<LogEnd>, revision: i64) -> LogSummary {
         let has_started_empty = timeline.parent.is_none() && timeline.first_revision == 0;
         let first_revision = if has_started_empty { 1 } else { timeline.first_revision };
 
         // The state at entry 1 of a restored cluster has only its parent's writes.
         let is_as_restored = timeline.parent.is_some() && applied.is_some_and(|applied| applied.index <= 1);
         let is_unchanged = is_as_restored || (revision != 0 && revision == first_revision);
-        History {
+        LogSummary {
             cluster_id,
             timeline: timeline.id,
             end: applied,
@@ -64,14 +64,14 @@ impl History {
             first_revision,
             revision,
             forks: timeline.known_forks(cluster_id),
-            ..History::default()
+            ..LogSummary::default()
         }
     }
 
-    /// The history of a server with this log. The entries that an `earlier` result covers are not read again. Blocks on the disk.
-    pub(crate) fn of_log(cluster_id: u64, timeline: &Timeline, log: &Wal, revision: i64, earlier: Option<&History>) -> History {
+    /// The log summary of a server with this log. The entries that an `earlier` result covers are not read again. Blocks on the disk.
+    pub(crate) fn of_log(cluster_id: u64, timeline: &Timeline, log: &Wal, revision: i64, earlier: Option<&LogSummary>) -> LogSummary {
         let state = log.log_state();
-        let purged = History::of_state(cluster_id, timeline, state.purged.map(LogEnd::of), revision);
+        let purged = LogSummary::of_state(cluster_id, timeline, state.purged.map(LogEnd::of), revision);
         let committed = state.committed.clone().and_then(|bytes| internal::LogId::decode(bytes).ok()).map_or(0, |id| id.index);
         let end = state.last.map(LogEnd::of);
 
@@ -88,7 +88,7 @@ impl History {
             }
             purged.last_write
         };
-        History { end, last_write: find_last_write(), committed: committed.max(purged.committed), ..purged }
+        LogSummary { end, last_write: find_last_write(), committed: committed.max(purged.committed), ..purged }
     }
 
     /// Whether the cluster has got beyond its creation. A restored one begins with entry 1, and its first leader appends the next.
@@ -106,7 +106,7 @@ impl History {
         forks::family(self.cluster_id, &self.forks)
     }
 
-    pub(crate) fn shares_timeline(&self, other: &History) -> bool {
+    pub(crate) fn shares_timeline(&self, other: &LogSummary) -> bool {
         self.is_on(other.cluster_id, other.timeline)
     }
 }
