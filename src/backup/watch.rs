@@ -110,7 +110,7 @@ impl Watermark {
         watermarks.iter().any(|other| self.is_of_timeline(other))
     }
 
-    /// Whether the timeline has moved since the `earlier` watermarks. A new leader's clock may be behind, but its first entry raises the index.
+    /// Whether the timeline has passed its `earlier` watermark. A new leader's clock may be behind, but its first entry raises the index.
     fn is_beyond(&self, earlier: &[Watermark]) -> bool {
         let last = earlier.iter().filter(|other| self.is_of_timeline(other)).map(|other| (other.index, other.beat_ms)).max();
         last.is_some_and(|last| (self.index, self.beat_ms) > last)

@@ -101,7 +101,7 @@ impl Pages {
         self.request = match (kvs.last(), self.request.take()) {
             (Some(last), Some(request)) if response.more => {
                 let limit = if self.is_sized { next_page_keys(kvs.len(), response.encoded_len()) } else { request.limit };
-                Some(RangeRequest { key: successor(&last.key), limit, revision: self.revision, ..request })
+                Some(RangeRequest { key: key_after(&last.key), limit, revision: self.revision, ..request })
             }
             _ => None,
         };
@@ -110,7 +110,7 @@ impl Pages {
 }
 
 /// Returns the smallest key that sorts after `key`.
-pub(super) fn successor(key: &[u8]) -> Bytes {
+pub(super) fn key_after(key: &[u8]) -> Bytes {
     let mut next = BytesMut::with_capacity(key.len() + 1);
     next.put_slice(key);
     next.put_u8(0);

@@ -14,7 +14,7 @@
 //! | start a node's server empty | the decision or a promotion names it, and neither its node nor a peer knows that it has run | `cluster::member` |
 //! | start a standalone member empty | the operator's flags, and no peer knows that it has run | `server::bootstrap` |
 //! | accept writes as the only server | no node has shown a newer membership | `exchange::start_check`, `member::membership::outdated` |
-//! | remove a voter | a quorum commits it; and an operator has asked, or the server was silent for `KV_REPLACE_AFTER` under one leader, has a successor on its machine, has stalled, is drained, or is being moved | `reconcile` |
+//! | remove a voter | a quorum commits it; and an operator has asked, or the server was silent for `KV_REPLACE_AFTER` under one leader, has a replacement on its machine, has stalled, is drained, or is being moved | `reconcile` |
 //! | stop as removed | a peer of the same history has applied the removal | `member::refusals` |
 //! | set data aside as replaced | the same | `exchange` |
 //! | set data aside as outdated | the member cannot run from it, and another server has a leader | `exchange` |

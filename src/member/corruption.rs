@@ -24,8 +24,8 @@
 //! etcd.
 //!
 //! A member whose state differs at startup refuses to start. To repair such a member, or a quarantined one, the operator stops it, moves
-//! its `state` directory away, and restarts it. The member then fetches the state again (see `server/damaged_state.rs`). `etcdctl alarm disarm`
-//! clears the alarm.
+//! its `state` directory away, and restarts it. The member then fetches the state again (see `server/damaged_state.rs`).
+//! `etcdctl alarm disarm` clears the alarm.
 //!
 //! # Invariants
 //! - Hashes are compared only if they have the same kind, revision and compaction revision. A hash depends only on these three values and

@@ -68,7 +68,7 @@ pub(crate) struct Election {
 struct State {
     /// When this member last cast a vote (for any candidate, including itself) or stopped leading.
     voted: Option<Instant>,
-    /// This member does not stand until this time, so that a candidate with its pre-vote, or any successor, can go first.
+    /// This member does not stand until this time, so that a candidate with its pre-vote, or any transferee, can go first.
     yields_until: Option<Instant>,
     /// When this process resumed after the first pause since it heard a leader.
     resumed: Option<Instant>,
@@ -285,7 +285,7 @@ impl Election {
         lock(&self.state).yields_until = Some(Instant::now() + head_start);
     }
 
-    /// Stops leading in a term, without a successor: advances to the next term with a vote for no member.
+    /// Stops leading in a term, without a transfer: advances to the next term with a vote for no member.
     ///
     /// # Errors
     /// `Failed` if Raft refuses that vote, and stays in the term.

@@ -3,7 +3,7 @@
 //! # Queries
 //! | | |
 //! |---|---|
-//! | [`leader`](LeaderTracker::leader) | the last known leader, even if it is gone and no successor is elected yet |
+//! | [`leader`](LeaderTracker::leader) | the last known leader, even if it is gone and no other is elected yet |
 //! | [`has_leader`](LeaderTracker::has_leader) | whether that leader was heard from recently; this is reported to clients |
 //! | [`leader_lost`](LeaderTracker::leader_lost) | whether that leader is known to be gone, so that an election need not wait |
 //! | [`is_sole_voter`](LeaderTracker::is_sole_voter) | whether this member can serve reads and writes without any other member |
@@ -54,7 +54,7 @@ pub(crate) struct LeaderTracker {
     role: watch::Sender<Role>,
     /// The number of in-flight membership changes that add another voter.
     adding_voters: AtomicUsize,
-    /// The term in which this member has begun to transfer its leadership, and the successor.
+    /// The term in which this member has begun to transfer its leadership, and the transferee.
     transferring: Mutex<Option<(u64, u64)>>,
     /// The last term whose leader is known to give up its role, and the reason.
     departure: Mutex<Option<(u64, &'static str)>>,

@@ -415,7 +415,7 @@ impl ClusterMembership {
         let is_settled =
             now.membership_config.log_id() == now.committed_membership_config.log_id() && membership.get_joint_config().len() == 1;
         let voters: Vec<u64> = membership.voter_ids().collect();
-        // A leader that has removed itself leads until it is replaced, but leaves further changes to its successor.
+        // A leader that has removed itself leads until it is replaced, but leaves further changes to the next leader.
         if !is_settled || !voters.contains(&self.ctx.id()) {
             return None;
         }

@@ -85,8 +85,8 @@ impl ProposalQueue {
     pub fn push(&self, command: Command, bytes: usize, reserved: OwnedSemaphorePermit) -> Result<oneshot::Receiver<Outcome>> {
         // The queue's byte count already includes this command.
         if self.ctx.wal.room_for(0, self.commands.bytes()) == Room::Exhausted {
-            // A full leader is about to hand over if it can. The caller then repeats the command at the successor.
-            return Err(if self.has_successor() { ApplyError::NotLeader } else { ApplyError::NoSpace }.into());
+            // A full leader is about to hand over if it can. The caller then repeats the command at the new leader.
+            return Err(if self.has_transferee() { ApplyError::NotLeader } else { ApplyError::NoSpace }.into());
         }
         Ok(self.commands.push(command, bytes, Some(reserved))?)
     }
@@ -94,14 +94,14 @@ impl ProposalQueue {
     /// The error for commands that need space, if storing them would use up a member's reserved space.
     fn space_refusal(&self) -> Option<ApplyError> {
         let is_quorum_full = self.fitness.is_quorum_full();
-        if (is_quorum_full || self.fitness.is_disk_full()) && self.has_successor() {
+        if (is_quorum_full || self.fitness.is_disk_full()) && self.has_transferee() {
             return Some(ApplyError::NotLeader);
         }
         is_quorum_full.then_some(ApplyError::NoSpace)
     }
 
     /// Whether another voter reports that it could lead a quorum without this member.
-    fn has_successor(&self) -> bool {
+    fn has_transferee(&self) -> bool {
         let stored = self.ctx.raft.metrics().borrow_watched().membership_config.clone();
         let mut reports = stored.voter_ids().filter_map(|id| self.ctx.network.transport.get(id)?.condition());
         reports.any(|report| can_lead(&report, Some(self.ctx.id()), stored.membership().get_joint_config()))

@@ -11,7 +11,7 @@
 //! # Invariants
 //! - A command is resent only if it was certainly not proposed. Otherwise the client gets a timeout: the command may have been executed,
 //!   and this member never causes it to be executed twice.
-//! - An unresponsive leader does not delay commands that arrive after its successor was elected.
+//! - An unresponsive leader does not delay commands that arrive after the next one was elected.
 
 use std::sync::Arc;
 

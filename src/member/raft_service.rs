@@ -164,7 +164,7 @@ impl RaftService {
         Ok(answer)
     }
 
-    /// Handles a leadership transfer from the leader. If this member is the successor, it stands for election.
+    /// Handles a leadership transfer from the leader. If this member is the transferee, it stands for election.
     pub async fn transfer_leader(&self, request: TransferLeaderRequest) -> Result<TransferLeaderResponse> {
         let problem = self.fitness.problem();
         if request.to == self.ctx.id() && !problem.may_lead() {
@@ -175,7 +175,7 @@ impl RaftService {
         let vote = vote_from_proto(request.vote.unwrap_or_default());
         let request = openraft::raft::TransferLeaderRequest::new(vote, request.to, request.last.map(log_id_from_proto));
 
-        // Use a timeout, because the successor waits until it has the leader's whole log, which may never arrive.
+        // Use a timeout, because the transferee waits until it has the leader's whole log, which may never arrive.
         let answer = self.ctx.within(self.fitness.election_timeout(), self.ctx.raft.handle_transfer_leader(request)).await?;
         let answer = answer.map_err(Error::failed)?;
         Ok(TransferLeaderResponse { refused: answer.err().map_or_else(String::new, |err| err.to_string()) })

@@ -121,7 +121,7 @@ impl StateRepair {
                 continue;
             }
             if self.ctx.leadership.is_leader() {
-                // A halted leader without a successor would otherwise lead forever, and never be repaired.
+                // A halted leader without a transferee would otherwise lead forever, and never be repaired.
                 if machine.is_halted() && !self.has_source() {
                     self.step_down().await;
                 }

@@ -82,7 +82,7 @@ async fn leader_that_stays_paused_is_replaced() {
 }
 
 #[tokio::test]
-async fn leader_steps_down_if_its_successor_does_not_take_over() {
+async fn leader_steps_down_if_the_transferee_does_not_take_over() {
     let (_cluster, members) = start_cluster(3000).await;
     let term = members[0].leadership.term();
     let _paused = pause(&members[1]);

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! verdict holds for some polls -> transfer to b -> b leads
-//!                              -> no successor, or b is not elected in time -> step down -> ordinary election
+//!                              -> no transferee, or b is not elected in time -> step down -> ordinary election
 //! ```
 //!
 //! # Invariants
@@ -110,11 +110,11 @@ impl LeadershipTransfer {
 
             let view = self.fitness.leader_view(began.elapsed());
             let is_stalling = view.state_wait >= timeout / 2;
-            self.queue.set_handover_expected(is_stalling && view.has_successor_for_state_stall());
+            self.queue.set_handover_expected(is_stalling && view.has_transferee_for_state_stall());
 
             let verdict = view.verdict();
             let is_confirmed = confirmation.poll(verdict.map(|verdict| verdict.reason), self.fitness.is_disk_measured_full());
-            let Some(Verdict { reason, successor }) = verdict.filter(|_| is_confirmed) else { continue };
+            let Some(Verdict { reason, transferee }) = verdict.filter(|_| is_confirmed) else { continue };
 
             // This member looks healthy to itself in these cases, and would otherwise win the next election.
             if matches!(reason, Reason::NoCommit | Reason::Unserved) {
@@ -122,7 +122,7 @@ impl LeadershipTransfer {
             }
             let why = reason.description();
             leadership.record_departure(why);
-            let Some(to) = successor else {
+            let Some(to) = transferee else {
                 if reason == Reason::Removed {
                     tracing::info!(reason = why, "this leader steps down");
                     // This fails only if Raft has stopped, which `Member` reports.
@@ -161,7 +161,7 @@ impl LeadershipTransfer {
         if limit.is_zero() || !self.ctx.leadership.is_leader() || self.ctx.leadership.transferring_to().is_some() {
             return;
         }
-        let Some(to) = self.fitness.leader_view(Duration::ZERO).verdict().and_then(|verdict| verdict.successor) else { return };
+        let Some(to) = self.fitness.leader_view(Duration::ZERO).verdict().and_then(|verdict| verdict.transferee) else { return };
         self.ctx.leadership.record_departure(Problem::Stopping.description());
         if let Err(err) = self.ctx.within(limit, self.move_leader(to)).await.flatten() {
             tracing::info!(error = %err, "failed to hand over leadership before shutdown");
@@ -172,7 +172,7 @@ impl LeadershipTransfer {
     /// elected may not have heard from it yet.
     pub async fn move_leader_when_ready(&self, to: u64) -> Result<()> {
         let deadline = Instant::now() + self.ctx.options.election_timeout;
-        while matches!(self.check_successor(to), Err(Error::Apply(ApplyError::TimeoutLeaderTransfer))) && Instant::now() < deadline {
+        while matches!(self.check_transferee(to), Err(Error::Apply(ApplyError::TimeoutLeaderTransfer))) && Instant::now() < deadline {
             self.ctx.pause(LEADER_RETRY).await?;
         }
         self.move_leader(to).await
@@ -183,7 +183,7 @@ impl LeadershipTransfer {
     /// # Errors
     /// `NotLeader`; `BadLeaderTransferee` for a member that is not a voter; `TimeoutLeaderTransfer`.
     pub async fn move_leader(&self, to: u64) -> Result<()> {
-        self.check_successor(to)?;
+        self.check_transferee(to)?;
         if to == self.ctx.id() {
             return Ok(());
         }
@@ -202,7 +202,7 @@ impl LeadershipTransfer {
     }
 
     /// Checks that this member leads, and that `to` is this member or can take over now.
-    pub(super) fn check_successor(&self, to: u64) -> Result<()> {
+    pub(super) fn check_transferee(&self, to: u64) -> Result<()> {
         self.ctx.check_running()?;
         // A leader that has lost its quorum does not count as the leader.
         if !self.ctx.leadership.is_leader() || !self.ctx.leadership.has_leader() {
@@ -221,7 +221,7 @@ impl LeadershipTransfer {
         }
         let machine = &self.ctx.machine;
         if !is_ready || (machine.is_corrupt(to) && !machine.is_all_corrupt()) {
-            // Refuse an unready successor. Nothing is proposed during a transfer, so the transfer must be short.
+            // Refuse an unready transferee. Nothing is proposed during a transfer, so the transfer must be short.
             return Err(ApplyError::TimeoutLeaderTransfer.into());
         }
         Ok(())

@@ -6,7 +6,7 @@
 //! # Elections
 //! - The member sends heartbeats and starts elections (`member::heartbeat`, `member::election`), because its timeouts vary and an unfit
 //!   member stands last.
-//! - The leader lease lasts an hour, and a voter ends it with a transfer notice that names no successor (`Election::end_lease`). A voter
+//! - The leader lease lasts an hour, and a voter ends it with a transfer notice that names no transferee (`Election::end_lease`). A voter
 //!   that has lost its connection to the leader must vote at once, and openraft has no other way to end a lease. A short lease would make
 //!   the leader refuse writes. No read relies on the lease.
 //! - A transfer's vote request overrides the voter's lease, whichever leader authorized it, because the released message has only a flag.

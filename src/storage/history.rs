@@ -487,7 +487,7 @@ impl History {
 }
 
 /// The next possible revision.
-fn successor(rev: Revision) -> Revision {
+fn next_revision(rev: Revision) -> Revision {
     match rev.sub.checked_add(1) {
         Some(sub) => Revision { sub, ..rev },
         None => Revision { main: rev.main.saturating_add(1), sub: 0 },

@@ -75,7 +75,7 @@ impl<'a> Key<'a> {
 
 /// The range `[start, end)` of all keys of one kind, for use with [`scan`](super::Backend::scan). Example: `range(tag::BLOCK)`.
 pub fn range(tag: u8) -> ([u8; 1], [u8; 1]) {
-    debug_assert!(tag < u8::MAX, "tag 0xff has no successor");
+    debug_assert!(tag < u8::MAX, "no tag follows 0xff");
     ([tag], [tag.saturating_add(1)])
 }
 

@@ -75,7 +75,7 @@ type GaugeSource = Arc<dyn Fn() -> Gauges + Send + Sync>;
 type WriteGaugeSource = Arc<dyn Fn() -> WriteGauges + Send + Sync>;
 
 /// Returns the metrics that a scrape reports instead of its own, if there are any.
-type Successor = Arc<dyn Fn() -> Option<Arc<Metrics>> + Send + Sync>;
+type Delegate = Arc<dyn Fn() -> Option<Arc<Metrics>> + Send + Sync>;
 
 /// The metrics of one server, or of one node.
 pub struct Metrics {
@@ -83,7 +83,7 @@ pub struct Metrics {
     #[doc(hidden)]
     pub counters: Arc<Counters>,
     catalogue: Arc<Catalogue>,
-    successor: Option<Successor>,
+    delegate: Option<Delegate>,
 }
 
 /// All metrics, in a form that can be added to any registry.
@@ -124,12 +124,12 @@ impl Metrics {
             source: Mutex::default(),
             writes: Mutex::default(),
         };
-        Arc::new(Metrics { counters, catalogue: Arc::new(catalogue), successor: None })
+        Arc::new(Metrics { counters, catalogue: Arc::new(catalogue), delegate: None })
     }
 
     /// Returns a handle whose scrapes report the metrics that `current` returns at that time, or else these.
     pub(crate) fn following(&self, current: impl Fn() -> Option<Arc<Metrics>> + Send + Sync + 'static) -> Arc<Metrics> {
-        Arc::new(Metrics { counters: self.counters.clone(), catalogue: self.catalogue.clone(), successor: Some(Arc::new(current)) })
+        Arc::new(Metrics { counters: self.counters.clone(), catalogue: self.catalogue.clone(), delegate: Some(Arc::new(current)) })
     }
 
     /// Returns the counters of a gRPC method, which its handler should keep. Calls with the same names return the same counters.
@@ -180,7 +180,7 @@ impl Metrics {
 
     /// Adds these metrics to a host's own registry.
     pub fn register(&self, registry: &mut Registry) {
-        registry.register_collector(Box::new(Shared { catalogue: self.catalogue.clone(), successor: self.successor.clone() }));
+        registry.register_collector(Box::new(Shared { catalogue: self.catalogue.clone(), delegate: self.delegate.clone() }));
     }
 
     /// All metrics, in the text format 0.0.4.
@@ -198,7 +198,7 @@ impl Metrics {
 
 struct Shared {
     catalogue: Arc<Catalogue>,
-    successor: Option<Successor>,
+    delegate: Option<Delegate>,
 }
 
 impl fmt::Debug for Shared {
@@ -209,7 +209,7 @@ impl fmt::Debug for Shared {
 
 impl Collector for Shared {
     fn encode(&self, encoder: DescriptorEncoder) -> fmt::Result {
-        let current = self.successor.as_ref().and_then(|current| current());
+        let current = self.delegate.as_ref().and_then(|current| current());
         let catalogue = current.as_ref().map_or(&self.catalogue, |current| &current.catalogue);
         let Catalogue { versions, counters, health_checks, client_requests, closed, methods, source, writes } = &**catalogue;
 

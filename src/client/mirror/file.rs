@@ -18,7 +18,7 @@ use std::path::{Path, PathBuf};
 use bytes::{Buf, BufMut, Bytes};
 use prost::Message;
 
-use crate::client::list::successor;
+use crate::client::list::key_after;
 use crate::error::{Error, Result};
 use crate::proto::KeyValue;
 use crate::proto::etcdserverpb::RangeRequest;
@@ -240,7 +240,7 @@ impl MirrorFile {
                     break;
                 }
                 let Some(last) = last else { break };
-                request.key = successor(&last.decode()?.key);
+                request.key = key_after(&last.decode()?.key);
                 request.limit = request.limit.max(scanned.count / SCANS_MAX);
             }
 

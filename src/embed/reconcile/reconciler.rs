@@ -9,7 +9,7 @@
 //! | a promotion is in progress | inform the promoted nodes |
 //! | a server is not eligible, and the others that are fit are as many as desired, and at least three | remove it |
 //! | the voters are odd in number, and a client runs on the machine of a silent one | promote it in that server's place, after a second |
-//! | there are more servers than desired, and one has been silent for `replace_after` or has a successor on its machine | remove it |
+//! | there are more servers than desired, and one has been silent for `replace_after` or has a replacement on its machine | remove it |
 //! | one of three or five servers has been silent for `replace_after` | promote the best client in its place |
 //! | servers have been missing for `replace_after`, or since a recovery | promote the best clients, up to the next odd number |
 //! | a new server votes, and has stalled before it had the data | promote the best client in its place, if `replace_after` is set |
@@ -46,7 +46,7 @@ use crate::util::environment::{Fault, has_fault};
 /// A longer gap between two observations restarts all timers, because this process was stalled and may have missed messages.
 const GAP_MAX: Duration = Duration::from_secs(5);
 
-/// How long a server must be silent before a client on its machine counts as its successor. A new leader needs that time to hear from it.
+/// How long a server must be silent before a client on its machine counts as its replacement. A new leader needs that time to hear from it.
 const SUCCESSION_DELAY: Duration = Duration::from_secs(1);
 
 /// How long all servers and the chosen client must have been up before a server is moved, unless `replace_after` is shorter.
@@ -220,9 +220,9 @@ impl<'a> Planner<'a> {
             return at_risk("this server reaches no quorum".into());
         }
 
-        // Of several silent servers, one with a successor comes first, and then the one that has been silent for the longest.
+        // Of several silent servers, one with a replacement on its machine comes first, and then the one with the longest silence.
         let silent = observed.voters().filter(|voter| !voter.contact.recent);
-        let silent = silent.max_by_key(|voter| (self.successor(voter).is_some(), self.silence(voter)));
+        let silent = silent.max_by_key(|voter| (self.replacement_on_machine(voter).is_some(), self.silence(voter)));
         let voters = observed.voters().count();
         let is_short = voters < self.desired.servers;
 
@@ -235,7 +235,7 @@ impl<'a> Planner<'a> {
         }
 
         match silent {
-            Some(silent) if voters % 2 == 1 && self.successor(silent).is_some() => self.replace(silent),
+            Some(silent) if voters % 2 == 1 && self.replacement_on_machine(silent).is_some() => self.replace(silent),
             Some(silent) if voters > self.desired.servers => self.remove_surplus(silent),
             // A change must leave an odd number of voters.
             Some(silent) if voters % 2 == 1 => self.replace(silent),
@@ -272,16 +272,16 @@ impl<'a> Planner<'a> {
     }
 
     /// The client that has appeared on a server's machine since that server fell silent.
-    fn successor(&self, server: &ObservedServer) -> Option<&'a ObservedClient> {
+    fn replacement_on_machine(&self, server: &ObservedServer) -> Option<&'a ObservedClient> {
         let silence = self.silence(server);
         if silence < SUCCESSION_DELAY {
             return None;
         }
 
-        let successors = self.observed.clients.iter().filter(|client| server.is_succeeded_by(client));
+        let replacements = self.observed.clients.iter().filter(|client| server.is_succeeded_by(client));
         // A copy with the server's settings claims its address too, but does not answer there.
-        let successors = successors.filter(|client| !self.reconciler.gone.contains_key(&client.who.node));
-        successors.filter(|client| self.now - client.last_heard < silence).max_by_key(|client| client.last_heard)
+        let replacements = replacements.filter(|client| !self.reconciler.gone.contains_key(&client.who.node));
+        replacements.filter(|client| self.now - client.last_heard < silence).max_by_key(|client| client.last_heard)
     }
 
     fn promote(&self, clients: &[&ObservedClient], purpose: Purpose) -> Option<Step> {
@@ -326,7 +326,7 @@ impl<'a> Planner<'a> {
         plan.assessment.surplus_member = silent.member;
 
         let is_overdue = self.desired.replace_after.is_some_and(|after| self.silence(silent) >= after);
-        if is_overdue || self.successor(silent).is_some() {
+        if is_overdue || self.replacement_on_machine(silent).is_some() {
             plan.step = self.tenure().map(|tenure| Step::Remove { member: silent.member, term: tenure.term });
         }
         plan
@@ -334,19 +334,19 @@ impl<'a> Planner<'a> {
 
     fn replace(&self, silent: &ObservedServer) -> Plan {
         let server = silent.label();
-        let successor = self.successor(silent);
-        let cause = if successor.is_some() { "has lost its data" } else { "does not answer" };
+        let replacement = self.replacement_on_machine(silent);
+        let cause = if replacement.is_some() { "has lost its data" } else { "does not answer" };
 
-        // A successor that has failed before yields to an untried client, once the server is due for replacement anyway.
+        // A replacement that has failed before yields to an untried client, once the server is due for replacement anyway.
         let has_failed = |client: &ObservedClient| self.reconciler.failures.get(self.now, client.who.node).times > 0;
         let is_overdue = self.desired.replace_after.is_some_and(|after| self.silence(silent) >= after);
         let has_untried = is_overdue && self.best_clients(1).iter().any(|client| !has_failed(client));
-        if let Some(successor) = successor
-            && self.obstacle(successor).is_none()
-            && !(has_failed(successor) && has_untried)
+        if let Some(replacement) = replacement
+            && self.obstacle(replacement).is_none()
+            && !(has_failed(replacement) && has_untried)
         {
             let plan = at_risk(format!("server {server} {cause}, and the node on its machine is taking its place"));
-            return Plan { step: self.promote(&[successor], Purpose::Succeed(silent.member)), ..plan };
+            return Plan { step: self.promote(&[replacement], Purpose::Succeed(silent.member)), ..plan };
         }
 
         let Some(after) = self.desired.replace_after else {
@@ -354,7 +354,7 @@ impl<'a> Planner<'a> {
         };
         let may_replace = is_overdue && self.reconciler.last_replacement.is_none_or(|last| self.now - last >= after);
         let plan = at_risk(format!("server {server} {cause}: start it, or a client replaces it after {after:?}"));
-        if successor.is_none() && !may_replace {
+        if replacement.is_none() && !may_replace {
             return plan;
         }
 

@@ -67,7 +67,7 @@ impl ServerCluster<'_> {
         let lagging: Vec<u64> = members.iter().filter(|(_, listed)| is_lagging(listed)).map(|(id, _)| *id).collect();
         let stalled = member.membership.stalled_voters(&lagging);
 
-        // Until the membership has a server's new address, the next node on its machine would not be recognised as its successor.
+        // Until the membership has a server's new address, the next node on its machine would not be recognised as its replacement.
         let has_moved = |id: u64, listed: &MemberInfo| {
             let contact = nodes.get(&id).and_then(|node| self.node.roster.get(*node)).filter(|contact| contact.report.member == id);
             let url = if id == own { Some(self.node.me().peer_url.clone()) } else { contact.map(|contact| contact.who.peer_url) };

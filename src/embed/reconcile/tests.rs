@@ -221,7 +221,7 @@ fn node_on_the_machine_of_a_silent_server_takes_its_place_at_once() {
     let mut leader = Leader::new(3, &[4, 5]).silence(&[3]);
     leader.observed.clients[1].who = NodeInfo { name: "other".into(), ..reinstalled.clone() };
     assert_eq!(leader.next_step().unwrap().0, AFTER);
-    // A successor that is not eligible still proves that the server will not return.
+    // A replacement that is not eligible still proves that the server will not return.
     let mut leader = Leader::new(3, &[4, 5]).silence(&[3]);
     leader.observed.clients[1].who = reinstalled;
     leader.observed.clients[1].placement.is_eligible = false;
@@ -349,7 +349,7 @@ fn server_that_keeps_returning_is_neither_replaced_nor_removed() {
 
 /// A node is still listed as a client for a while after it has become a server.
 #[test]
-fn client_that_predates_the_silence_is_no_successor() {
+fn client_that_predates_the_silence_is_no_replacement() {
     let mut leader = Leader::new(3, &[3]).silence(&[3]);
     for _ in 0..AFTER {
         assert_eq!(leader.plan().step, None);

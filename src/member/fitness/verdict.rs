@@ -2,7 +2,7 @@
 //!
 //! A leader hands over only to a follower that is fit and reaches a quorum of fit voters, so leadership does not flap when all members are
 //! equally slow or full. If requests fail for no known cause, the handover is a trial, and [repeats](super::outcome) ever more rarely.
-//! A leader steps down without a successor only if it was removed, has no quorum, or cannot commit while others form a quorum.
+//! A leader steps down without a transferee only if it was removed, has no quorum, or cannot commit while others form a quorum.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -54,9 +54,9 @@ pub(in crate::member) enum Reason {
     /// A quorum answers heartbeats but accepts no entries, as when large packets are dropped.
     NoCommit,
     Unfit(Problem),
-    /// The requests of some voter fail at the leader, but are not known to fail at the successor.
+    /// The requests of some voter fail at the leader, but are not known to fail at the transferee.
     Unserved,
-    /// Some voter is cut off from the leader, but not from the successor.
+    /// Some voter is cut off from the leader, but not from the transferee.
     FewerReached,
 }
 
@@ -77,7 +77,7 @@ impl Reason {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::member) struct Verdict {
     pub reason: Reason,
-    pub successor: Option<u64>,
+    pub transferee: Option<u64>,
 }
 
 fn is_faster(follower_delay_ms: u64, leader_wait: Duration) -> bool {
@@ -88,48 +88,48 @@ impl LeaderView {
     /// Decides whether to stop leading. Returns `None` if the leader should continue.
     pub fn verdict(&self) -> Option<Verdict> {
         if self.is_removed {
-            return Some(Verdict { reason: Reason::Removed, successor: None });
+            return Some(Verdict { reason: Reason::Removed, transferee: None });
         }
         if !self.has_quorum {
             if environment::has_fault(Fault::NoCheckQuorum) {
                 return None;
             }
-            return Some(Verdict { reason: Reason::NoQuorum, successor: self.best(|follower| self.can_replace(follower)) });
+            return Some(Verdict { reason: Reason::NoQuorum, transferee: self.best(|follower| self.can_replace(follower)) });
         }
         if !self.can_commit {
-            let successor = self.best(|follower| self.can_replace(follower));
-            if successor.is_some() || self.has_other_quorum {
-                return Some(Verdict { reason: Reason::NoCommit, successor });
+            let transferee = self.best(|follower| self.can_replace(follower));
+            if transferee.is_some() || self.has_other_quorum {
+                return Some(Verdict { reason: Reason::NoCommit, transferee });
             }
         }
 
         // An unfit leader hands over only to a follower that does not share its problem.
         let problem = self.condition.problem();
-        let successor = self.best(|follower| match problem {
+        let transferee = self.best(|follower| match problem {
             Problem::None | Problem::NotReplicating | Problem::Behind | Problem::RequestsFailing => false,
             Problem::LogStalled => is_faster(follower.condition.log_delay_ms, self.log_wait) && self.can_replace(follower),
             Problem::StateStalled => self.has_faster_state_disk(follower),
             Problem::DiskFull => self.can_replace(follower) && !environment::has_fault(Fault::NoHandoverOnFullDisk),
             Problem::ApplyBacklog => self.can_replace(follower),
-            // This member still stores entries, so it counts towards the successor's quorum.
+            // This member still stores entries, so it counts towards the transferee's quorum.
             Problem::Damaged => can_lead(&follower.condition, None, &self.voter_sets),
             // This member must not lead, so any follower that may lead is an improvement.
             Problem::Corrupt | Problem::Stopping | Problem::LostEntries | Problem::Rebuilding => true,
         });
-        if successor.is_some() {
-            return Some(Verdict { reason: Reason::Unfit(problem), successor });
+        if transferee.is_some() {
+            return Some(Verdict { reason: Reason::Unfit(problem), transferee });
         }
 
         // A fit leader hands over to a follower that would serve more of the other voters. Neither count includes this leader.
         let served = self.condition.reaches.iter().filter(|id| **id != self.id && !self.unserved.contains(id)).count();
-        let successor = self.best(|follower| {
+        let transferee = self.best(|follower| {
             let voters = self.served_by(follower);
             voters.iter().filter(|id| **id != self.id).count() > served
                 && is_quorum(&voters, &self.voter_sets)
                 && self.can_replace(follower)
         });
         let reason = if self.unserved.is_empty() { Reason::FewerReached } else { Reason::Unserved };
-        successor.map(|_| Verdict { reason, successor })
+        transferee.map(|_| Verdict { reason, transferee })
     }
 
     /// The voters that a follower can be expected to serve. A failure between two members is assumed to recur whichever of them leads.
@@ -145,7 +145,7 @@ impl LeaderView {
     }
 
     /// Whether a follower would take over if the stall of this leader's state disk continued.
-    pub fn has_successor_for_state_stall(&self) -> bool {
+    pub fn has_transferee_for_state_stall(&self) -> bool {
         self.followers.iter().any(|follower| self.has_faster_state_disk(follower))
     }
 
@@ -205,8 +205,8 @@ mod tests {
         }
     }
 
-    fn successor(view: &LeaderView) -> Option<u64> {
-        view.verdict()?.successor
+    fn transferee(view: &LeaderView) -> Option<u64> {
+        view.verdict()?.transferee
     }
 
     #[test]
@@ -214,10 +214,10 @@ mod tests {
         assert_eq!(view(Problem::None, &[1, 2, 3]).verdict(), None);
         let mut cut = view(Problem::None, &[1, 2]);
         cut.followers.pop();
-        assert_eq!(cut.verdict(), Some(Verdict { reason: Reason::FewerReached, successor: Some(2) }));
+        assert_eq!(cut.verdict(), Some(Verdict { reason: Reason::FewerReached, transferee: Some(2) }));
         // A past stall does not cause a handover by itself, and does not mask the lost connectivity.
         cut.condition = condition(Problem::LogStalled, &[2]);
-        assert_eq!(successor(&cut), Some(2));
+        assert_eq!(transferee(&cut), Some(2));
         // Neither the leader nor the follower reaches the third member.
         cut.followers[0].condition.reaches = vec![1, 2];
         assert_eq!(cut.verdict(), None);
@@ -230,9 +230,9 @@ mod tests {
 
     #[test]
     fn leader_that_fails_followers_hands_over_to_one_that_serves_more() {
-        assert_eq!(failing(&[2, 3], &[]).verdict(), Some(Verdict { reason: Reason::Unserved, successor: Some(3) }));
+        assert_eq!(failing(&[2, 3], &[]).verdict(), Some(Verdict { reason: Reason::Unserved, transferee: Some(3) }));
         // The fault may lie with member 3.
-        assert_eq!(successor(&failing(&[3], &[])), Some(2));
+        assert_eq!(transferee(&failing(&[3], &[])), Some(2));
     }
 
     #[test]
@@ -250,24 +250,24 @@ mod tests {
     #[test]
     fn leader_without_quorum_steps_down() {
         let isolated = LeaderView { has_quorum: false, followers: Vec::new(), ..view(Problem::None, &[1]) };
-        assert_eq!(isolated.verdict(), Some(Verdict { reason: Reason::NoQuorum, successor: None }));
+        assert_eq!(isolated.verdict(), Some(Verdict { reason: Reason::NoQuorum, transferee: None }));
     }
 
     #[test]
     fn leader_that_cannot_commit_hands_over_only_to_a_quorum_without_it() {
         let mut stuck = LeaderView { can_commit: false, ..view(Problem::None, &[1, 2, 3]) };
-        assert_eq!(stuck.verdict(), Some(Verdict { reason: Reason::NoCommit, successor: Some(3) }));
+        assert_eq!(stuck.verdict(), Some(Verdict { reason: Reason::NoCommit, transferee: Some(3) }));
         stuck.followers.pop();
         stuck.followers[0].condition.reaches = vec![1, 2];
         assert_eq!(stuck.verdict(), None);
         stuck.has_other_quorum = true;
-        assert_eq!(stuck.verdict(), Some(Verdict { reason: Reason::NoCommit, successor: None }));
+        assert_eq!(stuck.verdict(), Some(Verdict { reason: Reason::NoCommit, transferee: None }));
     }
 
     #[test]
     fn full_leader_hands_over_only_to_a_fit_quorum() {
         let mut full = view(Problem::DiskFull, &[2, 3]);
-        assert_eq!(full.verdict(), Some(Verdict { reason: Reason::Unfit(Problem::DiskFull), successor: Some(3) }));
+        assert_eq!(full.verdict(), Some(Verdict { reason: Reason::Unfit(Problem::DiskFull), transferee: Some(3) }));
         full.followers[1].condition = condition(Problem::DiskFull, &[1, 2]);
         full.followers[0].condition.reaches = vec![1, 2];
         assert_eq!(full.verdict(), None);
@@ -276,21 +276,21 @@ mod tests {
     #[test]
     fn stalled_leader_hands_over_only_to_a_much_faster_disk() {
         let mut stalled = LeaderView { log_wait: Duration::from_millis(1200), ..view(Problem::LogStalled, &[2, 3]) };
-        assert_eq!(successor(&stalled), Some(3));
+        assert_eq!(transferee(&stalled), Some(3));
         stalled.followers[1].condition.log_delay_ms = 600;
-        assert_eq!(successor(&stalled), Some(2));
+        assert_eq!(transferee(&stalled), Some(2));
         stalled.followers[0].condition.log_delay_ms = 600;
-        assert_eq!(successor(&stalled), None);
+        assert_eq!(transferee(&stalled), None);
     }
 
     #[test]
-    fn stopping_leader_takes_any_successor_that_may_lead() {
+    fn stopping_leader_takes_any_transferee_that_may_lead() {
         let mut stopping = view(Problem::Stopping, &[]);
         stopping.followers[1].condition = condition(Problem::DiskFull, &[]);
-        assert_eq!(successor(&stopping), Some(2));
+        assert_eq!(transferee(&stopping), Some(2));
         stopping.followers[0].condition = condition(Problem::Stopping, &[]);
-        assert_eq!(successor(&stopping), Some(3));
+        assert_eq!(transferee(&stopping), Some(3));
         stopping.followers[1].condition = condition(Problem::LostEntries, &[]);
-        assert_eq!(successor(&stopping), None);
+        assert_eq!(transferee(&stopping), None);
     }
 }

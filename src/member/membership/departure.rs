@@ -37,7 +37,7 @@ impl ClusterMembership {
         if leaving.contains(&self.ctx.id()) {
             // A voter that has just been promoted comes last.
             let is_new = |id: &u64| current.get_joint_config().first().is_some_and(|voters| !voters.contains(id));
-            let is_able = |id: &u64| self.fitness.problem_of(*id).is_none() && self.transfer.check_successor(*id).is_ok();
+            let is_able = |id: &u64| self.fitness.problem_of(*id).is_none() && self.transfer.check_transferee(*id).is_ok();
             let hand_over = async {
                 loop {
                     match next.voter_ids().filter(is_able).min_by_key(is_new) {

@@ -124,7 +124,7 @@ pub(super) fn is_changing(membership: &Membership) -> bool {
     membership.get_joint_config().len() > 1 || membership.nodes().any(will_vote)
 }
 
-/// The successor of a joint membership: its last set votes, and voters that are only in another set are removed. Returns `None` if the
+/// The membership that follows a joint one: its last set votes, and voters that are only in another set are removed. Returns `None` if the
 /// membership is not joint.
 fn without_joint(membership: &Membership) -> Option<Membership> {
     let (last, before) = membership.get_joint_config().split_last()?;

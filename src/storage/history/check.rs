@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 
 use super::block::{self, Totals};
 use super::map::BlockMeta;
-use super::{History, RECORD_OVERHEAD, successor};
+use super::{History, RECORD_OVERHEAD, next_revision};
 use crate::storage::Revision;
 use crate::storage::keys::Key;
 use crate::util::sync::{lock, read};
@@ -66,7 +66,7 @@ impl History {
         assert_eq!(sparse, writer.sparse, "blocks that await collection");
         let tail = lock(&self.tail);
         let (live, live_bytes, _) = tail.check();
-        let first_of_tail = tail.range(Revision::default(), successor(tail.last()), 1).first().map(|(rev, _)| *rev);
+        let first_of_tail = tail.range(Revision::default(), next_revision(tail.last()), 1).first().map(|(rev, _)| *rev);
         drop(tail);
         assert!(first_of_tail.is_none_or(|first| last < Some(first)), "the tail begins at {first_of_tail:?}, the blocks end at {last:?}");
         assert_eq!(self.live_records.load(Ordering::Relaxed), totals.records + live - uncounted_records, "live records");

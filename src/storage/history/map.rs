@@ -20,7 +20,7 @@ use std::ops::RangeBounds;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use super::block::{BLOCK_RECORDS, Block, BlockItem, DeadBits, ITEMS_BYTES};
-use super::{RECORD_OVERHEAD, successor};
+use super::{RECORD_OVERHEAD, next_revision};
 use crate::storage::Revision;
 
 /// The memory overhead of a cached block: two allocations and its slots in the map and the ring.
@@ -152,7 +152,7 @@ impl BlockMap {
     pub fn next(&self, from: Revision, to: Revision, visited: Option<(Revision, u64)>) -> Option<(Revision, &BlockSlot)> {
         let around = self.find(from).filter(|(first, slot)| visited != Some((*first, slot.meta.id)));
         around.or_else(|| {
-            let following = self.range(successor(from)..).next();
+            let following = self.range(next_revision(from)..).next();
             following.filter(|(first, _)| *first < to)
         })
     }

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use super::block::{self, Block, DeadBits, LargeRecord, Manifest, Totals};
 use super::map::{BlockMap, BlockMeta};
 use super::read_ahead::scan_ahead;
-use super::{HistoryLimits, RECORD_OVERHEAD, Saved, WriterState, successor};
+use super::{HistoryLimits, RECORD_OVERHEAD, Saved, WriterState, next_revision};
 use crate::error::{Error, Result};
 use crate::storage::keys::{self, Key, tag};
 use crate::storage::{Backend, Record, Revision};
@@ -199,7 +199,7 @@ impl Loader<'_> {
         let digest_before = self.found.digest;
         let mut bytes = Vec::new();
         let mut number = 0;
-        let end = Key::Chunk(successor(rev), 0).encode();
+        let end = Key::Chunk(next_revision(rev), 0).encode();
         backend.scan(&Key::Chunk(rev, 0).encode(), &end, &mut |key, value| {
             let (body, _) = self.take(key, value)?;
             if Key::decode(key) != Some(Key::Chunk(rev, number)) || bytes.len() + body.len() > large.length as usize {

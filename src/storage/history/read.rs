@@ -13,7 +13,7 @@ use bytes::Bytes;
 
 use super::block::{self, Block, BlockEntry, LargeRecord, StoredRecord};
 use super::map::{BlockMeta, BlockSlot};
-use super::{History, successor};
+use super::{History, next_revision};
 use crate::error::{Error, Result};
 use crate::storage::keys::Key;
 use crate::storage::{Record, Revision};
@@ -133,7 +133,7 @@ impl History {
                         return Ok(());
                     }
                 }
-                cursor = cursor.max(successor(last));
+                cursor = cursor.max(next_revision(last));
                 visited = Some((first, meta.id));
                 continue;
             }
@@ -143,7 +143,7 @@ impl History {
                 continue;
             }
             let Some((last, _)) = records.last() else { return Ok(()) };
-            cursor = successor(*last);
+            cursor = next_revision(*last);
             for (rev, record) in records {
                 let lazy = LazyRecord { history: self, rev, tombstone: record.tombstone, stored: StoredRecord::Whole(record), entry: None };
                 if !visit(rev, &lazy)? {
@@ -166,7 +166,7 @@ impl History {
         while let (Some(&first), Some(&last)) = (listed.first(), listed.last()) {
             let mut gap = 0;
             let mut is_cut = false;
-            self.scan_lazy(first, successor(last), &mut |rev, record| {
+            self.scan_lazy(first, next_revision(last), &mut |rev, record| {
                 listed = &listed[listed.partition_point(|listed| *listed < rev)..];
                 if listed.first() == Some(&rev) {
                     gap = 0;
@@ -296,7 +296,7 @@ impl History {
         };
         let Some((last, _)) = wanted.last() else { return Ok(Vec::new()) };
         let from = Key::Block(first).encode();
-        let to = Key::Block(successor(*last)).encode();
+        let to = Key::Block(next_revision(*last)).encode();
         let mut found = Vec::with_capacity(wanted.len());
         let mut wanted = wanted.into_iter().map(|(first, meta)| (Key::Block(first).encode(), first, meta)).peekable();
         let scanned = self.backend.scan(&from, &to, &mut |key, value| {
@@ -438,7 +438,7 @@ impl Reader<'_> {
             last = blocks.last().map_or(first, |block| block.first);
             self.history.cache_run(blocks);
         }
-        self.next = read(&self.history.map).range(successor(last)..).next().map(|(next, _)| (next, run));
+        self.next = read(&self.history.map).range(next_revision(last)..).next().map(|(next, _)| (next, run));
         Ok(())
     }
 }

@@ -9,7 +9,7 @@ use std::ops::RangeInclusive;
 use bytes::Bytes;
 
 use super::block::{self, BLOCK_RECORDS, Block, BlockItem, Manifest, Totals};
-use super::successor;
+use super::next_revision;
 use crate::error::Result;
 use crate::storage::keys::{self, Key, tag};
 use crate::storage::sled::DamagedStore;
@@ -80,7 +80,7 @@ impl DamagedHistory {
             match self.store.first(&Key::Block(from).encode(), &keys::range(tag::BLOCK).1) {
                 Ok(Some((key, value))) if let Some(Key::Block(first)) = Key::decode(&key) => {
                     self.read_block(first, &value, newest, visit)?;
-                    from = successor(first.max(from));
+                    from = next_revision(first.max(from));
                     skip = 1;
                 }
                 Ok(None) => break,

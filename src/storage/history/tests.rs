@@ -174,7 +174,7 @@ fn run(ops: &[Op], cache_bytes: usize) {
                 model.open = true;
                 for _ in 0..*records {
                     let last = model.now.last;
-                    let rev = if last.sub < 2 && last.main > 0 { successor(last) } else { rev(last.main + 1) };
+                    let rev = if last.sub < 2 && last.main > 0 { next_revision(last) } else { rev(last.main + 1) };
                     // Vary the length to distinguish records that reuse a revision after a crash.
                     let record = record(rev, length + model.commits.len() % 5);
                     history.append(rev, record.clone());
@@ -262,7 +262,7 @@ fn run(ops: &[Op], cache_bytes: usize) {
         for (rev, record) in &model.now.live {
             assert_eq!(reader.get(*rev).unwrap().as_ref(), Some(record), "{rev:?} read sequentially after {op:?}");
         }
-        assert_eq!(history.get(successor(model.now.last)).unwrap(), None);
+        assert_eq!(history.get(next_revision(model.now.last)).unwrap(), None);
         let from = rev(model.now.last.main / 3);
         let to = rev(model.now.last.main / 2);
         assert!(all(&history, from, to).iter().map(|(rev, record)| (rev, record)).eq(model.now.live.range(from..to)), "{from:?} to {to:?}");

@@ -17,7 +17,7 @@ use super::block::{
 use super::map::BlockMeta;
 use super::read::ReadAhead;
 use super::tail::ChangeSet;
-use super::{History, LogBarrier, PendingBatch, RECORD_OVERHEAD, WriterState, successor};
+use super::{History, LogBarrier, PendingBatch, RECORD_OVERHEAD, WriterState, next_revision};
 use crate::error::Result;
 use crate::storage::keys::Key;
 use crate::storage::{Revision, WriteBatch};
@@ -300,7 +300,7 @@ impl History {
         let mut run: Vec<_> = map.range(..first).rev().map_while(|(first, slot)| take(first, slot.meta)).collect();
         run.reverse();
         run.push((first, meta));
-        run.extend(map.range(successor(first)..).map_while(|(first, slot)| take(first, slot.meta)));
+        run.extend(map.range(next_revision(first)..).map_while(|(first, slot)| take(first, slot.meta)));
         Some(run)
     }
 

@@ -305,7 +305,7 @@ async fn remedy_removes_a_dead_surplus_server() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs root, and etcd: set QUORATE_REFERENCE_DIR"]
-async fn remedy_replaces_a_stalled_successor() {
+async fn remedy_replaces_a_stalled_new_server() {
     let mut fleet = Fleet::new(binary(), env!("CARGO_TARGET_TMPDIR"), 4, 3);
     fleet.set_all("KV_PLAINTEXT", "true");
     fleet.set_all("KV_PROMOTE_TIMEOUT", "8s");

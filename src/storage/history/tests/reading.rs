@@ -193,7 +193,7 @@ fn readers_miss_nothing_while_records_move() {
         for main in 2..6000 {
             history.append(rev(main), record(rev(main), length(main)));
             if main % 3 != 0 && main > 40 {
-                history.mark_dead(&[rev(main - 39 + main % 3)].map(|rev| if rev.main % 3 == 0 { successor(rev) } else { rev }));
+                history.mark_dead(&[rev(main - 39 + main % 3)].map(|rev| if rev.main % 3 == 0 { next_revision(rev) } else { rev }));
             }
             history.commit(Bytes::from(main.to_string()));
             newest.store(main, Ordering::Release);

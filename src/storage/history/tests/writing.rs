@@ -83,10 +83,10 @@ fn long_tail_is_written_in_bounded_batches() {
     let (history, ..) = open(&backend, 0).unwrap();
     for main in 2..400 {
         history.append(rev(main), record(rev(main), 300));
-        history.append(successor(rev(main)), record(successor(rev(main)), 300));
+        history.append(next_revision(rev(main)), record(next_revision(rev(main)), 300));
         // The second record of each fourth entry is marked dead two entries later: in another change set, perhaps in another batch.
         if main % 4 == 0 {
-            history.mark_dead(&[successor(rev(main - 2))]);
+            history.mark_dead(&[next_revision(rev(main - 2))]);
         }
         history.commit(Bytes::from(main.to_string()));
     }
@@ -101,7 +101,7 @@ fn long_tail_is_written_in_bounded_batches() {
         for main in 2..400 {
             let dead = main % 4 == 2 && main + 2 <= applied;
             assert_eq!(records.contains_key(&rev(main)), main <= applied, "{main} at {applied}");
-            assert_eq!(records.contains_key(&successor(rev(main))), main <= applied && !dead, "{main}/1 at {applied}");
+            assert_eq!(records.contains_key(&next_revision(rev(main))), main <= applied && !dead, "{main}/1 at {applied}");
         }
     }
 }
