@@ -2,6 +2,10 @@
 //!
 //! The operator's command [watches](Watch) the store before anything is changed. The new server [checks](StoreCheck) it again before it is
 //! installed, and before its first start, which may be much later.
+//!
+//! For example, an operator restores cluster A's backup as cluster B, with `--rejoin`. The restore records A's [`Watermark`]: its last
+//! entry and heartbeat in the store. If that stays unchanged for the quiet time, B starts. If A was only cut off from the operator, it
+//! renews its heartbeat, and B is abandoned before it has served a client.
 
 use std::time::Duration;
 

@@ -12,6 +12,11 @@
 //!
 //! A staged cluster checks the log of the server that it replaces before the peers, because saving that server's data takes long.
 //!
+//! For example, cluster A ran on a, b and c. While a and b were down, an operator recovered cluster B from c, and B has taken writes. Now
+//! a starts. It was not restored, so it has no predecessor to wait for. Among its peers it meets c, and the rule tells it to join B. Its
+//! whole log confirms that, so its data is set aside. If c is down too, no peer answers, and a reads the backup store. It finds B's writes
+//! there, and starts with its own writes stopped.
+//!
 //! # Invariants
 //! - A server never starts or is installed before all checks that apply to it.
 //! - A server that may not start still meets its peers, and so leaves once a successor tells it to.

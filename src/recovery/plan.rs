@@ -3,6 +3,13 @@
 //! A *side* is a source that has writes which the others lack, together with the copies that it makes redundant. If there is one side, it
 //! is taken. Otherwise the operator names one.
 //!
+//! For example, cluster A ran on a, b and c, and only c answers. Its log ends at entry 90, and the backup store has A's log up to entry
+//! 100. The backup has all of c's writes, so there is one side. It has no quorum, so cluster B is [rebuilt](Action::Rebuild) from it.
+//!
+//! Later it turns out that a and b were only cut off, and that A and B have both taken writes. Neither has all writes of the other, so
+//! there are two sides. The operator names c. B has a quorum, so it is [kept](Action::Keep): it commits a fork from A with the consent to
+//! lose all of A's later writes. By the [rule], a and b then join B.
+//!
 //! # Invariants
 //! - Without a name, the chosen source has every write of every other source, except those whose loss an operator has accepted before.
 //! - Without a name, a cluster that serves is never replaced by a backup, or by data that was set aside.

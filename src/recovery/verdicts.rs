@@ -1,5 +1,10 @@
 //! One server's verdicts on the clusters that it has met: applies the [rule](super::rule), and keeps the results. It does no I/O; the
-//! [arbiter](super::arbiter) supplies the log, and stores the file.
+//! [arbiter](super::arbiter) supplies the log, and stores the file. A *rival* is a cluster from which this one has diverged.
+//!
+//! For example, cluster B was recovered from c, and its predecessor A has writes on a and b whose loss no operator has accepted.
+//! 1. a returns, and meets c. Each stores the other's cluster as a rival. A stops its writes; B goes on, because A has no quorum.
+//! 2. b returns, and [adopts](Verdicts::adopt) a's verdict. A majority of A now runs, but A had stopped before that, so B still goes on.
+//! 3. An operator keeps B. That decision is in B's log, so c [drops](Verdicts::drop_settled) its rival. At the next meeting a and b join B.
 //!
 //! # Invariants
 //! - A rival is dropped only by an operator's decision in the server's own timeline, or once a new member has joined from the address of

@@ -34,7 +34,8 @@ use crate::util::{environment, member_ids};
 /// bar expires so that the cluster heals if the shrink is abandoned.
 const BAR: Duration = Duration::from_secs(300);
 
-/// The refusal of a command whose token is wrong.
+/// The refusal of a command whose token is wrong. The command recognises it by this text, so do not reword it: the members of 0.1.5 send
+/// all refusals with the same status code.
 pub(super) const OTHER_TOKEN: &str = "it was started with another initial-cluster-token; give the command the members' token";
 
 /// The phase of the process, as the others see it.
