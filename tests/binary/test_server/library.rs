@@ -60,7 +60,7 @@ async fn advance_expires_leases_on_all_members_without_an_election() {
 async fn advance_expires_leases_during_a_change_of_leader() {
     let cluster = TestCluster::start(3).await.unwrap();
     for round in 0..10 {
-        cluster.client().grant_lease(HOUR).await.unwrap();
+        cluster.client().lease_grant(0, HOUR.as_secs() as i64).await.unwrap();
         let advance = async {
             tokio::time::sleep(Duration::from_millis(round)).await;
             cluster.advance(2 * HOUR).await
