@@ -169,8 +169,8 @@ existing member is moved to DIR/old-<time>. The new cluster gets a new ID. To re
 the same --initial-cluster. If they need a larger --bump-revision, as after an earlier restore, the error names it.
 
 With --node, restore a node of a cluster in embedded mode. It is configured by the environment variables of `quorate embed`, such as JOIN, \
-ADVERTISE_IP and HOSTNAME, and becomes the only server of a new cluster. Start the other nodes, with their data moved away, once it serves; \
-they join it.";
+ADVERTISE_IP and HOSTNAME, and becomes the only server of a new cluster. Once it serves, start the other nodes with their data moved away, \
+and they join it. With --rejoin they set their data aside by themselves.";
 
 #[derive(Default)]
 struct SaveFlags {

@@ -19,7 +19,10 @@ pub fn run(command: &StatusCommand) -> ExitCode {
         }
         Err(error @ Error::Config(_)) => return super::usage(&error),
         Err(error) => {
-            complain(format_args!("{error}\nStart the members, or see `quorate status --help` for how the cluster is found."));
+            complain(format_args!(
+                "{error}\nStart the members, or see `quorate status --help` for how the cluster is found. A node that was just restored \
+                 answers only once it has watched its backup store; see its log."
+            ));
             let json = serde_json::json!({ "state": "unknown", "error": error.to_string() });
             (if command.json { format!("{json}\n") } else { String::new() }, ExitCode::from(EXIT_NO_ANSWER))
         }

@@ -16,9 +16,9 @@
 //! bootstrap another cluster while the restored node is not up yet.
 //!
 //! The new cluster and this node both have new ids, so nodes that remember the old cluster are not part of the new cluster. Their requests
-//! carry the old cluster's id, and are refused. Each such node reports a foreign cluster and is read-only until its directory is removed.
-//! If it has a server, that server is refused at the peer port. However, a quorum of old servers keeps running as the old cluster. With
-//! [`RestoreOptions::rejoin`] the old cluster's nodes join the new one when they discover it, as far as the
+//! carry the old cluster's id, and are refused. Each such node reports a foreign cluster and is read-only until its directory is moved
+//! away. If it has a server, that server is refused at the peer port. However, a quorum of old servers keeps running as the old cluster.
+//! With [`RestoreOptions::rejoin`] the old cluster's nodes join the new one when they discover it, as far as the
 //! [rule](crate::recovery::rule) allows. The new revision is far above the backup's, as [`crate::backup::restore()`] explains.
 //!
 //! # Invariants

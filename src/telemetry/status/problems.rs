@@ -181,7 +181,10 @@ fn node_problem(node: &str, role: NodeRole, found: &NodeWarning) -> Problem {
                 NodeRole::Member => {
                     "Start or add the missing members. If they have left on purpose, correct `--initial-cluster` (docs/clusters.md)."
                 }
-                _ => "Restart no other node until this is resolved: `quorate node wait` waits for that.",
+                _ => {
+                    "Start the missing servers, or add nodes in their place. Restart no other node until then: `quorate node wait` waits \
+                     for that."
+                }
             };
             warning(id, "The cluster tolerates fewer failures than it should", detail, action)
         }
@@ -339,8 +342,9 @@ impl Status {
         }
         if self.role == NodeRole::Waiting {
             let action = if self.notes.is_auto {
-                "Start all members of `--initial-cluster`, and check that they reach each other's peer ports and their backup store. If \
-                 the others' data is lost for good, `quorate cluster recover` shows what is left (docs/recovery.md)."
+                "A watch of the backup store ends by itself. Otherwise start all members of `--initial-cluster`, and check that they \
+                 reach each other's peer ports and their backup store. If the others' data is lost for good, `quorate cluster recover` \
+                 shows what is left (docs/recovery.md)."
             } else {
                 "Start quorate in the place of etcd on all members; the conversion then goes on by itself (docs/migration.md)."
             };
