@@ -160,6 +160,8 @@ pub async fn join(leader: &Member, joiner: &mut Member) -> Result<f64> {
     joiner.spawn();
 
     let has_caught_up = async || -> Result<()> {
+        // After a snapshot, etcd 3.7 does not begin to serve until it has applied another entry.
+        advance(leader).await?;
         let status: StatusResponse = call(joiner, STATUS, &StatusRequest {}).await?;
         if status.header.is_some_and(|header| header.revision >= revision) { Ok(()) } else { Err("the new member is behind".into()) }
     };
