@@ -128,7 +128,9 @@ pub async fn rehearse(site: &Site) {
     // The spare machine reaches the cluster from its start.
     site.begin_meeting();
     site.write(0).await;
-    if operator::restore(site, site.spare, &site.cluster.store_dir(), None, Intent::Rejoin).await.is_some() {
+    let restored = operator::restore(site, site.spare, &site.cluster.store_dir(), None, Intent::Rejoin).await;
+    // The spare machine continues its own earlier copy, if that is the store's latest state. That is no successor of the cluster.
+    if restored.is_some_and(|restored| !site.ledger.borrow().bystanders.contains(&restored.from_cluster_id)) {
         site.pause(0..4000).await;
         site.start(site.spare);
         site.pause(4000..12_000).await;

@@ -486,7 +486,7 @@ impl Site {
             Ok(Some(Ok(response))) => response,
             Ok(Some(Err(error))) if stops::is_refusal(&error) => {
                 self.observe(host);
-                stops::check_refusal(self, host).await;
+                stops::check_refusal(self, host, &error).await;
                 return false;
             }
             _ => return false,

@@ -148,10 +148,10 @@ pub fn observe(site: &Site) {
 }
 
 /// Checks a write that a host's server has just refused.
-pub async fn check_refusal(site: &Site, host: usize) {
+pub async fn check_refusal(site: &Site, host: usize, error: &Error) {
     let Some(has_older_cluster) = has_older_cluster(site, host).await else { return };
     let Some(view) = running_view(site, host) else { return };
-    site.note(&format!("host {host} of cluster {:x} refuses a write", view.cluster));
+    site.note(&format!("host {host} of cluster {:x} refuses a write: {error}", view.cluster));
 
     observe(site);
     site.stops.borrow_mut().stopped.insert(view.cluster);
