@@ -149,6 +149,12 @@ impl Verdicts {
         };
 
         let earlier = rivals[at].clone();
+        if rival.stops_writes && !earlier.stops_writes {
+            tracing::error!(
+                other = %format_args!("{:x}", rival.cluster_id()), at = rival.name,
+                "this cluster now stops its writes for the one from which it has diverged; `quorate status` names the remedy"
+            );
+        }
         if known.is_none() || last_write(rival) > last_write(&earlier) {
             rivals[at] = rival.clone();
         }
