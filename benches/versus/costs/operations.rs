@@ -160,12 +160,19 @@ pub async fn join(leader: &Member, joiner: &mut Member) -> Result<f64> {
     joiner.spawn();
 
     let has_caught_up = async || -> Result<()> {
-        // After a snapshot, etcd 3.7 does not begin to serve until it has applied another entry.
-        advance(leader).await?;
         let status: StatusResponse = call(joiner, STATUS, &StatusRequest {}).await?;
         if status.header.is_some_and(|header| header.revision >= revision) { Ok(()) } else { Err("the new member is behind".into()) }
     };
-    retry(TIMEOUT, POLL, has_caught_up).await?;
+    // After a snapshot, etcd 3.7 answers no call until it has applied another entry.
+    let keep_writing = async {
+        while advance(leader).await.is_ok() {
+            tokio::time::sleep(POLL).await;
+        }
+    };
+    tokio::select! {
+        caught_up = retry(TIMEOUT, POLL, has_caught_up) => caught_up?,
+        () = keep_writing => return Err("the leader has refused a write".into()),
+    }
     let cpu_s = cpu_when_idle(joiner).await?;
     if !["with a snapshot", "applied snapshot"].iter().any(|line| joiner.log().contains(line)) {
         return Err("the new member has caught up without a snapshot".into());
