@@ -35,6 +35,8 @@ use crate::error::{Error, Result};
 use crate::member::Member;
 use crate::proto::internal::Fork;
 use crate::proto::recovery::{LogEnd, LogSummary, ServerProfile, VerdictFile};
+use crate::raft::log::newest_membership;
+use crate::raft::timeline::voter_urls;
 use crate::storage::verdict_file;
 use crate::util::environment;
 use crate::util::log_limiter::LogLimiter;
@@ -116,8 +118,8 @@ impl Arbiter {
         heard.retain(|_, at| !*has_leader && at.elapsed() < VOTER_TIMEOUT);
 
         let file = &verdicts.file;
-        let running = file.voters.values().filter(|id| **id == file.member_id || heard.contains_key(id)).count();
-        verdicts.has_majority = *has_leader || (verdicts.is_running && 2 * running > file.voters.len());
+        verdicts.running_voters = file.voters.values().copied().filter(|id| *id == file.member_id || heard.contains_key(id)).collect();
+        verdicts.has_majority = *has_leader || (verdicts.is_running && 2 * verdicts.running_voters.len() > file.voters.len());
         state
     }
 
@@ -203,6 +205,12 @@ impl Arbiter {
             return Verdict::Apart;
         }
         self.refresh().await;
+
+        let own = self.profile();
+        if let Some(replaced) = own.voter_replaced_by(other) {
+            self.state().heard.remove(&replaced);
+        }
+        let other = &other.seen_by(&own);
 
         let meeting = Meeting::with(other, are_listed_together);
         let verdict = {
@@ -433,11 +441,17 @@ impl Arbiter {
                 return Err(Error::Failed(format!("{} now holds a member of another cluster", dir.path.display())));
             }
             let timeline = timeline.or_else(|| Some(backup::cluster_in(&dir.path).ok()?.0)).unwrap_or_default();
-            dir.log_summary(cluster_id, &timeline, revision)
+            let (log, is_whole) = dir.readable_log()?;
+            let voters = newest_membership(&log, 0).ok().flatten().map(|(_, membership)| voter_urls(&membership));
+            Ok((LogSummary::of_log(cluster_id, &timeline, &log, revision, None), is_whole, voters))
         });
-        let (log_summary, is_whole) = read.await?;
+        let (log_summary, is_whole, voters) = read.await?;
 
         let mut state = self.state();
+        // The file may have missed the last change of the voters. The first member of a cluster would then take itself for a majority.
+        if let Some(voters) = voters.filter(|_| state.verdicts.file.member_id != 0) {
+            state.verdicts.file.voters = voters;
+        }
         state.verdicts.log = Some(log_summary);
         state.verdicts.is_cut_short = !is_whole;
         state.is_final = true;

@@ -4,10 +4,10 @@ use std::path::{Path, PathBuf};
 
 use crate::backup::{self, InspectOptions, Inspection};
 use crate::error::{Error, Result};
-use crate::proto::internal::Timeline;
 use crate::proto::recovery::{LogSummary, VerdictFile};
 use crate::storage::dir::identity_in;
 use crate::storage::replace::MEMBER;
+use crate::storage::wal::Wal;
 use crate::storage::{files, log_dir, verdict_file, wal};
 
 /// The name prefix of the backups that hold the data of a side that was given up.
@@ -38,17 +38,17 @@ impl ServerDir {
         Some(verdict_file::read(&self.member(), self.cluster_id()?))
     }
 
-    /// The log summary up to the last readable entry, and whether that is the end of the log. `revision` is 0 if it is unknown.
-    pub(super) fn log_summary(&self, cluster_id: u64, timeline: &Timeline, revision: i64) -> Result<(LogSummary, bool)> {
+    /// The log up to its last readable entry, and whether that is its end.
+    pub(super) fn readable_log(&self) -> Result<(Wal, bool)> {
         let wal_dir = self.wal_dir.clone().map_or_else(|| log_dir::last_used(&self.member()), Ok)?;
         let (log, damage) = wal::readable_part(&wal_dir);
 
         // The log's disk may be late. Only a server that has never run has no state either.
         let is_whole = if log_dir::has_log(&wal_dir)? { damage.is_none() } else { !self.member().join("state").exists() };
-        Ok((LogSummary::of_log(cluster_id, timeline, &log, revision, None), is_whole))
+        Ok((log, is_whole))
     }
 
-    /// As [`log_summary`](Self::log_summary), with the timeline in the server's verdicts. `None` if it has no data.
+    /// The summary of the readable log, with the timeline in the server's verdicts. `None` if it has no data.
     pub(super) fn stored_summary(&self, file: &VerdictFile) -> Option<LogSummary> {
         let timeline = file.timeline.clone().or_else(|| {
             // Release 0.1.4 has kept it only in the state. The file spares the next survey that work, so a failure to write it is harmless.
@@ -56,7 +56,8 @@ impl ServerDir {
             let _ = verdict_file::write(&self.member(), &VerdictFile { timeline: Some(timeline.clone()), ..file.clone() });
             Some(timeline)
         });
-        let (log_summary, _) = self.log_summary(file.cluster_id, &timeline.unwrap_or_default(), 0).ok()?;
+        let (log, _) = self.readable_log().ok()?;
+        let log_summary = LogSummary::of_log(file.cluster_id, &timeline.unwrap_or_default(), &log, 0, None);
         log_summary.end.is_some().then_some(log_summary)
     }
 

@@ -38,6 +38,8 @@ pub(super) struct Verdicts {
     /// Whether the server runs or is about to, and whether a majority of the voters does.
     pub is_running: bool,
     pub has_majority: bool,
+    /// The voters that count towards that majority, unless the server has a leader.
+    pub running_voters: Vec<u64>,
     /// For a node: the clusters whose nodes its cluster takes over, according to its record.
     pub adopted: Option<Vec<u64>>,
 }
@@ -76,6 +78,7 @@ impl Verdicts {
             member_id: self.file.member_id,
             is_running: self.is_running,
             voters: self.file.voters.clone(),
+            running_voters: self.running_voters.clone(),
             ..ServerProfile::default()
         }
     }
@@ -222,6 +225,25 @@ impl Rival {
 }
 
 impl ServerProfile {
+    /// This cluster's voter at the address of `other`, a server of another cluster. That voter no longer runs, although a delayed message
+    /// from it may just have arrived.
+    pub(super) fn voter_replaced_by(&self, other: &ServerProfile) -> Option<u64> {
+        let (url, _) = other.voters.iter().find(|(_, id)| **id == other.member_id)?;
+        self.voters.get(url).copied().filter(|id| *id != self.member_id)
+    }
+
+    /// This profile, without a majority that depends on the voter that `other` has replaced.
+    pub(super) fn seen_by(&self, other: &ServerProfile) -> ServerProfile {
+        let mut profile = self.clone();
+        if !self.has_quorum
+            && self.voter_replaced_by(other).is_some_and(|id| self.running_voters.contains(&id))
+            && let Some(log_summary) = &mut profile.log_summary
+        {
+            log_summary.has_majority &= 2 * (self.running_voters.len() - 1) > self.voters.len();
+        }
+        profile
+    }
+
     /// The effect of the rivals on the cluster, if it has any.
     pub(crate) fn divergence(&self) -> Option<Divergence> {
         let rival = self.rivals.iter().max_by_key(|rival| rival.stops_writes)?;

@@ -69,6 +69,7 @@ pub const NODES: Suite = Suite {
         (9_100_315, "nodes with only scheduled backups overlooked a successor in a store that was slow at their start"),
         (9_200_044, "a recovery did not find the other side, whose only server was not in JOIN"),
         (9_200_119, "returning nodes did not report the backups of a cluster that had started empty in their place"),
+        (12_000_086, "an old server counted a delayed message of the recovered machine's former member, and claimed a majority"),
     ],
     required_events: REQUIRED_EVENTS,
     built_in_bugs: &[],
@@ -81,6 +82,7 @@ pub const AUTO: Suite = Suite {
         (6_000_107, "a self-restore took the backups of a copy on a machine that a shrink had retired"),
         (7_000_069, "a cluster that was kept reported its own writes as set aside"),
         (8_100_118, "a leader waited for a hung store before it stopped"),
+        (14_000_041, "a recovered cluster's first member had not stored its second voter, and took itself for a majority"),
     ],
     ..NODES
 };

@@ -65,6 +65,20 @@ fn old_servers_that_return_one_by_one_do_not_stop_their_successor() {
 }
 
 #[test]
+fn majority_does_not_count_a_voter_whose_address_the_other_cluster_has_taken() {
+    let own = server(&with_write(2), "c", 20, true).profile();
+    let has_majority = |running_voters: &[u64], has_leader| {
+        let other = Verdicts { running_voters: running_voters.to_vec(), ..server(&with_write(1), "a", 10, true) }.profile();
+        ServerProfile { has_quorum: has_leader, ..other }.seen_by(&own).log_summary.unwrap().has_majority
+    };
+    assert!(!has_majority(&[10, 12], false));
+
+    assert!(has_majority(&[10, 11], false));
+    assert!(has_majority(&[10, 11, 12], false));
+    assert!(has_majority(&[10, 12], true));
+}
+
+#[test]
 fn reason_tells_the_reader_which_side_this_is() {
     let saved = with_write(1);
     let mut old = server(&saved.append(2, true), "a", 10, true);

@@ -109,6 +109,16 @@ impl Ledger {
         self.rollbacks.iter().any(|rollback| rollback.from == write.cluster && rollback.revision < write.revision)
     }
 
+    /// Whether a cluster was restored or recovered, or may have a write.
+    pub fn has_data(&self, cluster: ClusterId) -> bool {
+        self.claims.contains_key(&cluster) || self.written.contains(&cluster)
+    }
+
+    /// Whether a cluster has started empty, and has acknowledged no write.
+    pub fn is_empty(&self, cluster: ClusterId) -> bool {
+        !self.claims.contains_key(&cluster) && self.writes.iter().all(|write| write.cluster != cluster)
+    }
+
     /// A cluster that has claimed the place of this one, and has writes. A side that the operator has chosen may have inherited them.
     pub fn successor_with_writes(&self, cluster: ClusterId) -> Option<ClusterId> {
         let born = self.births.get(&cluster)?;

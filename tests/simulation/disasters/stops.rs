@@ -53,6 +53,8 @@ pub struct Stops {
     quorum_at: BTreeMap<ClusterId, Duration>,
     /// Each cluster, with another whose quorum it has met.
     met_quorums: BTreeSet<(ClusterId, ClusterId)>,
+    /// The clusters that have met a server of a cluster with writes.
+    met_writes: BTreeSet<ClusterId>,
     /// The clusters of which a server has ever refused a write.
     stopped: BTreeSet<ClusterId>,
     /// The last refusal of each member, since its cluster's last acknowledged write.
@@ -132,6 +134,9 @@ pub fn observe(site: &Site) {
             if stops.quorum_at.get(&other.cluster).is_some_and(|at| now <= *at + CONTACT_TIME) {
                 stops.met_quorums.insert((own.cluster, other.cluster));
             }
+            if site.ledger.borrow().has_data(other.cluster) {
+                stops.met_writes.insert(own.cluster);
+            }
         }
     }
 
@@ -172,7 +177,8 @@ async fn has_older_cluster(site: &Site, host: usize) -> Option<bool> {
 }
 
 /// A cluster with a quorum refuses writes only after it has met another quorum of its deployment, or a successor that claims it and has
-/// writes. The state `older-cluster` is the one exception.
+/// writes. The one exception is a cluster that has started empty in the place of one with data: nodes in the state `older-cluster`, and
+/// members without any write.
 fn no_needless_stop(
     site: &Site,
     host: usize,
@@ -187,11 +193,12 @@ fn no_needless_stop(
 
     let met = site.stops.borrow().met_quorums.iter().find(|(own, _)| own == cluster).map(|(_, other)| *other);
     let successor = site.ledger.borrow().successor_with_writes(*cluster);
+    let hides_data = site.stops.borrow().met_writes.contains(cluster) && site.ledger.borrow().is_empty(*cluster);
     let reason = match (met, successor) {
         _ if has_older_cluster => Some("older-cluster"),
         (Some(_), _) => Some("it has met another quorum"),
         (None, Some(_)) => Some("a successor has writes"),
-        (None, None) => None,
+        (None, None) => hides_data.then_some("it has started empty, and has met a server with writes"),
     };
     if site.stops.borrow_mut().counted.insert(*cluster) {
         site.note(&format!("cluster {cluster:x} has met the quorum of {met:x?}, and has the successor {successor:x?}"));
