@@ -171,18 +171,18 @@ fn chain_towards(catalog: &Catalog, backups: &[&BackupInfo], revision: i64) -> O
 pub(super) fn review(ends: Catalog, store: &dyn BackupStore, own_urls: &[String]) -> Result<(Catalog, Option<String>), Error> {
     let read = |mut catalog: Catalog| {
         catalog.list_open_chains(store)?;
-        let warning = warning(&without_bystanders(catalog.clone(), own_urls), store);
+        let warning = warning(&without_bystanders(catalog.clone(), own_urls), store, own_urls);
         Ok((catalog, warning))
     };
     ends.conclude(store, read, |(_, warning)| warning.is_some())
 }
 
 /// A warning if a cluster seems to lack its key, or if its store could not be restored without an operator.
-fn warning(catalog: &Catalog, store: &dyn BackupStore) -> Option<String> {
+fn warning(catalog: &Catalog, store: &dyn BackupStore, own_urls: &[String]) -> Option<String> {
     if !store.keys().encrypts() && catalog.backups.iter().any(BackupInfo::is_encrypted) {
         return Some(FORGOTTEN_KEY.into());
     }
-    let refusal = latest(catalog, store.keys().encrypts()).err().filter(|refusal| *refusal != Refusal::Empty)?;
+    let refusal = latest_for(catalog, own_urls, store.keys().encrypts()).err().filter(|refusal| *refusal != Refusal::Empty)?;
     let caution = match refusal {
         Refusal::Diverged(_) => {
             ". Another timeline may have writes that this cluster lacks. On nodes and `auto` members, first run `quorate node recover` or \
