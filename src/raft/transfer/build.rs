@@ -62,7 +62,9 @@ impl StateBuilder {
         check(header, cluster_id, last).map_err(|what| Error::Format { path: path.to_owned(), what })?;
         let applied = internal::Applied { log_id: Some(log_id_to_proto(last)), revision: header.revision };
         let backend = machine.store().history().backend().create_replacement()?;
-        let (history, _) = History::open(backend.clone(), HistoryOptions::default(), &mut |_, _| Ok(()))?;
+        // Nothing reads this history before it is opened again.
+        let options = HistoryOptions { cache_bytes: 1, ..HistoryOptions::default() };
+        let (history, _) = History::open(backend.clone(), options, &mut |_, _| Ok(()))?;
         Ok(StateBuilder { path: path.to_owned(), decoder, backend, history, applied: applied.encode_to_vec().into(), last })
     }
 

@@ -17,7 +17,7 @@
 
 use std::collections::{VecDeque, btree_map};
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 
 use crate::error::Result;
 use crate::state::mvcc::Pin;
@@ -45,6 +45,8 @@ pub(crate) struct SnapshotWriter {
     /// The latest chunk. It is held back because the final chunk ends with the checksum, which must be split off into its own chunk.
     last: Bytes,
     finished: bool,
+    /// The [pieces](Self::piece) that may still be in flight, oldest first.
+    pieces: VecDeque<Bytes>,
 }
 
 impl SnapshotWriter {
@@ -71,7 +73,17 @@ impl SnapshotWriter {
         };
         let encoder = Encoder::with_trailer(&header, trailer)?;
         let metas = metas.into_iter();
-        Ok(SnapshotWriter { encoder, metas, pin, compacted, floor, next: Revision::default(), last: Bytes::new(), finished: false })
+        Ok(SnapshotWriter {
+            encoder,
+            metas,
+            pin,
+            compacted,
+            floor,
+            next: Revision::default(),
+            last: Bytes::new(),
+            finished: false,
+            pieces: VecDeque::new(),
+        })
     }
 
     /// Whether all chunks have been produced.
@@ -84,11 +96,18 @@ impl SnapshotWriter {
     /// # Errors
     /// As [`step`](Self::step).
     pub fn piece(&mut self, bytes: usize) -> Result<Bytes> {
-        let mut piece = Vec::with_capacity(bytes + STEP_BYTES);
+        // The allocator returns buffers of this size to the kernel, and fresh pages cost more than the encoding.
+        let unused = self.pieces.pop_front_if(|oldest| oldest.is_unique()).and_then(|oldest| oldest.try_into_mut().ok());
+        let mut piece = unused.unwrap_or_else(|| BytesMut::with_capacity(bytes + STEP_BYTES));
+        piece.clear();
+
         while piece.len() < bytes && !self.finished {
             self.step()?.iter().for_each(|chunk| piece.extend_from_slice(chunk));
         }
-        Ok(piece.into())
+
+        let piece = piece.freeze();
+        self.pieces.push_back(piece.clone());
+        Ok(piece)
     }
 
     /// Produces the next chunks, reading from disk. Returns no chunks if everything read was compacted.
