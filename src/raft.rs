@@ -120,6 +120,11 @@ impl Proposal {
         &self.0.commands
     }
 
+    /// The entry's payload. The first call encodes it.
+    pub fn encoded(&self) -> Bytes {
+        self.0.encoded.get_or_init(|| self.encode()).clone()
+    }
+
     /// Encodes the kind byte, followed by the commands in the format of an `internal::Entry`, without constructing that message.
     fn encode(&self) -> Bytes {
         let mut out = BytesMut::with_capacity(1 + prost::encoding::message::encoded_len_repeated(1, self.commands()));
@@ -182,7 +187,7 @@ mod kind {
 pub(crate) fn encode_payload(payload: &Payload) -> Bytes {
     match payload {
         EntryPayload::Blank => Bytes::from_static(&[kind::BLANK]),
-        EntryPayload::Normal(proposal) => proposal.0.encoded.get_or_init(|| proposal.encode()).clone(),
+        EntryPayload::Normal(proposal) => proposal.encoded(),
         EntryPayload::Membership(membership) => {
             let mut out = vec![kind::MEMBERSHIP];
             membership_to_proto(membership).encode_raw(&mut out);

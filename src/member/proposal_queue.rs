@@ -20,7 +20,9 @@ use super::leadership::can_lead;
 use super::write_pacer::WritePacer;
 use crate::error::{ApplyError, Error, Result};
 use crate::proto::internal::Command;
+use crate::proto::internal::command::Op;
 use crate::raft::{Callback, Outcome, Proposal, Reply, TypeConfig};
+use crate::state::mvcc::txn;
 use crate::storage::wal::Room;
 
 /// Limits for commands waiting to be proposed or forwarded; a batch is one log entry or one message. With more batches in flight, each
@@ -31,6 +33,11 @@ pub(super) const COMMANDS: BatchLimits =
 /// Returns an empty queue of commands, whose bytes the member's budget limits.
 pub(super) fn command_queue<R>(ctx: &MemberContext) -> Batcher<Command, R> {
     Batcher::new(BatchLimits { queue_bytes: ctx.options.budget.proposal_bytes, ..COMMANDS })
+}
+
+/// Whether cloning or encoding a command would delay Raft.
+pub(super) fn has_many_ops(command: &Command) -> bool {
+    matches!(&command.op, Some(Op::Txn(request)) if txn::has_many_ops(request))
 }
 
 pub(super) struct ProposalQueue {
@@ -200,6 +207,13 @@ impl ProposalQueue {
             }
 
             let (commands, callers): (Vec<_>, Vec<_>) = batch.into_iter().unzip();
+            let proposal = Proposal::new(commands);
+            if proposal.commands().iter().any(has_many_ops) {
+                let shared = proposal.clone();
+                // If this fails, the log encodes the proposal itself.
+                let _ = self.ctx.blocking(move || shared.encoded()).await;
+            }
+
             let answer = Callback(Box::new(move |result: ClientWriteResult<TypeConfig>| {
                 drop(in_flight);
                 let failed = match result {
@@ -213,7 +227,7 @@ impl ProposalQueue {
                 answer_all(callers.into_iter().map(|caller| (caller, Err(failed))));
             }));
 
-            if let Err(err) = self.ctx.raft.client_write_ff(Proposal::new(commands), Some(answer)).await {
+            if let Err(err) = self.ctx.raft.client_write_ff(proposal, Some(answer)).await {
                 self.ctx.fail(Error::failed(err));
                 return;
             }

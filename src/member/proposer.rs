@@ -23,7 +23,7 @@ use tokio::time::Instant;
 use super::batcher::{Batcher, ReplySender, answer_all};
 use super::context::{LEADER_BACKOFF, MemberContext};
 use super::leader_client::{LeaderClient, Sent, refusal};
-use super::proposal_queue::{COMMANDS, ProposalQueue, command_queue};
+use super::proposal_queue::{COMMANDS, ProposalQueue, command_queue, has_many_ops};
 use super::request_size::request_bytes;
 use crate::error::{ApplyError, Error, Result};
 use crate::net::peer::{MESSAGE_BYTES_MAX, Request as _};
@@ -111,12 +111,12 @@ impl Proposer {
         self.ctx.check_running()?;
         self.check_size(&command)?;
 
-        let bytes = command.encoded_len();
         let deadline = self.ctx.deadline();
-
         if !self.ctx.leadership.is_sole_voter() {
             return Ok(Pending::Slow(Box::pin(self.propose_to_leader(command, deadline))));
         }
+
+        let bytes = command.encoded_len();
         match self.queue.try_reserve(bytes) {
             Some(reserved) => Ok(Pending::Queued(self.queue.push(command, bytes, reserved)?, deadline)),
             None => Ok(Pending::Slow(Box::pin(self.queue.propose(command, deadline)))),
@@ -144,18 +144,23 @@ impl Proposer {
     }
 
     /// Submits a command to the leader, and waits until this member has applied it too.
-    async fn propose_to_leader(&self, command: Command, deadline: Instant) -> Result<Reply> {
+    async fn propose_to_leader(&self, mut command: Command, deadline: Instant) -> Result<Reply> {
         let _call = self.ctx.admission.admit()?;
         let mut backoff = LEADER_BACKOFF;
         while Instant::now() < deadline {
+            let is_long = has_many_ops(&command);
+            let clone = move || (command.clone(), command);
+            let attempt;
+            (attempt, command) = if is_long { Box::pin(self.ctx.blocking(clone)).await? } else { clone() };
+
             if self.ctx.leadership.is_leader() {
-                match self.queue.propose(command.clone(), deadline).await {
+                match self.queue.propose(attempt, deadline).await {
                     // This member is transferring leadership or has lost its quorum: nothing was appended.
                     Err(Error::Apply(ApplyError::NotLeader)) => {}
                     outcome => return outcome,
                 }
             } else {
-                match self.forward(command.clone(), deadline).await? {
+                match self.forward(attempt, deadline).await? {
                     Reply::NotLeader(_) => {}
                     Reply::Unknown(_) => return Err(ApplyError::TimeoutLeaderFail.into()),
                     Reply::Refused(text) => return Err(refusal(&text).into()),

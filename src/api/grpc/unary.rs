@@ -113,12 +113,15 @@ pub(super) fn serve(mut call: ServerCall, in_flight: InFlight, stats: Arc<CallSt
         if stats.wants(&in_flight) {
             stats.report_unary(&call, &in_flight, outcome.as_ref().map(|response| response.stats()));
         }
+        // A large request may be a Txn of many operations, whose response takes long to encode for its size.
+        let inline_max = if call.message.len() > DIRECT_MAX { DIRECT_MAX } else { ENCODE_INLINE_MAX };
         // Free the request, because the client may be slow to read the response.
         call.message = Bytes::new();
         call.open.release_request();
 
+        let len = outcome.as_ref().map_or(0, |response| response.held_len());
         let encoded = match outcome {
-            Ok(response) if response.held_len() > DIRECT_MAX => Box::pin(encode_large(&mut call, response)).await,
+            Ok(response) if len > DIRECT_MAX => Box::pin(encode_large(&mut call, response, len, inline_max)).await,
             outcome => outcome.and_then(|response| Ok(response.into_encoded()?)),
         };
 
@@ -135,15 +138,14 @@ pub(super) fn serve(mut call: ServerCall, in_flight: InFlight, stats: Arc<CallSt
     })
 }
 
-/// Encodes a large response. Waits first if other responses have used up the memory budget since the request was accepted.
-async fn encode_large(call: &mut ServerCall, response: Box<dyn IntoEncoded>) -> Result<Encoded, Failure> {
+/// Encodes a response of `len` bytes. Waits first if other responses have used up the memory budget since the request was accepted.
+async fn encode_large(call: &mut ServerCall, response: Box<dyn IntoEncoded>, len: usize, inline_max: usize) -> Result<Encoded, Failure> {
     let usage = call.open.usage.clone();
-    let len = response.held_len();
     if !usage.has_room(Payload::Response) {
         let _waiting = usage.limits.memory.charge(Part::Reads, len);
         call.until_reset(pin!(usage.room(Payload::Response))).await?;
     }
-    if len <= ENCODE_INLINE_MAX {
+    if len <= inline_max {
         return Ok(response.into_encoded()?);
     }
 
