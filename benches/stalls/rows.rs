@@ -23,6 +23,7 @@ use super::Site;
 const KEYS: usize = 1_000_000;
 const LEASES: usize = 4_000_000;
 const WATCHES: usize = 1_000_000;
+const WATCH_STREAMS: usize = 100;
 const USERS: usize = 1000;
 const PERMISSIONS: usize = 500;
 const LOGINS: usize = 512;
@@ -278,6 +279,23 @@ async fn watches(site: &Site) -> Result<()> {
         drop(responses);
         tokio::time::sleep(Duration::from_secs(2)).await;
         Ok(())
+    })
+    .await?;
+
+    let per_stream = count.div_ceil(WATCH_STREAMS);
+    let range = |number: usize| WatchCreateRequest { range_end: format!("l{number}").into(), ..WatchCreateRequest::key("key") };
+    let mut streams = Vec::new();
+    site.measure(&format!("Watch: {count} ranges around one key, on {WATCH_STREAMS} streams"), async |client| {
+        for first in (0..count).step_by(per_stream) {
+            let numbers = first..count.min(first + per_stream);
+            streams.push((numbers.len(), watch(&client, numbers.map(range).collect()).await?));
+        }
+        Ok(())
+    })
+    .await?;
+    site.measure("Put of that key", async |client| {
+        client.put("key", "").await?;
+        try_join_all(streams.iter_mut().map(|(watches, responses)| receive(responses, *watches))).await
     })
     .await?;
     Ok(())

@@ -32,6 +32,12 @@ use super::{Api, permissions, status};
 /// requests wait in the connection, and eventually in the client.
 const BACKLOG_MAX: usize = 128;
 
+/// Maximum requests that one poll handles. Some have no response, and Raft shares this thread.
+const REQUESTS_PER_POLL: usize = 2 * BACKLOG_MAX;
+
+/// The events of a larger response are sent from the buffer that their watchers share. Copying them could delay Raft.
+const COPIED_MAX: usize = 2 << 20;
+
 /// Maximum jitter added to the progress interval, in percent, so that many streams do not all send their progress responses at once.
 const PROGRESS_JITTER_PERCENT: u32 = 10;
 
@@ -206,10 +212,15 @@ impl Frame {
 }
 
 impl Replies for WatchStream {
-    fn poll_encode(&mut self, cx: &mut Context<'_>, out: &mut BytesMut) -> Poll<Result<(), Status>> {
+    fn poll_encode(&mut self, cx: &mut Context<'_>, out: &mut BytesMut) -> Poll<Result<Vec<Bytes>, Status>> {
         let Frame { head, bodies } = ready!(self.poll_frame(cx))?;
-        begin_message(head.encoded_len() + bodies.iter().map(Bytes::len).sum::<usize>(), out)?;
-        Poll::Ready(encode_answer(&head, &bodies, out).map_err(status))
+        let head_len = head.encoded_len();
+        let len = head_len + bodies.iter().map(Bytes::len).sum::<usize>();
+        let (appended, copied, rest) = if len > COPIED_MAX { (head_len, Vec::new(), bodies) } else { (len, bodies, Vec::new()) };
+
+        begin_message(len, appended, out)?;
+        encode_answer(&head, &copied, out).map_err(status)?;
+        Poll::Ready(Ok(rest))
     }
 
     fn prepared_bytes(&mut self) -> usize {
@@ -223,8 +234,12 @@ impl WatchStream {
         if self.member.is_quarantined() {
             return Poll::Ready(Err(status(ApplyError::Corrupt.into())));
         }
-        while self.session.backlog() < BACKLOG_MAX {
-            let Some(requests) = &mut self.requests else { break };
+        for handled in 0.. {
+            let Some(requests) = self.requests.as_mut().filter(|_| self.session.backlog() < BACKLOG_MAX) else { break };
+            if handled == REQUESTS_PER_POLL {
+                cx.waker().wake_by_ref();
+                break;
+            }
             match requests.poll_next_unpin(cx) {
                 Poll::Ready(Some(request)) => self.take(request?),
                 // The client has closed its side but may still be reading, so its watches continue, as in etcd.

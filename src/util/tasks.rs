@@ -11,12 +11,20 @@ use std::marker::PhantomData;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
-use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, MaybeDone, maybe_done};
+use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt, StreamExt};
 use tokio::task::{JoinError, JoinHandle};
 
 pub(crate) type BoxedOutput = Box<dyn Any + Send>;
 pub(crate) type BoxedWork = Box<dyn FnOnce() -> BoxedOutput + Send>;
+
+/// Yields until the runtime has polled its sockets and timers. `yield_now` returns sooner if anything else wakes the task, even the task
+/// itself, and the runtime then polls them only after some sixty turns.
+pub(crate) async fn yield_to_io() {
+    // The set polls the inner future again only after that future's own waker was called.
+    FuturesUnordered::from_iter([tokio::task::yield_now()]).next().await;
+}
 
 /// Like a `JoinHandle<T>`, for a task whose output is boxed.
 pub(crate) struct TaskHandle<T> {
@@ -85,8 +93,12 @@ impl<F: Future> Future for JoinFew<F> {
 
 #[cfg(test)]
 mod tests {
+    use std::future::poll_fn;
+    use std::pin::pin;
     use std::time::Duration;
 
+    use tokio::io::AsyncWriteExt;
+    use tokio::net::UnixStream;
     use tokio::time::{Instant, sleep};
 
     use super::*;
@@ -106,5 +118,21 @@ mod tests {
         let endless = TaskHandle::of_future(std::future::pending::<()>(), tokio::spawn);
         endless.abort();
         assert!(endless.await.unwrap_err().is_cancelled());
+    }
+
+    #[tokio::test]
+    async fn task_that_wakes_itself_still_lets_the_runtime_poll_its_sockets() {
+        let (mut sender, receiver) = UnixStream::pair().unwrap();
+        sender.writable().await.unwrap();
+        sender.write_all(b"ready").await.unwrap();
+        assert!(receiver.try_read(&mut [0; 8]).is_err());
+
+        let mut yielding = pin!(yield_to_io());
+        poll_fn(|cx| {
+            cx.waker().wake_by_ref();
+            yielding.as_mut().poll(cx)
+        })
+        .await;
+        assert_eq!(receiver.try_read(&mut [0; 8]).unwrap(), 5);
     }
 }

@@ -26,6 +26,7 @@ use crate::api::limits::{ConnectionUsage, HeldBytes, Payload};
 use crate::state::auth::Caller;
 use crate::telemetry::metrics::InFlight;
 use crate::util::memory::ClientMemory;
+use crate::util::tasks::yield_to_io;
 
 /// Responses that are ready together are sent together, up to about this size.
 const BATCH_BYTES: usize = 32 << 10;
@@ -43,8 +44,9 @@ pub(crate) struct OpenedStream<M> {
 
 /// The responses of a stream.
 pub(crate) trait Replies: Send + 'static {
-    /// Appends the next response to `out`, after [`begin_message`]. The status that ends the stream is returned as an error, even if it is OK.
-    fn poll_encode(&mut self, cx: &mut Context<'_>, out: &mut BytesMut) -> Poll<Result<(), Status>>;
+    /// Appends the next response to `out`, after [`begin_message`]. Returns the rest of the response, if that is too large to copy. The status
+    /// that ends the stream is returned as an error, even if it is OK.
+    fn poll_encode(&mut self, cx: &mut Context<'_>, out: &mut BytesMut) -> Poll<Result<Vec<Bytes>, Status>>;
 
     /// The memory of the responses that are being prepared. Called after each poll, if the memory is limited.
     fn prepared_bytes(&mut self) -> usize {
@@ -53,21 +55,22 @@ pub(crate) trait Replies: Send + 'static {
 }
 
 impl<M: prost::Message + 'static> Replies for BoxStream<'static, Result<M, Status>> {
-    fn poll_encode(&mut self, cx: &mut Context<'_>, out: &mut BytesMut) -> Poll<Result<(), Status>> {
+    fn poll_encode(&mut self, cx: &mut Context<'_>, out: &mut BytesMut) -> Poll<Result<Vec<Bytes>, Status>> {
         let message = ready!(self.poll_next_unpin(cx)).ok_or_else(|| Status::ok(""))??;
-        begin_message(message.encoded_len(), out)?;
+        let len = message.encoded_len();
+        begin_message(len, len, out)?;
         message.encode_raw(out);
-        Poll::Ready(Ok(()))
+        Poll::Ready(Ok(Vec::new()))
     }
 }
 
-/// Appends the prefix of a message of `len` bytes, and reserves space for the message.
+/// Appends the prefix of a message of `len` bytes, and reserves space for its first `appended` bytes.
 ///
 /// # Errors
 /// If the message exceeds gRPC's maximum size.
-pub(in crate::api) fn begin_message(len: usize, out: &mut BytesMut) -> Result<(), Status> {
+pub(in crate::api) fn begin_message(len: usize, appended: usize, out: &mut BytesMut) -> Result<(), Status> {
     let prefix = prefix(len)?;
-    out.reserve(PREFIX + len);
+    out.reserve(PREFIX + appended);
     out.put_slice(&prefix);
     Ok(())
 }
@@ -145,11 +148,14 @@ async fn send_replies(
         match batch {
             Some((bytes, outcome)) => {
                 let is_full = bytes.len() >= BATCH_BYTES;
+                let rest = outcome.map(|rest| Vec::from_iter(rest.into_iter().map(|part| usage.counted(Payload::Message, part))));
                 send_all(send, usage.counted_unless_small(Payload::Message, bytes.freeze())).await?;
-                outcome?;
+                for part in rest? {
+                    send_all(send, part).await?;
+                }
                 // One flow control window holds tens of thousands of requests, and Raft shares this thread.
                 if is_full {
-                    tokio::task::yield_now().await;
+                    yield_to_io().await;
                 }
             }
             None => {
@@ -160,13 +166,18 @@ async fn send_replies(
     }
 }
 
-/// Encodes the responses that are ready. Returns them, and the error that follows them, if any.
-fn poll_batch(replies: &mut dyn Replies, cx: &mut Context<'_>, in_flight: &InFlight) -> Poll<(BytesMut, Result<(), Status>)> {
+/// Encodes the responses that are ready. Returns them, and the rest of the last one or the error that follows them.
+fn poll_batch(replies: &mut dyn Replies, cx: &mut Context<'_>, in_flight: &InFlight) -> Poll<(BytesMut, Result<Vec<Bytes>, Status>)> {
     let mut out = BytesMut::new();
     while out.len() < BATCH_BYTES {
         let before = out.len();
         match replies.poll_encode(cx, &mut out) {
-            Poll::Ready(Ok(())) => in_flight.sent(out.len() - before - PREFIX),
+            Poll::Ready(Ok(rest)) => {
+                in_flight.sent(out.len() - before - PREFIX + rest.iter().map(Bytes::len).sum::<usize>());
+                if !rest.is_empty() {
+                    return Poll::Ready((out, Ok(rest)));
+                }
+            }
             Poll::Ready(Err(status)) => {
                 out.truncate(before);
                 return Poll::Ready((out, Err(status)));
@@ -175,5 +186,5 @@ fn poll_batch(replies: &mut dyn Replies, cx: &mut Context<'_>, in_flight: &InFli
             Poll::Pending => break,
         }
     }
-    Poll::Ready((out, Ok(())))
+    Poll::Ready((out, Ok(Vec::new())))
 }

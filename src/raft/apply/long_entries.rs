@@ -1,6 +1,6 @@
 //! Keeps long entries off Raft's thread, which has to send and answer heartbeats meanwhile.
 //!
-//! Most entries are short, and are applied at once. The commands of a long one run on a blocking thread, and those that are long by
+//! Most entries are short, and are applied at once. A long one visits many keys, or its events reach many watches. Its commands run on a blocking thread, and those that are long by
 //! themselves run as [long writes](crate::state::mvcc::long_write). Both ways have the same effect, so the choice may differ between
 //! members. Later entries wait, and so do the reads that need this one.
 //!
@@ -20,11 +20,14 @@ use openraft::EntryPayload;
 use tokio::runtime::Handle;
 
 use crate::error::{ApplyError, Result};
-use crate::proto::internal::Command;
+use crate::proto::etcdserverpb::request_op::Request;
+use crate::proto::etcdserverpb::{DeleteRangeRequest, LeaseRevokeRequest, TxnRequest};
 use crate::proto::internal::command::Op;
+use crate::proto::internal::{Command, LeaseExpiry};
 use crate::raft::machine::{StateMachine, on_blocking_thread};
 use crate::raft::{Outcome, RaftEntry};
 use crate::state::mvcc::STEP_KEYS;
+use crate::state::mvcc::watch::FanOut;
 use crate::util::environment;
 use crate::util::sync::lock;
 
@@ -76,10 +79,10 @@ impl StateMachine {
         applied.map(drop).or_else(|error| self.halt_at(entry.log_id.index, error))
     }
 
-    /// The number of operations in these commands; `None` if they are long.
+    /// The number of operations and deliveries to watches in these commands; `None` if they are long.
     fn short_ops(&self, commands: &[Command]) -> Option<usize> {
         let lease_keys = |id| lock(&self.lessor).keys(id).map_or(0, |keys| keys.len());
-        self.store().estimate(|estimate| {
+        let ops = self.store().estimate(|estimate| {
             commands.iter().all(|command| match &command.op {
                 Some(Op::Put(put)) => estimate.add_put(put),
                 Some(Op::DeleteRange(delete)) => estimate.add_delete(delete),
@@ -89,7 +92,23 @@ impl StateMachine {
                 Some(Op::LeaseCheckpoints(seen)) => estimate.add(seen.checkpoints.len()),
                 _ => estimate.add(1),
             })
-        })
+        })?;
+        Some(ops + self.few_deliveries(commands)?)
+    }
+
+    /// The number of deliveries to watches that short commands may cause; `None` if those are many.
+    fn few_deliveries(&self, commands: &[Command]) -> Option<usize> {
+        let Some(mut fan_out) = self.hub.fan_out() else { return Some(0) };
+        let are_few = commands.iter().all(|command| match &command.op {
+            Some(Op::Put(put)) => fan_out.add_key(&put.key),
+            Some(Op::DeleteRange(delete)) => add_delete(&mut fan_out, delete),
+            Some(Op::Txn(txn)) => add_txn(&mut fan_out, txn),
+            Some(Op::LeaseRevoke(LeaseRevokeRequest { id }) | Op::LeaseExpiry(LeaseExpiry { id, .. })) => {
+                lock(&self.lessor).keys(*id).is_none_or(|keys| keys.iter().all(|key| fan_out.add_key(key)))
+            }
+            _ => true,
+        });
+        are_few.then_some(fan_out.deliveries)
     }
 
     /// Applies an entry of commands. The caller holds the state.
@@ -121,6 +140,20 @@ impl StateMachine {
         self.commit(entry.log_id, commands_of(entry).len(), began);
         Ok(outcomes)
     }
+}
+
+fn add_delete(fan_out: &mut FanOut<'_>, delete: &DeleteRangeRequest) -> bool {
+    if delete.range_end.is_empty() { fan_out.add_key(&delete.key) } else { fan_out.add_any_keys() }
+}
+
+/// Adds the writes in both branches of a Txn.
+fn add_txn(fan_out: &mut FanOut<'_>, txn: &TxnRequest) -> bool {
+    txn.success.iter().chain(&txn.failure).all(|op| match &op.request {
+        Some(Request::RequestPut(put)) => fan_out.add_key(&put.key),
+        Some(Request::RequestDeleteRange(delete)) => add_delete(fan_out, delete),
+        Some(Request::RequestTxn(nested)) => add_txn(fan_out, nested),
+        Some(Request::RequestRange(_)) | None => true,
+    })
 }
 
 /// Blocks until a runtime has run a task, or has shut down.

@@ -46,6 +46,7 @@
 //! - Values move within the vector when ranges are added or removed, so their addresses are valid only while the map is borrowed.
 
 use std::cmp::Ordering;
+use std::ops::ControlFlow;
 
 use bytes::{Bytes, BytesMut};
 
@@ -66,6 +67,15 @@ pub(crate) struct Intervals<T> {
     nodes: Vec<IntervalNode<T>>,
     root: u32,
 }
+
+/// The last range that an interrupted search has visited.
+#[derive(Debug)]
+pub(crate) struct Position {
+    start: Bytes,
+    end: Option<Bytes>,
+}
+
+type Search = ControlFlow<Position>;
 
 #[derive(Debug)]
 struct IntervalNode<T> {
@@ -171,9 +181,31 @@ impl<T> Intervals<T> {
         Some(value)
     }
 
+    /// The number of ranges.
+    pub fn len(&self) -> usize {
+        self.nodes.len()
+    }
+
     /// Calls `visit` with the start and the value of each range that contains `key`, in the order of (start, end).
     /// O(log n), plus at most O(log n) per hit; see the module docs.
     pub fn stab<'a>(&'a self, key: &[u8], visit: &mut dyn FnMut(&'a Bytes, &'a T)) {
+        let _ = self.visit_hits(key, None, &mut |node| {
+            visit(&node.start, &node.value);
+            ControlFlow::Continue(())
+        });
+    }
+
+    /// As [`stab`](Self::stab), for the ranges that follow `after`, and only while `visit` returns true. If it has returned false, returns
+    /// the position from which a later call continues. The map may change in between.
+    pub fn stab_while<'a>(&'a self, key: &[u8], after: Option<&Position>, mut visit: impl FnMut(&'a T) -> bool) -> Option<Position> {
+        let stopped = self.visit_hits(key, after, &mut |node| match visit(&node.value) {
+            true => ControlFlow::Continue(()),
+            false => ControlFlow::Break(Position { start: node.start.clone(), end: node.end.clone() }),
+        });
+        stopped.break_value()
+    }
+
+    fn visit_hits<'a>(&'a self, key: &[u8], after: Option<&Position>, visit: &mut impl FnMut(&'a IntervalNode<T>) -> Search) -> Search {
         let mut at = self.root;
         while at != NIL {
             let node = self.node(at);
@@ -181,25 +213,32 @@ impl<T> Intervals<T> {
                 at = node.child[LEFT];
                 continue;
             }
-            self.visit_lower(node, key, visit);
+            self.visit_lower(node, key, after, visit)?;
             at = node.child[RIGHT];
         }
+        ControlFlow::Continue(())
     }
 
     /// Visits the hits in a node and its left subtree, all of which start at or before the key.
-    fn visit_lower<'a>(&'a self, node: &'a IntervalNode<T>, key: &[u8], visit: &mut dyn FnMut(&'a Bytes, &'a T)) {
-        if !self.ends_after(node.lower, key) {
-            return;
+    fn visit_lower<'a>(
+        &'a self,
+        node: &'a IntervalNode<T>,
+        key: &[u8],
+        after: Option<&Position>,
+        visit: &mut impl FnMut(&'a IntervalNode<T>) -> Search,
+    ) -> Search {
+        let is_visited = after.is_some_and(|after| node.order(&after.start, after.end.as_ref()).is_le());
+        if is_visited || !self.ends_after(node.lower, key) {
+            return ControlFlow::Continue(());
         }
+
         let mut at = node.child[LEFT];
         while at != NIL && self.ends_after(self.node(at).reach, key) {
             let below = self.node(at);
-            self.visit_lower(below, key, visit);
+            self.visit_lower(below, key, after, visit)?;
             at = below.child[RIGHT];
         }
-        if node.ends_after(key) {
-            visit(&node.start, &node.value);
-        }
+        if node.ends_after(key) { visit(node) } else { ControlFlow::Continue(()) }
     }
 
     /// Whether the range of a node ends after the key; false if `at` is `NIL`.

@@ -60,6 +60,7 @@ const LIMITS: WatchLimits = WatchLimits {
     catch_up_events: 1000,
     // The scripts show the steps of a scan.
     lookup_entries: 0,
+    step_watches: 1000,
 };
 
 /// The state of a script: a store, a set of lease ids, and streams of watches by name.

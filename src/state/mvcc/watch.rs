@@ -33,7 +33,7 @@
 //! continues the old one.
 //!
 //! # The cost of catching up
-//! Catch-up proceeds in steps. One step serves all of a stream's watches that are behind. The step visits each record once, matches its key
+//! Catch-up proceeds in steps. One step serves the stream's watches that are behind. The step visits each record once, matches its key
 //! against the watches as publishing does, and reads the rest of a large value only if a watch matches. It stops after 512 records or 256
 //! KiB, which takes 1 to 2 ms when everything comes from disk. Only indivisible work takes longer: one large value (5 ms per MiB), one
 //! revision with many records, and one extra read for each requested previous pair, up to one response for each watch. A member's
@@ -44,7 +44,7 @@
 //! thousand streams that resume together therefore cost about as much as their events, not a thousand scans.
 //!
 //! A step also visits each of its watches. So with more than 512 of them, as when a proxy resumes, its limits grow in proportion, and the
-//! last short step runs on the polling thread, where no commit can overtake it.
+//! last short step runs on the polling thread, where no commit can overtake it. More than 8192 watches take turns.
 //!
 //! While a step is in flight, its watches stay in the *behind* state, and only the step's result advances them; the next step reads the
 //! events published in the meantime. A watch that is canceled during the step receives none of the step's events. Serial numbers
@@ -71,7 +71,7 @@ pub(crate) mod tests;
 pub(crate) use self::answer::{WatchAnswer, encode_answer};
 pub(crate) use self::catch_up::PendingStep;
 pub(crate) use self::events::Batch;
-pub(crate) use self::hub::WatchHub;
+pub(crate) use self::hub::{FanOut, WatchHub};
 pub(super) use self::lookup::SharedLookups;
 pub(crate) use self::session::Session;
 
@@ -98,6 +98,9 @@ pub(crate) struct WatchLimits {
     pub catch_up_events: usize,
     /// Maximum number of index entries that one step visits to find its records. A step whose ranges have more keys scans the history.
     pub lookup_entries: usize,
+    /// Maximum number of watches in one catch-up step, or in one part of a round of progress responses. The polling thread visits each of
+    /// them, which takes about 10 ms.
+    pub step_watches: usize,
 }
 
 impl WatchLimits {
@@ -117,6 +120,7 @@ pub(crate) const LIMITS: WatchLimits = WatchLimits {
     catch_up_bytes: 256 << 10,
     catch_up_events: 64 << 10,
     lookup_entries: 1 << 20,
+    step_watches: 8192,
 };
 
 /// Maximum number of watches per server. Beyond this limit a new watch is canceled at once, with a reason.

@@ -22,7 +22,7 @@ use crate::state::mvcc::allowance::Allowance;
 use crate::state::mvcc::range::{RangeResult, RangeScan};
 use crate::state::mvcc::read_txn::{self, Started};
 use crate::state::mvcc::txn::Tally;
-use crate::state::mvcc::watch::Session;
+use crate::state::mvcc::watch::{self, Session};
 use crate::storage::history::HistoryOptions;
 use crate::storage::mem::Mem;
 
@@ -247,4 +247,56 @@ async fn snapshot_of_many_leases_begins_on_another_thread() {
     }
     let metas = beginning.await.unwrap().metas;
     assert!(ids.chain([LEASE]).all(|id| metas.contains_key(&lease_name(id))));
+}
+
+/// Opens a stream with this many watches of the first key: on the key itself, or each on a range of its own.
+fn watch_first_key(machine: &StateMachine, watches: usize, has_ranges: bool) -> Session {
+    let mut session = Session::new(machine.hub.clone(), machine.store());
+    for number in 0..watches {
+        let range_end = if has_ranges { format!("{}/{number}", key(0)) } else { String::new() };
+        session.create(&WatchCreateRequest { key: key(0).into(), range_end: range_end.into(), ..Default::default() });
+    }
+    session
+}
+
+#[test]
+fn write_is_long_only_if_it_reaches_many_watches() {
+    for has_ranges in [false, true] {
+        let machine = filled();
+        let is_long = |op| machine.short_ops(&[command(op)]).is_none();
+        let put = || PutRequest::new(key(0), "");
+        let writes = [
+            Op::Put(put()),
+            Op::DeleteRange(DeleteRangeRequest::key(key(0))),
+            Op::DeleteRange(DeleteRangeRequest::prefix(key(0))),
+            Op::Txn(TxnRequest::new().otherwise(TxnRequest::new().then(put()))),
+            Op::LeaseRevoke(LeaseRevokeRequest { id: LEASE + 1 }),
+        ];
+        let grant = Op::LeaseGrant(LeaseGrantRequest { id: LEASE + 1, ttl: 60 });
+        machine.apply_entry(&entry(&machine, [grant, Op::Put(PutRequest { lease: LEASE + 1, ..put() })]), false).unwrap();
+
+        let _few = watch_first_key(&machine, 1, has_ranges);
+        assert_eq!(writes.clone().map(is_long), [false; 5]);
+
+        let _many = watch_first_key(&machine, 100, has_ranges);
+        assert_eq!(writes.map(is_long), [true; 5]);
+        assert!(!is_long(Op::Put(PutRequest::new(key(1), ""))));
+    }
+}
+
+#[test]
+fn put_reaches_many_watches_in_bounded_steps() {
+    const WATCHES: usize = 100;
+    for has_ranges in [false, true] {
+        let machine = filled();
+        let mut session = watch_first_key(&machine, WATCHES, has_ranges);
+        let queued = RefCell::new(vec![0]);
+        apply_in_steps(&machine, Op::Put(PutRequest::new(key(0), "")), &|| queued.borrow_mut().push(machine.hub.figures().pending));
+
+        let queued = queued.into_inner();
+        assert!(queued.windows(2).all(|pair| pair[1] - pair[0] <= STEP_KEYS), "{queued:?}");
+        let steps_to_match = queued.iter().filter(|queued| **queued == 0).count();
+        assert!(!has_ranges || steps_to_match > WATCHES / STEP_KEYS, "{queued:?}");
+        assert_eq!(watch::tests::drain(&mut session), (0..WATCHES as i64).map(|id| (id, 1)).collect());
+    }
 }

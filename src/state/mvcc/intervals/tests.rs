@@ -3,11 +3,6 @@ use proptest::prelude::*;
 
 /// Test-only methods that inspect the whole map.
 impl<T> Intervals<T> {
-    /// Number of ranges, empty ones included.
-    pub fn len(&self) -> usize {
-        self.nodes.len()
-    }
-
     pub fn is_empty(&self) -> bool {
         self.nodes.is_empty()
     }
@@ -120,6 +115,21 @@ fn hits(spans: &Intervals<u64>, key: &[u8]) -> Vec<(Bytes, u64)> {
     hits
 }
 
+/// The values of the hits, from searches that are interrupted after each hit.
+fn hits_one_by_one(spans: &Intervals<u64>, key: &[u8]) -> Vec<u64> {
+    let mut values = Vec::new();
+    let mut position = None;
+    loop {
+        position = spans.stab_while(key, position.as_ref(), |value| {
+            values.push(*value);
+            false
+        });
+        if position.is_none() {
+            return values;
+        }
+    }
+}
+
 fn number(n: u32) -> Bytes {
     Bytes::copy_from_slice(&n.to_be_bytes())
 }
@@ -187,6 +197,7 @@ proptest! {
                 }
                 Op::Stab(key) => {
                     prop_assert_eq!(hits(&spans, &key), plain.stab(&key));
+                    prop_assert_eq!(hits_one_by_one(&spans, &key), Vec::from_iter(plain.stab(&key).into_iter().map(|(_, value)| value)));
                     continue;
                 }
             }

@@ -62,7 +62,7 @@ impl WatchAnswer {
                 // Another thread has to encode it, so it counts as a revision that needs a response of its own.
                 true if batch.is_long(store) => limits.response_bytes + 1,
                 true => batch.body(true, store)?.bytes.len(),
-                false => batch.cost() - BATCH_OVERHEAD,
+                false => batch.cost - BATCH_OVERHEAD,
             };
             if !limits.has_room(bytes, size) {
                 break;

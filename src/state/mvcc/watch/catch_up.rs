@@ -21,11 +21,11 @@ use crate::util::sync::lock;
 
 /// The watches that a catch-up step serves, indexed by key range.
 pub(super) struct BehindWatches {
-    /// The ids and serial numbers of the watches, ascending by id.
+    /// The ids and serial numbers of the watches.
     pub(super) watches: Vec<(i64, u64)>,
-    /// The group of each watch. Watches with the same range and filters share their events.
+    /// The group of each watch. Watches with the same range and options share their events, and the encoding of those.
     pub(super) groups: Vec<usize>,
-    /// For each group its filter, and whether any of its watches wants previous key-values.
+    /// For each group its filter, and whether its watches want previous key-values.
     pub(super) options: Vec<(EventFilter, bool)>,
     /// The range of each group.
     pub(super) ranges: Vec<KeyRange>,
@@ -45,11 +45,9 @@ impl BehindWatches {
                 KeyRange::Span(start, end) => watches_behind.spans.entry(start, Some(end)),
                 KeyRange::From(start) => watches_behind.spans.entry(start, None),
             };
-            let same = here.iter().copied().find(|&group| watches_behind.options.get(group).is_some_and(|options| options.0 == filters));
+            let same = here.iter().copied().find(|&group| watches_behind.options.get(group).is_some_and(|it| *it == (filters, prev_kv)));
             let group = same.unwrap_or(watches_behind.options.len());
-            if let Some((_, prev)) = watches_behind.options.get_mut(group) {
-                *prev |= prev_kv;
-            } else {
+            if same.is_none() {
                 here.push(group);
                 watches_behind.options.push((filters, prev_kv));
                 watches_behind.ranges.push(range);
@@ -88,6 +86,8 @@ pub(super) struct CatchUpResult {
     pub(super) nexts: Vec<i64>,
     /// The events of each group.
     pub(super) histories: Vec<GroupHistory<Arc<Batch>>>,
+    /// The number of those events.
+    pub(super) events: usize,
     /// The revision up to which the history was read, and whether that was the newest revision.
     pub(super) position: i64,
     pub(super) whole: bool,
@@ -242,7 +242,7 @@ impl CatchUpStep {
             }
             done.push(encoded);
         }
-        Ok(CatchUpResult { watches_behind, nexts, histories: done, position, whole, credit })
+        Ok(CatchUpResult { watches_behind, nexts, histories: done, events, position, whole, credit })
     }
 }
 

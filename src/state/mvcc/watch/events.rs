@@ -38,6 +38,8 @@ const EVENT_DELETE: u64 = 1;
 pub(crate) struct Batch {
     pub revision: i64,
     pub events: Vec<Event>,
+    /// The bytes that the batch counts in a queue.
+    pub(super) cost: usize,
     plain: OnceLock<EncodedEvents>,
     with_prev: OnceLock<EncodedEvents>,
     /// Counts a published batch once, however many queues hold it.
@@ -54,11 +56,8 @@ pub(crate) struct EncodedEvents {
 
 impl Batch {
     pub(super) fn new(revision: i64, events: Vec<Event>) -> Arc<Self> {
-        Arc::new(Batch { revision, events, plain: OnceLock::new(), with_prev: OnceLock::new(), charge: OnceLock::new() })
-    }
-
-    pub(super) fn cost(&self) -> usize {
-        BATCH_OVERHEAD + self.events.iter().map(|event| event.kv.encoded_len()).sum::<usize>()
+        let cost = BATCH_OVERHEAD + events.iter().map(|event| event.kv.encoded_len()).sum::<usize>();
+        Arc::new(Batch { revision, events, cost, plain: OnceLock::new(), with_prev: OnceLock::new(), charge: OnceLock::new() })
     }
 
     /// The key-value pair that an event replaced; `None` if the event created the key, or if the pair has been compacted.
@@ -106,7 +105,7 @@ impl Batch {
 
     /// Encodes the events, including previous pairs while the output is smaller than `prev_bytes`.
     pub(super) fn encode(&self, prev_bytes: usize, store: &Store, allowance: &Allowance) -> Result<EncodedEvents> {
-        let mut bytes = BytesMut::with_capacity(self.cost());
+        let mut bytes = BytesMut::with_capacity(self.cost);
         let mut ends = Vec::with_capacity(self.events.len());
         for event in &self.events {
             let prev = if bytes.len() < prev_bytes { Batch::prev(event, store)? } else { None };

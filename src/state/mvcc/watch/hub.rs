@@ -23,7 +23,10 @@ use crate::telemetry::metrics::Counters;
 use crate::util::memory::{ClientMemory, Part};
 use crate::util::sync::lock;
 
+mod fan_out;
 mod large_commit;
+
+pub(crate) use fan_out::FanOut;
 
 /// Limit on the total size of the events that one commit collects for all matching groups, as a multiple of the queue size. Beyond this
 /// limit, groups that match further events fall behind.
@@ -392,19 +395,18 @@ impl WatchHub {
 }
 
 /// Charges a batch that is about to be queued for this many further watches.
-fn charge_queued(memory: &Arc<ClientMemory>, batch: &Batch, cost: usize, watches: usize) {
+fn charge_queued(memory: &Arc<ClientMemory>, batch: &Batch, watches: usize) {
     // The encoding is a second copy of the events.
-    let charge = batch.charge.get_or_init(|| memory.charge(Part::Events, 2 * cost + QUEUED_BATCH_BYTES));
+    let charge = batch.charge.get_or_init(|| memory.charge(Part::Events, 2 * batch.cost + QUEUED_BATCH_BYTES));
     charge.grow(watches * QUEUED_REFERENCE_BYTES);
 }
 
 impl WatchGroup {
     fn deliver(&self, batch: &Arc<Batch>, memory: Option<&Arc<ClientMemory>>, woken: &mut Vec<Waker>) {
-        let cost = batch.cost();
         if let Some(memory) = memory {
-            charge_queued(memory, batch, cost, self.members.len());
+            charge_queued(memory, batch, self.members.len());
         }
-        woken.extend(self.members.iter().filter_map(|(&(_, id), queue)| queue.push(id, batch, cost)));
+        woken.extend(self.members.iter().filter_map(|(&(_, id), queue)| queue.push(id, batch)));
     }
 
     /// Marks the watches of the group as behind, so that they read this revision from the history.

@@ -64,7 +64,7 @@ pub(super) struct QueuedSize {
 
 impl QueuedSize {
     pub fn take(&mut self, batches: &[Arc<Batch>]) {
-        self.bytes -= batches.iter().map(|batch| batch.cost()).sum::<usize>();
+        self.bytes -= batches.iter().map(|batch| batch.cost).sum::<usize>();
         self.events -= batches.iter().map(|batch| batch.events.len()).sum::<usize>();
     }
 }
@@ -74,6 +74,12 @@ impl SessionQueueState {
     pub fn add(&mut self, id: i64, key: Bytes, start: i64) {
         self.watches.insert(id, WatchQueue { key, next: start, ..WatchQueue::default() });
         self.behind.insert(id, start);
+    }
+
+    /// At most `count` watches that are behind, each with its next revision. If there are more, they begin at the id `first`, and wrap around.
+    pub fn behind_from(&self, first: i64, count: usize) -> Vec<(i64, i64)> {
+        let first = if self.behind.len() > count { first } else { i64::MIN };
+        self.behind.range(first..).chain(self.behind.range(..first)).take(count).map(|(id, next)| (*id, *next)).collect()
     }
 
     /// Removes a watch, with its queued events.
@@ -132,21 +138,21 @@ pub(super) struct WatchQueue {
 impl EventQueue {
     /// Queues events for a watch. Returns the session's waker, which the caller wakes after releasing all locks.
     #[must_use]
-    pub fn push(&self, id: i64, batch: &Arc<Batch>, cost: usize) -> Option<Waker> {
+    pub fn push(&self, id: i64, batch: &Arc<Batch>) -> Option<Waker> {
         let mut state = lock(&self.state);
         let state = &mut *state;
         let watch = state.watches.get_mut(&id)?;
         if batch.revision < watch.next || state.behind.contains_key(&id) {
             return None;
         }
-        if state.queued.bytes + cost > self.limits.queue_bytes {
+        if state.queued.bytes + batch.cost > self.limits.queue_bytes {
             state.mark_behind(id, batch.revision);
         } else {
             if watch.waiting.is_empty() {
                 watch.ticket = state.ready.push(id);
             }
             watch.waiting.push(batch.clone());
-            state.queued.bytes += cost;
+            state.queued.bytes += batch.cost;
             state.queued.events += batch.events.len();
         }
         self.waker.take()
@@ -173,7 +179,7 @@ impl EventQueue {
             let mut bytes = 0;
             let fits = watch.waiting.iter().take(self.limits.response_revisions).take_while(|batch| {
                 let before = bytes;
-                bytes += batch.cost();
+                bytes += batch.cost;
                 before < self.limits.response_bytes
             });
             let fits = fits.count();

@@ -1,7 +1,7 @@
 //! A [`Session`]: the watches of one client stream, polled by the task that sends to the client. It pops published events from its queue,
 //! and lets the watches that are behind [catch up](super::catch_up). See the [watch](super) module docs for an overview.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, ready};
@@ -23,18 +23,18 @@ use crate::error::{ApplyError, Result};
 use crate::proto::diagnostics::Load;
 use crate::proto::etcdserverpb::WatchCreateRequest;
 use crate::proto::etcdserverpb::watch_create_request::FilterType;
-use crate::state::mvcc::{KeyRange, STEP_KEYS, Store};
+use crate::state::mvcc::{INLINE_OPS, KeyRange, STEP_KEYS, Store};
 use crate::telemetry::sampler::{ClientId, Sampler};
+use crate::util::environment;
 use crate::util::memory::Charge;
 use crate::util::sync::lock;
 
 /// Maximum number of batch references that one catch-up step adds to the responses of all watches together. Beyond this limit, watches wait
 /// for the next step.
-const DELIVERED_MAX: usize = if cfg!(test) { 3 } else { 1 << 20 };
+const DELIVERED_MAX: usize = if cfg!(test) { 3 } else { 256 << 10 };
 
-/// A step costs time for each of its watches, so its limits are multiplied by their number divided by this, up to [`STEP_SCALE_MAX`].
+/// A step costs time for each of its watches, so its limits are multiplied by their number divided by this.
 const STEP_WATCHES: usize = 512;
-const STEP_SCALE_MAX: usize = 128;
 
 struct OpenWatch {
     /// Distinguishes this watch from an earlier watch with the same id.
@@ -62,6 +62,8 @@ pub(crate) struct Session {
     stores: u64,
     queue: Arc<EventQueue>,
     watchers: BTreeMap<i64, OpenWatch>,
+    /// The start revisions and ids of the watches that were created for a future revision.
+    future_starts: BTreeSet<(i64, i64)>,
     next_id: i64,
     /// Watches created so far.
     created: u64,
@@ -75,15 +77,21 @@ pub(crate) struct Session {
     last_step_revisions: Option<i64>,
     /// The revision that the last step has read up to, if that was the newest one, and a commit has since kept its watches from syncing.
     missed_sync_at: Option<i64>,
+    /// The id at which the watches of the next step begin, if not all fit into one step, and whether those are the last step's watches.
+    first_in_step: i64,
+    is_turn_extended: bool,
     /// The work that the next step may spend on finding its records through the index.
     credit: Credit,
-    /// The events of the last step, for the next step to free.
+    /// The events of the last step, for the next step to free, and their number.
     delivered_events: Vec<GroupHistory<Arc<Batch>>>,
+    delivered_count: usize,
     /// Responses that are sent before all queued events: creations, cancellations, and events that have left the queue.
     answers: VecDeque<WatchAnswer>,
     /// The store's revision at the time of a pending progress request. The response is sent once all events up to that revision have been
     /// sent.
     progress: Option<i64>,
+    /// The id at which an unfinished round of [periodic progress responses](Self::notify_progress) continues.
+    next_to_notify: Option<i64>,
     /// Alternates between queued events and catching up; flips with each poll.
     turn: bool,
     /// See [`counted`](Self::counted).
@@ -96,12 +104,15 @@ pub(crate) struct Session {
     encoder: Option<LongEncoder>,
     /// The encoding that the first of the `answers` waits for. The lock only keeps the session `Sync`.
     encoding: Option<Mutex<BoxFuture<'static, Result<()>>>>,
-    /// Runs the task that removes many watches once the session is dropped. If `None`, the drop removes them.
+    /// Runs the tasks that free many events, and that remove many watches once the session is dropped. If `None`, the caller does that.
     closer: Option<Spawner>,
 }
 
 impl Drop for Session {
     fn drop(&mut self) {
+        self.answers.clear();
+        self.free_delivered();
+
         let Some(spawn) = self.closer.as_ref().filter(|_| self.watchers.len() > STEP_KEYS) else {
             for (id, watcher) in &self.watchers {
                 self.hub.remove(&watcher.range, watcher.filters, &self.queue, *id);
@@ -151,6 +162,7 @@ impl Session {
             stores,
             queue,
             watchers: BTreeMap::new(),
+            future_starts: BTreeSet::new(),
             next_id: 0,
             created: 0,
             executor: None,
@@ -158,10 +170,14 @@ impl Session {
             watches_behind: None,
             last_step_revisions: None,
             missed_sync_at: None,
+            first_in_step: i64::MIN,
+            is_turn_extended: false,
             credit: Credit::default(),
             delivered_events: Vec::new(),
+            delivered_count: 0,
             answers: VecDeque::new(),
             progress: None,
+            next_to_notify: None,
             turn: false,
             sampler: None,
             step_began: None,
@@ -185,7 +201,7 @@ impl Session {
         self
     }
 
-    /// Leaves the removal of many watches to a task, when the session is dropped.
+    /// Leaves it to tasks to free many events, and to remove many watches when the session is dropped.
     pub fn closing_elsewhere(mut self, closer: Spawner) -> Self {
         self.closer = Some(closer);
         self
@@ -210,11 +226,23 @@ impl Session {
 
     /// An estimate of the memory for events that are being read or wait to be polled. Frees those that were sent.
     pub fn catch_up_bytes(&mut self) -> usize {
-        self.delivered_events.clear();
+        self.free_delivered();
         let has_events = |answer: &WatchAnswer| !answer.batches.is_empty() || answer.part.is_some();
         let is_busy = self.step.is_some() || [self.answers.front(), self.answers.back()].into_iter().flatten().any(has_events);
         // A step holds its events, and their encoding.
         if is_busy { 2 * self.hub.limits.catch_up_bytes } else { 0 }
+    }
+
+    /// Frees the events of the last step. Many are freed on another thread, once no response refers to them.
+    fn free_delivered(&mut self) {
+        match self.closer.as_ref().filter(|_| self.delivered_count > INLINE_OPS && !self.delivered_events.is_empty()) {
+            None => self.delivered_events.clear(),
+            Some(_) if !self.answers.is_empty() => {}
+            Some(spawn) => {
+                let events = std::mem::take(&mut self.delivered_events);
+                spawn(Box::pin(async { drop(environment::blocking(move || drop(events)).await) }));
+            }
+        }
     }
 
     pub fn store(&self) -> &Arc<Store> {
@@ -310,6 +338,9 @@ impl Session {
             }
         }
 
+        if request.start_revision > revision {
+            self.future_starts.insert((request.start_revision, id));
+        }
         self.created += 1;
         let watcher = OpenWatch {
             serial: self.created,
@@ -345,6 +376,7 @@ impl Session {
     /// Removes the watch from the hub, with its queued events.
     fn end(&mut self, id: i64) -> bool {
         let Some(watcher) = self.watchers.remove(&id) else { return false };
+        self.future_starts.remove(&(watcher.start, id));
         self.hub.remove(&watcher.range, watcher.filters, &self.queue, id);
         self.forget(id);
         true
@@ -375,10 +407,10 @@ impl Session {
     pub fn progress(&mut self) {
         self.refresh();
         // A watch that is marked as behind may have nothing left to read.
-        self.sync_caught_up();
+        self.sync_caught_up(STEP_WATCHES);
         let newest = self.store.revision();
         let synced = lock(&self.queue.state).behind.is_empty();
-        let started = self.watchers.values().all(|watcher| watcher.start <= newest);
+        let started = self.future_starts.last().is_none_or(|(start, _)| *start <= newest);
         if synced && started && !self.watchers.is_empty() {
             self.progress = Some(newest);
             self.queue.waker.wake();
@@ -389,12 +421,15 @@ impl Session {
     /// call.
     pub fn notify_progress(&mut self) {
         let Some(revision) = self.hub.synced_revision(&self.queue) else { return };
-        for (id, watcher) in &mut self.watchers {
+        // A round of many watches continues in later polls, each time with the revision of that moment.
+        let mut watchers = self.watchers.range_mut(self.next_to_notify.unwrap_or(i64::MIN)..);
+        for (id, watcher) in watchers.by_ref().take(self.hub.limits.step_watches) {
             if watcher.progress_notify && !watcher.compacted && !watcher.busy && watcher.start <= revision {
                 self.answers.push_back(WatchAnswer { revision, watch_id: *id, ..WatchAnswer::default() });
             }
             watcher.busy = false;
         }
+        self.next_to_notify = watchers.next().map(|(id, _)| *id);
         self.queue.waker.wake();
     }
 
@@ -417,7 +452,7 @@ impl Session {
         };
         if !behind {
             // No further step will free these events.
-            self.delivered_events.clear();
+            self.free_delivered();
         }
         self.turn = !self.turn;
         let queued = if behind && self.turn { None } else { self.queue.pop() };
@@ -427,6 +462,8 @@ impl Session {
             self.catch_up()?;
             // There may be more to read; yield to other tasks first.
             cx.waker().wake_by_ref();
+        } else if self.next_to_notify.is_some() {
+            self.notify_progress();
         }
 
         if self.answers.is_empty()
@@ -505,22 +542,22 @@ impl Session {
         });
     }
 
-    /// Marks watches with nothing left to read as synced. Does nothing while a step is in flight, because the step's events would be
-    /// delivered twice.
-    fn sync_caught_up(&mut self) {
+    /// Marks those of the next `count` watches that have nothing left to read as synced, and returns whether that was all of them. Does
+    /// nothing while a step is in flight, because the step's events would be delivered twice.
+    fn sync_caught_up(&mut self, count: usize) -> bool {
         if self.step.is_some() {
-            return;
+            return false;
         }
-        let mut behind = lock(&self.queue.state).behind.clone();
+        let mut behind = lock(&self.queue.state).behind_from(self.first_in_step, count);
         let compacted = self.store.revisions().1;
-        behind.retain(|&id, next| {
-            let gone = *next < compacted;
+        behind.retain(|&(id, next)| {
+            let gone = next < compacted;
             if gone {
-                self.end_compacted(id, *next, compacted);
+                self.end_compacted(id, next, compacted);
             }
             !gone
         });
-        self.hub.mark_synced(&self.queue, behind);
+        self.hub.mark_synced(&self.queue, behind)
     }
 
     /// The watches that are behind, each with the revision that it reads next.
@@ -538,15 +575,17 @@ impl Session {
             return Ok(());
         }
 
-        self.sync_caught_up();
-        let delivered_events = std::mem::take(&mut self.delivered_events);
         let missed_sync_at = self.missed_sync_at.take();
+        if self.sync_caught_up(self.hub.limits.step_watches) {
+            return Ok(());
+        }
         let Some(step) = self.next_step() else { return Ok(()) };
         // Under steady writes, a step of many watches on another thread is always overtaken. The few new records are in memory.
         let is_final = step.watches.len() > STEP_WATCHES && missed_sync_at.is_some_and(|revision| step.from > revision);
         let executor = if is_final { None } else { self.executor.as_ref() };
         self.step_began = sampling::start_timer(self.sampler.as_deref());
         let Some(executor) = executor else {
+            self.free_delivered();
             self.deliver(step.read()?);
             return Ok(());
         };
@@ -557,6 +596,7 @@ impl Session {
         // as many revisions have been written as the step is expected to read.
         let revisions = self.last_step_revisions.unwrap_or(self.hub.limits.catch_up_records as i64);
         let due_revision = if step.upto - step.from < revisions / 4 { step.upto } else { step.upto + revisions / 2 };
+        let delivered_events = std::mem::take(&mut self.delivered_events);
         executor(PendingStep { step: Some(step), result, queue: self.queue.clone(), due_revision, delivered_events });
         Ok(())
     }
@@ -565,7 +605,7 @@ impl Session {
     pub(super) fn next_step(&self) -> Option<CatchUpStep> {
         let mut watches = Vec::new();
         let mut nexts = Vec::new();
-        for (&id, &next) in &lock(&self.queue.state).behind {
+        for (id, next) in lock(&self.queue.state).behind_from(self.first_in_step, self.hub.limits.step_watches) {
             if let Some(watcher) = self.watchers.get(&id) {
                 watches.push((id, watcher.serial));
                 nexts.push(next);
@@ -582,7 +622,7 @@ impl Session {
             }
         };
 
-        let scale = watches.len().div_ceil(STEP_WATCHES).min(STEP_SCALE_MAX);
+        let scale = watches.len().div_ceil(STEP_WATCHES);
         let mut limits = self.hub.limits;
         limits.catch_up_records = limits.catch_up_records.saturating_mul(scale);
         limits.catch_up_bytes = limits.catch_up_bytes.saturating_mul(scale);
@@ -593,7 +633,7 @@ impl Session {
 
     /// Delivers the result of a step.
     fn deliver(&mut self, found: CatchUpResult) {
-        let CatchUpResult { watches_behind, nexts, histories, position, whole, credit } = found;
+        let CatchUpResult { watches_behind, nexts, histories, events, position, whole, credit } = found;
         self.credit = credit;
         // A compaction may have run during the step, in which case the result may lack events.
         let compacted = self.store.revisions().1;
@@ -639,10 +679,19 @@ impl Session {
             }
         }
 
+        let last_served = positions.last().map(|(id, _)| *id);
         let is_synced = self.hub.mark_synced(&self.queue, positions);
         self.missed_sync_at = (whole && !is_synced).then_some(position);
+
+        // The watches take turns, but those that a commit has just overtaken get one more step first.
+        self.is_turn_extended = self.missed_sync_at.is_some() && !self.is_turn_extended;
+        if let Some(last) = last_served.filter(|_| !self.is_turn_extended) {
+            self.first_in_step = last.wrapping_add(1);
+        }
+
         self.watches_behind = Some(watches_behind);
         self.last_step_revisions = if whole { None } else { nexts.iter().min().map(|from| position + 1 - from) };
         self.delivered_events = histories;
+        self.delivered_count = events;
     }
 }

@@ -12,8 +12,8 @@ use super::hub::COMMIT_QUEUES;
 use super::{LIMITS, PendingStep, Session, WatchHub, WatchLimits};
 use crate::error::Error;
 use crate::proto::etcdserverpb::WatchCreateRequest;
-use crate::state::mvcc::Store;
 use crate::state::mvcc::model::both::poll;
+use crate::state::mvcc::{INLINE_OPS, Store};
 use crate::storage::history::HistoryOptions;
 use crate::storage::mem::Mem;
 use crate::util::memory::{ClientMemory, Part};
@@ -461,4 +461,63 @@ fn many_watches_sync_in_few_steps_although_every_step_is_overtaken() {
     put(&store, &hub, ["0".into()], &value);
     assert_eq!(drain(&mut session), [(0, 1)].into());
     assert!(session.behind().is_empty());
+}
+
+#[test]
+fn watches_beyond_the_limit_of_a_step_take_turns_under_steady_writes() {
+    const WATCHES: i64 = 10;
+    let (_backend, store, hub) = furnished(WatchLimits { step_watches: 4, ..LIMITS });
+    let write = || put(&store, &hub, ["key".to_owned()], &Bytes::new());
+    write();
+    let steps: Arc<Mutex<Vec<PendingStep>>> = Arc::default();
+    let deferred = steps.clone();
+    let mut session = Session::new(hub.clone(), store.clone()).reading_elsewhere(Arc::new(move |step| lock(&deferred).push(step)));
+    (0..WATCHES).for_each(|_| session.create(&from(1, watch("key".to_owned(), ""))));
+
+    // A commit overtakes every step, so no watch ever gets synced.
+    let mut received = drain(&mut session);
+    for _ in 0..6 {
+        lock(&steps).pop().unwrap().read();
+        write();
+        let served = drain(&mut session);
+        assert_eq!(served.len(), 4);
+        served.into_iter().for_each(|(id, events)| *received.entry(id).or_default() += events);
+    }
+    assert!(received.values().all(|events| *events > 0), "{received:?}");
+
+    loop {
+        let Some(step) = lock(&steps).pop() else { break };
+        step.read();
+        drain(&mut session).into_iter().for_each(|(id, events)| *received.entry(id).or_default() += events);
+    }
+    assert_eq!(received, (0..WATCHES).map(|id| (id, 7)).collect());
+}
+
+#[test]
+fn round_of_progress_responses_is_queued_in_parts() {
+    let (_backend, store, hub) = furnished(WatchLimits { step_watches: 4, ..LIMITS });
+    let mut session = Session::new(hub.clone(), store.clone());
+    (0..10).for_each(|_| session.create(&WatchCreateRequest { progress_notify: true, ..watch("key".to_owned(), "") }));
+    drain(&mut session);
+
+    session.notify_progress();
+    assert_eq!(session.backlog(), 4);
+    assert_eq!(Vec::from_iter(std::iter::from_fn(|| poll(&mut session)).map(|answer| answer.watch_id)), Vec::from_iter(0..10));
+}
+
+#[test]
+fn many_events_are_freed_by_a_task_and_few_at_once() {
+    for (keys, expected_tasks) in [(INLINE_OPS, 0), (INLINE_OPS + 1, 1)] {
+        let (_backend, store, hub) = furnished(LIMITS);
+        put(&store, &hub, (0..keys).map(|key| format!("k{key}")), &Bytes::new());
+        let tasks = Arc::new(Mutex::new(Vec::new()));
+        let spawned = tasks.clone();
+        let mut session = Session::new(hub, store).closing_elsewhere(Box::new(move |task| lock(&spawned).push(task)));
+        session.create(&from(1, watch("k".to_owned(), "l")));
+
+        assert!(poll(&mut session).unwrap().created);
+        let batch = Arc::downgrade(&poll(&mut session).unwrap().batches[0]);
+        assert!(poll(&mut session).is_none());
+        assert_eq!((lock(&tasks).len(), batch.strong_count()), (expected_tasks, expected_tasks));
+    }
 }

@@ -1,4 +1,4 @@
-//! Publishes a commit with many events in steps, so that watches can be created and canceled meanwhile.
+//! Publishes a commit with many events, or for many watches, in steps, so that watches can be created and canceled meanwhile.
 //!
 //! The revision counts as published from the first step on. A watch that is created or catches up afterwards therefore either starts after
 //! that revision, or reads it from the history. In both cases its queue ignores the events that are collected here.
@@ -6,7 +6,9 @@
 use std::sync::Arc;
 use std::task::Waker;
 
-use super::{Batch, COMMIT_QUEUES, EventQueue, WatchHub, charge_queued};
+use prost::Message;
+
+use super::{Batch, COMMIT_QUEUES, EventQueue, GroupsByFilter, WatchHub, charge_queued};
 use crate::state::mvcc::watch::events::BATCH_OVERHEAD;
 use crate::state::mvcc::{Committed, Event, STEP_KEYS};
 use crate::util::sync::lock;
@@ -19,68 +21,122 @@ struct Collected<'a> {
     cost: usize,
 }
 
+/// Collects the events of a commit by the groups that they match, within the limits for any other commit.
+struct Collector<'a> {
+    revision: i64,
+    groups: Vec<Collected<'a>>,
+    /// The maximum bytes of events for one group, and the bytes that are left for all groups together.
+    group_bytes: usize,
+    bytes_left: usize,
+    /// The events, groups and watches that the current step has visited.
+    work: usize,
+}
+
+impl<'a> Collector<'a> {
+    /// Adds an event to those groups of a range whose filters it passes. Returns whether the step has room for more.
+    fn add(&mut self, event: &'a Event, groups: &GroupsByFilter) -> bool {
+        let cost = event.kv.encoded_len();
+        for (_, group) in groups.iter().filter(|(filters, _)| filters.passes(event.delete)) {
+            let known = group.large_share.get().filter(|(revision, _)| *revision == self.revision);
+            let place = known.map_or(self.groups.len(), |(_, place)| place);
+            if known.is_none() {
+                group.large_share.set(Some((self.revision, place)));
+                let watches = group.members.iter().map(|(&(_, id), queue)| (id, queue.clone())).collect();
+                self.groups.push(Collected { watches, events: Some(Vec::new()), cost: BATCH_OVERHEAD });
+                self.work += group.members.len();
+            }
+
+            let collected = &mut self.groups[place];
+            let Some(events) = &mut collected.events else { continue };
+            collected.cost += cost;
+            if collected.cost > self.group_bytes || cost > self.bytes_left {
+                collected.events = None;
+            } else {
+                self.bytes_left -= cost;
+                events.push(event);
+            }
+        }
+        self.work += 1;
+        self.work < STEP_KEYS
+    }
+}
+
 impl WatchHub {
     /// As [`publish`](Self::publish), on a thread that may block. Calls `pause` between its steps, without holding a lock.
     pub fn publish_in_steps(&self, committed: &Committed, pause: &dyn Fn()) {
-        let mut registry = lock(&self.registry);
-        if committed.events.len() <= STEP_KEYS || registry.watches == 0 {
-            drop(registry);
+        let events = &committed.events;
+        if self.fan_out().is_none_or(|mut fan_out| events.len() <= STEP_KEYS && events.iter().all(|event| fan_out.add_key(&event.key))) {
             return self.publish(committed);
         }
+
+        let mut registry = lock(&self.registry);
         registry.published = committed.revision;
         let queues: Vec<_> = registry.sessions.values().cloned().collect();
         queues.iter().for_each(|queue| lock(&queue.state).awaits_commit = true);
         drop(registry);
 
-        for Collected { watches, events, cost } in self.collect(committed, pause) {
-            let batch = events.map(|events| Batch::new(committed.revision, events.into_iter().cloned().collect()));
-            if let (Some(memory), Some(batch)) = (self.memory.get(), &batch) {
-                charge_queued(memory, batch, cost, watches.len());
-            }
-            let woken = watches.iter().filter_map(|(id, queue)| match &batch {
-                Some(batch) => queue.push(*id, batch, cost),
-                None => queue.mark_behind(*id, committed.revision),
-            });
-            woken.for_each(Waker::wake);
-        }
+        self.deliver_in_steps(committed, self.collect(committed, pause), pause);
 
-        for queue in queues {
-            lock(&queue.state).awaits_commit = false;
-            // A stream without any of these events may be waiting to report its progress.
-            queue.waker.wake();
+        for step in queues.chunks(STEP_KEYS) {
+            for queue in step {
+                lock(&queue.state).awaits_commit = false;
+                // A stream without any of these events may be waiting to report its progress.
+                queue.waker.wake();
+            }
+            pause();
         }
         self.enforce_memory_limit();
     }
 
-    /// Collects the events of a commit by the groups that they match, within the limits for any other commit.
     fn collect<'a>(&self, committed: &'a Committed, pause: &dyn Fn()) -> Vec<Collected<'a>> {
-        let limits = self.limits;
-        let mut groups: Vec<Collected<'a>> = Vec::new();
-        let mut total = 0;
-        for step in committed.events.chunks(STEP_KEYS) {
-            let registry = lock(&self.registry);
-            for share in registry.match_events(step, limits) {
-                let known = share.group.large_share.get().filter(|(revision, _)| *revision == committed.revision);
-                let place = known.map_or(groups.len(), |(_, place)| place);
-                if known.is_none() {
-                    share.group.large_share.set(Some((committed.revision, place)));
-                    let watches = share.group.members.iter().map(|(&(_, id), queue)| (id, queue.clone())).collect();
-                    groups.push(Collected { watches, events: Some(Vec::new()), cost: BATCH_OVERHEAD });
-                }
+        let group_bytes = self.limits.queue_bytes;
+        // A single event is shared by all groups.
+        let bytes_left = if committed.events.len() == 1 { usize::MAX } else { group_bytes.saturating_mul(COMMIT_QUEUES) };
+        let mut collector = Collector { revision: committed.revision, groups: Vec::new(), group_bytes, bytes_left, work: 0 };
 
-                let group = &mut groups[place];
-                let Some(events) = &mut group.events else { continue };
-                group.cost += share.cost - BATCH_OVERHEAD;
-                total += share.cost - BATCH_OVERHEAD;
-                if share.overflows || group.cost > limits.queue_bytes || total > limits.queue_bytes.saturating_mul(COMMIT_QUEUES) {
-                    group.events = None;
-                } else {
-                    events.extend(share.events.iter().map(|&number| &step[number as usize]));
+        let mut registry = lock(&self.registry);
+        for event in &committed.events {
+            collector.work += 1;
+            if let Some(groups) = registry.keys.get(&event.key) {
+                collector.add(event, groups);
+            }
+
+            let mut position = None;
+            loop {
+                position = registry.spans.stab_while(&event.key, position.as_ref(), |groups| collector.add(event, groups));
+                if collector.work >= STEP_KEYS {
+                    collector.work = 0;
+                    drop(registry);
+                    pause();
+                    registry = lock(&self.registry);
+                }
+                if position.is_none() {
+                    break;
                 }
             }
-            drop(registry);
-            pause();
         }
-        groups
+        collector.groups
+    }
+
+    fn deliver_in_steps(&self, committed: &Committed, groups: Vec<Collected<'_>>, pause: &dyn Fn()) {
+        let revision = committed.revision;
+        let shared = (committed.events.len() == 1).then(|| Batch::new(revision, committed.events.clone()));
+        let mut delivered = 0;
+
+        for Collected { watches, events, .. } in groups {
+            let batch = events.map(|events| shared.clone().unwrap_or_else(|| Batch::new(revision, events.into_iter().cloned().collect())));
+            if let (Some(memory), Some(batch)) = (self.memory.get(), &batch) {
+                charge_queued(memory, batch, watches.len());
+            }
+
+            for (id, queue) in watches {
+                let waker = batch.as_ref().map_or_else(|| queue.mark_behind(id, revision), |batch| queue.push(id, batch));
+                waker.into_iter().for_each(Waker::wake);
+                delivered += 1;
+                if delivered % STEP_KEYS == 0 {
+                    pause();
+                }
+            }
+        }
     }
 }

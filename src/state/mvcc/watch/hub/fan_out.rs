@@ -1,0 +1,45 @@
+//! Tells in advance whether commits match too many watches to be published at once. Such commits are [published in
+//! steps](super::large_commit), even if they have a single event.
+
+use std::sync::MutexGuard;
+
+use super::{GroupsByFilter, Registry, WatchHub};
+use crate::state::mvcc::STEP_KEYS;
+use crate::util::sync::lock;
+
+/// The maximum number of deliveries to watches that are made at once, which takes a few milliseconds.
+const INLINE_DELIVERIES: usize = 8 * STEP_KEYS;
+
+/// The deliveries that a watched range counts for if the keys are unknown: a delete may match it with each of its keys.
+const DELIVERIES_PER_RANGE: usize = 16;
+
+/// An upper bound of the deliveries of consecutive commits. Each method returns whether they are still few, and is itself short.
+pub(crate) struct FanOut<'a> {
+    registry: MutexGuard<'a, Registry>,
+    pub deliveries: usize,
+}
+
+impl WatchHub {
+    /// Begins an estimate, which holds the hub's lock. `None` if there is no watch.
+    pub fn fan_out(&self) -> Option<FanOut<'_>> {
+        let registry = lock(&self.registry);
+        (registry.watches > 0).then_some(FanOut { registry, deliveries: 0 })
+    }
+}
+
+impl FanOut<'_> {
+    /// Adds a write of one key.
+    pub fn add_key(&mut self, key: &[u8]) -> bool {
+        let mut add = |groups: &GroupsByFilter| {
+            self.deliveries += groups.values().map(|group| group.members.len()).sum::<usize>();
+            self.deliveries <= INLINE_DELIVERIES
+        };
+        self.registry.keys.get(key).is_none_or(&mut add) && self.registry.spans.stab_while(key, None, add).is_none()
+    }
+
+    /// Adds a commit whose keys are not known yet.
+    pub fn add_any_keys(&mut self) -> bool {
+        self.deliveries += self.registry.watches + DELIVERIES_PER_RANGE * self.registry.spans.len();
+        self.deliveries <= INLINE_DELIVERIES
+    }
+}
