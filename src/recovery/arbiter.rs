@@ -83,6 +83,8 @@ struct State {
     has_leader: bool,
     /// The voters that were heard running since the server last had a leader.
     heard: BTreeMap<u64, Instant>,
+    /// See [`Meeting::has_peer_with_writes`].
+    has_peer_with_writes: bool,
     /// Whether the log summary in the verdicts is that of the stopped server's whole log.
     is_final: bool,
     /// The meeting that has told the server to leave, and whether its final log has confirmed one.
@@ -212,7 +214,8 @@ impl Arbiter {
         }
         let other = &other.seen_by(&own);
 
-        let meeting = Meeting::with(other, are_listed_together);
+        let has_peer_with_writes = self.state().has_peer_with_writes;
+        let meeting = Meeting { has_peer_with_writes, ..Meeting::with(other, are_listed_together) };
         let verdict = {
             let mut state = self.state();
             let verdict = state.verdicts.judge(other, meeting);
@@ -229,6 +232,7 @@ impl Arbiter {
     async fn meet_peer(&self, peer: &ServerProfile) {
         {
             let mut state = self.state();
+            state.has_peer_with_writes |= peer.log_summary.as_ref().is_some_and(|log_summary| log_summary.last_write.is_some());
             if peer.is_running && state.verdicts.file.voters.values().any(|id| *id == peer.member_id) {
                 state.heard.insert(peer.member_id, Instant::now());
             } else {
@@ -449,7 +453,8 @@ impl Arbiter {
 
         let mut state = self.state();
         // The file may have missed the last change of the voters. The first member of a cluster would then take itself for a majority.
-        if let Some(voters) = voters.filter(|_| state.verdicts.file.member_id != 0) {
+        // A damaged log may lack later changes, and a server that has not stored its id yet cannot count itself.
+        if let Some(voters) = voters.filter(|_| is_whole && state.verdicts.file.member_id != 0) {
             state.verdicts.file.voters = voters;
         }
         state.verdicts.log = Some(log_summary);

@@ -63,13 +63,15 @@ pub(crate) struct Meeting {
     pub has_quorum: bool,
     /// Each of the two servers lists the other.
     pub are_listed_together: bool,
+    /// Another server of this cluster has a write, which this server's log may still lack.
+    pub has_peer_with_writes: bool,
 }
 
 impl Meeting {
     pub fn with(other: &ServerProfile, are_listed_together: bool) -> Meeting {
         // Only a server that names its voters has counted them.
         let has_majority = !other.voters.is_empty() && other.log_summary.as_ref().is_some_and(|log_summary| log_summary.has_majority);
-        Meeting { has_quorum: other.has_quorum || has_majority, are_listed_together }
+        Meeting { has_quorum: other.has_quorum || has_majority, are_listed_together, ..Meeting::default() }
     }
 }
 
@@ -91,7 +93,7 @@ pub(crate) fn meet(own: &LogSummary, other: &LogSummary, meeting: Meeting) -> Ve
             _ => Verdict::Prevail,
         };
     }
-    meet_without_claim(own, other)
+    meet_without_claim(own, other, meeting)
 }
 
 fn meet_successor(own: &LogSummary, successor: &LogSummary) -> Verdict {
@@ -106,7 +108,7 @@ fn meet_successor(own: &LogSummary, successor: &LogSummary) -> Verdict {
 }
 
 /// The verdict between two clusters of one deployment of which neither claims the other, as after two recoveries.
-fn meet_without_claim(own: &LogSummary, other: &LogSummary) -> Verdict {
+fn meet_without_claim(own: &LogSummary, other: &LogSummary, meeting: Meeting) -> Verdict {
     let has_all = loss(own, other) != Loss::Unaccepted;
     // A server without entries does not know its cluster's writes yet, and a new empty cluster may still dissolve by itself.
     if own.end.is_none() || (has_all && !own.has_served()) {
@@ -115,7 +117,9 @@ fn meet_without_claim(own: &LogSummary, other: &LogSummary) -> Verdict {
 
     let is_empty = |log_summary: &LogSummary| log_summary.last_write.is_none() && log_summary.forks.is_empty();
     let stops_writes = match (own.has_majority, other.has_majority) {
-        _ if is_empty(own) != is_empty(other) => is_empty(own),
+        _ if is_empty(other) && !is_empty(own) => false,
+        // One log may lag. Only a majority shows that the cluster has no write.
+        (true, _) if is_empty(own) && !is_empty(other) && !meeting.has_peer_with_writes => true,
         // Neither can write. The first to have a quorum meets the other again.
         (false, false) => return Verdict::Apart,
         (true, true) => !(has_all && own.last_write.is_some() && other.last_write.is_none()),

@@ -126,10 +126,12 @@ impl Verdicts {
     /// Takes over the verdicts of another server of this cluster, so that the whole cluster stops together.
     pub fn adopt(&mut self, peer: &ServerProfile) {
         let own = self.log_summary().unwrap_or_default();
+        // A peer that has just started has not read its log yet. Its next profile says whether it had a majority.
+        let witness = peer.log_summary.clone().unwrap_or_else(|| LogSummary { has_majority: false, ..own.clone() });
         for rival in &peer.rivals {
             // The peer may not have applied the end of the verdict yet.
             if !rival.is_settled(&own, &self.file.voters) {
-                self.add_rival(rival, peer.log_summary.as_ref().unwrap_or(&own));
+                self.add_rival(rival, &witness);
             }
         }
     }

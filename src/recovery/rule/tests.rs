@@ -157,6 +157,17 @@ fn empty_cluster_in_the_same_list_stops_and_the_real_one_goes_on() {
 }
 
 #[test]
+fn server_that_has_missed_the_first_write_does_not_stop_its_cluster() {
+    let stale = Replica::bootstrap(1).append(2, true).log_summary;
+    let mut lagging = Replica::bootstrap(2).log_summary;
+    let listed = Meeting { are_listed_together: true, ..Meeting::default() };
+    assert_eq!(meet(&lagging, &stale, listed), Verdict::Apart);
+
+    lagging.has_majority = true;
+    assert_eq!(meet(&lagging, &stale, Meeting { has_peer_with_writes: true, ..listed }), Verdict::Diverged { stops_writes: false });
+}
+
+#[test]
 fn later_term_makes_up_only_for_entries_that_were_not_committed() {
     let start = Replica::bootstrap(1);
     let elected_again = start.append(3, false).log_summary;

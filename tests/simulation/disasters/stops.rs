@@ -22,8 +22,9 @@ use tonic::Code;
 use super::ledger::{ClusterId, DiskId};
 use super::site::{Mode, Site};
 
-/// How long a server may take a voter for running after its end.
-pub const CONTACT_TIME: Duration = Duration::from_secs(5);
+/// How long a server may take a voter for running after its end. A voter counts for 6 s. Its answer, and the profile that reports the count,
+/// may each wait for 3 s until a silent host has timed out.
+pub const CONTACT_TIME: Duration = Duration::from_secs(12);
 
 /// The time that a server gets to finish its uploads after it has stopped its writes.
 const UPLOAD_TIME: Duration = Duration::from_secs(3);
@@ -53,8 +54,8 @@ pub struct Stops {
     quorum_at: BTreeMap<ClusterId, Duration>,
     /// Each cluster, with another whose quorum it has met.
     met_quorums: BTreeSet<(ClusterId, ClusterId)>,
-    /// The clusters that have met a server of a cluster with writes.
-    met_writes: BTreeSet<ClusterId>,
+    /// The standalone clusters that were still empty when they met a server of a cluster with data.
+    hide_data: BTreeSet<ClusterId>,
     /// The clusters of which a server has ever refused a write.
     stopped: BTreeSet<ClusterId>,
     /// The last refusal of each member, since its cluster's last acknowledged write.
@@ -134,8 +135,9 @@ pub fn observe(site: &Site) {
             if stops.quorum_at.get(&other.cluster).is_some_and(|at| now <= *at + CONTACT_TIME) {
                 stops.met_quorums.insert((own.cluster, other.cluster));
             }
-            if site.ledger.borrow().has_data(other.cluster) {
-                stops.met_writes.insert(own.cluster);
+            let ledger = site.ledger.borrow();
+            if site.mode == Mode::Auto && ledger.is_empty(own.cluster) && ledger.has_data(other.cluster) {
+                stops.hide_data.insert(own.cluster);
             }
         }
     }
@@ -193,7 +195,7 @@ fn no_needless_stop(
 
     let met = site.stops.borrow().met_quorums.iter().find(|(own, _)| own == cluster).map(|(_, other)| *other);
     let successor = site.ledger.borrow().successor_with_writes(*cluster);
-    let hides_data = site.stops.borrow().met_writes.contains(cluster) && site.ledger.borrow().is_empty(*cluster);
+    let hides_data = site.stops.borrow().hide_data.contains(cluster);
     let reason = match (met, successor) {
         _ if has_older_cluster => Some("older-cluster"),
         (Some(_), _) => Some("it has met another quorum"),
