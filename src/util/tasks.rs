@@ -127,12 +127,16 @@ mod tests {
         sender.write_all(b"ready").await.unwrap();
         assert!(receiver.try_read(&mut [0; 8]).is_err());
 
-        let mut yielding = pin!(yield_to_io());
-        poll_fn(|cx| {
-            cx.waker().wake_by_ref();
-            yielding.as_mut().poll(cx)
-        })
-        .await;
-        assert_eq!(receiver.try_read(&mut [0; 8]).unwrap(), 5);
+        // The runtime polls its sockets between any two polls of the test's own future, so this needs a task.
+        let task = tokio::spawn(async move {
+            let mut yielding = pin!(yield_to_io());
+            let waking = poll_fn(|cx| {
+                cx.waker().wake_by_ref();
+                yielding.as_mut().poll(cx)
+            });
+            waking.await;
+            receiver.try_read(&mut [0; 8])
+        });
+        assert_eq!(task.await.unwrap().unwrap(), 5);
     }
 }

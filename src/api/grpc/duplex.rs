@@ -147,7 +147,7 @@ async fn send_replies(
         let batch = unless_reset(pin!(batch), |cx| send.poll_reset(cx)).await?;
         match batch {
             Some((bytes, outcome)) => {
-                let is_full = bytes.len() >= BATCH_BYTES;
+                let is_full = bytes.len() >= BATCH_BYTES || outcome.as_ref().is_ok_and(|rest| !rest.is_empty());
                 let rest = outcome.map(|rest| Vec::from_iter(rest.into_iter().map(|part| usage.counted(Payload::Message, part))));
                 send_all(send, usage.counted_unless_small(Payload::Message, bytes.freeze())).await?;
                 for part in rest? {

@@ -86,9 +86,14 @@ impl Store {
         writer
     }
 
+    /// The revision of the last long write; 0 if there was none.
+    pub(super) fn last_long_write(&self) -> i64 {
+        self.long_writes.revision.load(Ordering::Relaxed)
+    }
+
     /// The revision at which the index's counts of live keys hold. During a long write, no reader can read at it.
     pub(super) fn counted_revision(&self, state: &StoreState) -> i64 {
-        state.revision.max(self.long_writes.revision.load(Ordering::Relaxed))
+        state.revision.max(self.last_long_write())
     }
 
     /// The number of operations of the requests that `add` adds to an estimate; `None` if it returns false, because they are long.

@@ -44,7 +44,7 @@
 //! thousand streams that resume together therefore cost about as much as their events, not a thousand scans.
 //!
 //! A step also visits each of its watches. So with more than 512 of them, as when a proxy resumes, its limits grow in proportion, and the
-//! last short step runs on the polling thread, where no commit can overtake it. More than 8192 watches take turns.
+//! last short step runs on the polling thread, where no commit can overtake it. More than 2048 watches take turns.
 //!
 //! While a step is in flight, its watches stay in the *behind* state, and only the step's result advances them; the next step reads the
 //! events published in the meantime. A watch that is canceled during the step receives none of the step's events. Serial numbers
@@ -99,7 +99,7 @@ pub(crate) struct WatchLimits {
     /// Maximum number of index entries that one step visits to find its records. A step whose ranges have more keys scans the history.
     pub lookup_entries: usize,
     /// Maximum number of watches in one catch-up step, or in one part of a round of progress responses. The polling thread visits each of
-    /// them, which takes about 10 ms.
+    /// them, which takes a few milliseconds.
     pub step_watches: usize,
 }
 
@@ -120,7 +120,7 @@ pub(crate) const LIMITS: WatchLimits = WatchLimits {
     catch_up_bytes: 256 << 10,
     catch_up_events: 64 << 10,
     lookup_entries: 1 << 20,
-    step_watches: 8192,
+    step_watches: 2048,
 };
 
 /// Maximum number of watches per server. Beyond this limit a new watch is canceled at once, with a reason.

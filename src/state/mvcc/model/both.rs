@@ -180,7 +180,7 @@ impl Both {
             catch_up_bytes: source.pick(&[1, 100, 1 << 20]),
             catch_up_events: source.pick(&[0, 1, 3, 1000]),
             lookup_entries: source.pick(&[0, 20, 1 << 20, 1 << 20]),
-            step_watches: source.pick(&[1, 2, 8192, 8192]),
+            step_watches: source.pick(&[1, 2, 2048, 2048]),
         };
         let mem = Arc::new(Mem::new());
         let (store, lessor, _) = open(&mem);

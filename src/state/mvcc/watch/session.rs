@@ -580,9 +580,10 @@ impl Session {
             return Ok(());
         }
         let Some(step) = self.next_step() else { return Ok(()) };
-        // Under steady writes, a step of many watches on another thread is always overtaken. The few new records are in memory.
+        // Under steady writes, a step of many watches on another thread is always overtaken. The few new records are in memory,
+        // unless they are those of a long write.
         let is_final = step.watches.len() > STEP_WATCHES && missed_sync_at.is_some_and(|revision| step.from > revision);
-        let executor = if is_final { None } else { self.executor.as_ref() };
+        let executor = if is_final && self.store.last_long_write() < step.from { None } else { self.executor.as_ref() };
         self.step_began = sampling::start_timer(self.sampler.as_deref());
         let Some(executor) = executor else {
             self.free_delivered();

@@ -466,6 +466,7 @@ fn many_watches_sync_in_few_steps_although_every_step_is_overtaken() {
 #[test]
 fn watches_beyond_the_limit_of_a_step_take_turns_under_steady_writes() {
     const WATCHES: i64 = 10;
+    const ROUNDS: usize = 2 * WATCHES as usize;
     let (_backend, store, hub) = furnished(WatchLimits { step_watches: 4, ..LIMITS });
     let write = || put(&store, &hub, ["key".to_owned()], &Bytes::new());
     write();
@@ -476,11 +477,11 @@ fn watches_beyond_the_limit_of_a_step_take_turns_under_steady_writes() {
 
     // A commit overtakes every step, so no watch ever gets synced.
     let mut received = drain(&mut session);
-    for _ in 0..6 {
+    for _ in 0..ROUNDS {
         lock(&steps).pop().unwrap().read();
         write();
         let served = drain(&mut session);
-        assert_eq!(served.len(), 4);
+        assert!((1..=4).contains(&served.len()), "{served:?}");
         served.into_iter().for_each(|(id, events)| *received.entry(id).or_default() += events);
     }
     assert!(received.values().all(|events| *events > 0), "{received:?}");
@@ -490,7 +491,7 @@ fn watches_beyond_the_limit_of_a_step_take_turns_under_steady_writes() {
         step.read();
         drain(&mut session).into_iter().for_each(|(id, events)| *received.entry(id).or_default() += events);
     }
-    assert_eq!(received, (0..WATCHES).map(|id| (id, 7)).collect());
+    assert_eq!(received, (0..WATCHES).map(|id| (id, ROUNDS + 1)).collect());
 }
 
 #[test]

@@ -11,7 +11,7 @@ use crate::util::sync::lock;
 const INLINE_DELIVERIES: usize = 8 * STEP_KEYS;
 
 /// The deliveries that a watched range counts for if the keys are unknown: a delete may match it with each of its keys.
-const DELIVERIES_PER_RANGE: usize = 16;
+const DELIVERIES_PER_RANGE: usize = if cfg!(test) { 4 } else { 64 };
 
 /// An upper bound of the deliveries of consecutive commits. Each method returns whether they are still few, and is itself short.
 pub(crate) struct FanOut<'a> {

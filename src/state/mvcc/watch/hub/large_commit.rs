@@ -13,6 +13,13 @@ use crate::state::mvcc::watch::events::BATCH_OVERHEAD;
 use crate::state::mvcc::{Committed, Event, STEP_KEYS};
 use crate::util::sync::lock;
 
+/// The work of a step, in visits of a known group. An event, or the first visit of a group, costs many such visits.
+const VISITS_PER_KEY: usize = 32;
+const STEP_VISITS: usize = STEP_KEYS * VISITS_PER_KEY;
+
+/// The maximum number of events in a queued batch, which the sending thread encodes and frees. A catch-up does both elsewhere.
+const BATCH_EVENTS_MAX: usize = 64 * STEP_KEYS;
+
 /// The events of all steps so far that match a group.
 struct Collected<'a> {
     watches: Vec<(i64, Arc<EventQueue>)>,
@@ -28,7 +35,7 @@ struct Collector<'a> {
     /// The maximum bytes of events for one group, and the bytes that are left for all groups together.
     group_bytes: usize,
     bytes_left: usize,
-    /// The events, groups and watches that the current step has visited.
+    /// The work of the current step; see [`STEP_VISITS`].
     work: usize,
 }
 
@@ -43,13 +50,13 @@ impl<'a> Collector<'a> {
                 group.large_share.set(Some((self.revision, place)));
                 let watches = group.members.iter().map(|(&(_, id), queue)| (id, queue.clone())).collect();
                 self.groups.push(Collected { watches, events: Some(Vec::new()), cost: BATCH_OVERHEAD });
-                self.work += group.members.len();
+                self.work += VISITS_PER_KEY + group.members.len();
             }
 
             let collected = &mut self.groups[place];
             let Some(events) = &mut collected.events else { continue };
             collected.cost += cost;
-            if collected.cost > self.group_bytes || cost > self.bytes_left {
+            if collected.cost > self.group_bytes || cost > self.bytes_left || events.len() == BATCH_EVENTS_MAX {
                 collected.events = None;
             } else {
                 self.bytes_left -= cost;
@@ -57,7 +64,7 @@ impl<'a> Collector<'a> {
             }
         }
         self.work += 1;
-        self.work < STEP_KEYS
+        self.work < STEP_VISITS
     }
 }
 
@@ -96,7 +103,7 @@ impl WatchHub {
 
         let mut registry = lock(&self.registry);
         for event in &committed.events {
-            collector.work += 1;
+            collector.work += VISITS_PER_KEY;
             if let Some(groups) = registry.keys.get(&event.key) {
                 collector.add(event, groups);
             }
@@ -104,7 +111,7 @@ impl WatchHub {
             let mut position = None;
             loop {
                 position = registry.spans.stab_while(&event.key, position.as_ref(), |groups| collector.add(event, groups));
-                if collector.work >= STEP_KEYS {
+                if collector.work >= STEP_VISITS {
                     collector.work = 0;
                     drop(registry);
                     pause();
