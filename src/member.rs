@@ -166,6 +166,7 @@ pub(crate) struct Member {
     refusals: Refusals,
     repair: Arc<StateRepair>,
     catch_ups: CatchUpQueue,
+    /// Limits how many long reads may keep their values in memory until their clients have read them.
     held_answers: Arc<Semaphore>,
     pub sampler: Arc<Sampler>,
     pub long_reads: LongReads,
@@ -356,9 +357,9 @@ impl Member {
         }
     }
 
-    /// Waits until this member can serve: it knows a leader and has applied its log. A member with peers does not wait, because the peers
-    /// may not have started yet; its requests wait for a quorum instead. A joining member does not wait either, because the leader contacts
-    /// it.
+    /// Waits until a member without peers has elected itself and applied its log; `is_sole_voter` implies both. A member with peers does
+    /// not wait, because the peers may not have started yet; its requests wait for a quorum instead. A joining member does not wait
+    /// either, because the leader contacts it.
     pub async fn ready(&self) -> Result<()> {
         let mut metrics = self.ctx.raft.metrics();
         while !(self.leadership.is_sole_voter() || self.leadership.has_peers() || self.identity.joined) {

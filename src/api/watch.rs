@@ -120,8 +120,8 @@ async fn until_leaderless(election_timeout: Duration, has_leader: impl Fn() -> b
     }
 }
 
-/// The header with which this crate's clients ask for a `cancel_reason` when a test server's compaction ends a watch. Otherwise they would
-/// notice that they have missed nothing, and resume.
+/// A test server's `compact` rewinds every watch, so that it is canceled even if it has missed nothing. This crate's clients would
+/// silently resume such a watch. They send this header to get a `cancel_reason` with the cancellation, which makes them end the watch.
 pub(crate) const REPORT_REWINDS: &str = "quorate-rewinds";
 
 /// A response that is ready to be written.

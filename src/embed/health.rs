@@ -3,7 +3,7 @@
 //! | path | |
 //! |---|---|
 //! | `/livez` | whether the node answers; on a server, whether it can read its own data. It does not depend on a quorum |
-//! | `/readyz` | whether the store can be used from here. A server checks as etcd does; a client, or a server that routes its requests to the other servers, reports whether a write would have succeeded at the last probe. A node that is due to succeed a server is ready once it votes, or that has failed |
+//! | `/readyz` | whether the store can be used from here. A server checks as etcd does; a client, or a server that routes its requests to the other servers, reports whether a write would have succeeded at the last probe. A node that is about to replace the dead server on its machine is not ready until it votes, or until the replacement has failed |
 //! | `/readyz?redundant` | also whether the cluster has all its servers, and no change is due |
 //! | `/health` | the same check as `/readyz`, in the format of etcd's older check. It also fails while the node has to use its own unfit server |
 //! | `/v1/health` | everything, as JSON: [`Node::health_json`](super::Node::health_json). Always 200 |

@@ -172,7 +172,8 @@ impl BackgroundWriter {
         self.is_full() && !self.shared.is_busy.load(Ordering::Relaxed)
     }
 
-    /// Makes the next turn give up reserved space, if the disk then has `bytes` free for the log.
+    /// Asks the next turn to release enough of the storage's reserve to leave `bytes` free for the log. Nothing is released if the
+    /// reserve cannot spare that much.
     pub fn make_room_for_log(&self, bytes: u64) {
         lock(&self.shared.requests).log_bytes = Some(bytes);
     }
@@ -208,7 +209,9 @@ impl BackgroundWriter {
         // Read this first, because a compaction lowers the bytes in use before it is reported.
         let compacted = *self.shared.compacted.borrow();
         let needed = store.history().live_bytes().saturating_add(cost);
-        lock(&self.shared.controller).check_quota(needed, store.revisions().1 > compacted)
+        let (_, requested_compaction) = store.revisions();
+        let is_compaction_pending = requested_compaction > compacted;
+        lock(&self.shared.controller).check_quota(needed, is_compaction_pending)
     }
 
     /// Whether reads have blocked a compaction for so long that they should stop yielding to the clients.

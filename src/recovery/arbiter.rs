@@ -161,6 +161,7 @@ impl Arbiter {
     pub(super) async fn readable_summary(&self) -> Option<LogSummary> {
         self.refresh().await;
         let verdicts = &self.state().verdicts;
+        // `log_summary` counts the unreadable part of a log as writes. A recovery can use only the readable part, so take its positions.
         let LogSummary { end, last_write, committed, .. } = *verdicts.log.as_ref()?;
         let log_summary = LogSummary { end, last_write, committed, ..verdicts.log_summary()?.with_separate() };
         (end.is_some() && verdicts.file.abandoned.is_empty()).then_some(log_summary)

@@ -13,8 +13,9 @@ impl LogSummary {
         LogSummary { cluster_id, end, last_write: end, forks, ..LogSummary::default() }
     }
 
-    /// Reconciles the forks with the clusters that a node's record `adopts`. Releases up to 0.1.3 have restored without a timeline, and
-    /// later ones have recorded a restore without `--rejoin` only there.
+    /// Makes the claims agree with the list `adopts` in a node's record. Adds a claim for each adopted cluster without a fork, because
+    /// releases up to 0.1.3 restored without a timeline. Withdraws claims on clusters that are neither adopted nor decided on by a
+    /// recovery, because releases 0.1.4 and 0.1.5 showed only in that list whether a restore had `--rejoin`.
     pub(super) fn apply_adopted(&mut self, adopted: &[u64]) {
         for &id in adopted {
             if self.forks.iter().all(|fork| fork.cluster_id != id) {
@@ -43,6 +44,7 @@ impl ServerProfile {
     /// The profile of a server whose cluster has served. It joins a successor whatever its writes, so they count as lying before
     /// any fork.
     pub(crate) fn assumed(cluster_id: u64, name: &str, former: &[u64], has_quorum: bool) -> ServerProfile {
+        // The real end is unknown. This one makes `has_served` true, and a last write at entry 0 is included in every fork.
         let end = Some(LogEnd { term: 0, index: u64::MAX });
         let log_summary =
             LogSummary { last_write: Some(LogEnd::default()), has_majority: has_quorum, ..LogSummary::assumed(cluster_id, end, former) };

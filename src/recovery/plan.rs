@@ -126,7 +126,8 @@ impl Candidate {
             return loss == Loss::None;
         }
 
-        // The other has fewer writes on purpose, as after a rollback.
+        // The reverse direction: `other` has replaced this copy, as in a rollback, and an operator has accepted the loss of this copy's
+        // extra writes. Those writes must not win the place back.
         if matches!(rule::loss(theirs, own), Loss::Chosen | Loss::Suffix) {
             return false;
         }
@@ -246,7 +247,8 @@ fn sides(candidates: &[Candidate]) -> Vec<Side> {
         }
     }
 
-    // A reported suffix does not hold up the recovery of a quorum. Once the cluster serves, the operator can acknowledge it, or go back.
+    // Set-aside writes that health reports become a side only while the one other side serves, so they never delay a rebuild. The
+    // operator can then accept their loss by keeping the serving side, or return to them.
     if let [only] = heads[..]
         && only.is_serving
     {
@@ -307,10 +309,11 @@ fn choose(side: &Side, sides: &[Side], candidates: &[Candidate], participants: &
     let kept = &side.head;
     let clusters = participants.iter().map(|it| it.cluster_id).filter(|id| ![0, kept.log_summary.cluster_id].contains(id));
     let takes_over = |id: u64| kept.log_summary.family().any(|claimed| claimed == id);
-    // The backup store has no latest state as long as it lists another timeline.
+    // If the store has backups of both the kept cluster and another, `restore --latest` cannot choose between them. The kept cluster must
+    // then commit a decision, even if it already serves.
     let is_stray = |it: &Candidate| it.source.kind() == Kind::Backup && it.log_summary.cluster_id != kept.log_summary.cluster_id;
-    let is_saved = candidates.iter().any(|it| it.source.kind() == Kind::Backup && !is_stray(it));
-    let is_settled = sides.len() == 1 && clusters.clone().all(takes_over) && !(is_saved && candidates.iter().any(is_stray));
+    let has_own_backup = candidates.iter().any(|it| it.source.kind() == Kind::Backup && !is_stray(it));
+    let is_settled = sides.len() == 1 && clusters.clone().all(takes_over) && !(has_own_backup && candidates.iter().any(is_stray));
     let action = match kept.has_quorum {
         true if kept.is_serving && is_settled => Action::None,
         true => Action::Keep,
@@ -321,7 +324,8 @@ fn choose(side: &Side, sides: &[Side], candidates: &[Candidate], participants: &
     for other in candidates {
         let is_other_side = sides.iter().any(|it| it.name != side.name && it.head.log_summary == other.log_summary);
         let is_given_up = sides.len() > 1 && (is_other_side || !kept.covers(other));
-        // Keeping the set-aside data clears the warning `writes-set-aside`.
+        // If the kept source is reported set-aside data, its own timeline counts as given up too. That acknowledges the loss, and so
+        // clears the warning `writes-set-aside`.
         decided.push(fork_from(other, kept, is_given_up || (kept.source.is_reported && other.log_summary == kept.log_summary)));
     }
     // The clusters of which only clients are left join too. The other sides' claims and choices are inherited, unless the kept side has
@@ -329,11 +333,12 @@ fn choose(side: &Side, sides: &[Side], candidates: &[Candidate], participants: &
     let inherited = candidates.iter().flat_map(|it| &it.log_summary.forks).filter(|fork| fork.is_claim());
     for fork in clusters.map(|id| Fork::replacing(id, 0, Consent::None)).chain(inherited.copied()) {
         let Fork { cluster_id, timeline, revision, .. } = fork;
-        let is_known = |forks: &[Fork]| forks.iter().any(|it| it.cluster_id == cluster_id && [0, it.timeline].contains(&timeline));
-        let is_present = participants.iter().any(|it| it.cluster_id == cluster_id);
-        let is_new = !is_known(&kept.log_summary.forks);
-        if !is_known(&decided) && (is_present || is_new) {
-            let claim = if is_new { fork.inherited() } else { Fork::replacing(cluster_id, timeline, Consent::None) };
+        let is_listed_in = |forks: &[Fork]| forks.iter().any(|it| it.cluster_id == cluster_id && [0, it.timeline].contains(&timeline));
+        let has_participant = participants.iter().any(|it| it.cluster_id == cluster_id);
+        let is_new_to_kept = !is_listed_in(&kept.log_summary.forks);
+        // Inherit a claim that the kept side lacks. Renew one that it has, without new consent, only if that cluster still has a node.
+        if !is_listed_in(&decided) && (has_participant || is_new_to_kept) {
+            let claim = if is_new_to_kept { fork.inherited() } else { Fork::replacing(cluster_id, timeline, Consent::None) };
             decided.push(Fork { surveyed_revision: revision, ..claim });
         }
     }

@@ -84,6 +84,7 @@ pub(crate) fn meet(own: &LogSummary, other: &LogSummary, meeting: Meeting) -> Ve
     if succeeds(other, own) {
         return meet_successor(own, other);
     }
+    // This cluster was restored, and has not served yet. It is abandoned if a cluster that it took for lost still has a quorum.
     if !own.has_served() && !own.forks.is_empty() {
         return if meeting.has_quorum && must_have_stopped(own, other) { Verdict::Abandon } else { Verdict::Apart };
     }
@@ -122,6 +123,7 @@ fn meet_without_claim(own: &LogSummary, other: &LogSummary, meeting: Meeting) ->
         (true, _) if is_empty(own) && !is_empty(other) && !meeting.has_peer_with_writes => true,
         // Neither can write. The first to have a quorum meets the other again.
         (false, false) => return Verdict::Apart,
+        // Both have a quorum. This one goes on only if it lacks none of the other's data, and is the only one with writes of its own.
         (true, true) => !(has_all && own.last_write.is_some() && other.last_write.is_none()),
         (_, other_has_majority) => other_has_majority,
     };
@@ -182,7 +184,8 @@ pub(crate) fn forks_from<'a>(keeper: &'a LogSummary, other: &'a LogSummary) -> i
 pub(crate) fn loss(keeper: &LogSummary, other: &LogSummary) -> Loss {
     let mut worst = loss_on_timeline(keeper, other);
 
-    // A copy of any part of a timeline includes that timeline's ancestors.
+    // `other` also holds the writes of its ancestors. A keeper with any part of its timeline has those too. A keeper with none of it (no
+    // fork, or only forks at index 0) must be checked against each ancestor.
     if !keeper.shares_timeline(other) && forks_from(keeper, other).all(|fork| fork.index == 0) {
         for &Fork { cluster_id, timeline, term, index, .. } in other.forks.iter().filter(|fork| fork.is_ancestor) {
             let part =
@@ -209,6 +212,7 @@ fn loss_on_timeline(keeper: &LogSummary, other: &LogSummary) -> Loss {
     // In Raft, a log with a later term has all committed entries of the earlier ones. That does not hold after a rollback of the
     // machines, so it is trusted only for entries that may never have been committed.
     let includes_write = |end: LogEnd| match end.term {
+        // The term is unknown, as in a fork from an earlier release.
         0 => write.index <= end.index,
         _ => write.rank() <= end.rank() && write.index.min(other.committed) <= end.index,
     };
@@ -232,8 +236,8 @@ fn loss_on_timeline(keeper: &LogSummary, other: &LogSummary) -> Loss {
     forks_from(keeper, other).map(at_fork).min().unwrap_or(Loss::Unaccepted)
 }
 
-/// Whether a successor was made on the assumption that `other` no longer runs. That does not concern a cluster which was replaced earlier,
-/// or which the operator has seen running, as long as its servers would join.
+/// Whether `successor` may serve only if `other` has stopped. That is never so if an operator has chosen it over `other`. Otherwise it is so
+/// for its parent, and for any other cluster whose servers would not join it.
 fn must_have_stopped(successor: &LogSummary, other: &LogSummary) -> bool {
     let is_parent = successor.forks.iter().find(|fork| fork.is_ancestor).is_some_and(|parent| parent.cluster_id == other.cluster_id);
     let would_join = succeeds(successor, other) && loss(successor, other) != Loss::Unaccepted;

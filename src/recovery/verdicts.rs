@@ -55,9 +55,11 @@ impl Verdicts {
         let is_recent = |write: LogEnd| self.index_at_start.is_some_and(|start| write.index > start);
         log_summary.has_recent_write = self.file.has_recent_write || log_summary.last_write.is_some_and(is_recent);
 
-        // Old servers that return one by one learn of the verdict from each other, and take no write. Their successor can go on.
-        let has_stopped_in_time = !self.file.had_majority && self.file.rivals.iter().any(|it| it.stops_writes && it.succeeds(&log_summary));
-        log_summary.has_majority = self.has_majority && !has_stopped_in_time;
+        // If this cluster stopped its writes for a successor before a majority of it ran again, it has taken no write since. It then reports
+        // no majority, even once its servers have all returned, so that the successor does not stop too.
+        let has_stopped_without_majority =
+            !self.file.had_majority && self.file.rivals.iter().any(|it| it.stops_writes && it.succeeds(&log_summary));
+        log_summary.has_majority = self.has_majority && !has_stopped_without_majority;
 
         if self.is_cut_short {
             let end = LogEnd { index: u64::MAX, ..log_summary.end.unwrap_or_default() };
@@ -103,6 +105,8 @@ impl Verdicts {
         }
 
         let own_voter = |url: &String| self.file.voters.get(url).copied().unwrap_or(0);
+        // An address counts if the rival was met there, or if this cluster has no voter there. If the rival has a majority, every address
+        // counts except this server's own.
         let may_be_at = |(url, id): &(&String, &u64)| {
             **id == rival.member_id || own_voter(url) == 0 || (has_majority && own_voter(url) != self.file.member_id)
         };
@@ -201,8 +205,8 @@ impl Verdicts {
         }
     }
 
-    /// Whether this server was restored by hand, and the restore was abandoned. It does not join the running cluster: it may be a spare
-    /// machine, and another rehearsal in its directory would then count as a rollback.
+    /// Whether this server was restored by hand, and the restore was abandoned. It does not join the running cluster, because it may be a
+    /// spare machine for trial restores. Once it was a member, the next restore in its directory would roll that cluster back.
     pub fn stays_abandoned(&self) -> bool {
         let is_manual = self.file.confirmation.as_ref().is_some_and(|confirmation| confirmation.cause() == Cause::ManualRestore);
         is_manual && !self.file.abandoned.is_empty()

@@ -42,7 +42,8 @@ use crate::util::sync::lock;
 /// stream beyond it is refused (RST_STREAM, REFUSED_STREAM).
 const STREAMS_MAX: u32 = 16_384;
 
-/// A request's headers count like its message up to this size, including [`FIELD_BYTES`] of overhead per field, and as large headers beyond.
+/// Headers up to this size, including [`FIELD_BYTES`] of overhead per field, are charged to the memory for requests, like a message.
+/// Larger headers are charged to the separate limit for headers.
 const SMALL_HEADERS_MAX: usize = 32 << 10;
 const FIELD_BYTES: usize = 72;
 
@@ -105,6 +106,7 @@ struct Http2Connection {
     waiting: Option<Charge>,
     app: App,
     usage: Arc<ConnectionUsage>,
+    /// Estimates the memory of the headers that h2 has buffered, and pauses reading after each batch of frames until it is resumed.
     meter: SharedMeter,
     /// Whether this client has sent large headers, and whether h2 has yielded all received requests.
     has_large_headers: bool,
@@ -256,6 +258,7 @@ impl Http2Connection {
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Ended> {
         // First flush the bytes that a full socket left buffered, because no request is accepted until they are sent.
         self.flush(cx)?;
+        // A shortage may end during the turns, after it has held a request back. That case needs the timer too.
         let was_waiting = self.usage.waits_for_shortage(Payload::Response);
         let ended = self.take_turns(cx);
         if ended.is_pending() {
@@ -356,7 +359,7 @@ impl Http2Connection {
                 progress = true;
                 self.begin(request, cx);
             }
-            // From here on, the calls count their own headers.
+            // Every received request is now a call that counts its own headers, so release the meter's estimate.
             if self.has_large_headers && self.has_accepted_all && self.incoming.is_empty() {
                 lock(&self.meter).accepted();
             }
@@ -382,7 +385,8 @@ impl Http2Connection {
         Poll::Pending
     }
 
-    /// Queues the first GOAWAY, unless that is already done or not yet possible. Returns whether this call has queued it.
+    /// Queues the first GOAWAY, and returns whether this call did so. Does nothing if it is already queued, or while h2 has read only
+    /// part of a frame header; a later turn tries again.
     fn begin_drain(&mut self) -> bool {
         let begins = !self.stopping && lock(&self.meter).begin_drain();
         if begins {

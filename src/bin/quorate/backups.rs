@@ -99,6 +99,7 @@ fn list(dir: PathBuf, key_file: Option<PathBuf>, verify: bool, json: bool) -> Co
     let mut verdicts = listing.backups.iter().map(|backup| &backup.soundness).chain(listing.logs.iter().map(|log| &log.soundness));
     let is_sound = !verdicts.any(|verdict| match verdict {
         Soundness::Damaged(_) | Soundness::Unreadable(_) => true,
+        // An archived file cannot be read until it is retrieved. That is a failure only if `restore --latest` would fail too.
         Soundness::Archived => listing.restorable.is_err(),
         _ => false,
     });

@@ -111,8 +111,9 @@ pub fn restore_with(file: impl AsRef<Path>, config: &EmbedConfig, options: &Rest
         let working = begin_staging(data_dir)?;
         // The server's files and its log get the owner of this directory.
         owner.give(&working);
-        let known = record_file::read(data_dir).ok().flatten().unwrap_or_default().forks;
-        let previous = former_cluster(data_dir).map(|cluster_id| Previous::read(&member, cluster_id, &known));
+        // A client has no server files, so it keeps its cluster's forks in its record.
+        let recorded_forks = record_file::read(data_dir).ok().flatten().unwrap_or_default().forks;
+        let previous = former_cluster(data_dir).map(|cluster_id| Previous::read(&member, cluster_id, &recorded_forks));
         let takeover = if options.rejoin { Takeover::rejoin(previous) } else { Takeover::copy() };
         let mut restored = stage(file.as_ref(), &config, options, RecordFile::default(), &takeover)?;
         owner.give(&working);
@@ -181,7 +182,8 @@ pub(in crate::embed) fn stage(
     if options.rejoin {
         // The source's cluster comes last, where release 0.1.4 looks for it.
         let forks = staged_server(data_dir).verdicts().and_then(|file| file.timeline).unwrap_or_default().forks;
-        // A copy that release 0.1.5 has made gains no claim on its parent by a later recovery.
+        // Release 0.1.5 recorded a copy's fork from its parent as if it were a claim. So only a manual restore adopts every claimed
+        // cluster; any other adopts those that a recovery has decided on.
         let claimed = forks.iter().rev().filter(|fork| fork.is_claim() && (takeover.is_manual() || fork.decision > 0));
         for cluster_id in claimed.map(|fork| fork.cluster_id).chain(lost_clusters(data_dir, &server)?) {
             adopts.retain(|id| *id != cluster_id);
@@ -250,7 +252,8 @@ pub(in crate::embed) fn finish_interrupted(data_dir: &Path) -> Result<()> {
                 install_staged(data_dir)?;
                 tracing::warn!(revision = source.revision, "this node has restored the cluster, and is its first server");
             }
-            // A proposer is the first to accept its proposal. Other nodes may still choose it after this one has accepted another.
+            // Keep the candidate, because this node may have proposed it: a proposer accepts its own proposal first. Other nodes may
+            // still choose it, even if this node has since accepted another.
             (NodeState::Unbound(unbound), Some(_)) if unbound.accepted.is_some() => {}
             // A candidate that cannot be removed is an error, because the node would keep starting over.
             (_, Some(_)) => PARTS.discard(data_dir)?,

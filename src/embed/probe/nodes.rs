@@ -155,7 +155,8 @@ impl PeerTable {
         foreign.map(|(address, cluster)| ForeignCluster { address: address.to_owned(), cluster }).collect()
     }
 
-    /// Whether the cluster can be reached, but at none of these URLs.
+    /// Whether each of `urls` has been polled, and none leads to a node of this cluster; a failed poll counts as such a result. To rule
+    /// out that this node is cut off, the cluster must answer at another address, unless there is no other address to poll.
     fn is_vacant(&self, urls: &[String], cluster: u128, own: &NodeInfo) -> bool {
         let is_vacant = |url: &String| match self.0.get(url).and_then(|entry| entry.answer.as_ref()) {
             Some(Ok(NodeResponse::Present { known, .. })) => known.decision.cluster != cluster,
@@ -327,9 +328,10 @@ impl NodeProber {
             let interval_max = config.replace_after.map(|after| (after / 3).max(ANNOUNCE_INTERVAL_MIN));
             // A client that needs a certificate follows no server, so that it asks all of them.
             let followed = if node.has_fresh_certificate() { table.followed(known, node.me().node) } else { None };
-            let unaware = known.servers.iter().filter(|server| uptime < INTERVAL && node.roster.get(server.node).is_none());
-            let frequent = unaware.map(|server| server.peer_url.clone()).collect();
+            let unreached = known.servers.iter().filter(|server| uptime < INTERVAL && node.roster.get(server.node).is_none());
+            let frequent = unreached.map(|server| server.peer_url.clone()).collect();
 
+            // A server reports its number of nodes only to a node that it has admitted.
             let is_admitted = node.has_fresh_certificate() && table.0.values().any(|entry| entry.nodes > 0);
             let search_backoff =
                 if is_admitted { Duration::ZERO } else { search_backoff(node.driver.records.borrow().of_pools(&node.join).len(), uptime) };
