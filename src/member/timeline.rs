@@ -1,4 +1,5 @@
-//! Gives the cluster's [timeline](crate::raft::timeline) its id, before its first backup.
+//! Gives the cluster's [timeline](crate::raft::timeline) its id, before its first backup. A timeline that an earlier release has named
+//! lacks the voters' peer URLs; proposing its name a second time fills them in.
 //!
 //! # Invariants
 //! - A backup never fails because the id is missing: it may be needed most when the cluster cannot commit.

@@ -10,6 +10,7 @@
 //! ```
 //!
 //! The id is drawn [when it is first needed](crate::member), so members that are restored separately need not agree on a random number.
+//! A timeline also lists the peer URLs of its voters, by which a restore tells a deployment's own backups from those of a copy.
 //!
 //! # Invariants
 //! - The first name that is committed stays until the timeline forks.
