@@ -35,9 +35,9 @@ pub(super) fn command_queue<R>(ctx: &MemberContext) -> Batcher<Command, R> {
     Batcher::new(BatchLimits { queue_bytes: ctx.options.budget.proposal_bytes, ..COMMANDS })
 }
 
-/// Whether cloning or encoding a command would delay Raft.
-pub(super) fn has_many_ops(command: &Command) -> bool {
-    matches!(&command.op, Some(Op::Txn(request)) if txn::has_many_ops(request))
+/// Whether cloning or encoding these commands would delay Raft.
+pub(super) fn has_many_ops(commands: &[Command]) -> bool {
+    txn::has_many_ops(commands.iter().filter_map(|command| if let Some(Op::Txn(request)) = &command.op { Some(request) } else { None }))
 }
 
 pub(super) struct ProposalQueue {
@@ -208,7 +208,7 @@ impl ProposalQueue {
 
             let (commands, callers): (Vec<_>, Vec<_>) = batch.into_iter().unzip();
             let proposal = Proposal::new(commands);
-            if proposal.commands().iter().any(has_many_ops) {
+            if has_many_ops(proposal.commands()) {
                 let shared = proposal.clone();
                 // If this fails, the log encodes the proposal itself.
                 let _ = self.ctx.blocking(move || shared.encoded()).await;

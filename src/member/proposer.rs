@@ -148,7 +148,7 @@ impl Proposer {
         let _call = self.ctx.admission.admit()?;
         let mut backoff = LEADER_BACKOFF;
         while Instant::now() < deadline {
-            let is_long = has_many_ops(&command);
+            let is_long = has_many_ops(std::slice::from_ref(&command));
             let clone = move || (command.clone(), command);
             let attempt;
             (attempt, command) = if is_long { Box::pin(self.ctx.blocking(clone)).await? } else { clone() };
@@ -311,7 +311,7 @@ impl Proposer {
     /// pool.
     pub(super) async fn checked_txn(&self, request: TxnRequest) -> Result<TxnRequest> {
         let max_ops = self.ctx.options.max_txn_ops;
-        let is_long = txn::has_many_ops(&request);
+        let is_long = txn::has_many_ops([&request]);
         let check = move || txn::check_txn(&request, max_ops).map(|()| request);
         Ok(if is_long { Box::pin(self.ctx.blocking(check)).await?? } else { check()? })
     }

@@ -122,8 +122,8 @@ pub(crate) fn check_txn(txn: &TxnRequest, max_ops: usize) -> Result<(), ApplyErr
     own_reads::check(txn)
 }
 
-/// Whether a Txn has so many operations that [`check_txn`] belongs on a thread that may block.
-pub(crate) fn has_many_ops(txn: &TxnRequest) -> bool {
+/// Whether Txns have so many operations in total that a pass over them, such as [`check_txn`], belongs on a thread that may block.
+pub(crate) fn has_many_ops<'a>(txns: impl IntoIterator<Item = &'a TxnRequest>) -> bool {
     fn subtract_ops(left: usize, txn: &TxnRequest) -> Option<usize> {
         let left = left.checked_sub(txn.compare.len() + txn.success.len() + txn.failure.len())?;
         txn.success.iter().chain(&txn.failure).try_fold(left, |left, op| match &op.request {
@@ -132,7 +132,7 @@ pub(crate) fn has_many_ops(txn: &TxnRequest) -> bool {
             _ => Some(left),
         })
     }
-    subtract_ops(INLINE_OPS, txn).is_none()
+    txns.into_iter().try_fold(INLINE_OPS, subtract_ops).is_none()
 }
 
 fn check_ops(txn: &TxnRequest, max_ops: usize, depth: usize) -> Result<(), ApplyError> {
