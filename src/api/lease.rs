@@ -83,22 +83,35 @@ impl Api {
     pub async fn leases(&self, caller: &Caller) -> Result<LeaseLeasesResponse> {
         let header = Some(self.member.header_now());
         self.check_known(caller)?;
-        let ids = lock(&self.member.machine.lessor).leases();
+        let is_admin = self.check_admin(caller).is_ok();
 
-        if self.check_admin(caller).is_err() {
-            let check = |ids: &[i64]| {
-                let auth = self.member.auth();
-                let lessor = lock(&self.member.machine.lessor);
-                ids.iter().try_for_each(|id| auth.check_lease_read(caller, *id, &lessor))
-            };
-            for step in ids.chunks(STEP_LEASES) {
-                check(step)?;
-                if step.len() == STEP_LEASES {
-                    tokio::task::yield_now().await;
-                }
+        // Walk by id, because a renewal between two steps changes the order of the expiries.
+        let mut expiries = Vec::new();
+        let mut next = Some(i64::MIN);
+        while let Some(first) = next {
+            if !expiries.is_empty() {
+                tokio::task::yield_now().await;
             }
+            let auth = self.member.auth();
+            let lessor = lock(&self.member.machine.lessor);
+            let mut rest = lessor.expiries_from(first);
+            for (expiry, id) in rest.by_ref().take(STEP_LEASES) {
+                if !is_admin {
+                    auth.check_lease_read(caller, id, &lessor)?;
+                }
+                expiries.push((expiry, id));
+            }
+            next = rest.next().map(|(_, id)| id);
         }
-        Ok(LeaseLeasesResponse { header, leases: ids.into_iter().map(|id| LeaseStatus { id }).collect() })
+
+        // As in etcd, the leader lists them by expiry.
+        let is_long = expiries.len() > STEP_LEASES;
+        let sort = move || {
+            expiries.sort_unstable();
+            expiries.into_iter().map(|(_, id)| LeaseStatus { id }).collect()
+        };
+        let leases = if is_long { self.member.blocking(sort).await? } else { sort() };
+        Ok(LeaseLeasesResponse { header, leases })
     }
 
     /// For requests that only the leader serves: maps a timeout to `NoLeader` if there is no leader, as in etcd.

@@ -641,17 +641,18 @@ impl Lessor {
         Some(TimeToLive { granted: entry.ttl, remaining, keys })
     }
 
-    /// The ids of all leases. They are sorted by expiry, as in etcd, once the primary has started all clocks, and otherwise by id.
+    /// The leases from the id `first` on, ordered by id, each with its expiry. Only a primary that has started all clocks has expiries.
+    pub fn expiries_from(&self, first: i64) -> impl Iterator<Item = (Option<Duration>, i64)> + '_ {
+        let has_clocks = self.primary && self.promotion.is_none();
+        self.leases.range(first..).map(move |(id, entry)| (entry.clock.filter(|_| has_clocks).map(|clock| clock.expiry), *id))
+    }
+
+    /// The ids of all leases, sorted by their [expiries](Self::expiries_from), and then by id.
+    #[cfg(any(test, feature = "testing"))]
     pub fn leases(&self) -> Vec<i64> {
-        if !self.primary || self.promotion.is_some() {
-            return self.leases.keys().copied().collect();
-        }
-        // Leases in `revoking` expired before all those in `waiting`.
-        let expiry = |id: &i64| self.leases.get(id).and_then(|entry| entry.clock).map(|clock| clock.expiry);
-        let mut ids: Vec<i64> = self.queues.revoking.iter().map(|(_, id)| *id).collect();
-        ids.sort_by_key(|id| (expiry(id), *id));
-        ids.extend(self.queues.waiting.iter().map(|(_, id)| *id));
-        ids
+        let mut expiries: Vec<_> = self.expiries_from(i64::MIN).collect();
+        expiries.sort_unstable();
+        expiries.into_iter().map(|(_, id)| id).collect()
     }
 
     // Invariants, for tests. Each check scans all leases and keys.

@@ -135,6 +135,21 @@ async fn watch_delivers_past_and_new_events_once() {
     assert!(matches!(watcher.next().await, Err(Error::Stopped)));
 }
 
+/// A member lists 4096 leases in one step, and sorts a longer list on another thread.
+#[tokio::test]
+async fn long_list_of_leases_is_whole_and_sorted_by_expiry() {
+    const LEASES: i64 = 4500;
+    let (_dir, server) = start_member(with_client_port).await;
+    let client = server.client();
+    let ids = Vec::from_iter((1..=LEASES).rev());
+    for step in ids.chunks(250) {
+        let grants = step.iter().map(|id| client.lease_grant(*id, 1000 * (LEASES + 1 - id)));
+        futures_util::future::try_join_all(grants).await.unwrap();
+    }
+    assert_eq!(client.leases().await.unwrap(), ids);
+    server.shutdown().await.unwrap();
+}
+
 #[tokio::test]
 #[ignore = "slow"]
 async fn lease_expiry_deletes_its_keys() {
