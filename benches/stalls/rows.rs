@@ -68,6 +68,7 @@ pub enum Group {
     Keys,
     Values,
     Watches,
+    Ranges,
     Leases,
     Users,
     Members,
@@ -82,6 +83,7 @@ impl Group {
             Group::Keys => keys(&site).await,
             Group::Values => values(&site).await,
             Group::Watches => watches(&site).await,
+            Group::Ranges => ranges(&site).await,
             Group::Leases => leases(site).await,
             Group::Users => users(&site).await,
             Group::Members => members(&site).await,
@@ -281,7 +283,11 @@ async fn watches(site: &Site) -> Result<()> {
         Ok(())
     })
     .await?;
+    Ok(())
+}
 
+async fn ranges(site: &Site) -> Result<()> {
+    let count = site.scaled(WATCHES);
     let per_stream = count.div_ceil(WATCH_STREAMS);
     let range = |number: usize| WatchCreateRequest { range_end: format!("l{number}").into(), ..WatchCreateRequest::key("key") };
     let mut streams = Vec::new();
