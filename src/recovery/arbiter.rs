@@ -82,14 +82,20 @@ struct State {
     member: Weak<Member>,
     has_leader: bool,
     /// The voters that were heard running since the server last had a leader.
-    heard: BTreeMap<u64, Instant>,
-    /// See [`Meeting::has_peer_with_writes`].
+    heard: BTreeMap<u64, Contact>,
+    /// Whether any server of this cluster has ever reported a write.
     has_peer_with_writes: bool,
     /// Whether the log summary in the verdicts is that of the stopped server's whole log.
     is_final: bool,
     /// The meeting that has told the server to leave, and whether its final log has confirmed one.
     leaving: Option<(ServerProfile, Meeting)>,
     has_left: bool,
+}
+
+/// The last message of a voter.
+struct Contact {
+    at: Instant,
+    has_read_log: bool,
 }
 
 impl Arbiter {
@@ -117,7 +123,7 @@ impl Arbiter {
         let mut state = lock(&self.state);
         let State { verdicts, member, has_leader, heard, .. } = &mut *state;
         *has_leader = member.upgrade().is_some_and(|member| member.leadership.has_leader());
-        heard.retain(|_, at| !*has_leader && at.elapsed() < VOTER_TIMEOUT);
+        heard.retain(|_, contact| !*has_leader && contact.at.elapsed() < VOTER_TIMEOUT);
 
         let file = &verdicts.file;
         verdicts.running_voters = file.voters.values().copied().filter(|id| *id == file.member_id || heard.contains_key(id)).collect();
@@ -215,8 +221,11 @@ impl Arbiter {
         }
         let other = &other.seen_by(&own);
 
-        let has_peer_with_writes = self.state().has_peer_with_writes;
-        let meeting = Meeting { has_peer_with_writes, ..Meeting::with(other, are_listed_together) };
+        let peer_may_have_writes = {
+            let state = self.state();
+            state.has_peer_with_writes || state.heard.values().any(|contact| !contact.has_read_log)
+        };
+        let meeting = Meeting { peer_may_have_writes, ..Meeting::with(other, are_listed_together) };
         let verdict = {
             let mut state = self.state();
             let verdict = state.verdicts.judge(other, meeting);
@@ -231,14 +240,20 @@ impl Arbiter {
     }
 
     async fn meet_peer(&self, peer: &ServerProfile) {
+        let has_writes = peer.log_summary.as_ref().map(|log_summary| log_summary.last_write.is_some());
         {
             let mut state = self.state();
-            state.has_peer_with_writes |= peer.log_summary.as_ref().is_some_and(|log_summary| log_summary.last_write.is_some());
+            state.has_peer_with_writes |= has_writes == Some(true);
             if peer.is_running && state.verdicts.file.voters.values().any(|id| *id == peer.member_id) {
-                state.heard.insert(peer.member_id, Instant::now());
+                state.heard.insert(peer.member_id, Contact { at: Instant::now(), has_read_log: has_writes.is_some() });
             } else {
                 state.heard.remove(&peer.member_id);
             }
+        }
+
+        // A peer without writes has to learn whether the whole cluster has none, and a server that starts has not read its log yet.
+        if has_writes == Some(false) && self.state().verdicts.log.is_none() {
+            self.refresh().await;
         }
 
         if !peer.rivals.is_empty() {

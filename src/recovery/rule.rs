@@ -63,8 +63,8 @@ pub(crate) struct Meeting {
     pub has_quorum: bool,
     /// Each of the two servers lists the other.
     pub are_listed_together: bool,
-    /// Another server of this cluster has a write, which this server's log may still lack.
-    pub has_peer_with_writes: bool,
+    /// Another server of this cluster has a write that this server's log may still lack, or has not read its own log yet.
+    pub peer_may_have_writes: bool,
 }
 
 impl Meeting {
@@ -120,7 +120,7 @@ fn meet_without_claim(own: &LogSummary, other: &LogSummary, meeting: Meeting) ->
     let stops_writes = match (own.has_majority, other.has_majority) {
         _ if is_empty(other) && !is_empty(own) => false,
         // One log may lag. Only a majority shows that the cluster has no write.
-        (true, _) if is_empty(own) && !is_empty(other) && !meeting.has_peer_with_writes => true,
+        (true, _) if is_empty(own) && !is_empty(other) && !meeting.peer_may_have_writes => true,
         // Neither can write. The first to have a quorum meets the other again.
         (false, false) => return Verdict::Apart,
         // Both have a quorum. This one goes on only if it lacks none of the other's data, and is the only one with writes of its own.

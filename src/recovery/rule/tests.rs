@@ -164,7 +164,7 @@ fn server_that_has_missed_the_first_write_does_not_stop_its_cluster() {
     assert_eq!(meet(&lagging, &stale, listed), Verdict::Apart);
 
     lagging.has_majority = true;
-    assert_eq!(meet(&lagging, &stale, Meeting { has_peer_with_writes: true, ..listed }), Verdict::Diverged { stops_writes: false });
+    assert_eq!(meet(&lagging, &stale, Meeting { peer_may_have_writes: true, ..listed }), Verdict::Diverged { stops_writes: false });
 }
 
 #[test]
