@@ -116,7 +116,6 @@ fn meet_without_claim(own: &LogSummary, other: &LogSummary, meeting: Meeting) ->
         return Verdict::Apart;
     }
 
-    let is_empty = |log_summary: &LogSummary| log_summary.last_write.is_none() && log_summary.forks.is_empty();
     let stops_writes = match (own.has_majority, other.has_majority) {
         _ if is_empty(other) && !is_empty(own) => false,
         // One log may lag. Only a majority shows that the cluster has no write.
@@ -128,6 +127,11 @@ fn meet_without_claim(own: &LogSummary, other: &LogSummary, meeting: Meeting) ->
         (_, other_has_majority) => other_has_majority,
     };
     if has_all && !stops_writes { Verdict::Prevail } else { Verdict::Diverged { stops_writes } }
+}
+
+/// Whether a cluster has started empty, and this log has no write.
+pub(super) fn is_empty(log_summary: &LogSummary) -> bool {
+    log_summary.last_write.is_none() && log_summary.forks.is_empty()
 }
 
 /// The successor from which `own` has diverged, among the `ends` of the timelines that go on in the backup store.

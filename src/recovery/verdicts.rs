@@ -260,6 +260,10 @@ impl ServerProfile {
             Some((own, theirs)) if rule::succeeds(own, theirs) => {
                 "This cluster, the new side, was restored or recovered to replace that one"
             }
+            Some((own, theirs)) if rival.stops_writes && rule::is_empty(own) && !rule::is_empty(theirs) => {
+                "This cluster started empty, and a recovery replaces it with that one's data. To keep it instead, stop that cluster's \
+                 servers, move their data directories away, and start them again"
+            }
             _ => "Both clusters belong to this deployment, and neither was meant to replace the other",
         };
         let effect = if rival.stops_writes {

@@ -91,6 +91,13 @@ fn reason_tells_the_reader_which_side_this_is() {
 }
 
 #[test]
+fn reason_of_an_empty_cluster_says_how_to_keep_it() {
+    let mut empty = server(&Replica::bootstrap(2), "a", 20, true);
+    empty.judge(&server(&with_write(1), "c", 10, false).profile(), LISTED);
+    assert!(empty.profile().divergence().unwrap().reason.contains("To keep it instead"));
+}
+
+#[test]
 fn verdict_that_release_0_1_5_has_stored_is_settled_by_a_choice() {
     let rival = Rival { name: "c".into(), log_summary: Some(with_write(2).log_summary), stops_writes: true, ..Rival::default() };
     let mut own = server(&with_write(1), "a", 10, true);

@@ -70,8 +70,9 @@ impl Published {
             "different-clusters",
             format!("{} belongs to another cluster", self.name),
             format!("It is in cluster {theirs}, and {} is in {ours}. They do not share their writes.", basis.name),
-            "Check the addresses. If one cluster has replaced the other, stop the members of the old one, and keep their directories. \
-             Do not force or restore another cluster.",
+            "Check the addresses. If both clusters are of this deployment, stop neither: `quorate cluster recover` or `quorate node \
+             recover` compares them, and shows which one has all writes. Otherwise keep all directories, and stop only the members of \
+             a cluster that you know to be obsolete. Do not force or restore another cluster.",
         ))
     }
 }
