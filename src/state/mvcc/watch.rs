@@ -93,7 +93,7 @@ pub(crate) struct WatchLimits {
     pub catch_up_records: usize,
     pub catch_up_bytes: usize,
     /// Maximum number of events that one step collects for all groups of watches together. Beyond this limit, or beyond `queue_bytes` of
-    /// events, only one of the matching groups finishes the current revision; the other groups defer that revision, and all later
+    /// events, only some of the matching groups finish the current revision; the other groups defer that revision, and all later
     /// revisions, to the next step.
     pub catch_up_events: usize,
     /// Maximum number of index entries that one step visits to find its records. A step whose ranges have more keys scans the history.

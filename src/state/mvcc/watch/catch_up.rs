@@ -104,6 +104,14 @@ pub(super) struct GroupHistory<T> {
     pub(super) cut: Option<i64>,
 }
 
+impl GroupHistory<(i64, Vec<Event>)> {
+    /// Leaves a revision and all later ones to the next step. Returns the events of that revision that were already collected.
+    fn defer(&mut self, revision: i64) -> Vec<Event> {
+        self.cut = Some(revision);
+        self.batches.pop_if(|(begun, _)| *begun == revision).map(|(_, events)| events).unwrap_or_default()
+    }
+}
+
 impl CatchUpStep {
     pub(super) fn read(self) -> Result<CatchUpResult> {
         let CatchUpStep { store, limits, watches, ranges, watches_behind, nexts, from, upto, mut credit } = self;
@@ -130,8 +138,8 @@ impl CatchUpStep {
         let mut events = 0;
         let mut last = from - 1;
         let mut is_cut = false;
-        // The one group that always gets the complete revision, however large, so that each step makes progress.
-        let mut first = None;
+        // The groups that have events of the current revision. The first gets all of it, however large, so that each step makes progress.
+        let mut served: Vec<usize> = Vec::new();
         let mut visit = |revision: Revision, lazy: &LazyRecord<'_>| -> Result<bool> {
             let main = revision.main;
             if main != last {
@@ -145,7 +153,7 @@ impl CatchUpStep {
                     return Ok(false);
                 }
                 last = main;
-                first = None;
+                served.clear();
             }
 
             let Some(head) = lazy.head()? else { return Ok(true) };
@@ -164,21 +172,25 @@ impl CatchUpStep {
             unwatched += usize::from(matching.is_empty());
             let mut event: Option<Event> = None;
             for &group in &matching {
-                let (Some(group_history), Some((filters, _))) = (histories.get_mut(group), watches_behind.options.get(group)) else {
-                    continue;
-                };
-                if main < group_history.from || group_history.cut.is_some() || !filters.passes(lazy.tombstone) {
+                let GroupHistory { from, cut, batches } = &histories[group];
+                if main < *from || cut.is_some() || !watches_behind.options[group].0.passes(lazy.tombstone) {
                     continue;
                 }
 
-                // A full step ends this group's share before the current revision, because a revision is never delivered in part.
-                let is_full = events >= limits.catch_up_events || matched >= limits.queue_bytes;
-                if is_full && *first.get_or_insert(group) != group {
-                    group_history.cut = Some(main);
-                    group_history.batches.pop_if(|(begun, _)| *begun == main);
+                // A revision is never delivered in part, so a full step defers it for further groups, and makes room by deferring it for half
+                // of those that it serves. Keeping only one would take a step for each group.
+                let is_served = batches.last().is_some_and(|(begun, _)| *begun == main);
+                if (events >= limits.catch_up_events || matched >= limits.queue_bytes) && !served.is_empty() {
+                    let deferred = if is_served { served.split_off(served.len().div_ceil(2)) } else { vec![group] };
+                    for dropped in deferred.into_iter().flat_map(|group| histories[group].defer(main)) {
+                        matched -= dropped.kv.encoded_len();
+                        events -= 1;
+                    }
+                }
+                let group_history = &mut histories[group];
+                if group_history.cut.is_some() {
                     continue;
                 }
-                first.get_or_insert(group);
 
                 let event = match &event {
                     Some(event) => event,
@@ -198,7 +210,10 @@ impl CatchUpStep {
                 events += 1;
                 match group_history.batches.last_mut() {
                     Some((begun, events)) if *begun == main => events.push(event.clone()),
-                    _ => group_history.batches.push((main, vec![event.clone()])),
+                    _ => {
+                        group_history.batches.push((main, vec![event.clone()]));
+                        served.push(group);
+                    }
                 }
             }
             Ok(true)

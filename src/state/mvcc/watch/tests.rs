@@ -284,6 +284,21 @@ fn step_is_bounded_with_overlapping_ranges() {
     assert_eq!(drain(&mut session), expected.collect());
 }
 
+#[test]
+fn full_step_serves_as_many_overlapping_ranges_as_fit() {
+    const KEYS: usize = 10;
+    const RANGES: usize = 100;
+    let (_, store, hub) = furnished(WatchLimits { catch_up_events: 40 * KEYS, ..LIMITS });
+    put(&store, &hub, (0..KEYS).map(|number| format!("k{number}")), &Bytes::new());
+    let mut session = Session::new(hub.clone(), store.clone());
+    (0..RANGES).for_each(|number| session.create(&from(2, watch("k".to_owned(), &format!("l{number}")))));
+
+    let found = session.next_step().unwrap().read().unwrap();
+    let served = found.histories.iter().filter(|history| history.cut.is_none()).count();
+    assert!((20..=40).contains(&served) && found.events == served * KEYS, "{served} ranges have {} events", found.events);
+    assert_eq!(drain(&mut session), (0..RANGES).map(|id| (id as i64, KEYS)).collect());
+}
+
 /// A session with memory for two watches of [`create_long`].
 fn session_for_two_long_watches() -> (Session, Arc<ClientMemory>) {
     let (_, store, hub) = furnished(LIMITS);
