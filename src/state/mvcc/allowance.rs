@@ -41,6 +41,11 @@ impl Allowance {
         Allowance(Some(Arc::new(Limit { left: STEP_WORK.into(), has_turn: false.into(), is_canceled: false.into() })))
     }
 
+    /// An allowance that only a cancellation ends.
+    pub fn until_canceled() -> Allowance {
+        Allowance(Some(Arc::new(Limit { left: usize::MAX.into(), has_turn: true.into(), is_canceled: false.into() })))
+    }
+
     /// Allows another step, for which the read has waited its turn.
     pub fn begin_turn(&self) {
         if let Some(limit) = &self.0 {

@@ -13,6 +13,7 @@ use super::queue::EventQueue;
 use super::{EventFilter, WatchLimits};
 use crate::error::{Error, Result};
 use crate::proto::{EncodedKv, leading_key};
+use crate::state::mvcc::allowance::Allowance;
 use crate::state::mvcc::intervals::Intervals;
 use crate::state::mvcc::{Event, KeyRange, Store, deleted};
 use crate::storage::Revision;
@@ -78,6 +79,8 @@ pub(super) struct CatchUpStep {
     pub(super) from: i64,
     pub(super) upto: i64,
     pub(super) credit: Credit,
+    /// Canceled when the session is dropped, because a step of one large revision takes long.
+    pub(super) allowance: Allowance,
 }
 
 /// The events that a step has read.
@@ -114,7 +117,7 @@ impl GroupHistory<(i64, Vec<Event>)> {
 
 impl CatchUpStep {
     pub(super) fn read(self) -> Result<CatchUpResult> {
-        let CatchUpStep { store, limits, watches, ranges, watches_behind, nexts, from, upto, mut credit } = self;
+        let CatchUpStep { store, limits, watches, ranges, watches_behind, nexts, from, upto, mut credit, allowance } = self;
         let watches_behind = watches_behind.unwrap_or_else(|| Arc::new(BehindWatches::new(watches, ranges)));
 
         // Each group is read from the position of its watch that is furthest behind.
@@ -156,6 +159,7 @@ impl CatchUpStep {
                 served.clear();
             }
 
+            allowance.charge(1)?;
             let Some(head) = lazy.head()? else { return Ok(true) };
             records += 1;
             read += head.len();
@@ -248,6 +252,9 @@ impl CatchUpStep {
                     break;
                 }
                 let batch = Batch::new(main, events);
+                if prev_kv {
+                    batch.prepare(&store, &allowance)?;
+                }
                 group_bytes += batch.body(prev_kv, &store)?.bytes.len();
                 encoded.batches.push(batch);
             }

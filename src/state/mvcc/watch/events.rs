@@ -93,6 +93,11 @@ impl Batch {
         Ok(())
     }
 
+    /// The size of the events with their previous pairs, if those have been read.
+    pub(super) fn prepared_bytes(&self) -> Option<usize> {
+        self.with_prev.get().map(|body| body.bytes.len())
+    }
+
     /// The encoded events, cached after the first call.
     pub(super) fn body(&self, prev_kv: bool, store: &Store) -> Result<&EncodedEvents> {
         let cell = if prev_kv { &self.with_prev } else { &self.plain };

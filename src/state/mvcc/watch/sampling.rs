@@ -5,9 +5,7 @@ use std::ops::Bound;
 use std::sync::Arc;
 use std::time::Instant;
 
-use prost::Message;
-
-use super::events::Batch;
+use super::events::{BATCH_OVERHEAD, Batch};
 use super::hub::WatchHub;
 use super::queue::EventQueue;
 use crate::proto::diagnostics::Load;
@@ -30,12 +28,12 @@ pub(super) fn start_timer(sampler: Option<&Sampler>) -> Option<Instant> {
     sampler.is_some_and(Sampler::is_on).then(Instant::now)
 }
 
-/// The load of sending events. It excludes their previous pairs, which have not been read yet.
-pub(super) fn load_of(batches: &[Arc<Batch>]) -> Load {
+/// The load of sending events. It includes their previous pairs only if those have already been read.
+pub(super) fn load_of(batches: &[Arc<Batch>], prev_kv: bool) -> Load {
     let mut load = Load::default();
-    for event in batches.iter().flat_map(|batch| &batch.events) {
-        load.events += 1;
-        load.sent_bytes += event.kv.encoded_len() as u64;
+    for batch in batches {
+        load.events += batch.events.len() as u64;
+        load.sent_bytes += batch.prepared_bytes().filter(|_| prev_kv).unwrap_or(batch.cost - BATCH_OVERHEAD) as u64;
     }
     load
 }

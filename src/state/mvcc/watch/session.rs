@@ -23,6 +23,7 @@ use crate::error::{ApplyError, Result};
 use crate::proto::diagnostics::Load;
 use crate::proto::etcdserverpb::WatchCreateRequest;
 use crate::proto::etcdserverpb::watch_create_request::FilterType;
+use crate::state::mvcc::allowance::Allowance;
 use crate::state::mvcc::{INLINE_OPS, KeyRange, STEP_KEYS, Store};
 use crate::telemetry::sampler::{ClientId, Sampler};
 use crate::util::environment;
@@ -71,6 +72,8 @@ pub(crate) struct Session {
     executor: Option<StepExecutor>,
     /// The step in flight on another thread. Its watches stay behind until the result arrives.
     step: Option<PendingResult>,
+    /// Ends that step if the session is dropped.
+    allowance: Allowance,
     /// The watches of the last step, cached because the next step usually has the same watches.
     watches_behind: Option<Arc<BehindWatches>>,
     /// The number of revisions that the last step read; `None` if the step reached the newest revision.
@@ -110,6 +113,11 @@ pub(crate) struct Session {
 
 impl Drop for Session {
     fn drop(&mut self) {
+        self.allowance.cancel();
+        if let Some(began) = self.step_began.take() {
+            let first_behind = lock(&self.queue.state).behind.keys().next().copied();
+            self.sample_time(first_behind.unwrap_or(NO_WATCH), began, 0);
+        }
         self.answers.clear();
         self.free_delivered();
 
@@ -167,6 +175,7 @@ impl Session {
             created: 0,
             executor: None,
             step: None,
+            allowance: Allowance::until_canceled(),
             watches_behind: None,
             last_step_revisions: None,
             missed_sync_at: None,
@@ -515,7 +524,7 @@ impl Session {
     fn sample_encoding(&mut self) {
         let Some((began, answer)) = self.encoding_began.take().zip(self.answers.front()) else { return };
         let bytes: usize = answer.bodies(&self.store).iter().flatten().map(Bytes::len).sum();
-        let prev_bytes = (bytes as u64).saturating_sub(sampling::load_of(&answer.batches).sent_bytes);
+        let prev_bytes = (bytes as u64).saturating_sub(sampling::load_of(&answer.batches, false).sent_bytes);
         self.sample_time(answer.watch_id, began, prev_bytes);
     }
 
@@ -530,7 +539,7 @@ impl Session {
         let Some(watcher) = self.watchers.get_mut(&id) else { return };
         watcher.busy = true;
         self.hub.counters.events.add(batches.iter().map(|batch| batch.events.len() as u64).sum());
-        sampling::record(self.sampler.as_deref(), &self.queue, watcher.range.start(), || sampling::load_of(&batches));
+        sampling::record(self.sampler.as_deref(), &self.queue, watcher.range.start(), || sampling::load_of(&batches, watcher.prev_kv));
 
         self.answers.push_back(WatchAnswer {
             revision: revision.max(batches.last().map_or(0, |batch| batch.revision)),
@@ -629,7 +638,18 @@ impl Session {
         limits.catch_up_bytes = limits.catch_up_bytes.saturating_mul(scale);
         limits.response_bytes = limits.response_bytes.saturating_mul(scale).min(limits.queue_bytes.max(limits.response_bytes));
         let upto = self.store.revision();
-        Some(CatchUpStep { store: self.store.clone(), limits, watches, ranges, watches_behind, nexts, from, upto, credit: self.credit })
+        Some(CatchUpStep {
+            store: self.store.clone(),
+            limits,
+            watches,
+            ranges,
+            watches_behind,
+            nexts,
+            from,
+            upto,
+            credit: self.credit,
+            allowance: self.allowance.clone(),
+        })
     }
 
     /// Delivers the result of a step.

@@ -9,7 +9,7 @@ use prost::Message;
 
 use super::events::Batch;
 use super::hub::COMMIT_QUEUES;
-use super::{LIMITS, PendingStep, Session, WatchHub, WatchLimits};
+use super::{LIMITS, PendingStep, Session, WatchHub, WatchLimits, sampling};
 use crate::error::Error;
 use crate::proto::etcdserverpb::WatchCreateRequest;
 use crate::state::mvcc::model::both::poll;
@@ -536,4 +536,29 @@ fn many_events_are_freed_by_a_task_and_few_at_once() {
         assert!(poll(&mut session).is_none());
         assert_eq!((lock(&tasks).len(), batch.strong_count()), (expected_tasks, expected_tasks));
     }
+}
+
+#[test]
+fn step_of_a_dropped_session_ends() {
+    let (_backend, store, hub) = furnished(LIMITS);
+    put(&store, &hub, ["key".to_owned()], &Bytes::new());
+    let mut session = Session::new(hub, store);
+    session.create(&from(1, watch("key".to_owned(), "")));
+    assert!(session.next_step().unwrap().read().is_ok());
+
+    let step = session.next_step().unwrap();
+    drop(session);
+    assert!(matches!(step.read(), Err(Error::Stopped)));
+}
+
+#[test]
+fn load_of_a_replay_includes_its_previous_pairs() {
+    let (_backend, store, hub) = furnished(LIMITS);
+    let first = put_and_delete(&store, &hub, &[1000]);
+    let mut session = Session::new(hub, store);
+    session.create(&WatchCreateRequest { prev_kv: true, ..from(first, watch("k".to_owned(), "l")) });
+
+    let found = session.next_step().unwrap().read().unwrap();
+    let sent_bytes = |prev_kv| sampling::load_of(&found.histories[0].batches, prev_kv).sent_bytes;
+    assert!(sent_bytes(true) > 1000 && sent_bytes(false) < 100);
 }
