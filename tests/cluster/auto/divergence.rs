@@ -306,6 +306,27 @@ async fn stale_disk_does_not_stop_a_majority_that_starts_with_it() {
 
 #[tokio::test]
 #[ignore = "slow"]
+async fn stale_disk_does_not_stop_a_majority_of_which_one_has_missed_the_first_write() {
+    let mut cluster = cluster(3);
+    start_with_key(&mut cluster).await;
+    put(&cluster[2], "of the trial").await;
+    cluster.iter_mut().for_each(Member::kill);
+    fs::rename(cluster[2].data_dir(), cluster[2].data_dir().with_extension("late")).unwrap();
+    cluster[..2].iter().for_each(|member| fs::remove_dir_all(member.data_dir()).unwrap());
+    cluster.iter_mut().for_each(Member::spawn);
+    until_ready(&cluster).await;
+
+    cluster[1].kill();
+    put(&cluster[0], "first").await;
+    cluster[0].kill();
+    restart_with_late_disks(&mut cluster[2..]);
+    cluster[..2].iter_mut().for_each(Member::spawn);
+    assert_fenced(&cluster[2..]).await;
+    put(&cluster[1], "kept").await;
+}
+
+#[tokio::test]
+#[ignore = "slow"]
 async fn copy_at_other_urls_waits_until_it_is_recovered() {
     let mut production = cluster(2);
     let mut staging = cluster(2);
