@@ -49,6 +49,7 @@ pub(crate) mod log;
 #[cfg(feature = "cli")]
 pub mod log_dump;
 pub(crate) mod log_summary;
+mod long_entry_times;
 #[cfg(test)]
 mod long_read_tests;
 pub(crate) mod machine;

@@ -30,6 +30,7 @@ use crate::util::log_limiter::LogLimiter;
 use crate::util::sync::{lock, read, write};
 
 use super::alarms::Alarms;
+use super::long_entry_times::LongEntryTimes;
 use super::members::Members;
 use super::{LogId, SnapshotMeta, StoredMembership, log_id_from_proto, stored_membership_from_proto, stored_membership_to_proto};
 
@@ -58,6 +59,7 @@ pub(crate) struct StateMachine {
     pub lessor: Mutex<Lessor>,
     /// Set while the lessor's lists of keys reflect only a part of a long write. Read it with the lessor locked.
     pub are_keys_moving: AtomicBool,
+    pub long_entry_times: Mutex<LongEntryTimes>,
     /// Notified whenever a lease is granted, because the new lease may expire before all other leases.
     pub leases_changed: Notify,
     pub counters: Arc<Counters>,
@@ -162,6 +164,7 @@ impl StateMachine {
             hub,
             lessor: Mutex::new(lessor),
             are_keys_moving: AtomicBool::new(false),
+            long_entry_times: Mutex::default(),
             leases_changed: Notify::new(),
             counters,
             alarms: Mutex::new(alarms),

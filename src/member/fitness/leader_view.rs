@@ -44,6 +44,8 @@ impl Fitness {
         let failures = reports()
             .chain([(id, own.clone())])
             .flat_map(|(voter, report)| report.failed_leaders.into_iter().map(move |failed| (voter, failed)));
+        // A quicker entry causes no lag, and a slower one may hang on this member's disk.
+        let long_entry_durations = self.ctx.options.election_timeout..2 * self.ctx.request_timeout();
         LeaderView {
             has_other_quorum: reports().any(|(_, report)| {
                 is_quorum(&report.reaches.into_iter().filter(|voter| *voter != id).collect(), membership.get_joint_config())
@@ -56,6 +58,7 @@ impl Fitness {
             can_commit,
             log_wait: log.current(),
             state_wait: state.current(),
+            has_long_entry: lock(&self.ctx.machine.long_entry_times).is_busy(self.ctx.machine.now(), long_entry_durations),
             condition: own,
             followers,
             voter_sets: membership.get_joint_config().clone(),

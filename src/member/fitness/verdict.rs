@@ -38,6 +38,8 @@ pub(in crate::member) struct LeaderView {
     /// How long the leader has been waiting for its log disk and its state disk, respectively.
     pub log_wait: Duration,
     pub state_wait: Duration,
+    /// Whether the leader is busy with a long entry, which costs its followers as much.
+    pub has_long_entry: bool,
     pub condition: Condition,
     pub followers: Vec<Follower>,
     /// The other voters that this leader currently fails to serve.
@@ -110,7 +112,7 @@ impl LeaderView {
             Problem::LogStalled => is_faster(follower.condition.log_delay_ms, self.log_wait) && self.can_replace(follower),
             Problem::StateStalled => self.has_faster_state_disk(follower),
             Problem::DiskFull => self.can_replace(follower) && !environment::has_fault(Fault::NoHandoverOnFullDisk),
-            Problem::ApplyBacklog => self.can_replace(follower),
+            Problem::ApplyBacklog => !self.has_long_entry && self.can_replace(follower),
             // This member still stores entries, so it counts towards the transferee's quorum.
             Problem::Damaged => can_lead(&follower.condition, None, &self.voter_sets),
             // This member must not lead, so any follower that may lead is an improvement.
@@ -150,7 +152,7 @@ impl LeaderView {
     }
 
     fn has_faster_state_disk(&self, follower: &Follower) -> bool {
-        is_faster(follower.condition.state_delay_ms, self.state_wait) && self.can_replace(follower)
+        !self.has_long_entry && is_faster(follower.condition.state_delay_ms, self.state_wait) && self.can_replace(follower)
     }
 
     /// Whether a follower is fit, keeps up, and reaches a quorum of fit voters. The follower's report may predate this leader's problem, so
@@ -197,6 +199,7 @@ mod tests {
             has_other_quorum: false,
             log_wait: Duration::ZERO,
             state_wait: Duration::ZERO,
+            has_long_entry: false,
             condition: condition(problem, reaches),
             followers: [2, 3].map(|id| Follower { id, matched: id, condition: condition(Problem::None, &[1, 2, 3]) }).into(),
             unserved: BTreeSet::new(),
@@ -221,6 +224,15 @@ mod tests {
         // Neither the leader nor the follower reaches the third member.
         cut.followers[0].condition.reaches = vec![1, 2];
         assert_eq!(cut.verdict(), None);
+    }
+
+    #[test]
+    fn leader_that_lags_because_of_a_long_entry_stays() {
+        for problem in [Problem::ApplyBacklog, Problem::StateStalled] {
+            let lagging = LeaderView { state_wait: Duration::from_secs(4), ..view(problem, &[1, 2, 3]) };
+            assert_eq!(transferee(&lagging), Some(3));
+            assert_eq!(LeaderView { has_long_entry: true, ..lagging }.verdict(), None);
+        }
     }
 
     fn failing(unserved: &[u64], failures: &[(u64, u64)]) -> LeaderView {

@@ -135,7 +135,10 @@ impl StateMachine {
                 machine.apply(command, term, tally, if short_ops.is_none() { Some(&pause) } else { None })
             })
         };
-        let outcomes = on_blocking_thread(apply).await?;
+        lock(&self.long_entry_times).begin(began);
+        let outcomes = on_blocking_thread(apply).await;
+        lock(&self.long_entry_times).end(self.now());
+        let outcomes = outcomes?;
 
         self.commit(entry.log_id, commands_of(entry).len(), began);
         Ok(outcomes)
