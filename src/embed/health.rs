@@ -242,7 +242,8 @@ impl Report {
         NodeNotes { clients: self.facts().node.upgrade().map(|node| warnings::clients(&node)), ..self.notes() }
     }
 
-    /// The readiness of the node's server. A node that has a mirror, or can write, is ready regardless.
+    /// The readiness for a service manager; `/readyz` does not use it. A client is always ready. A server's node is ready if its server is,
+    /// if it has a mirror, or if it can write through other servers.
     pub fn readiness(&self) -> Readiness {
         let NodeFacts { checks, mirror, server_failure, .. } = self.facts();
         let server = match checks {

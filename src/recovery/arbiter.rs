@@ -145,6 +145,7 @@ impl Arbiter {
         state.verdicts.index_at_start.get_or_insert(member.wal().log_state().last.map_or(0, |last| last.index));
         drop(state);
 
+        // Tells the member that it has an arbiter. Until this call, its requests for a check of the backup store are ignored.
         member.controls().complete_store_check();
         self.apply();
     }

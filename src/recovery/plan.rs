@@ -333,6 +333,7 @@ fn choose(side: &Side, sides: &[Side], candidates: &[Candidate], participants: &
     let inherited = candidates.iter().flat_map(|it| &it.log_summary.forks).filter(|fork| fork.is_claim());
     for fork in clusters.map(|id| Fork::replacing(id, 0, Consent::None)).chain(inherited.copied()) {
         let Fork { cluster_id, timeline, revision, .. } = fork;
+        // Timeline 0 stands for any timeline of the cluster, so for such a claim any fork from that cluster counts as listing it.
         let is_listed_in = |forks: &[Fork]| forks.iter().any(|it| it.cluster_id == cluster_id && [0, it.timeline].contains(&timeline));
         let has_participant = participants.iter().any(|it| it.cluster_id == cluster_id);
         let is_new_to_kept = !is_listed_in(&kept.log_summary.forks);
@@ -359,10 +360,13 @@ fn choose(side: &Side, sides: &[Side], candidates: &[Candidate], participants: &
 /// Records that `kept` takes the place of `other`.
 fn fork_from(other: &Candidate, kept: &Candidate, is_given_up: bool) -> Fork {
     let LogSummary { cluster_id, timeline, end, revision, .. } = other.log_summary;
-    // Up to its end the other copy is known to have no write of its own. A later write is not covered by this decision.
+    // If `kept` has all writes of `other`, the fork is at the end of `other`, so that only a later write counts as missing. Otherwise it
+    // is at entry 0, which vouches for none of its writes.
     let is_redundant = rule::loss(&kept.log_summary, &other.log_summary) == Loss::None;
     let LogEnd { term, index } = if is_redundant { end.unwrap_or_default() } else { LogEnd::default() };
     let consent = if is_given_up { Consent::All } else { Consent::None };
+    // The decision overrides the other timeline's backups up to `surveyed_revision`. A stopped server may report revision 0, but even an
+    // empty store is at revision 1.
     Fork { term, index, surveyed_revision: revision.max(1), ..Fork::replacing(cluster_id, timeline, consent) }
 }
 

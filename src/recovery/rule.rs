@@ -136,12 +136,14 @@ pub(super) fn is_empty(log_summary: &LogSummary) -> bool {
 
 /// The successor from which `own` has diverged, among the `ends` of the timelines that go on in the backup store.
 pub(crate) fn successor_in_store<'a>(own: &LogSummary, ends: &'a [LogSummary]) -> Option<&'a LogSummary> {
-    // This cluster has saved writes after its successor was made, so that one was a rehearsal, or a warning reports both.
+    // `ends` omits the timelines that a successor has replaced. If this cluster is still listed, it has saved writes after its successor
+    // was made. Then the successor was a rehearsal, or both are running and a warning reports that. Neither case stops this cluster.
     if ends.iter().any(|end| end.cluster_id == own.cluster_id) {
         return None;
     }
 
-    // A server that lags gets the rest of its own timeline from its peers.
+    // A successor counts only if it has a write that this cluster lacks, so this cluster is the keeper in `loss`. Its log is taken as
+    // complete, because a server that lags gets the rest of its own timeline from its peers.
     let whole = LogSummary { end: Some(LogEnd { term: u64::MAX, index: u64::MAX }), ..own.clone() };
     let is_successor = |end: &&LogSummary| succeeds(end, own) && forks_from(end, own).any(Fork::is_claim);
     ends.iter().filter(is_successor).find(|end| loss(&whole, end) != Loss::None)
@@ -160,6 +162,8 @@ pub(crate) fn running_predecessor(staged: &LogSummary, others: &[ServerProfile])
 /// Whether `later` takes the place of `earlier`. If each has a fork from the other, the operator's last decision counts.
 pub(crate) fn succeeds(later: &LogSummary, earlier: &LogSummary) -> bool {
     let decision = |of: &LogSummary, about: &LogSummary| {
+        // A claim on another cluster covers all its timelines. Two timelines can also share a cluster id; then the fork must name the
+        // other's timeline exactly, or a cluster with a fork from its own past would claim every timeline with its id.
         let applies =
             |fork: &&Fork| fork.cluster_id == about.cluster_id && (of.cluster_id != about.cluster_id || fork.timeline == about.timeline);
         of.forks.iter().filter(|fork| fork.is_claim()).filter(applies).map(|fork| fork.decision).max()

@@ -181,7 +181,8 @@ impl Verdicts {
             self.file.had_majority = false;
         }
 
-        // An earlier release may have served the cluster, without asking.
+        // The confirmation and the abandonment only guard a restored cluster's first start, so both are obsolete once it has served. Even
+        // an abandoned cluster may have served, if it was started by an earlier release, which ignores this file.
         if self.log.as_ref().is_some_and(LogSummary::has_served) {
             self.file.confirmation = None;
             self.file.abandoned.clear();

@@ -108,8 +108,10 @@ struct Http2Connection {
     usage: Arc<ConnectionUsage>,
     /// Estimates the memory of the headers that h2 has buffered, and pauses reading after each batch of frames until it is resumed.
     meter: SharedMeter,
-    /// Whether this client has sent large headers, and whether h2 has yielded all received requests.
+    /// Whether the meter has ever counted a header block of this client, which it does above 1 KiB on the wire. Until then, calls are not
+    /// charged for their headers. From then on, [`SMALL_HEADERS_MAX`] decides which limit they are charged to.
     has_large_headers: bool,
+    /// Whether h2 has yielded all received requests.
     has_accepted_all: bool,
     is_tls: bool,
     keepalive: Option<Keepalive>,
