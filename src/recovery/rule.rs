@@ -244,8 +244,8 @@ fn loss_on_timeline(keeper: &LogSummary, other: &LogSummary) -> Loss {
     forks_from(keeper, other).map(at_fork).min().unwrap_or(Loss::Unaccepted)
 }
 
-/// Whether `successor` may serve only if `other` has stopped. That is never so if an operator has chosen it over `other`. Otherwise it is so
-/// for its parent, and for any other cluster whose servers would not join it.
+/// Whether `successor` may serve only if `other` has stopped. That is never so if an operator has chosen it over `other`. Otherwise it is
+/// so for its parent, and for any other cluster whose servers would not join it.
 fn must_have_stopped(successor: &LogSummary, other: &LogSummary) -> bool {
     let is_parent = successor.forks.iter().find(|fork| fork.is_ancestor).is_some_and(|parent| parent.cluster_id == other.cluster_id);
     let would_join = succeeds(successor, other) && loss(successor, other) != Loss::Unaccepted;

@@ -55,8 +55,8 @@ impl Verdicts {
         let is_recent = |write: LogEnd| self.index_at_start.is_some_and(|start| write.index > start);
         log_summary.has_recent_write = self.file.has_recent_write || log_summary.last_write.is_some_and(is_recent);
 
-        // If this cluster stopped its writes for a successor before a majority of it ran again, it has taken no write since. It then reports
-        // no majority, even once its servers have all returned, so that the successor does not stop too.
+        // If this cluster stopped its writes for a successor before a majority of it ran again, it has taken no write since. It then
+        // reports no majority, even once its servers have all returned, so that the successor does not stop too.
         let has_stopped_without_majority =
             !self.file.had_majority && self.file.rivals.iter().any(|it| it.stops_writes && it.succeeds(&log_summary));
         log_summary.has_majority = self.has_majority && !has_stopped_without_majority;

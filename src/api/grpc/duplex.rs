@@ -44,8 +44,8 @@ pub(crate) struct OpenedStream<M> {
 
 /// The responses of a stream.
 pub(crate) trait Replies: Send + 'static {
-    /// Appends the next response to `out`, after [`begin_message`]. Returns the rest of the response, if that is too large to copy. The status
-    /// that ends the stream is returned as an error, even if it is OK.
+    /// Appends the next response to `out`, after [`begin_message`]. Returns the rest of the response, if that is too large to copy. The
+    /// status that ends the stream is returned as an error, even if it is OK.
     fn poll_encode(&mut self, cx: &mut Context<'_>, out: &mut BytesMut) -> Poll<Result<Vec<Bytes>, Status>>;
 
     /// The memory of the responses that are being prepared. Called after each poll, if the memory is limited.

@@ -1,8 +1,8 @@
 //! Keeps long entries off Raft's thread, which has to send and answer heartbeats meanwhile.
 //!
-//! Most entries are short, and are applied at once. A long one visits many keys, or its events reach many watches. Its commands run on a blocking thread, and those that are long by
-//! themselves run as [long writes](crate::state::mvcc::long_write). Both ways have the same effect, so the choice may differ between
-//! members. Later entries wait, and so do the reads that need this one.
+//! Most entries are short, and are applied at once. A long one visits many keys, or its events reach many watches. Its commands run on a
+//! blocking thread, and those that are long by themselves run as [long writes](crate::state::mvcc::long_write). Both ways have the same
+//! effect, so the choice may differ between members. Later entries wait, and so do the reads that need this one.
 //!
 //! ```text
 //! Raft's thread      estimate | heartbeats, appends, serializable reads, renewals ...  | commit the entry, respond

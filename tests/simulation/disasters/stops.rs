@@ -22,8 +22,8 @@ use tonic::Code;
 use super::ledger::{ClusterId, DiskId};
 use super::site::{Mode, Site};
 
-/// How long a server may take a voter for running after its end. A voter counts for 6 s. Its answer, and the profile that reports the count,
-/// may each wait for 3 s until a silent host has timed out.
+/// How long a server may take a voter for running after its end. A voter counts for 6 s. Its answer, and the profile that reports the
+/// count, may each wait for 3 s until a silent host has timed out.
 pub const CONTACT_TIME: Duration = Duration::from_secs(12);
 
 /// The time that a server gets to finish its uploads after it has stopped its writes.

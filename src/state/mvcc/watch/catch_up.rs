@@ -181,8 +181,8 @@ impl CatchUpStep {
                     continue;
                 }
 
-                // A revision is never delivered in part, so a full step defers it for further groups, and makes room by deferring it for half
-                // of those that it serves. Keeping only one would take a step for each group.
+                // A revision is never delivered in part, so a full step defers it for further groups, and makes room by deferring it for
+                // half of those that it serves. Keeping only one would take a step for each group.
                 let is_served = batches.last().is_some_and(|(begun, _)| *begun == main);
                 if (events >= limits.catch_up_events || matched >= limits.queue_bytes) && !served.is_empty() {
                     let deferred = if is_served { served.split_off(served.len().div_ceil(2)) } else { vec![group] };

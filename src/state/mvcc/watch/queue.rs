@@ -76,7 +76,8 @@ impl SessionQueueState {
         self.behind.insert(id, start);
     }
 
-    /// At most `count` watches that are behind, each with its next revision. If there are more, they begin at the id `first`, and wrap around.
+    /// At most `count` watches that are behind, each with its next revision. If there are more, they begin at the id `first`, and wrap
+    /// around.
     pub fn behind_from(&self, first: i64, count: usize) -> Vec<(i64, i64)> {
         let first = if self.behind.len() > count { first } else { i64::MIN };
         self.behind.range(first..).chain(self.behind.range(..first)).take(count).map(|(id, next)| (*id, *next)).collect()
