@@ -282,15 +282,27 @@ async fn stranger_at_a_lost_address_stops_neither_writes_nor_the_recovery() {
     until_held(&cluster[1..], "of the stranger").await;
 }
 
-#[tokio::test]
-#[ignore = "slow"]
-async fn stale_disk_does_not_stop_a_majority_that_starts_with_it() {
+/// Three stopped, empty members. The last has a late disk with the writes of an earlier cluster.
+async fn emptied_after_a_trial() -> Cluster {
     let mut cluster = cluster(3);
     start_with_key(&mut cluster).await;
     put(&cluster[2], "of the trial").await;
+
+    // The file follows the log within a second. Without it, the stopped member could not tell the others its address. The URL is there once
+    // as the member's own, and once as a voter's.
+    let verdict_file = cluster[2].data_dir().join("member/verdict");
+    let mentions = || String::from_utf8_lossy(&fs::read(&verdict_file).unwrap_or_default()).matches(&cluster[2].peer_url()).count();
+    until("the member has stored its place among the voters", async || mentions() >= 2).await;
     cluster.iter_mut().for_each(Member::kill);
     fs::rename(cluster[2].data_dir(), cluster[2].data_dir().with_extension("late")).unwrap();
     cluster[..2].iter().for_each(|member| fs::remove_dir_all(member.data_dir()).unwrap());
+    cluster
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn stale_disk_does_not_stop_a_majority_that_starts_with_it() {
+    let mut cluster = emptied_after_a_trial().await;
     start_with_key(&mut cluster).await;
 
     cluster[..2].iter_mut().for_each(Member::kill);
@@ -307,12 +319,7 @@ async fn stale_disk_does_not_stop_a_majority_that_starts_with_it() {
 #[tokio::test]
 #[ignore = "slow"]
 async fn stale_disk_does_not_stop_a_majority_of_which_one_has_missed_the_first_write() {
-    let mut cluster = cluster(3);
-    start_with_key(&mut cluster).await;
-    put(&cluster[2], "of the trial").await;
-    cluster.iter_mut().for_each(Member::kill);
-    fs::rename(cluster[2].data_dir(), cluster[2].data_dir().with_extension("late")).unwrap();
-    cluster[..2].iter().for_each(|member| fs::remove_dir_all(member.data_dir()).unwrap());
+    let mut cluster = emptied_after_a_trial().await;
     cluster.iter_mut().for_each(Member::spawn);
     until_ready(&cluster).await;
 
