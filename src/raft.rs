@@ -8,6 +8,7 @@
 //! | [`log`] | stores openraft's log in the segments of the write-ahead log |
 //! | [`machine`], [`alarms`], [`members`] | the applied state |
 //! | [`apply`] | applies entries to the state |
+//! | `long_entry_times` | tells whether a lag is due to a long entry |
 //! | [`voters`] | the roles and quorums of a membership |
 //! | [`config`] | openraft's settings, and the departures from its contracts |
 //! | [`network`], [`rpc`] | clients of the other members; Raft's messages, and pipelined appends |

@@ -1,5 +1,8 @@
 //! The times of [long entries](super::apply). Every member spends about as long on one, and then on writing its changes. So a leader that
 //! lags for that reason gains nothing by a handover.
+//!
+//! # Caveats
+//! - An entry that is long because of this member's watches counts too, although the other members do not have that work.
 
 use std::ops::Range;
 use std::time::Duration;

@@ -20,7 +20,7 @@
 //! - Terms and indexes are compared only within one timeline.
 //! - The two sides' verdicts fit together: at most one joins the other, and at most one keeps taking writes.
 //! - A cluster with a quorum stops only for another quorum, or for a successor that has writes. The exception is a cluster that has
-//!   started empty and has no write: it must not serve an empty store in the place of a real one.
+//!   started empty, and of which a majority has no write: it must not serve an empty store in the place of a real one.
 
 use crate::proto::internal::Fork;
 use crate::proto::internal::fork::Consent;

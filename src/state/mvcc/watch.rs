@@ -6,7 +6,7 @@
 //!
 //! | file | purpose |
 //! |---|---|
-//! | `hub` | ranges, groups of watchers, publishing |
+//! | `hub` | ranges, groups of watchers; publishing, at once or in steps |
 //! | `events` | the events of one revision, and their encoding |
 //! | `queue` | the events queued for one session |
 //! | `session` | creating, canceling and polling the watches of a stream |
@@ -44,7 +44,8 @@
 //! thousand streams that resume together therefore cost about as much as their events, not a thousand scans.
 //!
 //! A step also visits each of its watches. So with more than 512 of them, as when a proxy resumes, its limits grow in proportion, and the
-//! last short step runs on the polling thread, where no commit can overtake it. More than 2048 watches take turns.
+//! last short step runs on the polling thread, where no commit can overtake it, unless it has to read a long write. More than
+//! 2048 watches take turns.
 //!
 //! While a step is in flight, its watches stay in the *behind* state, and only the step's result advances them; the next step reads the
 //! events published in the meantime. A watch that is canceled during the step receives none of the step's events. Serial numbers

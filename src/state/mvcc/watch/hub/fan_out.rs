@@ -10,10 +10,11 @@ use crate::util::sync::lock;
 /// The maximum number of deliveries to watches that are made at once, which takes a few milliseconds.
 const INLINE_DELIVERIES: usize = 8 * STEP_KEYS;
 
-/// The deliveries that a watched range counts for if the keys are unknown: a delete may match it with each of its keys.
+/// The deliveries that a watched range counts for if the keys are unknown. It is a compromise: a short delete may match the range
+/// with each of its up to [`STEP_KEYS`] keys, but most match few ranges.
 const DELIVERIES_PER_RANGE: usize = if cfg!(test) { 4 } else { 64 };
 
-/// An upper bound of the deliveries of consecutive commits. Each method returns whether they are still few, and is itself short.
+/// An estimate of the deliveries of consecutive commits. Each method returns whether they are still few, and is itself short.
 pub(crate) struct FanOut<'a> {
     registry: MutexGuard<'a, Registry>,
     pub deliveries: usize,
