@@ -458,20 +458,23 @@ impl Arbiter {
         let cluster_id = self.cluster_id;
         let dir = self.dir.clone();
         let read = blocking(move || {
-            if dir.cluster_id().is_some_and(|found| found != cluster_id) {
+            let identity = dir.identity();
+            if identity.as_ref().is_some_and(|found| found.cluster_id != cluster_id) {
                 return Err(Error::Failed(format!("{} now holds a member of another cluster", dir.path.display())));
             }
             let timeline = timeline.or_else(|| Some(backup::cluster_in(&dir.path).ok()?.0)).unwrap_or_default();
             let (log, is_whole) = dir.readable_log()?;
             let voters = newest_membership(&log, 0).ok().flatten().map(|(_, membership)| voter_urls(&membership));
-            Ok((LogSummary::of_log(cluster_id, &timeline, &log, revision, None), is_whole, voters))
+            let log_summary = LogSummary::of_log(cluster_id, &timeline, &log, revision, None);
+            Ok((log_summary, is_whole, identity.map(|identity| identity.member_id).zip(voters)))
         });
-        let (log_summary, is_whole, voters) = read.await?;
+        let (log_summary, is_whole, membership) = read.await?;
 
         let mut state = self.state();
-        // The file may have missed the last change of the voters. The first member of a cluster would then take itself for a majority.
-        // A damaged log may lack later changes, and a server that has not stored its id yet cannot count itself.
-        if let Some(voters) = voters.filter(|_| is_whole && state.verdicts.file.member_id != 0) {
+        // The file lags the log, so it may lack the last change of the voters, or all of them. The first member of a cluster would then take
+        // itself for a majority, and a new one could not name its address. Only a whole log is sure to be newer than the file.
+        if let Some((member_id, voters)) = membership.filter(|_| is_whole && log_summary.has_served()) {
+            state.verdicts.file.member_id = member_id;
             state.verdicts.file.voters = voters;
         }
         state.verdicts.log = Some(log_summary);

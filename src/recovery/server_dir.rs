@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use crate::backup::{self, InspectOptions, Inspection};
 use crate::error::{Error, Result};
 use crate::proto::recovery::{LogSummary, VerdictFile};
-use crate::storage::dir::identity_in;
+use crate::storage::dir::{Identity, identity_in};
 use crate::storage::replace::MEMBER;
 use crate::storage::wal::Wal;
 use crate::storage::{files, log_dir, verdict_file, wal};
@@ -29,9 +29,13 @@ impl ServerDir {
         self.path.join(MEMBER)
     }
 
-    /// The id of the server's cluster; `None` if it has no readable identity.
+    /// The ids of the server and of its cluster; `None` if they are missing or unreadable.
+    pub(super) fn identity(&self) -> Option<Identity> {
+        identity_in(&self.member()).ok()?
+    }
+
     pub fn cluster_id(&self) -> Option<u64> {
-        Some(identity_in(&self.member()).ok()??.cluster_id)
+        Some(self.identity()?.cluster_id)
     }
 
     pub fn verdicts(&self) -> Option<VerdictFile> {

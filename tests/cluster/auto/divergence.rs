@@ -287,13 +287,13 @@ async fn emptied_after_a_trial() -> Cluster {
     let mut cluster = cluster(3);
     start_with_key(&mut cluster).await;
     put(&cluster[2], "of the trial").await;
-
-    // The file follows the log within a second. Without it, the stopped member could not tell the others its address. The URL is there once
-    // as the member's own, and once as a voter's.
-    let verdict_file = cluster[2].data_dir().join("member/verdict");
-    let mentions = || String::from_utf8_lossy(&fs::read(&verdict_file).unwrap_or_default()).matches(&cluster[2].peer_url()).count();
-    until("the member has stored its place among the voters", async || mentions() >= 2).await;
     cluster.iter_mut().for_each(Member::kill);
+
+    // As after a crash in the member's first second, only its log names its address.
+    let verdict_file = cluster[2].data_dir().join("member/verdict");
+    if verdict_file.exists() {
+        fs::remove_file(verdict_file).unwrap();
+    }
     fs::rename(cluster[2].data_dir(), cluster[2].data_dir().with_extension("late")).unwrap();
     cluster[..2].iter().for_each(|member| fs::remove_dir_all(member.data_dir()).unwrap());
     cluster
