@@ -268,8 +268,8 @@ impl Report {
         progress.is_some_and(|progress| matches!(*progress.borrow(), BootstrapProgress::Waiting(WaitCause::Restore, _)))
     }
 
-    /// Whether this node is due to succeed a server, and does not vote yet.
-    fn is_succeeding(&self) -> bool {
+    /// Whether this node is due to take the place of a server, and does not vote yet. Forgets a replacement that is over.
+    fn is_replacing_server(&self) -> bool {
         let NodeFacts { succession: Some(succession), node, .. } = self.facts() else { return false };
         let is_pending = succession.is_pending(node.upgrade().as_deref());
         if !is_pending {
@@ -303,7 +303,7 @@ impl Checks for Report {
 
     fn read(&self, serializable: bool) -> BoxFuture<'_, Result<()>> {
         Box::pin(async move {
-            if !serializable && self.is_succeeding() {
+            if !serializable && self.is_replacing_server() {
                 return Err(Error::Unavailable("this node takes the place of its machine's server, and does not vote yet".into()));
             }
             if let Some(server) = self.checks() {

@@ -304,7 +304,8 @@ impl Arbiter {
         state.verdicts.fate(state.has_left)
     }
 
-    /// Returns whether the meeting that has told the server to leave still does.
+    /// Judges the meeting that has told the server to leave again. If the verdict stands, saves the data and records the departure.
+    /// Returns whether the server leaves.
     async fn leave(&self) -> bool {
         let Some((other, meeting)) = self.state().leaving.take() else { return false };
         let verdict = self.state().verdicts.judge(&other, meeting);

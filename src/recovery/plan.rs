@@ -1,7 +1,7 @@
 //! Groups all surveyed data into sides, and decides what a recovery does. All of it is pure.
 //!
 //! A *side* is a source that has writes which the others lack, together with the copies that it makes redundant. If there is one side, it
-//! is taken. Otherwise the operator names one.
+//! is taken. Otherwise the operator names one. [`choice`] then works out the action and the forks for that side.
 //!
 //! For example, cluster A ran on a, b and c, and only c answers. Its log ends at entry 90, and the backup store has A's log up to entry
 //! 100. The backup has all of c's writes, so there is one side. It has no quorum, so cluster B is [rebuilt](Action::Rebuild) from it.
@@ -17,13 +17,12 @@
 
 use std::cmp::Reverse;
 
+use self::choice::Survey;
 use super::rule::{self, Loss};
-use crate::proto::internal::Fork;
-use crate::proto::internal::fork::Consent;
 use crate::proto::recovery::source::Kind;
 use crate::proto::recovery::{LogEnd, LogSummary, Resolution, Rival, Source};
-use crate::raft::timeline::forks;
 
+mod choice;
 #[cfg(test)]
 mod tests;
 
@@ -55,8 +54,9 @@ pub(crate) struct Candidate {
     pub source: Source,
     pub log_summary: LogSummary,
     suitability: u8,
-    /// Whether it is the most current server of a cluster with a majority, and whether that cluster has no rival either.
+    /// Whether it stands for a cluster with a quorum. Only the most current server of such a cluster does.
     has_quorum: bool,
+    /// Whether that cluster also has no rival.
     is_serving: bool,
 }
 
@@ -136,8 +136,8 @@ impl Candidate {
         // store lists both.
         let is_successor = rule::succeeds(own, theirs);
         let is_running_successor = is_successor && self.is_server();
-        let has_outlived = is_successor && self.source.kind() == Kind::Backup && (other.has_quorum || other.source.kind() == Kind::Backup);
-        if has_outlived || (other.is_serving && !is_running_successor) {
+        let is_outlived = is_successor && self.source.kind() == Kind::Backup && (other.has_quorum || other.source.kind() == Kind::Backup);
+        if is_outlived || (other.is_serving && !is_running_successor) {
             return false;
         }
 
@@ -162,7 +162,7 @@ pub(crate) fn plan(participants: &[Participant], keep: Option<&str>) -> Result<P
         (None, [only]) => Some(only),
         (None, _) => None,
     };
-    let choice = chosen.map(|side| choose(side, &sides, &candidates, participants));
+    let choice = chosen.map(|side| Survey { participants, candidates: &candidates, sides: &sides }.choose(side));
     Ok(Plan { gaps: gaps(&candidates, participants), sides, choice })
 }
 
@@ -221,13 +221,14 @@ fn candidates(participants: &[Participant]) -> Vec<Candidate> {
 /// Drops the data of other families: the backups of copies and of clusters that share the store, and the leftovers of a directory's
 /// earlier uses.
 fn retain_related(candidates: &mut Vec<Candidate>, participants: &[Participant]) {
-    let mut related: Vec<u64> = participants.iter().flat_map(|it| it.former_clusters.iter().copied().chain([it.cluster_id])).collect();
-    related.sort_unstable();
-    related.dedup();
+    let mut named: Vec<u64> = participants.iter().flat_map(|it| it.former_clusters.iter().copied().chain([it.cluster_id])).collect();
+    named.sort_unstable();
+    named.dedup();
 
-    let is_present = |it: &&Candidate| it.holder.is_none() || related.contains(&it.log_summary.cluster_id);
-    let known: Vec<u64> = candidates.iter().filter(is_present).flat_map(|it| it.log_summary.family()).collect();
-    candidates.retain(|it| it.log_summary.family().any(|id| related.contains(&id) || known.contains(&id)));
+    // The clusters that the participants name, and their rivals, may claim further ones.
+    let is_named = |it: &&Candidate| it.holder.is_none() || named.contains(&it.log_summary.cluster_id);
+    let claimed: Vec<u64> = candidates.iter().filter(is_named).flat_map(|it| it.log_summary.family()).collect();
+    candidates.retain(|it| it.log_summary.family().any(|id| named.contains(&id) || claimed.contains(&id)));
 }
 
 fn sides(candidates: &[Candidate]) -> Vec<Side> {
@@ -303,71 +304,6 @@ fn find_side<'a>(sides: &'a [Side], name: &str) -> Result<&'a Side, Refusal> {
         _ => format!("{name:?} is on several sides"),
     };
     Err(Refusal::Name(format!("{problem}; these can be kept: {}", usable.join(", "))))
-}
-
-fn choose(side: &Side, sides: &[Side], candidates: &[Candidate], participants: &[Participant]) -> Choice {
-    let kept = &side.head;
-    let clusters = participants.iter().map(|it| it.cluster_id).filter(|id| ![0, kept.log_summary.cluster_id].contains(id));
-    let takes_over = |id: u64| kept.log_summary.family().any(|claimed| claimed == id);
-    // If the store has backups of both the kept cluster and another, `restore --latest` cannot choose between them. The kept cluster must
-    // then commit a decision, even if it already serves.
-    let is_stray = |it: &Candidate| it.source.kind() == Kind::Backup && it.log_summary.cluster_id != kept.log_summary.cluster_id;
-    let has_own_backup = candidates.iter().any(|it| it.source.kind() == Kind::Backup && !is_stray(it));
-    let is_settled = sides.len() == 1 && clusters.clone().all(takes_over) && !(has_own_backup && candidates.iter().any(is_stray));
-    let action = match kept.has_quorum {
-        true if kept.is_serving && is_settled => Action::None,
-        true => Action::Keep,
-        false => Action::Rebuild,
-    };
-
-    let mut decided = Vec::new();
-    for other in candidates {
-        let is_other_side = sides.iter().any(|it| it.name != side.name && it.head.log_summary == other.log_summary);
-        let is_given_up = sides.len() > 1 && (is_other_side || !kept.covers(other));
-        // If the kept source is reported set-aside data, its own timeline counts as given up too. That acknowledges the loss, and so
-        // clears the warning `writes-set-aside`.
-        decided.push(fork_from(other, kept, is_given_up || (kept.source.is_reported && other.log_summary == kept.log_summary)));
-    }
-    // The clusters of which only clients are left join too. The other sides' claims and choices are inherited, unless the kept side has
-    // its own record of that timeline.
-    let inherited = candidates.iter().flat_map(|it| &it.log_summary.forks).filter(|fork| fork.is_claim());
-    for fork in clusters.map(|id| Fork::replacing(id, 0, Consent::None)).chain(inherited.copied()) {
-        let Fork { cluster_id, timeline, revision, .. } = fork;
-        // Timeline 0 stands for any timeline of the cluster, so for such a claim any fork from that cluster counts as listing it.
-        let is_listed_in = |forks: &[Fork]| forks.iter().any(|it| it.cluster_id == cluster_id && [0, it.timeline].contains(&timeline));
-        let has_participant = participants.iter().any(|it| it.cluster_id == cluster_id);
-        let is_new_to_kept = !is_listed_in(&kept.log_summary.forks);
-        // Inherit a claim that the kept side lacks. Renew one that it has, without new consent, only if that cluster still has a node.
-        if !is_listed_in(&decided) && (has_participant || is_new_to_kept) {
-            let claim = if is_new_to_kept { fork.inherited() } else { Fork::replacing(cluster_id, timeline, Consent::None) };
-            decided.push(Fork { surveyed_revision: revision, ..claim });
-        }
-    }
-    if kept.has_quorum {
-        decided.retain(|fork| !kept.log_summary.is_on(fork.cluster_id, fork.timeline));
-    }
-
-    let last_decision = candidates.iter().flat_map(|it| &it.log_summary.forks).map(|fork| fork.decision).max().unwrap_or(0);
-    let forks = forks::merged(&[&decided]).into_iter().map(|fork| Fork { decision: last_decision.saturating_add(1), ..fork }).collect();
-
-    // A cluster whose majority answers is known to run. Any other has to be quiet in the store.
-    let is_known_to_run = |id: u64| participants.iter().any(|it| it.is_in_majority && it.cluster_id == id);
-    let watermarks =
-        candidates.iter().filter_map(|it| it.source.watermark).filter(|watermark| !is_known_to_run(watermark.cluster_id)).collect();
-    Choice { side: side.clone(), action, resolution: Resolution { forks, watermarks } }
-}
-
-/// Records that `kept` takes the place of `other`.
-fn fork_from(other: &Candidate, kept: &Candidate, is_given_up: bool) -> Fork {
-    let LogSummary { cluster_id, timeline, end, revision, .. } = other.log_summary;
-    // If `kept` has all writes of `other`, the fork is at the end of `other`, so that only a later write counts as missing. Otherwise it
-    // is at entry 0, which vouches for none of its writes.
-    let is_redundant = rule::loss(&kept.log_summary, &other.log_summary) == Loss::None;
-    let LogEnd { term, index } = if is_redundant { end.unwrap_or_default() } else { LogEnd::default() };
-    let consent = if is_given_up { Consent::All } else { Consent::None };
-    // The decision overrides the other timeline's backups up to `surveyed_revision`. A stopped server may report revision 0, but even an
-    // empty store is at revision 1.
-    Fork { term, index, surveyed_revision: revision.max(1), ..Fork::replacing(cluster_id, timeline, consent) }
 }
 
 fn gaps(candidates: &[Candidate], participants: &[Participant]) -> Vec<String> {

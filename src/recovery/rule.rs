@@ -16,6 +16,15 @@
 //! that had not reached c, it joins B and reports that write. If a and b were only cut off and have gone on writing, A and B both stop
 //! until the operator keeps one. If B is instead a copy of A's backup with its own list, neither takes notice of the other.
 //!
+//! # The facts in a log summary
+//! | fact | meaning |
+//! |---|---|
+//! | `end` is `None` | the log has no entry, because the server has only just joined |
+//! | `has_served()` | the cluster has had a leader since its bootstrap or restore. It need not have taken a write |
+//! | [`is_empty`] | the cluster was bootstrapped, not restored, and this log has no write |
+//! | `has_majority` | the cluster has a quorum. One that had already stopped for its successor without a quorum does not report one later |
+//! | `has_recent_write` | the server has received a write since its process started, so its cluster has kept serving |
+//!
 //! # Invariants
 //! - Terms and indexes are compared only within one timeline.
 //! - The two sides' verdicts fit together: at most one joins the other, and at most one keeps taking writes.
@@ -59,8 +68,8 @@ pub(crate) enum Verdict {
 /// The circumstances of a meeting.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Meeting {
-    /// The other cluster has a quorum at this moment, even if it has stopped its writes.
-    pub has_quorum: bool,
+    /// The other cluster has a leader or a majority at this moment, even if it has stopped its writes. Only this abandons a restore.
+    pub other_is_running: bool,
     /// Each of the two servers lists the other.
     pub are_listed_together: bool,
     /// Another server of this cluster has a write that this server's log may still lack, or has not read its own log yet.
@@ -69,9 +78,9 @@ pub(crate) struct Meeting {
 
 impl Meeting {
     pub fn with(other: &ServerProfile, are_listed_together: bool) -> Meeting {
-        // Only a server that names its voters has counted them.
+        // `other.has_quorum` says that it has a leader. Without one, only a server that names its voters has counted them.
         let has_majority = !other.voters.is_empty() && other.log_summary.as_ref().is_some_and(|log_summary| log_summary.has_majority);
-        Meeting { has_quorum: other.has_quorum || has_majority, are_listed_together, ..Meeting::default() }
+        Meeting { other_is_running: other.has_quorum || has_majority, are_listed_together, ..Meeting::default() }
     }
 }
 
@@ -86,7 +95,7 @@ pub(crate) fn meet(own: &LogSummary, other: &LogSummary, meeting: Meeting) -> Ve
     }
     // This cluster was restored, and has not served yet. It is abandoned if a cluster that it took for lost still has a quorum.
     if !own.has_served() && !own.forks.is_empty() {
-        return if meeting.has_quorum && must_have_stopped(own, other) { Verdict::Abandon } else { Verdict::Apart };
+        return if meeting.other_is_running && must_have_stopped(own, other) { Verdict::Abandon } else { Verdict::Apart };
     }
     if succeeds(own, other) {
         return match loss(own, other) {
@@ -110,23 +119,32 @@ fn meet_successor(own: &LogSummary, successor: &LogSummary) -> Verdict {
 
 /// The verdict between two clusters of one deployment of which neither claims the other, as after two recoveries.
 fn meet_without_claim(own: &LogSummary, other: &LogSummary, meeting: Meeting) -> Verdict {
-    let has_all = loss(own, other) != Loss::Unaccepted;
+    let lacks_writes = loss(own, other) == Loss::Unaccepted;
     // A server without entries does not know its cluster's writes yet, and a new empty cluster may still dissolve by itself.
-    if own.end.is_none() || (has_all && !own.has_served()) {
+    if own.end.is_none() || (!lacks_writes && !own.has_served()) {
         return Verdict::Apart;
     }
+    let go_on = if lacks_writes { Verdict::Diverged { stops_writes: false } } else { Verdict::Prevail };
+    let stop = Verdict::Diverged { stops_writes: true };
 
-    let stops_writes = match (own.has_majority, other.has_majority) {
-        _ if is_empty(other) && !is_empty(own) => false,
-        // One log may lag. Only a majority shows that the cluster has no write.
-        (true, _) if is_empty(own) && !is_empty(other) && !meeting.peer_may_have_writes => true,
+    // An empty cluster gives way to one with data. One log may lag, so only a majority shows that a cluster is empty.
+    if is_empty(other) && !is_empty(own) {
+        return go_on;
+    }
+    if is_empty(own) && !is_empty(other) && own.has_majority && !meeting.peer_may_have_writes {
+        return stop;
+    }
+
+    // Otherwise the quorums decide.
+    let is_only_writer = own.last_write.is_some() && other.last_write.is_none();
+    match (own.has_majority, other.has_majority) {
         // Neither can write. The first to have a quorum meets the other again.
-        (false, false) => return Verdict::Apart,
-        // Both have a quorum. This one goes on only if it lacks none of the other's data, and is the only one with writes of its own.
-        (true, true) => !(has_all && own.last_write.is_some() && other.last_write.is_none()),
-        (_, other_has_majority) => other_has_majority,
-    };
-    if has_all && !stops_writes { Verdict::Prevail } else { Verdict::Diverged { stops_writes } }
+        (false, false) => Verdict::Apart,
+        (true, false) => go_on,
+        (false, true) => stop,
+        (true, true) if is_only_writer && !lacks_writes => go_on,
+        (true, true) => stop,
+    }
 }
 
 /// Whether a cluster has started empty, and this log has no write.
@@ -168,6 +186,7 @@ pub(crate) fn succeeds(later: &LogSummary, earlier: &LogSummary) -> bool {
             |fork: &&Fork| fork.cluster_id == about.cluster_id && (of.cluster_id != about.cluster_id || fork.timeline == about.timeline);
         of.forks.iter().filter(|fork| fork.is_claim()).filter(applies).map(|fork| fork.decision).max()
     };
+    // Decisions are numbered in their order. `None` stands for no claim, and is less than any number.
     decision(later, earlier) > decision(earlier, later)
 }
 
@@ -192,9 +211,10 @@ pub(crate) fn forks_from<'a>(keeper: &'a LogSummary, other: &'a LogSummary) -> i
 pub(crate) fn loss(keeper: &LogSummary, other: &LogSummary) -> Loss {
     let mut worst = loss_on_timeline(keeper, other);
 
-    // `other` also holds the writes of its ancestors. A keeper with any part of its timeline has those too. A keeper with none of it (no
-    // fork, or only forks at index 0) must be checked against each ancestor.
-    if !keeper.shares_timeline(other) && forks_from(keeper, other).all(|fork| fork.index == 0) {
+    // `other` also holds the writes of its ancestors. A keeper with any entry of its timeline has those too. Any other keeper must be checked
+    // against each ancestor. A fork's index is the last entry that the keeper has of that timeline.
+    let shares_an_entry = keeper.shares_timeline(other) || forks_from(keeper, other).any(|fork| fork.index > 0);
+    if !shares_an_entry {
         for &Fork { cluster_id, timeline, term, index, .. } in other.forks.iter().filter(|fork| fork.is_ancestor) {
             let part =
                 LogSummary { cluster_id, timeline, last_write: Some(LogEnd { term, index }), committed: index, ..LogSummary::default() };

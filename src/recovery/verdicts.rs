@@ -96,8 +96,9 @@ impl Verdicts {
         verdict
     }
 
-    /// The addresses at which a rival may have servers, each with this cluster's voter there. A rival without a majority is not assumed
-    /// to be at the addresses of this cluster's voters, unless it was met there.
+    /// The addresses at which a rival may have servers, each with this cluster's voter there. The voter's id lets a later one be told
+    /// from it; 0 stands for none. A rival without a majority is not assumed to be at the addresses of this cluster's voters, unless it was
+    /// met there.
     fn servers_of(&self, rival: &ServerProfile, has_majority: bool) -> BTreeMap<String, u64> {
         // Without its voters, this server could not tell a new member from an old one.
         if self.file.voters.is_empty() {

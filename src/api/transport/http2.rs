@@ -3,6 +3,8 @@
 //! Each request is a [`CallFuture`] that lives in the connection's task. Responses that become ready together are therefore sent in one
 //! write, and dropping the task drops all calls. A request that can complete immediately (a read, a refusal) is answered in the same poll
 //! that read it from the socket. Other requests wait concurrently in the connection's [`FuturesUnordered`].
+//!
+//! No request is accepted while the socket is full, or the memory for responses is used up (`may_accept`). Reading goes on meanwhile.
 
 use std::collections::VecDeque;
 use std::future::poll_fn;
@@ -120,7 +122,7 @@ struct Http2Connection {
     /// Runs while a shortage of memory keeps requests from being accepted.
     shortage_timer: Option<BoxFuture<'static, ()>>,
     stop: Pin<Box<WaitForCancellationFutureOwned>>,
-    stopping: bool,
+    is_draining: bool,
     /// When the connection became idle, and whether the last request arrived within [`LINGER`] of becoming idle.
     idle_since: Instant,
     is_eager: bool,
@@ -175,7 +177,7 @@ pub(super) async fn serve(mut io: ConnectionIo, usage: Arc<ConnectionUsage>, app
         preface_timer: is_remote.then(|| silence(PREFACE_TIMEOUT).boxed()),
         shortage_timer: None,
         stop: Box::pin(stop.cancelled_owned()),
-        stopping: false,
+        is_draining: false,
         idle_since: Instant::now(),
         is_eager: false,
         is_tls,
@@ -329,7 +331,7 @@ impl Http2Connection {
 
     /// Alternates between accepting requests and responding to them.
     fn take_turns(&mut self, cx: &mut Context<'_>) -> Poll<Ended> {
-        let is_stopped = !self.stopping && self.stop.as_mut().poll(cx).is_ready();
+        let is_told_to_stop = !self.is_draining && self.stop.as_mut().poll(cx).is_ready();
         // Start one request first: h2 may refill the socket at once, and no request is accepted while it is full, so small requests would
         // otherwise wait until the last large response is sent. Start only one per poll, so that a slow reader cannot make the server hold
         // ever more memory.
@@ -347,7 +349,7 @@ impl Http2Connection {
             // Accept all received requests before responding to any, because h2 writes each time it is polled for more.
             let may_accept = self.usage.may_accept();
             let ended = self.accept(cx);
-            let has_begun_drain = is_stopped && self.begin_drain();
+            let has_begun_drain = is_told_to_stop && self.begin_drain();
             self.has_large_headers |= lock(&self.meter).is_counting();
             if !self.incoming.is_empty() {
                 self.is_eager = self.idle_since.elapsed() < LINGER;
@@ -390,9 +392,9 @@ impl Http2Connection {
     /// Queues the first GOAWAY, and returns whether this call did so. Does nothing if it is already queued, or while h2 has read only
     /// part of a frame header; a later turn tries again.
     fn begin_drain(&mut self) -> bool {
-        let begins = !self.stopping && lock(&self.meter).begin_drain();
+        let begins = !self.is_draining && lock(&self.meter).begin_drain();
         if begins {
-            self.stopping = true;
+            self.is_draining = true;
             self.conn.graceful_shutdown();
         }
         begins

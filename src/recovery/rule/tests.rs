@@ -34,7 +34,7 @@ fn verdicts_on_all_small_trees_keep_the_invariants() {
         let can_write = |replica: &Replica, verdict| replica.log_summary.has_majority && takes_writes(verdict);
         assert!(!can_write(old, verdicts[0]) || !can_write(new, verdicts[1]), "two writers: {old:?} {new:?}");
         assert_eq!(
-            meet(&old.log_summary, &new.log_summary, Meeting { has_quorum: true, ..Meeting::default() }),
+            meet(&old.log_summary, &new.log_summary, Meeting { other_is_running: true, ..Meeting::default() }),
             verdicts[0],
             "a leader decides"
         );
@@ -98,7 +98,7 @@ fn successor_that_has_not_served_displaces_nothing_and_yields_to_its_parent() {
 
         assert_eq!(verdict(&parent, &staged), Verdict::Apart);
         assert_eq!(verdict(&staged, &parent), Verdict::Apart);
-        assert_eq!(meet(&staged.log_summary, &parent.log_summary, Meeting { has_quorum: true, ..Meeting::default() }), beside_quorum);
+        assert_eq!(meet(&staged.log_summary, &parent.log_summary, Meeting { other_is_running: true, ..Meeting::default() }), beside_quorum);
     }
 }
 

@@ -3,7 +3,7 @@ use crate::proto::internal::Fork;
 use crate::proto::internal::fork::Consent;
 use crate::recovery::model::Replica;
 
-const LISTED: Meeting = Meeting { has_quorum: false, are_listed_together: true, peer_may_have_writes: false };
+const LISTED: Meeting = Meeting { other_is_running: false, are_listed_together: true, peer_may_have_writes: false };
 
 /// The server at `url` of a cluster with voters at a, b and c. Their ids are `first_id` and the next two.
 fn server(replica: &Replica, url: &str, first_id: u64, has_majority: bool) -> Verdicts {

@@ -1,0 +1,131 @@
+//! Works out the consequences of keeping one side: the action, the forks that record the decision, and the timelines to watch meanwhile.
+//!
+//! The kept side gets a fork from every other timeline that the survey has found or heard of, so that a server of any of them joins it
+//! later. The fork's consent says what such a server may lose when it does.
+//!
+//! | the other timeline | consent |
+//! |---|---|
+//! | the operator has chosen against it | all its writes |
+//! | the kept side covers it, or only clients are left of it | none: a server that returns with further writes keeps them |
+//! | it is known only from another timeline's claim | that of the claim, [as far as it still holds](Fork::inherited) |
+
+use super::{Action, Candidate, Choice, Participant, Side};
+use crate::proto::internal::Fork;
+use crate::proto::internal::fork::Consent;
+use crate::proto::recovery::source::Kind;
+use crate::proto::recovery::{LogEnd, LogSummary, Resolution, Watermark};
+use crate::raft::timeline::forks;
+use crate::recovery::rule::{self, Loss};
+
+/// The answers of a survey, with the copies and the sides that they show.
+pub(super) struct Survey<'a> {
+    pub participants: &'a [Participant],
+    pub candidates: &'a [Candidate],
+    pub sides: &'a [Side],
+}
+
+impl Survey<'_> {
+    pub fn choose(&self, side: &Side) -> Choice {
+        let resolution = Resolution { forks: self.forks(side), watermarks: self.watermarks() };
+        Choice { side: side.clone(), action: self.action(&side.head), resolution }
+    }
+
+    fn action(&self, kept: &Candidate) -> Action {
+        let claims = |id: u64| kept.log_summary.family().any(|claimed| claimed == id);
+        let all_join = self.sides.len() == 1 && self.other_clusters(kept).all(claims);
+
+        // If the store has backups of both the kept cluster and another, `restore --latest` cannot choose between them. The kept cluster
+        // must then commit a decision, even if it already serves.
+        let backups = || self.candidates.iter().filter(|it| it.source.kind() == Kind::Backup);
+        let is_own = |backup: &Candidate| backup.log_summary.cluster_id == kept.log_summary.cluster_id;
+        let is_store_ambiguous = backups().any(is_own) && !backups().all(is_own);
+
+        match kept.has_quorum {
+            true if kept.is_serving && all_join && !is_store_ambiguous => Action::None,
+            true => Action::Keep,
+            false => Action::Rebuild,
+        }
+    }
+
+    /// The clusters of the participants, except that of `kept`.
+    fn other_clusters(&self, kept: &Candidate) -> impl Iterator<Item = u64> {
+        let kept_id = kept.log_summary.cluster_id;
+        self.participants.iter().map(|it| it.cluster_id).filter(move |id| *id != 0 && *id != kept_id)
+    }
+
+    fn forks(&self, side: &Side) -> Vec<Fork> {
+        let kept = &side.head;
+        let mut decided: Vec<Fork> = self.candidates.iter().map(|other| fork_from(other, kept, self.is_given_up(other, side))).collect();
+
+        // A cluster of which only clients are left has no candidate, but has to join too.
+        for id in self.other_clusters(kept) {
+            self.add_claim(&mut decided, &Fork::replacing(id, 0, Consent::None), kept);
+        }
+        // So do the clusters that any candidate has claimed before.
+        for claim in self.known_forks().filter(|fork| fork.is_claim()) {
+            self.add_claim(&mut decided, claim, kept);
+        }
+
+        // A rebuilt cluster has a new timeline, which forks from that of its source. One that is kept in place needs no fork from itself.
+        if kept.has_quorum {
+            decided.retain(|fork| !kept.log_summary.is_on(fork.cluster_id, fork.timeline));
+        }
+
+        // This decision overrides all earlier ones.
+        let decision = self.known_forks().map(|fork| fork.decision).max().unwrap_or(0).saturating_add(1);
+        forks::merged(&[&decided]).into_iter().map(|fork| Fork { decision, ..fork }).collect()
+    }
+
+    fn known_forks(&self) -> impl Iterator<Item = &Fork> {
+        self.candidates.iter().flat_map(|it| &it.log_summary.forks)
+    }
+
+    /// Whether keeping `side` is the operator's consent to lose all writes of `other` that the side lacks.
+    fn is_given_up(&self, other: &Candidate, side: &Side) -> bool {
+        let kept = &side.head;
+        // The operator returns to set-aside writes that health reports. The rebuilt cluster has them, but their directory stays, and health
+        // reports it until the fork from its timeline has this consent.
+        if kept.source.is_reported && other.log_summary == kept.log_summary {
+            return true;
+        }
+
+        let heads_other_side = self.sides.iter().any(|it| it.name != side.name && it.head.log_summary == other.log_summary);
+        self.sides.len() > 1 && (heads_other_side || !kept.covers(other))
+    }
+
+    /// Adds a claim on a timeline, unless `decided` has a fork from it.
+    fn add_claim(&self, decided: &mut Vec<Fork>, claim: &Fork, kept: &Candidate) {
+        let Fork { cluster_id, timeline, revision, .. } = *claim;
+        // A claim on timeline 0 is one on any timeline of the cluster, so any fork from that cluster matches it.
+        let is_in = |forks: &[Fork]| forks.iter().any(|it| it.cluster_id == cluster_id && (timeline == 0 || it.timeline == timeline));
+        if is_in(decided) {
+            return;
+        }
+
+        if !is_in(&kept.log_summary.forks) {
+            decided.push(Fork { surveyed_revision: revision, ..claim.inherited() });
+        } else if self.participants.iter().any(|it| it.cluster_id == cluster_id) {
+            // The kept side has such a fork, but a node of that cluster is still there. The fork is renewed, without new consent.
+            decided.push(Fork { surveyed_revision: revision, ..Fork::replacing(cluster_id, timeline, Consent::None) });
+        }
+    }
+
+    /// The timelines that have to stay quiet in the backup store. A cluster whose majority answers is known to run, and is left out.
+    fn watermarks(&self) -> Vec<Watermark> {
+        let is_known_to_run = |id: u64| self.participants.iter().any(|it| it.is_in_majority && it.cluster_id == id);
+        self.candidates.iter().filter_map(|it| it.source.watermark).filter(|watermark| !is_known_to_run(watermark.cluster_id)).collect()
+    }
+}
+
+/// Records that `kept` takes the place of `other`.
+fn fork_from(other: &Candidate, kept: &Candidate, is_given_up: bool) -> Fork {
+    let LogSummary { cluster_id, timeline, end, revision, .. } = other.log_summary;
+    // If `kept` has all writes of `other`, the fork is at the end of `other`, so that only a later write counts as missing. Otherwise it
+    // is at entry 0, which vouches for none of its writes.
+    let is_redundant = rule::loss(&kept.log_summary, &other.log_summary) == Loss::None;
+    let LogEnd { term, index } = if is_redundant { end.unwrap_or_default() } else { LogEnd::default() };
+    let consent = if is_given_up { Consent::All } else { Consent::None };
+    // The decision overrides the other timeline's backups up to `surveyed_revision`. A stopped server may report revision 0, but even an
+    // empty store is at revision 1.
+    Fork { term, index, surveyed_revision: revision.max(1), ..Fork::replacing(cluster_id, timeline, consent) }
+}
