@@ -209,18 +209,23 @@ impl Frame {
         };
         Frame { head, bodies }
     }
-}
 
-impl Replies for WatchStream {
-    fn poll_encode(&mut self, cx: &mut Context<'_>, out: &mut BytesMut) -> Poll<Result<Vec<Bytes>, Status>> {
-        let Frame { head, bodies } = ready!(self.poll_frame(cx))?;
+    /// Appends the response to `out` as a gRPC message. Returns its events instead, if they are too large to copy.
+    fn encode(self, out: &mut BytesMut) -> Result<Vec<Bytes>, Status> {
+        let Frame { head, bodies } = self;
         let head_len = head.encoded_len();
         let len = head_len + bodies.iter().map(Bytes::len).sum::<usize>();
         let (appended, copied, rest) = if len > COPIED_MAX { (head_len, Vec::new(), bodies) } else { (len, bodies, Vec::new()) };
 
         begin_message(len, appended, out)?;
         encode_answer(&head, &copied, out).map_err(status)?;
-        Poll::Ready(Ok(rest))
+        Ok(rest)
+    }
+}
+
+impl Replies for WatchStream {
+    fn poll_encode(&mut self, cx: &mut Context<'_>, out: &mut BytesMut) -> Poll<Result<Vec<Bytes>, Status>> {
+        self.poll_frame(cx).map(|frame| frame?.encode(out))
     }
 
     fn prepared_bytes(&mut self) -> usize {
@@ -270,8 +275,28 @@ impl WatchStream {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::proto::mvccpb::{Event, KeyValue};
 
     const ELECTION_TIMEOUT: Duration = Duration::from_secs(1);
+
+    #[test]
+    fn only_a_large_response_is_sent_without_a_copy() {
+        for (value_bytes, is_shared) in [(COPIED_MAX / 2, false), (COPIED_MAX, true)] {
+            let events =
+                vec![Event { kv: Some(KeyValue { value: vec![7; value_bytes].into(), ..KeyValue::default() }), ..Event::default() }];
+            let body = Bytes::from(WatchResponse { events: events.clone(), ..WatchResponse::default() }.encode_to_vec());
+            let head = WatchResponse { watch_id: 3, ..WatchResponse::default() };
+
+            let mut out = BytesMut::new();
+            let rest = Frame { head: head.clone(), bodies: vec![body.clone()] }.encode(&mut out).unwrap();
+            assert_eq!(rest.first().map(|part| part.as_ptr()), is_shared.then_some(body.as_ptr()));
+
+            out.extend_from_slice(&rest.concat());
+            let (prefix, message) = out.split_at(5);
+            assert_eq!(prefix[1..], (message.len() as u32).to_be_bytes());
+            assert!(WatchResponse::decode(message).unwrap() == WatchResponse { events, ..head });
+        }
+    }
 
     #[tokio::test(start_paused = true)]
     async fn lasting_lack_of_a_leader_ends_a_stream() {

@@ -7,12 +7,15 @@ use tokio::time::sleep;
 
 use super::*;
 use crate::net::peer::DUPLICATE;
-use crate::proto::etcdserverpb::PutRequest;
+use crate::proto::etcdserverpb::{PutRequest, RequestOp, TxnRequest};
+use crate::proto::internal::Command;
+use crate::proto::internal::command::Op;
 use crate::proto::peer::AppendRequest;
 use crate::proto::peer::append_response::Outcome;
 use crate::proto::stream::Problem;
 use crate::raft::{log_id, log_id_to_proto, vote_to_proto};
 use crate::state::auth::Caller;
+use crate::state::mvcc::INLINE_OPS;
 use crate::testing::{TestCluster, TestOptions};
 
 /// An election timeout that does not expire, even on a busy machine.
@@ -195,4 +198,29 @@ async fn panic_of_the_log_thread_stops_an_idle_member() {
 
     server.stopped().await.unwrap_err();
     server.shutdown().await.unwrap_err();
+}
+
+fn txn_of_puts(keys: std::ops::Range<usize>) -> TxnRequest {
+    let put = |key: usize| RequestOp::from(PutRequest { key: key.to_string().into(), ..PutRequest::default() });
+    TxnRequest { success: keys.map(put).collect(), ..TxnRequest::default() }
+}
+
+#[test]
+fn operations_of_a_batch_are_counted_together() {
+    let half = Command { op: Some(Op::Txn(txn_of_puts(0..INLINE_OPS / 2))), ..Command::default() };
+    assert_eq!([2, 3].map(|count| proposal_queue::has_many_ops(&vec![half.clone(); count])), [false, true]);
+}
+
+#[tokio::test]
+async fn txn_that_is_encoded_on_another_thread_is_applied_once() {
+    let mut options = TestOptions { members: 3, ..TestOptions::default() };
+    options.config.election_timeout_ms = LONG_TIMEOUT_MS;
+    options.config.max_txn_ops = INLINE_OPS + 1;
+    let cluster = TestCluster::start_with(options).await.unwrap();
+
+    // The first member proposes it, and the others forward it.
+    for (member, revision) in cluster.running().iter().zip(2..) {
+        let response = member.txn(Caller::host(), txn_of_puts(0..INLINE_OPS + 1)).await.unwrap();
+        assert_eq!((response.header.unwrap().revision, response.responses.len()), (revision, INLINE_OPS + 1));
+    }
 }

@@ -11,12 +11,14 @@ use super::*;
 use crate::backup::ancestry::Lineage;
 use crate::backup::format::Head;
 use crate::backup::heartbeat::Heartbeat;
+use crate::backup::reader::OpenStore;
 use crate::backup::retention::Retention;
 use crate::backup::revision::first_revision;
 use crate::backup::segment::Span;
 use crate::backup::store::name;
-use crate::config::BUMP_REVISION;
-use crate::proto::internal::{Timeline, TimelinePoint};
+use crate::config::{BUMP_REVISION, BackupConfig};
+use crate::proto::internal::fork::Consent;
+use crate::proto::internal::{Fork, Timeline, TimelinePoint};
 
 #[derive(Clone, Debug)]
 enum Event {
@@ -277,4 +279,22 @@ fn encrypted_log_leads_past_a_plain_backup() {
     plain.lineage.as_mut().unwrap().point.index += 1;
     world.catalog.backups.push(plain);
     assert_eq!(latest(&world.catalog, true).unwrap().base, world.catalog.backups[0]);
+}
+
+#[test]
+fn running_cluster_is_warned_of_a_copy_on_a_machine_that_it_has_left() {
+    let mut world = World::new();
+    world.restore(&world.catalog.backups[0].clone());
+    let [original, copy] = &mut world.catalog.backups[..] else { panic!("expected two backups") };
+    let [original, copy] = [original, copy].map(|backup| backup.lineage.as_mut().unwrap());
+    original.peer_urls = vec!["a".into(), "c".into()];
+    copy.peer_urls = vec!["c".into()];
+    copy.point.cluster_id = 2;
+    copy.forks = vec![Fork::at(original.point, 1, Consent::Unclaimed)];
+
+    let dir = tempfile::tempdir().unwrap();
+    let open = OpenStore::new(&BackupConfig::new(dir.path())).unwrap();
+    let warning_at = |url: &str| warning(&world.catalog, &*open.store, &[url.into()]);
+    assert!(warning_at("a").unwrap().contains("a restore would need an operator"));
+    assert_eq!(warning_at("c"), None);
 }
