@@ -137,7 +137,12 @@ impl Candidate {
         let is_successor = rule::succeeds(own, theirs);
         let is_running_successor = is_successor && self.is_server();
         let is_outlived = is_successor && self.source.kind() == Kind::Backup && (other.has_quorum || other.source.kind() == Kind::Backup);
-        if is_outlived || (other.is_serving && !is_running_successor) {
+        if is_outlived {
+            return false;
+        }
+
+        // Only a running successor replaces a cluster that serves.
+        if other.is_serving && !is_running_successor {
             return false;
         }
 
@@ -328,7 +333,7 @@ impl Plan {
         let (Some(now), Some(before)) = (&self.choice, &confirmed.choice) else { return false };
         let is_known =
             |side: &Side| confirmed.sides.iter().any(|known| known.head.log_summary.cluster_id == side.head.log_summary.cluster_id);
-        let has_same_sides = self.sides.len() <= confirmed.sides.len() && self.sides.iter().all(is_known);
+        let has_no_new_side = self.sides.len() <= confirmed.sides.len() && self.sides.iter().all(is_known);
 
         let [now_kept, kept_before] = [now, before].map(|choice| &choice.side.head.log_summary);
         let keeps_as_much = match now.action {
@@ -342,6 +347,6 @@ impl Plan {
         // A backup store that fails during the watch does not show that a cluster has stopped.
         let is_watched = now.action != Action::Rebuild
             || before.resolution.watermarks.iter().all(|watermark| watermark.is_among(&now.resolution.watermarks));
-        has_same_sides && keeps_as_much && is_watched
+        has_no_new_side && keeps_as_much && is_watched
     }
 }

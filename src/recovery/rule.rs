@@ -5,12 +5,14 @@
 //! 2. **Does one claim the other's place?** Only then does a server ever join another cluster by itself.
 //! 3. **What would be lost, and who has a quorum?** A cluster has one if a majority of its voters runs, with or without a leader.
 //!
-//! | the old or smaller side has | that side | the other side |
+//! | the claimed side has | that side | the other side |
 //! |---|---|---|
 //! | no write that its successor lacks | joins | goes on |
 //! | only writes whose loss an operator has accepted | joins, and reports them | goes on |
 //! | other writes, and no quorum | keeps its data, and takes no write | goes on, and reports it |
 //! | other writes, and a quorum | keeps its data, and stops its writes | stops its writes |
+//!
+//! Without a claim nobody joins: a side without a quorum gives way to one with a quorum, and two quorums both stop.
 //!
 //! For example, cluster A runs on a, b and c. An operator takes a and b for lost, and recovers cluster B from c. If a returns with a write
 //! that had not reached c, it joins B and reports that write. If a and b were only cut off and have gone on writing, A and B both stop
@@ -107,7 +109,7 @@ pub(crate) fn meet(own: &LogSummary, other: &LogSummary, meeting: Meeting) -> Ve
 }
 
 fn meet_successor(own: &LogSummary, successor: &LogSummary) -> Verdict {
-    // A successor without a quorum and without writes may be the remains of a failed recovery.
+    // A successor without a quorum and without writes may be the remains of a failed recovery. A quorum does not join those.
     let counts = successor.has_majority || successor.last_write.is_some() || is_chosen_over(successor, own);
     match loss(successor, own) {
         Loss::Unaccepted if counts => Verdict::Diverged { stops_writes: true },
@@ -142,6 +144,7 @@ fn meet_without_claim(own: &LogSummary, other: &LogSummary, meeting: Meeting) ->
         (false, false) => Verdict::Apart,
         (true, false) => go_on,
         (false, true) => stop,
+        // The other has never taken a write, so only it stops.
         (true, true) if is_only_writer && !lacks_writes => go_on,
         (true, true) => stop,
     }

@@ -89,11 +89,12 @@ impl Survey<'_> {
             return true;
         }
 
+        // Reported set-aside writes may be covered, and still be a side of their own.
         let heads_other_side = self.sides.iter().any(|it| it.name != side.name && it.head.log_summary == other.log_summary);
         self.sides.len() > 1 && (heads_other_side || !kept.covers(other))
     }
 
-    /// Adds a claim on a timeline, unless `decided` has a fork from it.
+    /// Adds a claim on a timeline, unless `decided` has a fork from it, or the kept side has one and no node of that cluster is left.
     fn add_claim(&self, decided: &mut Vec<Fork>, claim: &Fork, kept: &Candidate) {
         let Fork { cluster_id, timeline, revision, .. } = *claim;
         // A claim on timeline 0 is one on any timeline of the cluster, so any fork from that cluster matches it.
@@ -105,7 +106,8 @@ impl Survey<'_> {
         if !is_in(&kept.log_summary.forks) {
             decided.push(Fork { surveyed_revision: revision, ..claim.inherited() });
         } else if self.participants.iter().any(|it| it.cluster_id == cluster_id) {
-            // The kept side has such a fork, but a node of that cluster is still there. The fork is renewed, without new consent.
+            // The kept side has such a fork, but a node of that cluster is still there. The fork gets this decision's number, and
+            // keeps the consent that it had.
             decided.push(Fork { surveyed_revision: revision, ..Fork::replacing(cluster_id, timeline, Consent::None) });
         }
     }

@@ -1,4 +1,5 @@
 use super::*;
+use crate::proto::internal::fork::Consent;
 use crate::recovery::model::{Replica, trees};
 use crate::recovery::rule::{Meeting, Verdict};
 
