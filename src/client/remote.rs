@@ -11,6 +11,7 @@
 //! # Rules
 //! - A write is retried only if the first attempt certainly was not executed: it was never sent, or the member rejected it up front because
 //!   it has no leader or is a learner (see `failure.rs`). So the client never executes a write twice.
+//! - A stranger may have got the address of a lost member. Its endpoint counts as failed (`strangers.rs`).
 //! - A read is retried until it succeeds or times out. A single member gets at most half of the request timeout.
 //! - A response that is still arriving does not time out, however large it is (`activity.rs`).
 //! - Calls that need a leader carry `hasleader: true`: a member without a leader rejects them at once, and the next one is tried.
@@ -72,6 +73,7 @@ mod options;
 mod pinned;
 pub(super) mod renew;
 mod single_flight;
+mod strangers;
 pub(super) mod watch;
 
 pub use options::{Endpoints, RemoteOptions, Secret};
@@ -226,6 +228,7 @@ impl RemoteBackend {
         let deadline = Instant::now() + options.request_timeout;
         let mut backoff = RETRY_BACKOFF;
         let mut failures = 0;
+        let mut strangers = 0;
         // If there is no time for another connection, the error of the last attempt is more informative than the timeout.
         let mut last_error = None;
         loop {
@@ -234,6 +237,12 @@ impl RemoteBackend {
                 Ok(Ok(connection)) => match self.attempt(kind, &connection, &message, deadline, &send).await? {
                     Ok(response) => return Ok(response),
                     Err(err) => {
+                        // If no endpoint has the method, the cluster itself lacks it.
+                        strangers = if strangers::is_unimplemented(&err) { strangers + 1 } else { 0 };
+                        if strangers > 0 && strangers >= connections.endpoints().len() {
+                            return Err(err);
+                        }
+
                         // Try each endpoint once before the first pause.
                         failures += 1;
                         if failures < connections.endpoints().len() && Instant::now() < deadline {
@@ -296,7 +305,10 @@ impl RemoteBackend {
             let response = send(connection.observed(&activity), request);
 
             match activity.timeout(&self.timers, limit, self.shared.options.request_timeout / 2, response).await {
-                Ok(Ok(response)) => return Ok(Ok(response.into_inner())),
+                Ok(Ok(response)) => {
+                    connection.note_member();
+                    return Ok(Ok(response.into_inner()));
+                }
                 Ok(Err(status)) => match self.classifier()(&status) {
                     CallFailure::Unauthorized(err)
                         if token_retries < TOKEN_RETRIES_MAX && connection.channel.invalidate_token(token_version, &err) =>
@@ -304,6 +316,7 @@ impl RemoteBackend {
                         token_retries += 1;
                     }
                     CallFailure::Final(err @ Error::Apply(ApplyError::NotLeader)) if kind.is_for_leader => break (err, true),
+                    CallFailure::Final(err) if self.may_be_stranger(connection, &err) => break (err, true),
                     CallFailure::Final(err) | CallFailure::Unauthorized(err) => return Err(err),
                     CallFailure::NotExecuted(err) => break (err, true),
                     CallFailure::Unknown(err) => break (err, kind.is_idempotent),
@@ -322,15 +335,20 @@ impl RemoteBackend {
         if may_retry { Ok(Err(err)) } else { Err(err) }
     }
 
-    /// Ensures that the connection has a token, if it needs one. If the inner result is an error, the caller may try the next member,
-    /// because the call was not sent.
+    /// Ensures that the connection leads to the expected cluster, and has a token if it needs one. If the inner result is an error, the
+    /// caller may try the next member, because the call was not sent.
     ///
     /// # Errors
     /// The cluster's error if it rejects the user, or `Stopped`.
     async fn authenticate(&self, connection: &MemberConnection, left: Duration) -> Result<Result<TokenVersion>> {
+        if let Err(err) = self.identify(connection, left).await? {
+            return Ok(Err(err));
+        }
+
         match self.timers.timeout(Some(left), connection.channel.authenticate(self.timers.runtime())).await {
             Ok(Ok(version)) => Ok(Ok(version)),
             Ok(Err(status)) => match classify(&status) {
+                CallFailure::Final(err) if self.may_be_stranger(connection, &err) => Ok(Err(err)),
                 CallFailure::Final(err) | CallFailure::Unauthorized(err) => Err(err),
                 CallFailure::NotExecuted(err) | CallFailure::Unknown(err) if err.kind().nothing_was_done() => Ok(Err(err)),
                 // The outcome of the authentication is unknown, but the call itself was certainly not sent.
@@ -414,6 +432,7 @@ impl RemoteBackend {
                 response
             };
             let (response, _) = renewal.await.map_err(|status| classify(&status).into_error())?;
+            self.check_cluster(&connection, &response.header)?;
             connections.keep(connection);
             Ok(response.ttl.max(0))
         };

@@ -113,3 +113,28 @@ async fn undecodable_response_leaves_the_outcome_of_a_write_unknown() {
     assert_eq!(err.kind(), quorate::ErrorKind::OutcomeUnknown, "{err}");
     assert!(err.to_string().contains("decode"), "{err}");
 }
+
+#[tokio::test]
+async fn client_leaves_an_endpoint_that_is_another_service() {
+    let store = quorate::testing::TestServer::start().await.unwrap();
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let stranger = url(listener.local_addr().unwrap());
+    tokio::spawn(async move {
+        while let Ok((socket, _)) = listener.accept().await {
+            tokio::spawn(async move {
+                let Ok(mut connection) = h2::server::handshake(socket).await else { return };
+                // Dropping a request would reset its stream.
+                let mut requests = Vec::new();
+                while let Some(Ok((request, mut respond))) = connection.accept().await {
+                    let head = http::Response::builder().header("content-type", "application/grpc").header("grpc-status", "12");
+                    let _ = respond.send_response(head.body(()).unwrap(), true);
+                    requests.push((request, respond));
+                }
+            });
+        }
+    });
+
+    remote(&[stranger.clone(), store.endpoint().clone()]).put("a", "1").await.unwrap();
+    let err = remote(&[stranger]).put("a", "2").await.unwrap_err();
+    assert_eq!(err.kind(), quorate::ErrorKind::Unsupported, "{err}");
+}

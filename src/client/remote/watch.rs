@@ -223,6 +223,7 @@ impl Driver {
                 tracing::debug!(endpoint = %connection.url, error = %err, "the watch stream broke");
                 self.remote.shared.connections.discard(connection);
             }
+            StreamEnd::Failed(err) if self.remote.may_be_stranger(connection, &err) => self.remote.shared.connections.discard(connection),
             StreamEnd::Unauthorized(err) if *token_retries < TOKEN_RETRIES_MAX && has_new_token(&err) => *token_retries += 1,
             StreamEnd::Unauthorized(err) | StreamEnd::Failed(err) => {
                 *token_retries = 0;
