@@ -30,7 +30,7 @@ use std::time::Duration;
 
 use tokio::sync::oneshot;
 use tokio::time::Instant;
-use tokio_util::sync::CancellationToken;
+use tokio_util::sync::{CancellationToken, DropGuard};
 
 #[cfg(feature = "simulation")]
 use crate::api::Api;
@@ -165,6 +165,9 @@ struct Hooks {
     standalone: Option<StandaloneHooks>,
 }
 
+/// A member that has started. The guard stops it if the caller has cancelled the start, even after the member was sent.
+type Started = (Arc<Running>, DropGuard);
+
 /// The result of a shutdown, and the steps that it cut short to meet its deadline.
 type Shutdown = (Result<()>, Vec<&'static str>);
 
@@ -204,8 +207,8 @@ impl Server {
         let (finished, done) = oneshot::channel();
         let thread = spawn(config, hooks, cancel, origin, started, finished);
         let thread = thread.map_err(|err| Error::io("start the thread of", "the server", err))?;
-        let running = match wait.await {
-            Ok(Ok(running)) => running,
+        let (running, guard) = match wait.await {
+            Ok(Ok(started)) => started,
             Ok(Err(err)) => {
                 join(thread);
                 return Err(err);
@@ -215,6 +218,7 @@ impl Server {
                 return Err(Error::Failed("the server's thread exited during startup".into()));
             }
         };
+        let _ = guard.disarm();
         Ok(Server { running, thread: Mutex::new(Some(thread)), done: Mutex::new(Some(done)) })
     }
 
@@ -351,7 +355,7 @@ fn spawn(
     hooks: Hooks,
     cancel: CancellationToken,
     origin: Origin,
-    started: oneshot::Sender<Result<Arc<Running>>>,
+    started: oneshot::Sender<Result<Started>>,
     finished: oneshot::Sender<Shutdown>,
 ) -> std::io::Result<JoinHandle<()>> {
     let name = config.name.clone();
@@ -383,7 +387,7 @@ async fn run(
     Hooks { node, mut standalone }: Hooks,
     cancel: &CancellationToken,
     origin: &Origin,
-    started: &mut Option<oneshot::Sender<Result<Arc<Running>>>>,
+    started: &mut Option<oneshot::Sender<Result<Started>>>,
 ) -> Result<Shutdown> {
     let is_abandoned = || started.as_ref().is_none_or(oneshot::Sender::is_closed);
     let given_up = || cancel.is_cancelled() || is_abandoned();
@@ -437,9 +441,9 @@ async fn run(
         stop: stop.clone(),
         deadline: Mutex::default(),
     });
-    if started.take().is_none_or(|started| started.send(Ok(running.clone())).is_err()) {
-        // The caller has cancelled the start, so nothing else would ever stop the member.
-        stop.cancel();
+    // If the caller has cancelled the start, the guard is dropped unread, and stops the member.
+    if let Some(started) = started.take() {
+        drop(started.send(Ok((running.clone(), stop.clone().drop_guard()))));
     }
 
     // Scripts wait for this line and then write, which needs a leader, or query the learner status, which a joining member gets from the

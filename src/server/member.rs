@@ -31,7 +31,7 @@ use crate::raft::network::Network;
 use crate::raft::{Membership, Raft};
 use crate::state::auth::TokenProvider;
 use crate::storage::dir::{DataDir, Identity, lost_entries};
-use crate::storage::files::when_unlocked;
+use crate::storage::files::when_unlocked_unless;
 use crate::storage::history::{HistoryOptions, LogBarrier};
 use crate::storage::replace::{check_not_interrupted, finish_interrupted};
 use crate::storage::wal::{Wal, WalOptions};
@@ -365,7 +365,7 @@ async fn open_directory(config: &Config, origin: &Origin, tls: &mut Tls, given_u
         from_etcd::convert(config, tls, given_up).await?;
     }
 
-    let dir = when_unlocked(|| DataDir::open(&path, config.wal_dir.as_deref())).await?;
+    let dir = when_unlocked_unless(given_up, || DataDir::open(&path, config.wal_dir.as_deref())).await?;
     remove_stray_database(&path);
     Ok(dir)
 }

@@ -58,14 +58,26 @@ pub(crate) fn lock_dir(dir: &Path) -> Result<DirLock> {
 ///
 /// # Errors
 /// Those of `open`; `Locked` only after [`LOCK_TIMEOUT`].
-pub(crate) async fn when_unlocked<T>(mut open: impl FnMut() -> Result<T>) -> Result<T> {
+pub(crate) async fn when_unlocked<T>(open: impl FnMut() -> Result<T>) -> Result<T> {
+    when_unlocked_unless(|| false, open).await
+}
+
+/// As [`when_unlocked`], but stops waiting once the caller has given up. A later attempt would take the directory from its next owner, or
+/// create it again after the host has removed it.
+///
+/// # Errors
+/// Those of `open`.
+pub(crate) async fn when_unlocked_unless<T>(given_up: impl Fn() -> bool, mut open: impl FnMut() -> Result<T>) -> Result<T> {
     let deadline = tokio::time::Instant::now() + LOCK_TIMEOUT;
     loop {
-        match open() {
-            Err(Error::Locked { .. }) if tokio::time::Instant::now() < deadline => {}
+        let locked = match open() {
+            Err(err @ Error::Locked { .. }) if tokio::time::Instant::now() < deadline => err,
             outcome => return outcome,
-        }
+        };
         tokio::time::sleep(LOCK_POLL_INTERVAL).await;
+        if given_up() {
+            return Err(locked);
+        }
     }
 }
 
@@ -421,6 +433,14 @@ pub(crate) fn move_into(paths: impl IntoIterator<Item = PathBuf>, dir: &Path) ->
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn caller_that_has_given_up_does_not_take_the_lock() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut owner = Some(lock_dir(dir.path()).unwrap());
+        let open = || lock_dir(dir.path()).inspect_err(|_| drop(owner.take()));
+        assert!(matches!(when_unlocked_unless(|| true, open).await, Err(Error::Locked { .. })));
+    }
 
     #[test]
     fn drop_unlocks_despite_duplicated_descriptor() {

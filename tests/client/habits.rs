@@ -248,6 +248,24 @@ fn test_cluster_and_proxy_need_no_runtime() {
 }
 
 #[tokio::test]
+async fn start_that_is_dropped_unread_stops_its_member() {
+    let dir = tempfile::tempdir().unwrap();
+    let config = single_member_config(dir.path());
+
+    // The start is polled once. It wakes this task when the member has been sent, and is then dropped.
+    let mut start = Box::pin(Server::start(config.clone()));
+    let mut is_woken = false;
+    let woken = std::future::poll_fn(|cx| {
+        if std::mem::replace(&mut is_woken, true) { std::task::Poll::Ready(()) } else { start.as_mut().poll(cx).map(drop) }
+    });
+    woken.await;
+    drop(start);
+
+    until("the member has closed its files", async || open_files(dir.path()).is_empty()).await;
+    Server::start(config).await.unwrap().shutdown().await.unwrap();
+}
+
+#[tokio::test]
 async fn stopped_node_is_not_ready() {
     let dir = tempfile::tempdir().unwrap();
     // A mirror makes a running node ready, whatever the state of its server.

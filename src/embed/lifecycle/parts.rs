@@ -47,7 +47,7 @@ use crate::error::{Error, Result};
 use crate::net::tls::{self, Acceptor};
 use crate::proto::node::Origin as ClusterOrigin;
 use crate::server::{NodeHooks, Origin, Server};
-use crate::storage::files::{free_bytes, when_unlocked};
+use crate::storage::files::{free_bytes, when_unlocked_unless};
 use crate::telemetry::metrics::Metrics;
 use crate::telemetry::status::unix_ms;
 use crate::util::environment;
@@ -88,8 +88,9 @@ impl NodeParts {
         late: &CancellationToken,
     ) -> Result<NodeParts> {
         let options = DirOptions { with_key: config.uses_own_ca(), wal_dir: config.wal_dir.clone() };
-        when_unlocked(|| backups::restore::finish_interrupted(&config.data_dir)).await?;
-        let (dir, state) = when_unlocked(|| NodeDir::open(&config.data_dir, &options)).await?;
+        let given_up = || late.is_cancelled();
+        when_unlocked_unless(given_up, || backups::restore::finish_interrupted(&config.data_dir)).await?;
+        let (dir, state) = when_unlocked_unless(given_up, || NodeDir::open(&config.data_dir, &options)).await?;
         check_transport(config, &state, dir.has_key())?;
         keep_finished_move(config, security, state.known());
 
