@@ -246,8 +246,10 @@ impl Client {
     /// Creates a client of a remote quorate or etcd cluster. The first call connects to the first endpoint that accepts a connection, which
     /// is then used until it fails.
     ///
-    /// The current tokio runtime runs the client's connections and timers. The client's calls work on any executor as long as that runtime
-    /// exists, and then fail with [`Error::Stopped`]. Outside tokio the client starts a thread, which ends with its last clone.
+    /// The current tokio runtime runs the client's connections and timers. The client's calls work on any executor while that runtime is
+    /// running, and fail with [`Error::Stopped`] once it has shut down.
+    ///
+    /// Outside tokio the client starts a thread, which ends with its last clone.
     ///
     /// # Errors
     /// `Config` for an invalid endpoint, option or TLS file, and for an `https` endpoint without TLS files; `Io` if the thread cannot be

@@ -67,14 +67,19 @@ macro_rules! calls {
                                 };
                                 match outcome {
                                     Err(err) if router.can_fall_back(&route, &err) => {}
-                                    outcome => return outcome,
+                                    outcome => return Some(outcome),
                                 }
                             }
-                            call_remote(&route.remote, $($arg.clone()),*).await
+                            if !route.remote.has_endpoints() && let Err(err) = route.wait_for_endpoints().await? {
+                                return Some(Err(err));
+                            }
+                            Some(call_remote(&route.remote, $($arg.clone()),*).await)
                         };
                         tokio::select! {
                             biased;
-                            outcome = call.instrument(span.clone()) => break outcome,
+                            outcome = call.instrument(span.clone()) => if let Some(outcome) = outcome {
+                                break outcome;
+                            },
                             () = route.replaced.cancelled(), if $kind.is_idempotent => {}
                         }
                     },

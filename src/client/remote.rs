@@ -59,7 +59,7 @@ use crate::util::sync::lock;
 use activity::Activity;
 use auth::channel::{AuthChannel, Forwarded};
 use auth::{TOKEN_RETRIES_MAX, TokenVersion};
-use connections::{Connections, MemberConnection};
+use connections::{Connections, MemberConnection, NO_ENDPOINTS};
 use failure::{CallFailure, classify, classify_forwarded, is_beyond_limit};
 use single_flight::SingleFlight;
 use watch::WatchStreams;
@@ -157,6 +157,19 @@ impl RemoteBackend {
 
     pub fn has_endpoints(&self) -> bool {
         !self.shared.connections.endpoints().is_empty()
+    }
+
+    /// Waits until an endpoint is known. A forwarded call does not wait, because its caller has retries of its own.
+    ///
+    /// # Errors
+    /// `Unavailable` after the request timeout; `Stopped`.
+    pub async fn wait_for_endpoints(&self) -> Result<()> {
+        if self.forwarded.is_some() {
+            return Ok(());
+        }
+        let SharedRemote { options, connections, .. } = &*self.shared;
+        let waited = self.timers.timeout(Some(options.request_timeout), connections.wait_for_configured()).await;
+        waited.map_err(|err| if matches!(err, Error::Timeout) { Error::Unavailable(NO_ENDPOINTS.into()) } else { err })
     }
 
     pub fn revision(&self) -> i64 {

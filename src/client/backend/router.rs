@@ -9,6 +9,7 @@
 
 use std::sync::{Arc, RwLock};
 
+use futures_util::future::BoxFuture;
 use tokio_util::sync::CancellationToken;
 
 use super::ClientBackend;
@@ -16,7 +17,7 @@ use crate::client::Client;
 use crate::client::local::LocalBackend;
 use crate::client::remote::RemoteBackend;
 use crate::client::runtime::Timers;
-use crate::error::{ApplyError, Error};
+use crate::error::{ApplyError, Error, Result};
 use crate::util::sync::{read, write};
 
 /// Chooses the destination of a client's calls.
@@ -47,6 +48,12 @@ impl Route {
         let local = self.member.as_ref()?;
         let is_leaving = local.inspect(|api| api.member.membership.is_leaving(), |_| false) && self.remote.has_endpoints();
         (self.uses_member && !is_leaving).then_some(local)
+    }
+
+    /// Waits until another server is known. Returns `None` if the route is replaced first, as when the only server has restarted. The call
+    /// has not been sent then, so even a write can take the next route.
+    pub fn wait_for_endpoints(&self) -> BoxFuture<'_, Option<Result<()>>> {
+        Box::pin(self.replaced.run_until_cancelled(self.remote.wait_for_endpoints()))
     }
 
     /// The backend for encoded calls.
@@ -136,10 +143,38 @@ impl Router {
     /// Whether a call that the local member has ended with this error may go to the route's remote client.
     pub(in crate::client) fn can_fall_back(&self, route: &Route, err: &Error) -> bool {
         match err {
-            // If the member is being restarted, the remote client waits for the new route.
+            // If the member is being restarted, the call waits for the new route.
             Error::Stopped => self.timers.check().is_ok() && (self.restarts_member || route.remote.has_endpoints()),
             Error::Apply(ApplyError::NotSupportedForLearner) => route.remote.has_endpoints(),
             err => err.is_behind() && route.remote.has_endpoints(),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::pin::pin;
+
+    use futures_util::FutureExt;
+    use tokio::sync::watch;
+
+    use super::*;
+    use crate::client::RemoteOptions;
+    use crate::config::Url;
+    use crate::{Config, Server};
+
+    #[tokio::test]
+    async fn write_that_waits_for_a_server_takes_the_next_route() {
+        let (_no_servers, urls) = watch::channel(Vec::<Url>::new());
+        let router = Router::new(&Client::remote(urls, RemoteOptions::default()).unwrap(), true).unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        let server = Server::start(Config::default().with_data_dir(dir.path()).without_listeners()).await.unwrap();
+
+        let client = router.client();
+        let mut put = pin!(client.put("key", "value"));
+        assert!(put.as_mut().now_or_never().is_none());
+        router.set_member(Some(&server.client()), true);
+        put.await.unwrap();
+        server.shutdown().await.unwrap();
     }
 }

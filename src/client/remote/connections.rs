@@ -13,6 +13,8 @@ use crate::config::Url;
 use crate::error::{Error, Result};
 use crate::util::sync::lock;
 
+pub(super) const NO_ENDPOINTS: &str = "no endpoints are known";
+
 /// A connection to a member.
 #[derive(Clone)]
 pub(super) struct MemberConnection {
@@ -106,6 +108,11 @@ impl Connections {
         urls
     }
 
+    /// Waits until the caller has configured an endpoint, or can no longer do so.
+    pub async fn wait_for_configured(&self) {
+        let _ = self.configured.clone().wait_for(|urls| !urls.is_empty()).await;
+    }
+
     /// Replaces the endpoints from the member list.
     pub fn set_discovered(&self, urls: Vec<Url>) {
         if std::mem::replace(&mut lock(&self.state).discovered, urls.clone()) != urls {
@@ -185,7 +192,7 @@ impl Connections {
 
         let mut urls = self.endpoints();
         if urls.is_empty() {
-            return Err(Error::Unavailable("no endpoints are known".into()));
+            return Err(Error::Unavailable(NO_ENDPOINTS.into()));
         }
         let failed = lock(&self.state).failed.clone();
         if let Some(index) = failed.and_then(|failed| urls.iter().position(|url| *url == failed)) {
