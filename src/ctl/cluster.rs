@@ -76,9 +76,14 @@ impl Cluster {
     /// A client of the cluster. With a certificate from the nodes' own CA, it may only read.
     ///
     /// # Errors
-    /// `Unavailable` if no server of the nodes answers; `Config` for a file that cannot be used, or with an external etcd.
+    /// `Unavailable` if no server of the nodes answers; `Config` for a file that cannot be used, with an external etcd, or if the
+    /// endpoints are split evenly between clusters.
     pub async fn client(&self) -> Result<Client> {
-        Ok(self.endpoints_and_client().await?.1)
+        let (urls, client) = self.endpoints_and_client().await?;
+        if self.admin.is_some() || urls.len() < 2 {
+            return Ok(client);
+        }
+        Client::remote(super::members::without_strangers(&client, urls).await?, self.options.clone())
     }
 
     pub(super) async fn endpoints_and_client(&self) -> Result<(Vec<Url>, Client)> {

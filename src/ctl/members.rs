@@ -1,6 +1,6 @@
 //! Connects to each member of a cluster: first to the known endpoints, and then to the advertised client URLs of the remaining members.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use futures_util::StreamExt;
 use prost::Message;
@@ -137,6 +137,47 @@ pub(super) async fn connect(cluster: &Cluster) -> Result<(Vec<Connected>, Missin
     Ok((connected, missing))
 }
 
+/// The endpoints without those of strangers. Another cluster may have got the address of a lost member.
+///
+/// # Errors
+/// `Config` if two clusters have equally many members among the endpoints that answer.
+pub(super) async fn without_strangers(client: &Client, urls: Vec<Url>) -> Result<Vec<Url>> {
+    let outcomes = join_few(urls.iter().map(|url| Connected::to(client, url))).await;
+    let answers = || outcomes.iter().flatten();
+    let own = match largest_clusters(&outcomes)[..] {
+        [] => return Ok(urls),
+        [only] => only,
+        _ => {
+            let found: Vec<_> = answers().map(|member| format!("{} is of cluster {:x}", member.name, member.header.cluster_id)).collect();
+            return Err(Error::Config(format!("{}; name the members of one cluster in --endpoints", found.join(", "))));
+        }
+    };
+
+    let mut kept = Vec::new();
+    for (url, outcome) in urls.into_iter().zip(&outcomes) {
+        match outcome {
+            Ok(member) if member.header.cluster_id != own => tracing::warn!("skipping {url}: it belongs to another cluster"),
+            _ => kept.push(url),
+        }
+    }
+    Ok(kept)
+}
+
+/// The ids of the clusters of which the most members have answered, in the order of the answers.
+fn largest_clusters(outcomes: &[Result<Connected, String>]) -> Vec<u64> {
+    let headers = || outcomes.iter().flatten().map(|member| member.header);
+    let size = |id: u64| BTreeSet::from_iter(headers().filter(|it| it.cluster_id == id).map(|it| it.member_id)).len();
+    let largest = headers().map(|it| size(it.cluster_id)).max();
+
+    let mut ids = Vec::new();
+    for ResponseHeader { cluster_id, .. } in headers() {
+        if Some(size(cluster_id)) == largest && !ids.contains(&cluster_id) {
+            ids.push(cluster_id);
+        }
+    }
+    ids
+}
+
 fn client_urls(member: &Member) -> impl Iterator<Item = Url> {
     member.client_urls.iter().filter_map(|url| url.parse().ok())
 }
@@ -152,9 +193,11 @@ struct Search {
 impl Search {
     async fn try_urls(&mut self, client: &Client, urls: &[Url]) {
         let outcomes = join_few(urls.iter().map(|url| Connected::to(client, url))).await;
+        let known = self.found.values().next().map(|member| member.header.cluster_id);
+        let cluster_id = known.or_else(|| largest_clusters(&outcomes).first().copied());
         for (url, outcome) in urls.iter().zip(outcomes) {
             match outcome {
-                Ok(member) if self.found.values().any(|other| other.header.cluster_id != member.header.cluster_id) => {
+                Ok(member) if Some(member.header.cluster_id) != cluster_id => {
                     self.failures.insert(url.to_string(), "it belongs to another cluster".into());
                 }
                 Ok(member) => match self.found.get_mut(&member.header.member_id) {

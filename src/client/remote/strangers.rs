@@ -64,7 +64,7 @@ impl RemoteBackend {
     /// `Unavailable` if the response is from another cluster than the expected one.
     pub(super) fn check_cluster(&self, connection: &MemberConnection, header: &Option<ResponseHeader>) -> Result<()> {
         match (self.expected_cluster(), header) {
-            (Some(expected), Some(ResponseHeader { cluster_id, .. })) if *cluster_id != expected => {
+            (Some(expected), Some(ResponseHeader { cluster_id, .. })) if ![0, expected].contains(cluster_id) => {
                 Err(Error::Unavailable(format!("{OTHER_CLUSTER}: {cluster_id:x} at {}, and not {expected:x}", connection.url)))
             }
             _ => Ok(()),

@@ -52,3 +52,22 @@ fn report(url: &str, user: &str, line: &str) -> Value {
 fn rows(table: &Value) -> &[Value] {
     table.as_array().unwrap()
 }
+
+#[tokio::test]
+async fn commands_pass_over_a_stranger_among_the_endpoints() {
+    let cluster = harness::Cluster::builder(harness::binary()).start().await;
+    let stranger = single_member(&[]).await;
+    client_of(&cluster[0].url(), "").put("ours", "value").await.unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let with_members = |count: usize| {
+        let urls: Vec<_> = std::iter::once(&stranger).chain(cluster.iter().take(count)).map(Member::url).collect();
+        format!("--endpoints={}", urls.join(","))
+    };
+
+    let saved = succeeds(dir.path(), &[], &format!("backup save {} backups", with_members(2)));
+    assert_contains(&saved, "-r2.backup");
+    assert_fails(run(dir.path(), &[], &format!("backup save {} backups", with_members(1))), 2, "name the members of one cluster");
+
+    let (_, stdout, stderr) = run(dir.path(), &[], &format!("usage {}", with_members(2)));
+    assert_contains(&(stdout + &stderr), &format!("{}: it belongs to another cluster", stranger.url()));
+}
