@@ -163,6 +163,28 @@ fn notifies_systemd_when_ready() {
 }
 
 #[test]
+#[cfg(target_os = "linux")]
+fn notifies_systemd_without_free_descriptors() {
+    use rustix::process::{Resource, Rlimit, prlimit};
+    let dir = tempfile::tempdir().unwrap();
+    let socket = std::os::unix::net::UnixDatagram::bind(dir.path().join("notify")).unwrap();
+    socket.set_read_timeout(Some(std::time::Duration::from_secs(60))).unwrap();
+    let mut command = quorate(dir.path(), &["--name=a"]);
+    command.env("NOTIFY_SOCKET", "notify");
+    let (child, _stderr, _) = start(command);
+    let mut notifications = std::iter::repeat_with(|| {
+        let mut state = [0; 64];
+        let len = socket.recv(&mut state).unwrap();
+        state[..len].to_vec()
+    });
+    assert!(notifications.any(|state| state == b"READY=1"));
+
+    prlimit(Some(child.pid()), Resource::Nofile, Rlimit { current: Some(0), maximum: Some(0) }).unwrap();
+    child.signal(Signal::TERM);
+    assert!(notifications.any(|state| state == b"STOPPING=1"));
+}
+
+#[test]
 fn member_and_node_ping_watchdog() {
     for args in [&["--listen-client-urls=http://127.0.0.1:0", "--listen-peer-urls=http://127.0.0.1:0"][..], &["embed"]] {
         let dir = tempfile::tempdir().unwrap();

@@ -54,7 +54,9 @@ fn main() -> ExitCode {
     // Servers install the log that their settings describe.
     let is_server =
         matches!(invocation, Ok(Invocation::Action(Action::Run(_)) | Invocation::Embed | Invocation::Proxy(_) | Invocation::TestServer(_)));
-    if !is_server {
+    if is_server {
+        systemd::prepare();
+    } else {
         logging::install_for_command();
     }
 

@@ -15,6 +15,7 @@ use std::ffi::OsStr;
 use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
+use std::sync::OnceLock;
 use std::time::Duration;
 
 use quorate::Readiness;
@@ -25,6 +26,19 @@ const RUNNING_POLL: Duration = Duration::from_secs(1);
 
 /// Pings per watchdog interval; one late ping must not cause a restart.
 const PINGS_PER_PERIOD: u32 = 3;
+
+static SENDER: OnceLock<UnixDatagram> = OnceLock::new();
+
+/// Opens the socket for all notifications, so that they need no free descriptor later. After a failure, each of them tries again.
+pub fn prepare() {
+    if std::env::var_os("NOTIFY_SOCKET").is_some() {
+        let _ = sender();
+    }
+}
+
+fn sender() -> io::Result<&'static UnixDatagram> {
+    SENDER.get().map_or_else(|| UnixDatagram::unbound().map(|socket| SENDER.get_or_init(|| socket)), Ok)
+}
 
 /// Tells systemd when the process is first ready, and keeps its status line current.
 pub async fn report(readiness: impl Fn() -> Readiness) -> Infallible {
@@ -74,5 +88,5 @@ fn send(socket: &OsStr, state: &str) -> io::Result<()> {
         [b'@', name @ ..] => quorate::system::abstract_socket_address(name)?,
         _ => SocketAddr::from_pathname(socket)?,
     };
-    UnixDatagram::unbound()?.send_to_addr(state.as_bytes(), &address).map(drop)
+    sender()?.send_to_addr(state.as_bytes(), &address).map(drop)
 }

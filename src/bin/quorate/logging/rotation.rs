@@ -33,6 +33,8 @@ pub struct RotatingFile {
     file: File,
     /// Bytes in the file.
     size: u64,
+    /// Whether the file has been renamed, and its successor could not be created yet.
+    lacks_successor: bool,
     rotation: LogRotation,
     now: fn() -> SystemTime,
     compression: Option<JoinHandle<()>>,
@@ -45,7 +47,7 @@ impl RotatingFile {
         path.parent().map_or(Ok(()), fs::create_dir_all)?;
         let file = append_to(path)?;
         let size = file.metadata()?.len();
-        Ok(RotatingFile { path: path.to_owned(), file, size, rotation: rotation.clone(), now, compression: None })
+        Ok(RotatingFile { path: path.to_owned(), file, size, lacks_successor: false, rotation: rotation.clone(), now, compression: None })
     }
 
     fn rotate(&mut self) -> io::Result<()> {
@@ -54,7 +56,9 @@ impl RotatingFile {
             Err(err) if err.kind() != io::ErrorKind::NotFound => return Err(err),
             _ => {}
         }
+        self.lacks_successor = true;
         self.file = append_to(&self.path)?;
+        self.lacks_successor = false;
         self.remove_old()?;
         if self.rotation.compress { self.compress_old() } else { Ok(()) }
     }
@@ -121,8 +125,8 @@ impl RotatingFile {
 
 impl Write for RotatingFile {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
-        if self.size > 0 && self.size + line.len() as u64 > self.rotation.max_bytes {
-            // On failure, retry after another `max_bytes` have been written.
+        if self.lacks_successor || (self.size > 0 && self.size + line.len() as u64 > self.rotation.max_bytes) {
+            // After any other failure, retry after another `max_bytes` have been written.
             let _ = self.rotate();
             self.size = 0;
         }
@@ -221,6 +225,22 @@ mod tests {
         fs::remove_file(&path).unwrap();
         file.write_all(b"second\n").unwrap();
         assert_eq!(fs::read_to_string(&path).unwrap(), "second\n");
+    }
+
+    #[test]
+    fn next_line_repeats_a_failed_creation() {
+        let dir = tempfile::tempdir().unwrap();
+        let logs = dir.path().join("logs");
+        let mut rotation = LogRotation::default();
+        rotation.max_bytes = 20;
+        let mut file = RotatingFile::open(&logs.join("q.log"), &rotation, SystemTime::now).unwrap();
+        file.write_all(b"a line of 19 bytes\n").unwrap();
+        fs::remove_dir_all(&logs).unwrap();
+        file.write_all(b"second\n").unwrap();
+
+        fs::create_dir(&logs).unwrap();
+        file.write_all(b"third\n").unwrap();
+        assert_eq!(fs::read_to_string(logs.join("q.log")).unwrap(), "third\n");
     }
 
     #[test]
