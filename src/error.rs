@@ -320,6 +320,14 @@ impl Error {
         self.is_out_of_descriptors() || matches!(self, Error::Io { source, .. } if source.kind() == io::ErrorKind::WouldBlock)
     }
 
+    /// Replaces an I/O error by one that blames the configuration. A shortage stays as it is, because it passes.
+    pub(crate) fn unless_shortage(self, blame: impl FnOnce(&io::Error) -> Error) -> Self {
+        match &self {
+            Error::Io { source, .. } if !self.is_shortage() => blame(source),
+            _ => self,
+        }
+    }
+
     /// An [`Error::Failed`] with the text of another error.
     pub(crate) fn failed(cause: impl std::fmt::Display) -> Self {
         Error::Failed(cause.to_string())

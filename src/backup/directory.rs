@@ -44,6 +44,7 @@ use crate::state::snapshot::Summary;
 use crate::storage::files;
 use crate::util::environment;
 use crate::util::progress::Progress;
+use crate::util::shortage::if_usable;
 
 /// Name prefix of unfinished backups. A random suffix follows, because the file of a cancelled backup may still exist when the next backup
 /// starts, and removing it must not affect the new file.
@@ -246,7 +247,7 @@ impl BackupStore for BackupDirectory {
         }
         self.heads.complete(backups, |backup| {
             let head = self.open(&backup.name).and_then(|file| format::head(file, &backup.path));
-            Ok(head.inspect_err(|error| tracing::debug!(%error, name = %backup.name, "cannot read the header of a backup")).ok())
+            if_usable(head.inspect_err(|error| tracing::debug!(%error, name = %backup.name, "cannot read the header of a backup")))
         })
     }
 

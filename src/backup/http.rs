@@ -54,8 +54,9 @@ const CHUNK_BYTES: usize = 64 << 10;
 const BUFFERED_BYTES_MAX: u64 = 4 << 20;
 const DRAIN_BYTES_PER_SECOND: u64 = 32 << 10;
 
-/// The TLS configuration with the root certificates, which are loaded on the first `https` request.
-type Roots = Arc<OnceLock<Result<Arc<ClientConfig>, String>>>;
+/// The TLS configuration with the root certificates, which are loaded on the first `https` request. A failure is not kept, because the
+/// process may just have been out of descriptors.
+type Roots = Arc<OnceLock<Arc<ClientConfig>>>;
 
 /// Creates HTTP clients. Clones share the root certificates.
 #[derive(Clone, Debug, Default)]
@@ -171,7 +172,8 @@ impl StoreTransport {
         if !is_tls {
             return start_http(stream).await;
         }
-        let config = self.roots.get_or_init(roots).clone().map_err(|why| error(HttpErrorKind::Unknown, why))?;
+        let loaded = self.roots.get().cloned().map_or_else(roots, Ok).map_err(|why| error(HttpErrorKind::Unknown, why))?;
+        let config = self.roots.get_or_init(|| loaded).clone();
         let name = ServerName::try_from(host_of(to).to_owned()).map_err(|err| error(HttpErrorKind::Unknown, err))?;
         start_http(TlsConnector::from(config).connect(name, stream).await.map_err(failed)?).await
     }
@@ -213,7 +215,8 @@ async fn start_http(stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static
 
 /// The TLS configuration with the system's CAs.
 fn roots() -> Result<Arc<ClientConfig>, String> {
-    let verifier = crate::net::tls::system_verifier().ok_or("the system has no CA certificates; set SSL_CERT_FILE to a CA bundle")?;
+    let verifier = crate::net::tls::system_verifier().map_err(|err| err.to_string())?;
+    let verifier = verifier.ok_or("the system has no CA certificates; set SSL_CERT_FILE to a CA bundle")?;
     #[allow(deprecated, reason = "newer versions of rustls prefer a provider with post-quantum algorithms")]
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let config = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions().map_err(|err| err.to_string())?;

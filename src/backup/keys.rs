@@ -58,7 +58,7 @@ impl Keys {
     /// Reads a key file, if there is one.
     ///
     /// # Errors
-    /// `Config` if the file is unreadable or invalid, or if this build cannot encrypt.
+    /// `Config` if the file is unreadable or invalid, or if this build cannot encrypt; `Io` during a shortage.
     pub fn load(file: Option<&Path>) -> Result<Keys> {
         let Some(file) = file else { return Ok(Keys::default()) };
         BackupConfig::check_key_file(file)?;
@@ -66,7 +66,8 @@ impl Keys {
 
         let mut bytes = Vec::new();
         let read = std::fs::File::open(file).and_then(|file| file.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes));
-        if read.map_err(|err| invalid(format!("cannot be read: {err}")))? as u64 > FILE_BYTES_MAX {
+        let len = read.map_err(|err| Error::io("read", file, err).unless_shortage(|err| invalid(format!("cannot be read: {err}"))))?;
+        if len as u64 > FILE_BYTES_MAX {
             return Err(invalid(format!("is larger than {FILE_BYTES_MAX} bytes")));
         }
         Keys::parse(&bytes).map_err(|why| invalid(format!("{why}; `quorate backup key FILE` creates a key file")))
@@ -183,6 +184,18 @@ mod tests {
         let mut line = Vec::new();
         cipher::write_new_key(&mut line).unwrap();
         String::from_utf8(line).unwrap()
+    }
+
+    #[tokio::test]
+    async fn shortage_is_not_blamed_on_the_key_file() {
+        harness::in_own_process(async {
+            let dir = tempfile::tempdir().unwrap();
+            let file = dir.path().join("key");
+            assert!(matches!(Keys::load(Some(&file)), Err(Error::Config(_))));
+            std::fs::write(&file, new_key()).unwrap();
+            assert!(harness::without_descriptors(|| Keys::load(Some(&file))).is_err_and(|error| error.is_shortage()));
+        })
+        .await;
     }
 
     fn decrypt(keys: &Keys, bytes: &[u8]) -> Result<Vec<u8>> {

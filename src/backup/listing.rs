@@ -99,7 +99,8 @@ impl Listing {
             };
 
             if backup.soundness != Soundness::Verified && needed.as_ref().is_some_and(|chain| chain.base.name == backup.name) {
-                self.restorable = Err(format!("{} is damaged or unreadable", backup.path.display()));
+                let cause = if let Soundness::Unreadable(cause) = &backup.soundness { format!(": {cause}") } else { String::new() };
+                self.restorable = Err(format!("{} is damaged or unreadable{cause}", backup.path.display()));
             }
             !is_pruned
         });

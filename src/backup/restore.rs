@@ -115,7 +115,7 @@ pub struct Restored {
 /// power failure; the message gives the location of the previous member.
 pub fn restore(file: impl AsRef<Path>, options: &RestoreOptions) -> Result<Restored> {
     let destination = Destination { data_dir: &options.data_dir, is_embedded: false };
-    restore_as(file.as_ref(), options, destination, &Takeover::of_member(&options.data_dir.join(MEMBER), options))
+    restore_as(file.as_ref(), options, destination, &Takeover::of_member(&options.data_dir.join(MEMBER), options)?)
 }
 
 /// The member or the node that is being restored.

@@ -18,10 +18,12 @@ use super::ends::StoreContent;
 use crate::config::RestoreOptions;
 use crate::proto::internal::fork::Consent;
 use crate::proto::internal::{Fork, Timeline, TimelinePoint};
+use crate::proto::recovery::VerdictFile;
 use crate::proto::recovery::confirmation::Cause;
 use crate::proto::recovery::{Confirmation, Resolution};
 use crate::raft::timeline::forks;
 use crate::storage::{dir, verdict_file};
+use crate::util::shortage::if_usable;
 
 /// The circumstances of a restore.
 #[derive(Clone, Default)]
@@ -54,9 +56,9 @@ pub(crate) struct Previous {
 
 impl Previous {
     /// The cluster `cluster_id`, as the directory `member` knows it. A client has only the `known` forks.
-    pub fn read(member: &Path, cluster_id: u64, known: &[Fork]) -> Previous {
-        let stored = verdict_file::read(member, cluster_id).timeline.unwrap_or_default().forks;
-        Previous { cluster_id, forks: forks::merged(&[&stored, known]), has_server: member.exists() && !dir::is_removed(member) }
+    pub fn read(member: &Path, cluster_id: u64, known: &[Fork]) -> Result<Previous> {
+        let stored = verdict_file::read(member, cluster_id)?.timeline.unwrap_or_default().forks;
+        Ok(Previous { cluster_id, forks: forks::merged(&[&stored, known]), has_server: member.exists() && !dir::is_removed(member) })
     }
 }
 
@@ -89,15 +91,20 @@ impl Takeover {
     }
 
     /// An operator's restore of a standalone member into the directory `member`.
-    pub(super) fn of_member(member: &Path, options: &RestoreOptions) -> Takeover {
+    pub(super) fn of_member(member: &Path, options: &RestoreOptions) -> Result<Takeover> {
         // A damaged identity must not prevent a restore.
-        let identity = dir::identity_in(member).ok().flatten();
-        let is_rollback = identity.as_ref().is_some_and(|identity| !dir::is_removed(member) && has_own_list(member, identity, options));
+        let identity = if_usable(dir::identity_in(member))?.flatten();
+        let is_rollback = match &identity {
+            Some(identity) if !dir::is_removed(member) => {
+                has_own_list(&verdict_file::read(member, identity.cluster_id)?, identity, options)
+            }
+            _ => false,
+        };
         if !options.rejoin && !is_rollback {
-            return Takeover::copy();
+            return Ok(Takeover::copy());
         }
-        let previous = identity.map(|identity| Previous::read(member, identity.cluster_id, &[]));
-        Takeover { is_implied: !options.rejoin, ..Takeover::rejoin(previous) }
+        let previous = identity.map(|identity| Previous::read(member, identity.cluster_id, &[])).transpose()?;
+        Ok(Takeover { is_implied: !options.rejoin, ..Takeover::rejoin(previous) })
     }
 
     /// These circumstances for a restore of the latest state of the cluster `source`. That rolls the cluster back only if a server's data
@@ -166,8 +173,7 @@ impl Takeover {
 
 /// Whether the options describe the cluster of the member in the directory: they keep its peer URL, and its name or one of its peers.
 /// Only `auto` members store those URLs.
-fn has_own_list(member: &Path, identity: &dir::Identity, options: &RestoreOptions) -> bool {
-    let stored = verdict_file::read(member, identity.cluster_id);
+fn has_own_list(stored: &VerdictFile, identity: &dir::Identity, options: &RestoreOptions) -> bool {
     let Ok(config) = options.bootstrap_config() else { return false };
     let own_urls: Vec<String> = config.advertised_peer_urls(&[]).iter().map(ToString::to_string).collect();
     let listed = config.initial_members().unwrap_or_default().into_iter().flat_map(|(_, urls)| urls).map(|url| url.to_string());

@@ -69,7 +69,8 @@ use std::time::SystemTime;
 
 use crate::config::tls::{FileNames, cipher_suite};
 use crate::config::{Config, TlsFiles, Url};
-use crate::error::Result;
+use crate::error::{Error, Result};
+use crate::util::shortage::if_usable;
 
 pub(crate) use accept::{Acceptor, ServerStream, written};
 pub(crate) use connect::Connector;
@@ -94,15 +95,32 @@ pub(crate) fn connector_without_verification(names: FileNames, files: &TlsFiles)
     Connector::open(Settings::of_client(names, files, true)?)
 }
 
+/// The certificates in the system's trust store.
+///
+/// # Errors
+/// `Io` during a shortage, which may have left some of them out.
+fn system_certificates() -> Result<Vec<rustls::pki_types::CertificateDer<'static>>> {
+    let loaded = rustls_native_certs::load_native_certs();
+    for error in loaded.errors {
+        if let rustls_native_certs::ErrorKind::Io { inner, path } = error.kind {
+            if_usable::<()>(Err(Error::io("read", &path, inner)))?;
+        }
+    }
+    Ok(loaded.certs)
+}
+
 /// Verifies servers outside the cluster against the system's trust store; `None` if that is empty.
+///
+/// # Errors
+/// As [`system_certificates`].
 #[cfg(feature = "object-store")]
-pub(crate) fn system_verifier() -> Option<std::sync::Arc<dyn rustls::client::danger::ServerCertVerifier>> {
-    let certificates = rustls_native_certs::load_native_certs().certs;
+pub(crate) fn system_verifier() -> Result<Option<std::sync::Arc<dyn rustls::client::danger::ServerCertVerifier>>> {
+    let certificates = system_certificates()?;
     if certificates.is_empty() {
-        return None;
+        return Ok(None);
     }
     let trusted = Some(chain::TrustedCertificates::new(certificates));
-    Some(std::sync::Arc::new(verify::ServerVerifier { trusted, domain: None, allowed: Default::default() }))
+    Ok(Some(std::sync::Arc::new(verify::ServerVerifier { trusted, domain: None, allowed: Default::default() })))
 }
 
 /// The common name of the first certificate in a file; `None` if it cannot be read.

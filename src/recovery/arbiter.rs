@@ -99,9 +99,9 @@ struct Contact {
 }
 
 impl Arbiter {
-    /// Reads the verdicts of a server that is about to start. Its directory need not exist yet.
-    pub fn open(cluster_id: u64, name: &str, dir: ServerDir, data_dir: PathBuf, settings: StoreSettings) -> Arbiter {
-        let file = verdict_file::read(&dir.member(), cluster_id);
+    /// Takes the [stored verdicts](verdict_file::read) of a server that is about to start. Its directory need not exist yet.
+    pub fn open(file: VerdictFile, name: &str, dir: ServerDir, data_dir: PathBuf, settings: StoreSettings) -> Arbiter {
+        let cluster_id = file.cluster_id;
         let verdicts = Verdicts { file: file.clone(), is_running: true, ..Verdicts::default() };
         Arbiter {
             cluster_id,
@@ -459,7 +459,7 @@ impl Arbiter {
         let cluster_id = self.cluster_id;
         let dir = self.dir.clone();
         let read = blocking(move || {
-            let identity = dir.identity();
+            let identity = dir.identity()?;
             if identity.as_ref().is_some_and(|found| found.cluster_id != cluster_id) {
                 return Err(Error::Failed(format!("{} now holds a member of another cluster", dir.path.display())));
             }
@@ -504,7 +504,7 @@ impl Arbiter {
         let dir = self.dir.clone();
         let written = blocking(move || {
             // The server may not have created its directory yet, or another disk may have been mounted there.
-            if dir.cluster_id() == Some(file.cluster_id) {
+            if dir.cluster_id()? == Some(file.cluster_id) {
                 verdict_file::write(&dir.member(), &file)?;
                 *stored = file;
             }

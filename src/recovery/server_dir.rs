@@ -9,6 +9,7 @@ use crate::storage::dir::{Identity, identity_in};
 use crate::storage::replace::MEMBER;
 use crate::storage::wal::Wal;
 use crate::storage::{files, log_dir, verdict_file, wal};
+use crate::util::shortage::if_usable;
 
 /// The name prefix of the backups that hold the data of a side that was given up.
 pub(super) const GIVEN_UP: &str = "given-up-";
@@ -29,17 +30,17 @@ impl ServerDir {
         self.path.join(MEMBER)
     }
 
-    /// The ids of the server and of its cluster; `None` if they are missing or unreadable.
-    pub(super) fn identity(&self) -> Option<Identity> {
-        identity_in(&self.member()).ok()?
+    /// The ids of the server and of its cluster; `None` if they are missing or damaged. This and the next two fail only during a shortage.
+    pub(super) fn identity(&self) -> Result<Option<Identity>> {
+        Ok(if_usable(identity_in(&self.member()))?.flatten())
     }
 
-    pub fn cluster_id(&self) -> Option<u64> {
-        Some(self.identity()?.cluster_id)
+    pub fn cluster_id(&self) -> Result<Option<u64>> {
+        Ok(self.identity()?.map(|identity| identity.cluster_id))
     }
 
-    pub fn verdicts(&self) -> Option<VerdictFile> {
-        Some(verdict_file::read(&self.member(), self.cluster_id()?))
+    pub fn verdicts(&self) -> Result<Option<VerdictFile>> {
+        self.cluster_id()?.map(|cluster_id| verdict_file::read(&self.member(), cluster_id)).transpose()
     }
 
     /// The log up to its last readable entry, and whether that is its end.

@@ -16,7 +16,7 @@ use crate::backup::{RestorePoint, StoreContent, StoreReader, is_missing};
 use crate::config::BackupConfig;
 use crate::error::Result;
 use crate::proto::recovery::source::Kind;
-use crate::proto::recovery::{Inventory, LogEnd, LogSummary, Source, SurveyRequest};
+use crate::proto::recovery::{Inventory, LogEnd, LogSummary, Source, SurveyRequest, VerdictFile};
 use crate::util::sync::lock;
 
 /// Lists the servers that were set aside in a data directory. Blocks on the disk.
@@ -93,7 +93,7 @@ impl Sources {
         let mut offers: Vec<Offer> = ends.map(|(source, point)| Offer { source, location: Location::Store(point) }).collect();
 
         let list_copies = self.list_copies.clone();
-        match blocking(move || Ok(list_copies()?.into_iter().filter_map(read_copy).collect::<Vec<_>>())).await {
+        match blocking(move || Ok(with_verdicts(list_copies()?)?.filter_map(read_copy).collect::<Vec<_>>())).await {
             Ok(copies) => offers.extend(copies),
             Err(err) => inventory.warnings.push(format!("failed to read the data that it has set aside: {err}")),
         }
@@ -165,13 +165,13 @@ impl Sources {
     /// Looks for lost suffixes in the data that was set aside.
     pub async fn find_lost_suffixes(&self) {
         let list_copies = self.list_copies.clone();
-        let suffix = |dir: ServerDir| {
-            let file = dir.verdicts().filter(|file| !file.lost_writes.is_empty())?;
+        let suffix = |(dir, file): (ServerDir, VerdictFile)| {
             let without_log = || LogSummary::of_state(file.cluster_id, &file.timeline.clone().unwrap_or_default(), None, 0);
             let log_summary = dir.stored_summary(&file).unwrap_or_else(without_log);
-            Some((log_summary, format!("{} were set aside in {}", file.lost_writes, dir.path.display())))
+            (log_summary, format!("{} were set aside in {}", file.lost_writes, dir.path.display()))
         };
-        if let Ok(lost_suffixes) = blocking(move || Ok(list_copies()?.into_iter().filter_map(suffix).collect())).await {
+        let read = move || Ok(with_verdicts(list_copies()?)?.filter(|(_, file)| !file.lost_writes.is_empty()).map(suffix).collect());
+        if let Ok(lost_suffixes) = blocking(read).await {
             lock(&self.state).lost_suffixes = lost_suffixes;
         }
     }
@@ -185,8 +185,16 @@ impl Sources {
     }
 }
 
-fn read_copy(dir: ServerDir) -> Option<Offer> {
-    let file = dir.verdicts().filter(|file| file.abandoned.is_empty())?;
+/// The directories that hold a server, each with its verdicts.
+fn with_verdicts(dirs: Vec<ServerDir>) -> Result<impl Iterator<Item = (ServerDir, VerdictFile)>> {
+    let read: Result<Vec<_>> = dirs.into_iter().map(|dir| Ok(dir.verdicts()?.map(|file| (dir, file)))).collect();
+    Ok(read?.into_iter().flatten())
+}
+
+fn read_copy((dir, file): (ServerDir, VerdictFile)) -> Option<Offer> {
+    if !file.abandoned.is_empty() {
+        return None;
+    }
     let log_summary = dir.stored_summary(&file).filter(LogSummary::has_served)?;
     let revision = dir.given_up_revision(&log_summary).unwrap_or(0);
     let mut offer = Offer::of_directory(Kind::SetAside, dir, log_summary);

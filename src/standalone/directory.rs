@@ -13,6 +13,7 @@ use crate::recovery::server_dir::ServerDir;
 use crate::storage::dir::{self, DataDir, Identity};
 use crate::storage::replace::{MEMBER, OLD, check_not_interrupted, finish_interrupted, free_names, replace_member, separate_log};
 use crate::storage::{files, log_dir, verdict_file};
+use crate::util::shortage::if_usable;
 
 /// The file in `member` that exists until a new member may serve its first client.
 const FIRST_START: &str = "first-start";
@@ -141,8 +142,8 @@ pub(super) fn install_recovered(config: &Config) -> Result<()> {
     let Some(identity) = dir::identity_in(&staged)? else { return Ok(()) };
 
     // Any other member is the recovered one, or the result of an operator's later restore.
-    let forks = verdict_file::read(&staged, identity.cluster_id).timeline.unwrap_or_default().forks;
-    let is_replaced = server(config).cluster_id().is_none_or(|current| forks.iter().any(|fork| fork.cluster_id == current));
+    let forks = verdict_file::read(&staged, identity.cluster_id)?.timeline.unwrap_or_default().forks;
+    let is_replaced = server(config).cluster_id()?.is_none_or(|current| forks.iter().any(|fork| fork.cluster_id == current));
     if is_replaced || dir::is_removed(&member_dir(config)) {
         let aside = replace(config, |dir| {
             dir.set_identity(identity)?;
@@ -191,12 +192,14 @@ pub(super) fn peer_urls(config: &Config) -> Result<Vec<String>> {
 }
 
 /// See [`SEEN_RUNNING`]; 0 if there is no such cluster.
-pub(super) fn seen_running(config: &Config) -> u64 {
-    fs::read_to_string(member_dir(config).join(SEEN_RUNNING)).ok().and_then(|id| u64::from_str_radix(id.trim(), 16).ok()).unwrap_or(0)
+pub(super) fn seen_running(config: &Config) -> Result<u64> {
+    let path = member_dir(config).join(SEEN_RUNNING);
+    let text = if_usable(fs::read_to_string(&path).map_err(|err| Error::io("read", &path, err)))?;
+    Ok(text.and_then(|id| u64::from_str_radix(id.trim(), 16).ok()).unwrap_or(0))
 }
 
 pub(super) fn set_seen_running(config: &Config, cluster_id: u64) -> Result<()> {
-    if cluster_id == seen_running(config) {
+    if cluster_id == seen_running(config)? {
         return Ok(());
     }
     files::write_whole(&member_dir(config), SEEN_RUNNING, format!("{cluster_id:x}\n").as_bytes())

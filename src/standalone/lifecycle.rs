@@ -188,7 +188,7 @@ impl<M: Machine> Lifecycle<'_, M> {
     fn publish_content(&self) -> Result<Content> {
         let content = directory::read(self.config)?;
         match &content {
-            Content::Member(identity) => drop(self.port.open_arbiter(self.config, identity)),
+            Content::Member(identity) => drop(self.port.open_arbiter(self.config, identity)?),
             _ => self.port.close_arbiter(self.config),
         }
         match content {
@@ -227,7 +227,7 @@ impl<M: Machine> Lifecycle<'_, M> {
     /// Checks a member's data before Raft runs: together with other old members it could elect a leader, and accept writes.
     async fn resume(&self, caller: &Caller, identity: &Identity) -> Result<Attempt> {
         let Identity { cluster_id, member_id, .. } = *identity;
-        let arbiter = self.port.open_arbiter(self.config, identity);
+        let arbiter = self.port.open_arbiter(self.config, identity)?;
         let peer_urls = directory::peer_urls(self.config)?;
         let obstacle = if self.port.rebuilder.sources.is_damaged(&arbiter.dir.name) {
             // Its server would fail, and end the process, which the next recovery needs.
@@ -300,7 +300,7 @@ impl<M: Machine> Lifecycle<'_, M> {
     async fn bootstrap(&self, caller: &Caller, store: &mut Option<StoreSurvey>) -> Result<Attempt> {
         if self.options.restores && store.is_none() {
             let own_urls = listed(self.config).into_iter().flat_map(|peer| peer.peer_urls).collect();
-            store.insert(StoreSurvey::new(&self.options.backup, own_urls)?).seen_running = directory::seen_running(self.config);
+            store.insert(StoreSurvey::new(&self.options.backup, own_urls)?).seen_running = directory::seen_running(self.config)?;
         }
         let point = match store {
             Some(store) => match store.poll().await {
@@ -359,7 +359,7 @@ impl<M: Machine> Lifecycle<'_, M> {
     /// Runs a server to its end, and prepares the directory for the next one.
     async fn serve(&mut self, server: Server, is_first_start: bool, password: Option<&Password>) -> Result<()> {
         let member = server.member().clone();
-        let arbiter = self.options.is_auto.then(|| self.port.open_arbiter(self.config, &member.identity));
+        let arbiter = self.options.is_auto.then(|| self.port.open_arbiter(self.config, &member.identity)).transpose()?;
         if let Some(arbiter) = &arbiter {
             arbiter.attach(&member);
             member.controls().set_listed_members(listed(self.config).len());

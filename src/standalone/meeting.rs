@@ -69,7 +69,7 @@ pub(super) async fn is_copy(config: &Config, member_id: u64, peer_urls: &[String
     let dir = directory::server(config);
     let own_urls = blocking(move || {
         let from_state = || Some(backup::cluster_in(&dir.path).ok()?.1.get_node(&member_id)?.peer_urls.clone());
-        Ok(dir.verdicts().map(|file| file.peer_urls).filter(|urls| !urls.is_empty()).or_else(from_state))
+        Ok(dir.verdicts()?.map(|file| file.peer_urls).filter(|urls| !urls.is_empty()).or_else(from_state))
     });
     Ok(own_urls.await?.is_none_or(|urls| is_foreign(&urls)))
 }

@@ -27,6 +27,7 @@ use crate::recovery::rebuild::Rebuilder;
 use crate::recovery::sources::Sources;
 use crate::server::is_blank;
 use crate::storage::dir::Identity;
+use crate::storage::verdict_file;
 use crate::util::sync::lock;
 use crate::util::{environment, member_ids};
 
@@ -134,21 +135,23 @@ impl Port {
     }
 
     /// Returns the arbiter of the member in the directory, and speaks for that member from now on.
-    pub(super) fn open_arbiter(&self, config: &Config, identity: &Identity) -> Arc<Arbiter> {
+    pub(super) fn open_arbiter(&self, config: &Config, identity: &Identity) -> crate::Result<Arc<Arbiter>> {
         if let Some((_, arbiter)) = lock(&self.shared).arbiter.as_ref().filter(|(known, _)| known == identity) {
-            return arbiter.clone();
+            return Ok(arbiter.clone());
         }
 
         let dir = directory::server(config);
-        let arbiter = Arc::new(Arbiter::open(identity.cluster_id, &config.name, dir, config.effective_data_dir(), self.store.clone()));
+        let file = verdict_file::read(&dir.member(), identity.cluster_id)?;
+        let arbiter = Arc::new(Arbiter::open(file, &config.name, dir, config.effective_data_dir(), self.store.clone()));
         self.rebuilder.sources.forget_damage(&arbiter.dir.name);
         lock(&self.shared).arbiter = Some((identity.clone(), arbiter.clone()));
-        arbiter
+        Ok(arbiter)
     }
 
     /// Notes that the directory has no member, or a removed one.
     pub(super) fn close_arbiter(&self, config: &Config) {
-        let former = directory::server(config).verdicts().map(|file| {
+        // The profile of a former member is only a hint, so a shortage need not fail the call.
+        let former = directory::server(config).verdicts().ok().flatten().map(|file| {
             let log_summary = LogSummary::of_state(file.cluster_id, &file.timeline.unwrap_or_default(), None, 0);
             ServerProfile { cluster_id: file.cluster_id, log_summary: Some(log_summary), ..ServerProfile::default() }
         });

@@ -7,20 +7,25 @@ use std::path::Path;
 use prost::Message;
 
 use super::files::{read_existing, with_checksum, without_checksum, write_whole};
-use crate::error::Result;
+use crate::error::{Error, Result};
 use crate::proto::recovery::VerdictFile;
+use crate::util::shortage::if_usable;
 
 const FILE: &str = "verdict";
 const FORMAT: u32 = 1;
 
 /// Reads the file of a member of this cluster. One that is missing or unusable counts as empty: the member then learns the verdicts again,
 /// from its peers or from the other cluster.
-pub(crate) fn read(member: &Path, cluster_id: u64) -> VerdictFile {
+///
+/// # Errors
+/// `Io` during a [shortage](Error::is_shortage), which says nothing about the file.
+pub(crate) fn read(member: &Path, cluster_id: u64) -> Result<VerdictFile> {
     let path = member.join(FILE);
     let empty = VerdictFile { format: FORMAT, cluster_id, ..VerdictFile::default() };
-    let Some(bytes) = read_existing(&path).transpose() else { return empty };
+    let Some(read) = read_existing(&path).map_err(|err| Error::io("read", &path, err)).transpose() else { return Ok(empty) };
+    let bytes = if_usable(read)?;
 
-    match bytes.ok().and_then(|bytes| VerdictFile::decode(without_checksum(&bytes)?).ok()) {
+    Ok(match bytes.and_then(|bytes| VerdictFile::decode(without_checksum(&bytes)?).ok()) {
         Some(file) if file.format != FORMAT => {
             tracing::warn!(path = %path.display(), format = file.format, "ignoring a file in the format of a later release");
             empty
@@ -32,7 +37,7 @@ pub(crate) fn read(member: &Path, cluster_id: u64) -> VerdictFile {
             tracing::warn!(path = %path.display(), "ignoring a file that is damaged or cannot be read");
             empty
         }
-    }
+    })
 }
 
 /// Replaces the file.
@@ -41,4 +46,25 @@ pub(crate) fn read(member: &Path, cluster_id: u64) -> VerdictFile {
 /// `Io`.
 pub(crate) fn write(member: &Path, file: &VerdictFile) -> Result<()> {
     write_whole(member, FILE, &with_checksum(VerdictFile { format: FORMAT, ..file.clone() }.encode_to_vec()))
+}
+
+#[cfg(test)]
+mod tests {
+    use harness::{in_own_process, without_descriptors};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn damaged_file_counts_as_empty_but_a_shortage_does_not() {
+        in_own_process(async {
+            let dir = tempfile::tempdir().unwrap();
+            write(dir.path(), &VerdictFile { cluster_id: 7, has_yielded: true, ..VerdictFile::default() }).unwrap();
+            assert!(without_descriptors(|| read(dir.path(), 7)).unwrap_err().is_shortage());
+            assert!(read(dir.path(), 7).unwrap().has_yielded);
+
+            std::fs::write(dir.path().join(FILE), "damaged").unwrap();
+            assert!(!read(dir.path(), 7).unwrap().has_yielded);
+        })
+        .await;
+    }
 }

@@ -8,7 +8,8 @@
 //! | a backup, a rewrite, a snapshot or a connection | that operation fails with the system's error |
 //!
 //! # Invariants
-//! - A [shortage](Error::is_shortage) never stops a running member, and is never reported as a full or damaged disk.
+//! - A [shortage](Error::is_shortage) never stops a running member, and is never reported as a full or damaged disk. Nor does a
+//!   file count as missing because of one: see [`if_usable`].
 //! - An interrupted call is repeated where it is made. The standard library does that for most calls, and rustix for none.
 
 use std::sync::Mutex;
@@ -38,6 +39,17 @@ pub(crate) async fn outlast<T, F: Future<Output = Result<T>>>(mut attempt: impl 
             outcome => return outcome,
         }
         tokio::time::sleep(RETRY_INTERVAL).await;
+    }
+}
+
+/// Like [`Result::ok`], for a file that may be treated as missing if it is unusable.
+///
+/// # Errors
+/// A shortage, which says nothing about the file.
+pub(crate) fn if_usable<T>(read: Result<T>) -> Result<Option<T>> {
+    match read {
+        Err(error) if error.is_shortage() => Err(error),
+        read => Ok(read.ok()),
     }
 }
 
@@ -82,6 +94,12 @@ mod tests {
         let mut errnos = [Errno::MFILE, Errno::NFILE, Errno::AGAIN, Errno::NOSPC].into_iter();
         let outcome = outlast(|| ready(errnos.next().map(error).map_or(Ok(()), Err))).await;
         assert!(outcome.unwrap_err().is_disk_full());
+    }
+
+    #[test]
+    fn shortage_does_not_make_a_file_unusable() {
+        assert!(if_usable::<()>(Err(error(Errno::MFILE))).is_err());
+        assert!(if_usable::<()>(Err(error(Errno::IO))).unwrap().is_none());
     }
 
     #[tokio::test(start_paused = true)]

@@ -72,6 +72,9 @@ impl MirrorSaver {
         let saver = blocking(move || {
             let saver = Saver { shared, _lock: dir_lock, dir, store: Mutex::new(store), saved: Mutex::default() };
             if let Err(err) = saver.load() {
+                if err.is_shortage() {
+                    return Err(err);
+                }
                 tracing::warn!(error = %err, "discarded the mirror on disk; it is fetched again");
                 file::remove(&saver.dir).unwrap_or_else(|err| tracing::warn!(error = %err, "failed to remove the discarded mirror"));
             }

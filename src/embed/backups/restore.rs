@@ -48,6 +48,7 @@ use crate::storage::files::lock_dir;
 use crate::storage::replace::{Parts, RESTORING};
 use crate::telemetry::status::unix_ms;
 use crate::util::environment;
+use crate::util::shortage::if_usable;
 
 /// Maximum clusters that a restored one replaces, through repeated recoveries. Beyond it the nodes of the oldest no longer join by
 /// themselves.
@@ -112,8 +113,8 @@ pub fn restore_with(file: impl AsRef<Path>, config: &EmbedConfig, options: &Rest
         // The server's files and its log get the owner of this directory.
         owner.give(&working);
         // A client has no server files, so it keeps its cluster's forks in its record.
-        let recorded_forks = record_file::read(data_dir).ok().flatten().unwrap_or_default().forks;
-        let previous = former_cluster(data_dir).map(|cluster_id| Previous::read(&member, cluster_id, &recorded_forks));
+        let recorded_forks = if_usable(record_file::read(data_dir))?.flatten().unwrap_or_default().forks;
+        let previous = former_cluster(data_dir)?.map(|cluster_id| Previous::read(&member, cluster_id, &recorded_forks)).transpose()?;
         let takeover = if options.rejoin { Takeover::rejoin(previous) } else { Takeover::copy() };
         let mut restored = stage(file.as_ref(), &config, options, RecordFile::default(), &takeover)?;
         owner.give(&working);
@@ -181,7 +182,7 @@ pub(in crate::embed) fn stage(
     let mut adopts = record.origin.take().map(|origin| origin.adopts).unwrap_or_default();
     if options.rejoin {
         // The source's cluster comes last, where release 0.1.4 looks for it.
-        let forks = staged_server(data_dir).verdicts().and_then(|file| file.timeline).unwrap_or_default().forks;
+        let forks = staged_server(data_dir).verdicts()?.and_then(|file| file.timeline).unwrap_or_default().forks;
         // Release 0.1.5 recorded a copy's fork from its parent as if it were a claim. So only a manual restore adopts every claimed
         // cluster; any other adopts those that a recovery has decided on.
         let claimed = forks.iter().rev().filter(|fork| fork.is_claim() && (takeover.is_manual() || fork.decision > 0));
@@ -266,15 +267,15 @@ pub(in crate::embed) fn finish_interrupted(data_dir: &Path) -> Result<()> {
 }
 
 /// The Raft id of the cluster of the node in a directory.
-fn former_cluster(data_dir: &Path) -> Option<u64> {
-    let (_, state) = state_file::read(data_dir).ok()??;
-    raft_cluster_id(&state.known()?.decision)
+fn former_cluster(data_dir: &Path) -> Result<Option<u64>> {
+    let stored = if_usable(state_file::read(data_dir))?.flatten();
+    Ok(stored.and_then(|(_, state)| raft_cluster_id(&state.known()?.decision)))
 }
 
 /// The Raft ids of the clusters that a restore replaces: the backup's cluster, and the cluster of the node that previously used the
 /// directory.
 fn lost_clusters(data_dir: &Path, restored: &Restored) -> Result<Vec<u64>> {
-    let lost: Vec<u64> = former_cluster(data_dir).into_iter().chain([restored.from_cluster_id]).filter(|id| *id != 0).collect();
+    let lost: Vec<u64> = former_cluster(data_dir)?.into_iter().chain([restored.from_cluster_id]).filter(|id| *id != 0).collect();
     if lost.is_empty() {
         let hint = "restore in the directory of one of its nodes, or move the other nodes' directories away";
         return Err(Error::Config(format!("--rejoin is set, but a snapshot in etcd's format does not name the lost cluster; {hint}")));

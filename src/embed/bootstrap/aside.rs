@@ -19,6 +19,7 @@ use crate::storage::files::{list_with_prefix, make_dir, remove_tree, rename_with
 use crate::storage::kind::NODE_SERVER;
 use crate::storage::replace::OLD;
 use crate::util::environment;
+use crate::util::shortage::if_usable;
 
 pub(super) const ASIDE: &str = "removed-";
 const TIME_FORMAT: &str = "%Y%m%dT%H%M%S%.3fZ";
@@ -83,13 +84,13 @@ pub(crate) fn former_servers(dir: &Path, logs: Option<&Path>, node: NodeId) -> R
         restored_over.map(|(time, copy)| ServerDir { name: format!("{OLD}{time}"), path: copy.join(NODE_SERVER), wal_dir: None }).collect();
 
     for (time, copy) in list_with_prefix(dir, ASIDE)? {
-        let Ok(state) = state_file::read(&copy) else { continue };
+        let Some(state) = if_usable(state_file::read(&copy))? else { continue };
         let name = format!("{ASIDE}{time}");
         let owner = state.as_ref().map_or(node, |(owner, _)| *owner);
         let wal_dir = logs.map(|logs| logs.join(&name).join(owner.to_string()));
 
         let server = ServerDir { name, path: copy.join(NODE_SERVER), wal_dir };
-        if state.is_none() || server.verdicts().is_some_and(|file| file.has_yielded) {
+        if state.is_none() || server.verdicts()?.is_some_and(|file| file.has_yielded) {
             servers.push(server);
         }
     }

@@ -12,10 +12,13 @@ use crate::embed::bootstrap::paxos::NodeId;
 use crate::embed::config::EmbedConfig;
 use crate::error::Result;
 use crate::member::membership::promotion::{ineligible, reason};
+use crate::proto::recovery::VerdictFile;
 use crate::recovery::arbiter::{Arbiter, StoreSettings};
 use crate::recovery::rebuild::Rebuilder;
 use crate::recovery::server_dir::ServerDir;
 use crate::recovery::sources::Sources;
+use crate::storage::replace::MEMBER;
+use crate::storage::verdict_file;
 use crate::util::sync::lock;
 
 /// How long a promise binds a node. It covers the time from an operator's choice until the chosen node is at work, and is the delay before
@@ -49,12 +52,20 @@ impl RecoveryState {
         }
     }
 
-    /// Reads the verdicts of this node's server, once the node is known to be a server of the cluster with this Raft id.
-    pub fn open_arbiter(&self, cluster_id: u64) {
+    /// Reads the verdicts of a node's server, once the node is known to be a server of the cluster with this Raft id.
+    ///
+    /// # Errors
+    /// As [`verdict_file::read`].
+    pub fn read_verdicts(config: &EmbedConfig, cluster_id: u64) -> Result<VerdictFile> {
+        verdict_file::read(&config.data_dir.join(SERVER).join(MEMBER), cluster_id)
+    }
+
+    /// Starts following this node's server, unless that has happened already.
+    pub fn open_arbiter(&self, file: VerdictFile) {
         let config = &self.config;
         let dir = ServerDir { name: SERVER.into(), path: config.data_dir.join(SERVER), wal_dir: config.log_dir(self.node) };
         let settings = StoreSettings { store: config.backup.clone(), restores: config.auto_restore };
-        self.arbiter.get_or_init(|| Arbiter::open(cluster_id, &config.hostname, dir, config.data_dir.clone(), settings));
+        self.arbiter.get_or_init(|| Arbiter::open(file, &config.hostname, dir, config.data_dir.clone(), settings));
     }
 
     /// `None` on a client.

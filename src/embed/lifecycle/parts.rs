@@ -34,6 +34,7 @@ use crate::embed::bootstrap::wire::from_id;
 use crate::embed::cluster::context::{Departure, NodeContext};
 use crate::embed::cluster::member::{member_id, other_voters, promotion, raft_cluster_id, server_config};
 use crate::embed::cluster::record::{CREATED_BEFORE_RECORDS, RecordStore};
+use crate::embed::cluster::recovery::RecoveryState;
 use crate::embed::config::EmbedConfig;
 use crate::embed::exchange;
 use crate::embed::health::Report;
@@ -110,6 +111,7 @@ impl NodeParts {
         let has_joined = state.known().is_some();
         let is_server = matches!(state, NodeState::Bound { role: Role::Server, .. } | NodeState::Enlisted { .. });
         let cluster_id = state.known().and_then(|known| raft_cluster_id(&known.decision));
+        let verdicts = cluster_id.filter(|_| is_server).map(|id| RecoveryState::read_verdicts(config, id)).transpose()?;
         let file = file.unwrap_or_default();
 
         let peer_url = config.peer_url()?.to_string();
@@ -128,8 +130,8 @@ impl NodeParts {
         let driver = Driver::start(paxos, &config.join, config.has_auto_servers(), config.auto_restore, saver.clone(), &security.dialer);
         let record = RecordStore::new(file, saver);
         let node = Arc::new(NodeContext::new(config, is_supervised, is_drained, driver, security.dialer.clone(), record));
-        if is_server && let Some(cluster_id) = cluster_id {
-            node.recovery.open_arbiter(cluster_id);
+        if let Some(verdicts) = verdicts {
+            node.recovery.open_arbiter(verdicts);
         }
         node.apply_record();
         node.recovery.rebuilder.sources.open().await;
@@ -198,7 +200,7 @@ impl NodeParts {
         let promotion = node.driver.promotion.as_ref();
         if role == Role::Server {
             node.server.set_id(member_id(&self.dir, promotion, &known.decision).unwrap_or(UNKNOWN_MEMBER));
-            node.recovery.open_arbiter(raft_cluster_id(&known.decision).unwrap_or(0));
+            node.recovery.open_arbiter(RecoveryState::read_verdicts(config, raft_cluster_id(&known.decision).unwrap_or(0))?);
         }
         let is_founder = known.decision.founders.iter().any(|founder| founder.node == node.me().node);
         let created_ms = if is_founder && !self.lacks_record { unix_ms(environment::now()) } else { CREATED_BEFORE_RECORDS };

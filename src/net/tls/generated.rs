@@ -26,6 +26,7 @@ use super::files::{FILE_BYTES_MAX, read_up_to};
 use crate::config::Url;
 use crate::error::{Error, Result};
 use crate::storage::files::write_whole;
+use crate::util::shortage::if_usable;
 
 const CERT: &str = "cert.pem";
 const KEY: &str = "key.pem";
@@ -44,7 +45,7 @@ pub(super) struct KeyPairFiles {
 /// `Io`; `Config` for a host that cannot be in a certificate.
 pub(super) fn key_pair<'a>(dir: &Path, urls: impl Iterator<Item = &'a Url>, years: u32, now: SystemTime) -> Result<KeyPairFiles> {
     let files = KeyPairFiles { cert: dir.join(CERT), key: dir.join(KEY) };
-    if files.key.exists() && is_valid(&files.cert, now) {
+    if files.key.exists() && is_valid(&files.cert, now)? {
         return Ok(files);
     }
 
@@ -73,10 +74,10 @@ pub(super) fn key_pair<'a>(dir: &Path, urls: impl Iterator<Item = &'a Url>, year
     Ok(files)
 }
 
-fn is_valid(cert: &Path, now: SystemTime) -> bool {
-    let pem = read_up_to(cert, FILE_BYTES_MAX).ok();
+fn is_valid(cert: &Path, now: SystemTime) -> Result<bool> {
+    let pem = if_usable(read_up_to(cert, FILE_BYTES_MAX).map_err(|err| Error::io("read", cert, err)))?;
     let der = pem.and_then(|pem| CertificateDer::from_pem_slice(&pem).ok());
-    der.and_then(|der| certificate::validity(&der)).is_some_and(|(from, until)| (from..until).contains(&now))
+    Ok(der.and_then(|der| certificate::validity(&der)).is_some_and(|(from, until)| (from..until).contains(&now)))
 }
 
 #[cfg(test)]

@@ -215,7 +215,8 @@ impl Settings {
     }
 
     fn read(&self, name: &str, path: &Path, max: u64) -> Result<Vec<u8>> {
-        read_up_to(path, max).map_err(|err| self.invalid_file(name, path, format!("it cannot be read: {err}")))
+        let invalid = |err: &std::io::Error| self.invalid_file(name, path, format!("it cannot be read: {err}"));
+        read_up_to(path, max).map_err(|err| Error::io("read", path, err).unless_shortage(invalid))
     }
 
     /// The contents of the PEM blocks with matching labels.
@@ -269,7 +270,7 @@ impl Settings {
     fn trusted(&self) -> Result<TrustedCertificates> {
         match &self.files.trusted_ca_file {
             Some(path) => self.certificates("trusted-ca-file", path).map(TrustedCertificates::new),
-            None => Ok(TrustedCertificates::new(rustls_native_certs::load_native_certs().certs)),
+            None => super::system_certificates().map(TrustedCertificates::new),
         }
     }
 

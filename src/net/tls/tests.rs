@@ -356,3 +356,16 @@ async fn handshakes_that_wait_for_the_server_are_not_closed() {
     };
     tokio::join!(biased; busy, crowd);
 }
+
+#[tokio::test]
+async fn shortage_does_not_empty_the_trust_store() {
+    harness::in_own_process(async {
+        let all = system_certificates().unwrap();
+        match harness::without_descriptors(system_certificates) {
+            // The system has no trust store.
+            Ok(found) => assert_eq!(found, all),
+            Err(error) => assert!(error.is_shortage(), "{error}"),
+        }
+    })
+    .await;
+}

@@ -109,7 +109,7 @@ pub use probe::Probe;
 pub use process::{Process, log_tail, read_log};
 pub use program::{Kind, Reference, Version, binary, optional_reference, reference};
 pub use syncs::{Disk, Syncs};
-pub use test_process::{in_own_process, setting};
+pub use test_process::{in_own_process, setting, without_descriptors};
 pub use test_server::TestServer;
 pub use tls_client::TlsClient;
 pub use usage::Usage;

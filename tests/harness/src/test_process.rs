@@ -2,6 +2,8 @@
 
 use std::process::Command;
 
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+
 /// Set in the process that [`in_own_process`] starts.
 const IS_ISOLATED: &str = "QUORATE_TEST_IS_ISOLATED";
 
@@ -23,4 +25,13 @@ pub async fn in_own_process(test: impl Future<Output = ()>) {
     let output = command.args([&name, "--exact", "--include-ignored"]).env(IS_ISOLATED, "1").output().expect("the test binary starts");
     let printed = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
     assert!(output.status.success() && printed.contains(" 1 passed;"), "{printed}");
+}
+
+/// Runs `work` while the process cannot open any file. Call it [`in_own_process`].
+pub fn without_descriptors<T>(work: impl FnOnce() -> T) -> T {
+    let limit = getrlimit(Resource::Nofile);
+    setrlimit(Resource::Nofile, Rlimit { current: Some(0), ..limit }).expect("a limit can be lowered");
+    let output = work();
+    setrlimit(Resource::Nofile, limit).expect("a soft limit can be restored");
+    output
 }

@@ -88,7 +88,10 @@ struct KeyFile<'a> {
 impl<'a> KeyFile<'a> {
     fn read(option: &str, path: &'a str) -> Result<KeyFile<'a>> {
         match read_up_to(Path::new(path), KEY_BYTES_MAX) {
-            Err(err) => Err(invalid(option, path, format_args!("the file cannot be read: {err}"))),
+            Err(err) => {
+                Err(Error::io("read", path, err)
+                    .unless_shortage(|err| invalid(option, path, format_args!("the file cannot be read: {err}"))))
+            }
             Ok(bytes) if bytes.is_empty() => Err(invalid(option, path, "the file is empty")),
             Ok(bytes) => Ok(KeyFile { path, bytes }),
         }
