@@ -5,7 +5,8 @@
 //! [a, c)  [b, d)  {f}  [x, end)   ->   [a, d)  [f, f\0)  [x, end)
 //! ```
 
-use std::collections::BTreeSet;
+use std::cmp::Reverse;
+use std::collections::{BTreeSet, BinaryHeap};
 use std::ops::Bound;
 
 use bytes::Bytes;
@@ -71,24 +72,58 @@ impl KeySet {
         let after = self.ranges.partition_point(|range| range.start.as_ref() <= key);
         self.ranges.get(after.checked_sub(1)?).filter(|range| range.reaches(key))
     }
+
+    /// The start of the first range that begins after `key`.
+    fn start_after(&self, key: &[u8]) -> Option<&[u8]> {
+        let after = self.ranges.partition_point(|range| range.start.as_ref() <= key);
+        self.ranges.get(after).map(|range| &range.start[..])
+    }
+}
+
+/// Looks up ascending keys in several sets. A set that lacks a key is not searched again before the start of its next range.
+struct AscendingLookup<'a> {
+    sets: Vec<&'a KeySet>,
+    /// The positions in `sets`, each with the lowest key that the set may still contain.
+    due: BinaryHeap<Reverse<(&'a [u8], usize)>>,
+}
+
+impl<'a> AscendingLookup<'a> {
+    fn new(sets: impl Iterator<Item = &'a KeySet>) -> Self {
+        let sets: Vec<_> = sets.collect();
+        let lowest: &[u8] = &[];
+        AscendingLookup { due: (0..sets.len()).map(|position| Reverse((lowest, position))).collect(), sets }
+    }
+
+    /// A range that contains `key`, which must not be lower than the key of the previous call.
+    fn containing(&mut self, key: &[u8]) -> Option<&'a KeySpan> {
+        loop {
+            let Reverse((_, position)) = self.due.peek().copied().filter(|Reverse((lowest, _))| *lowest <= key)?;
+            let set: &'a KeySet = self.sets[position];
+            if let Some(range) = set.containing(key) {
+                return Some(range);
+            }
+            self.due.pop();
+            self.due.extend(set.start_after(key).map(|start| Reverse((start, position))));
+        }
+    }
 }
 
 /// The keys that are in any of several sets.
 pub(super) struct Union<I>(pub I);
 
 impl<'a, I: Iterator<Item = &'a KeySet> + Clone> Union<I> {
-    /// A range that contains `key`.
-    fn containing(&self, key: &[u8]) -> Option<&'a KeySpan> {
-        self.0.clone().find_map(|set| set.containing(key))
-    }
-
     /// Whether the sets contain every key that a request's `key` and `range_end` select.
     pub fn covers(&self, key: &[u8], range_end: &[u8]) -> bool {
-        // A single key needs only the first range. So does an empty range: etcd accepts most of them if their start key is permitted.
+        if range_end.is_empty() {
+            return self.0.clone().any(|set| set.containing(key).is_some());
+        }
+
+        // An empty range needs only the first range: etcd accepts most of them if their start key is permitted.
         let reaches_end = |end: &[u8]| range_end != [0] && range_end <= end;
+        let mut lookup = AscendingLookup::new(self.0.clone());
         let mut from = key;
         loop {
-            match self.containing(from) {
+            match lookup.containing(from) {
                 None => return false,
                 Some(KeySpan { end: Some(end), .. }) if !reaches_end(end) => from = end,
                 Some(_) => return true,
@@ -98,9 +133,10 @@ impl<'a, I: Iterator<Item = &'a KeySet> + Clone> Union<I> {
 
     /// Whether the sets contain all of `keys`. The cost depends on the number of ranges, not the number of keys.
     pub fn covers_all(&self, keys: &BTreeSet<Bytes>) -> bool {
+        let mut lookup = AscendingLookup::new(self.0.clone());
         let mut next = keys.first();
         while let Some(key) = next {
-            match self.containing(key) {
+            match lookup.containing(key) {
                 None => return false,
                 Some(KeySpan { end: None, .. }) => return true,
                 Some(KeySpan { end: Some(end), .. }) => next = keys.range((Bound::Included(end.clone()), Bound::Unbounded)).next(),
@@ -132,6 +168,19 @@ mod tests {
         assert!(KeySpan::new(&Bytes::new(), &Bytes::from_static(b"a")).is_empty());
         assert!(KeySpan::new(&Bytes::from_static(b"b"), &Bytes::from_static(b"a")).is_empty());
         assert!(!KeySpan::new(&Bytes::from_static(b"b"), &Bytes::from_static(b"\0")).is_empty());
+    }
+
+    #[test]
+    fn check_of_many_ranges_takes_each_set_once() {
+        let key = |number: usize| Bytes::from(format!("{number:04}"));
+        let sets: Vec<KeySet> = (0..1000).map(|number| [KeySpan::new(&key(number), &key(number + 1))].into_iter().collect()).collect();
+        let taken = std::cell::Cell::new(0);
+        let union = Union(sets.iter().inspect(|_| taken.set(taken.get() + 1)));
+
+        assert!(union.covers_all(&(0..1000).map(key).collect()));
+        assert_eq!(taken.take(), sets.len());
+        assert!(union.covers(&key(0), &key(1000)));
+        assert_eq!(taken.take(), sets.len());
     }
 
     proptest! {

@@ -9,7 +9,7 @@
 //! - Users, roles and their revision are determined by the log alone, and are identical on all members at the same applied index.
 //! - While authentication is enabled, the user `root` has the role `root`, which has all permissions.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use prost::Message;
@@ -25,7 +25,7 @@ use crate::proto::etcdserverpb::{
     AuthUserGrantRoleRequest, AuthUserRevokeRoleRequest, DeleteRangeRequest, PutRequest, RequestOp, TxnRequest,
 };
 use crate::proto::internal::auth_change::Change;
-use crate::state::lease::Lessor;
+use crate::state::lease::{Lessor, NO_LEASE};
 
 mod compat;
 
@@ -604,9 +604,16 @@ impl AuthStore {
     /// # Errors
     /// As [`check_range`](Self::check_range).
     pub fn check_put(&self, caller: &Caller, request: &PutRequest, leases: &Lessor) -> Result<(), ApplyError> {
-        self.check_write(caller, &request.key, &[])?;
-        self.check_lease_write(caller, request.lease, leases)?;
-        if request.prev_kv { self.check_range(caller, &request.key, &[]) } else { Ok(()) }
+        self.check_put_with(caller, request, leases, &mut BTreeSet::new())
+    }
+
+    /// `checked` holds the leases that the request has named before, which need no second check.
+    fn check_put_with(&self, caller: &Caller, put: &PutRequest, leases: &Lessor, checked: &mut BTreeSet<i64>) -> Result<(), ApplyError> {
+        self.check_write(caller, &put.key, &[])?;
+        if put.lease != NO_LEASE && checked.insert(put.lease) {
+            self.check_lease_write(caller, put.lease, leases)?;
+        }
+        if put.prev_kv { self.check_range(caller, &put.key, &[]) } else { Ok(()) }
     }
 
     /// Checks that the caller may delete keys.
@@ -626,17 +633,21 @@ impl AuthStore {
         if self.is_open_to(caller) {
             return Ok(());
         }
-        request.compare.iter().try_for_each(|compare| self.check_range(caller, &compare.key, &compare.range_end))?;
-        let mut ops = request.success.iter().chain(&request.failure);
-        ops.try_for_each(|op| self.check_op(caller, op, leases))
+        self.check_txn_with(caller, request, leases, &mut BTreeSet::new())
     }
 
-    fn check_op(&self, caller: &Caller, op: &RequestOp, leases: &Lessor) -> Result<(), ApplyError> {
+    fn check_txn_with(&self, caller: &Caller, txn: &TxnRequest, leases: &Lessor, checked: &mut BTreeSet<i64>) -> Result<(), ApplyError> {
+        txn.compare.iter().try_for_each(|compare| self.check_range(caller, &compare.key, &compare.range_end))?;
+        let mut ops = txn.success.iter().chain(&txn.failure);
+        ops.try_for_each(|op| self.check_op(caller, op, leases, checked))
+    }
+
+    fn check_op(&self, caller: &Caller, op: &RequestOp, leases: &Lessor, checked: &mut BTreeSet<i64>) -> Result<(), ApplyError> {
         match &op.request {
             Some(Request::RequestRange(request)) => self.check_range(caller, &request.key, &request.range_end),
-            Some(Request::RequestPut(request)) => self.check_put(caller, request, leases),
+            Some(Request::RequestPut(request)) => self.check_put_with(caller, request, leases, checked),
             Some(Request::RequestDeleteRange(request)) => self.check_delete(caller, request),
-            Some(Request::RequestTxn(request)) => self.check_txn(caller, request, leases),
+            Some(Request::RequestTxn(request)) => self.check_txn_with(caller, request, leases, checked),
             None => Ok(()),
         }
     }
