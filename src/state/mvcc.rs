@@ -69,6 +69,7 @@ pub(crate) mod replica;
 pub(crate) mod tree;
 pub(crate) mod txn;
 pub(crate) mod usage;
+mod value_order;
 pub(crate) mod watch;
 
 use claims::Claims;

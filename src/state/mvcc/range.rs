@@ -30,17 +30,15 @@ use super::allowance::{Allowance, DISK_WORK, WALK_WORK, record_work};
 use super::budget::{Budget, PAIR_OVERHEAD_BYTES, READ_COST, VISIT_COST};
 use super::index::{KeyState, Meta};
 use super::page_counts::PageCount;
+use super::value_order::order_by_value;
 use super::{KeyRange, Pin, STEP_KEYS, Store, StoreState, Writer};
 
 /// The maximum total size of the values that one Range holds in memory, in bytes. Values beyond this limit are fetched again when the
 /// response is written.
 pub(crate) const HOLD_BYTES: usize = 8 << 20;
 
-/// The maximum total size of the complete values that a sort by value holds in memory, in bytes.
+/// The maximum total size of the parts of values that a sort by value holds in memory, in bytes.
 const SORT_HOLD_BYTES: usize = 64 << 20;
-
-/// The length of the prefix that a sort keeps of each further value once [`SORT_HOLD_BYTES`] is reached.
-const SORT_PREFIX_BYTES: usize = 64;
 
 /// The maximum number of keys that [`RangeScan::start`] visits on the calling thread; see [`STEP_KEYS`].
 pub(crate) const INLINE_KEYS: usize = STEP_KEYS;
@@ -399,45 +397,17 @@ impl RangeScan {
         Ok(())
     }
 
-    /// Sorts by value while holding at most [`SORT_HOLD_BYTES`] of values. Beyond that limit, only the first bytes of each value are held.
-    /// If these prefixes are equal, the values are read again for each comparison, which is slow but bounded in memory.
     fn sort_by_value(&mut self, descending: bool, store: &Store) -> Result<()> {
-        let mut held = 0;
-        let mut values = Vec::with_capacity(self.hits.len());
-        for hit in &self.hits {
-            let value = decode(store, hit.revision)?.value;
+        let order = order_by_value(self.hits.len(), descending, SORT_HOLD_BYTES, |position| {
+            let value = decode(store, self.hits[position].revision)?.value;
             self.allowance.charge(READ_COST + record_work(value.len()))?;
-            let whole = held + value.len() <= SORT_HOLD_BYTES;
-            // Copy the first bytes, because a slice would keep the whole value in memory.
-            let known = if whole { value } else { Bytes::copy_from_slice(value.get(..SORT_PREFIX_BYTES).unwrap_or(&value)) };
-            held += known.len();
-            values.push((known, whole));
-        }
-        // The hits move only now, so that an interrupted sort can start over.
-        let mut values: Vec<_> = values.into_iter().zip(self.hits.drain(..)).map(|((known, whole), hit)| (known, whole, hit)).collect();
+            Ok(value)
+        })?;
 
-        let mut failed = None;
-        let mut whole = |(value, is_whole, hit): &(Bytes, bool, Hit)| {
-            if *is_whole {
-                return value.clone();
-            }
-            match decode(store, hit.revision) {
-                Ok(kv) => kv.value,
-                // A comparison cannot fail, so the error is returned after the sort.
-                Err(err) => {
-                    failed.get_or_insert(err);
-                    Bytes::new()
-                }
-            }
-        };
-        values.sort_by(|a, b| {
-            let common = a.0.len().min(b.0.len());
-            let same_prefix = !(a.1 && b.1) && a.0[..common] == b.0[..common];
-            let order = if same_prefix { whole(a).cmp(&whole(b)) } else { a.0.cmp(&b.0) };
-            if descending { order.reverse() } else { order }
-        });
-        self.hits.extend(values.into_iter().map(|(.., hit)| hit));
-        failed.map_or(Ok(()), Err)
+        // The hits move only now, so that an interrupted sort can start over.
+        let mut unsorted: Vec<_> = self.hits.drain(..).map(Some).collect();
+        self.hits.extend(order.into_iter().filter_map(|position| unsorted[position].take()));
+        Ok(())
     }
 
     /// Fetches the missing pairs, and holds at most `hold_bytes` of them. If `inline` is set, it stops at the inline limits and returns
