@@ -22,7 +22,7 @@
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, OnceLock, Weak};
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
@@ -40,6 +40,8 @@ use crate::proto::etcdserverpb::AlarmType;
 use crate::proto::stream::Problem;
 use crate::telemetry::metrics::{Metrics, TEXT_TYPE};
 use crate::telemetry::status::{self as model, LocalHealth, Obstacle, alarm_name};
+use crate::util::sync::lock;
+use crate::util::tasks::yield_to_io;
 
 mod access;
 mod status;
@@ -150,6 +152,8 @@ pub(crate) type ExtraPaths = Arc<dyn Fn(&str) -> Option<(HeaderValue, String)> +
 pub(crate) struct Http {
     checks: Arc<dyn Checks>,
     metrics: Arc<Metrics>,
+    /// The page that the waiting scrapes will share. Its rendering has not begun.
+    next_page: Mutex<Weak<OnceLock<Bytes>>>,
     versions: Versions,
     extra: Option<ExtraPaths>,
     access: Access,
@@ -160,7 +164,8 @@ pub(crate) struct Http {
 
 impl Http {
     pub fn new(checks: Arc<dyn Checks>, metrics: Arc<Metrics>, versions: Versions) -> Self {
-        Http { checks, metrics, versions, extra: None, access: Access::default(), gateway: None, status: None, transport: None }
+        let next_page = Mutex::default();
+        Http { checks, metrics, next_page, versions, extra: None, access: Access::default(), gateway: None, status: None, transport: None }
     }
 
     /// Restricts the allowed origins and host names.
@@ -256,7 +261,7 @@ impl Http {
         response
     }
 
-    /// Handles one of this module's paths. It never fails, and waits only if a check performs a read.
+    /// Handles one of this module's paths. It never fails, and waits only if a check performs a read, or briefly for other scrapes.
     pub async fn answer(&self, method: &Method, uri: &Uri) -> Response<Bytes> {
         let mut response = self.route(method, uri).await;
         if method == Method::HEAD {
@@ -270,14 +275,14 @@ impl Http {
             return Response::new(Bytes::new());
         }
         let path = uri.path();
+        if path == "/metrics" {
+            return respond(StatusCode::OK, HeaderValue::from_static(TEXT_TYPE), self.scrape().await);
+        }
         if let Some((kind, text)) = self.extra.as_ref().and_then(|extra| extra(path)) {
             return respond(StatusCode::OK, kind, text);
         }
         let second = path.match_indices('/').nth(1).map_or(path.len(), |(at, _)| at);
         let checks: &[Check] = match path.split_at(second) {
-            ("/metrics", "") => {
-                return respond(StatusCode::OK, HeaderValue::from_static(TEXT_TYPE), self.metrics.text());
-            }
             ("/health", "") | ("/version", "") | ("/debug", "/vars") => &[],
             ("/livez", "") => &LIVEZ,
             ("/readyz", "") => &READYZ,
@@ -299,6 +304,25 @@ impl Http {
             "/health" => self.health(query).await,
             _ => self.check(path, checks, query).await,
         }
+    }
+
+    /// Renders the metrics once for all scrapes that arrive together. A rendering takes milliseconds, often on Raft's thread, so a crowd
+    /// of separate ones would depose the leader. No scrape gets values that were read before it arrived.
+    async fn scrape(&self) -> Bytes {
+        let page = {
+            let mut next = lock(&self.next_page);
+            let page = next.upgrade().unwrap_or_default();
+            *next = Arc::downgrade(&page);
+            page
+        };
+        yield_to_io().await;
+
+        let render = || {
+            *lock(&self.next_page) = Weak::new();
+            let of_node = self.extra.as_ref().and_then(|extra| extra("/metrics"));
+            Bytes::from(of_node.map_or_else(|| self.metrics.text(), |(_, text)| text))
+        };
+        page.get_or_init(render).clone()
     }
 
     fn version(&self) -> Response<Bytes> {
@@ -432,10 +456,11 @@ fn plain_text(code: StatusCode, body: impl Into<Bytes>) -> Response<Bytes> {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::atomic::Ordering;
+    use std::sync::atomic::{AtomicUsize, Ordering};
 
     use super::super::testing::{State, VERSIONS};
     use super::*;
+    use crate::telemetry::metrics::Gauges;
 
     /// Replays the responses recorded from a real etcd.
     #[tokio::test]
@@ -494,6 +519,25 @@ mod tests {
         assert_eq!(get("/health").await, (503, format!("{reason}\n")));
         assert_eq!(get("/livez").await, (503, "[-]serializable_read failed: etcdserver: request timed out\n\n".into()));
         assert_eq!((metrics.counters.health_failures.get(), metrics.counters.health_success.get()), (1, 0));
+    }
+
+    #[tokio::test]
+    async fn concurrent_scrapes_share_a_rendering_and_later_ones_do_not() {
+        let metrics = Metrics::new("3.7.4", "3.7");
+        let renderings = Arc::new(AtomicUsize::new(0));
+        let counted = renderings.clone();
+        metrics.set_source(Some(Arc::new(move || {
+            counted.fetch_add(1, Ordering::Relaxed);
+            Gauges::default()
+        })));
+        let http = Http::new(Arc::new(State::default()), metrics, VERSIONS);
+        let (method, uri) = (Method::GET, Uri::from_static("/metrics"));
+
+        for round in 1..=2 {
+            let pages = futures_util::future::join_all((0..20).map(|_| http.answer(&method, &uri))).await;
+            assert!(pages.iter().all(|page| !page.body().is_empty()));
+            assert_eq!(renderings.load(Ordering::Relaxed), round);
+        }
     }
 
     #[test]
