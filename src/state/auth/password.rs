@@ -5,8 +5,8 @@
 //!
 //! ```text
 //! verify(password, hash) -> verified in the last minute?  yes: true, at once
-//!                           no: wait for a thread (up to WAITING_MAX callers) -> verified by another caller meanwhile?  yes: true
-//!                               no: bcrypt, on a blocking thread -> cache the result if the password is correct
+//!                           no: another caller is verifying the same?  yes: share its result
+//!                               no: wait for a thread (up to WAITING_MAX callers) -> bcrypt -> cache a correct password
 //! ```
 //!
 //! # Invariants
@@ -21,16 +21,17 @@
 //! - As in Go's bcrypt, verification ignores everything after the 72nd byte of a password.
 //! - A hash encodes its own cost. A hash with cost 31, which only root can store, keeps a thread busy for a day.
 
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
+use tokio::sync::{OnceCell, OwnedSemaphorePermit, Semaphore, oneshot};
 use tokio::time::Instant;
 use tonic::Code;
 
 use crate::config::BCRYPT_COSTS;
 use crate::error::{ApplyError, Error, Result};
 use crate::util::environment;
+use crate::util::sync::lock;
 use crate::util::tasks::TaskHandle;
 use crate::util::throttle::{SHARE_MAX, SHARE_MIN, throttled};
 
@@ -88,6 +89,8 @@ pub(crate) struct PasswordPool {
     /// One permit for each caller that may wait.
     slots: Semaphore,
     verified: Arc<Recent<(), Instant>>,
+    /// The verifications in flight. Each holds a slot or a thread, so there are few.
+    in_flight: Mutex<Vec<(Digest, Weak<OnceCell<bool>>)>>,
 }
 
 impl PasswordPool {
@@ -103,7 +106,7 @@ impl PasswordPool {
     fn with_threads(threads: usize, spawn: impl Fn(Work) -> TaskHandle<()> + Send + Sync + 'static) -> PasswordPool {
         let threads = Arc::new(Semaphore::new(threads));
         let slots = Semaphore::new(WAITING_MAX);
-        PasswordPool { spawn: Box::new(spawn), threads, slots, verified: Arc::new(Recent::new(CACHE_MAX)) }
+        PasswordPool { spawn: Box::new(spawn), threads, slots, verified: Arc::new(Recent::new(CACHE_MAX)), in_flight: Mutex::default() }
     }
 
     /// Hashes a password for storage.
@@ -125,14 +128,33 @@ impl PasswordPool {
     pub async fn verify(&self, password: &[u8], hash: &[u8]) -> Result<bool> {
         let password = first(password, PASSWORD_BYTES_MAX);
         let digest = self.verified.digest(&[hash, password]);
-        let is_verified = || self.verified.get(&digest, Instant::now()).is_some();
-        if is_verified() {
+        if self.is_verified(&digest) {
             return Ok(true);
         }
 
+        // When many clients log in as the same user at once, one check and one slot serve them all.
+        self.shared_result(digest).get_or_try_init(|| self.check(password, hash, digest)).await.copied()
+    }
+
+    fn is_verified(&self, digest: &Digest) -> bool {
+        self.verified.get(digest, Instant::now()).is_some()
+    }
+
+    fn shared_result(&self, digest: Digest) -> Arc<OnceCell<bool>> {
+        let mut in_flight = lock(&self.in_flight);
+        in_flight.retain(|(_, result)| result.strong_count() > 0);
+        let known = in_flight.iter().filter(|(other, _)| *other == digest).find_map(|(_, result)| result.upgrade());
+        known.unwrap_or_else(|| {
+            let result = Arc::default();
+            in_flight.push((digest, Arc::downgrade(&result)));
+            result
+        })
+    }
+
+    async fn check(&self, password: &[u8], hash: &[u8], digest: Digest) -> Result<bool> {
         let thread = self.thread().await?;
-        // When many clients log in as the same user at once, the first check serves them all.
-        if is_verified() {
+        // The check of a caller that has given up may have finished meanwhile.
+        if self.is_verified(&digest) {
             return Ok(true);
         }
 

@@ -1,6 +1,7 @@
 use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 use std::sync::{Condvar, Mutex};
 
+use futures_util::FutureExt;
 use futures_util::future::join_all;
 use tokio::runtime::Handle;
 
@@ -148,7 +149,12 @@ async fn passwords_are_hashed_a_few_at_a_time() {
 async fn concurrent_logins_share_one_check() {
     let (gate, pool) = pool(1);
     let hash = hash(b"secret", COST).unwrap();
-    let logins = join_all((0..200).map(|_| pool.verify(b"secret", &hash)));
+    let mut logins = Box::pin(join_all((0..2 * WAITING_MAX).map(|_| pool.verify(b"secret", &hash))));
+    for _ in 0..20 {
+        assert!(logins.as_mut().now_or_never().is_none());
+        tokio::task::yield_now().await;
+    }
+    assert_eq!(pool.slots.available_permits(), WAITING_MAX);
     gate.open();
     assert!(logins.await.into_iter().all(|verified| verified.unwrap()));
     assert_eq!(gate.begun.load(SeqCst), 1);
@@ -186,12 +192,12 @@ async fn waiting_is_bounded() {
     let hash = hash(b"secret", COST).unwrap();
     let now = Instant::now();
     pool.verified.insert(pool.verified.digest(&[&known, b"known"]), (), now + CACHE_TTL, now);
-    let login = || {
+    let login = |number: usize| {
         let pool = pool.clone();
         let hash = hash.clone();
-        tokio::spawn(async move { pool.verify(b"secret", &hash).await })
+        tokio::spawn(async move { pool.verify(format!("guess {number}").as_bytes(), &hash).await })
     };
-    let mut logins: Vec<_> = (0..=WAITING_MAX).map(|_| login()).collect();
+    let mut logins: Vec<_> = (0..=WAITING_MAX).map(login).collect();
     while pool.slots.available_permits() > 0 || pool.threads.available_permits() > 0 {
         tokio::task::yield_now().await;
     }
@@ -202,10 +208,10 @@ async fn waiting_is_bounded() {
     let left = logins.pop().unwrap();
     left.abort();
     assert!(left.await.unwrap_err().is_cancelled());
-    logins.push(login());
+    logins.push(login(WAITING_MAX + 1));
     gate.open();
     for login in logins {
-        assert!(login.await.unwrap().unwrap());
+        assert!(!login.await.unwrap().unwrap());
     }
 }
 
