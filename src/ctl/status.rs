@@ -118,9 +118,12 @@ impl ClusterStatus {
         };
         let time = |ms: &Value| SystemTime::UNIX_EPOCH.checked_add(Duration::from_millis(ms.as_u64()?));
         let backup = match time(&self.document["backups"]["newestAt"]).zip(time(&self.document["at"])) {
-            Some((newest, now)) => past(newest, now),
+            Some((newest, now)) if self.combined.basis.leads => past(newest, now),
+            Some((newest, now)) => format!("{}; the leader may know a newer one", past(newest, now)),
             None if self.document["backups"].is_null() => "unknown".into(),
-            None => "none".into(),
+            None if self.combined.basis.leads => "none".into(),
+            // Followers do not list the store.
+            None => "unknown: ask the leader, or run `quorate backup list`".into(),
         };
         let backup = match self.document["backups"]["continuous"]["savedRevision"].as_i64() {
             Some(revision) if revision > 0 => format!("{backup}, and the log up to revision {revision}"),
@@ -172,6 +175,19 @@ mod tests {
         let status = ClusterStatus::from_answers(answers.into()).unwrap();
         let ids: Vec<_> = status.combined.problems.iter().map(|(problem, _)| problem.id.as_str()).collect();
         assert_eq!(ids, ["server-failed"]);
+    }
+
+    #[test]
+    fn only_the_leader_reports_that_there_is_no_backup() {
+        for (role, expected) in [("leader", "none"), ("follower", "unknown")] {
+            let (address, mut answer) = report("a", true, &[]);
+            let document = answer.as_mut().unwrap();
+            document["servers"] = json!([{ "name": "a", "role": role }]);
+            document["backups"] = json!({ "newestAt": null });
+
+            let [_, (_, backup), _] = ClusterStatus::from_answers(vec![(address, answer)]).unwrap().facts();
+            assert!(backup.starts_with(expected), "{backup}");
+        }
     }
 
     #[test]

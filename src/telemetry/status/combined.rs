@@ -17,11 +17,11 @@ pub(crate) struct Published {
     pub refusal: Option<String>,
     /// The whole document, with the keys that no conclusion depends on.
     pub document: Value,
+    pub leads: bool,
     verdict: String,
     problems: Vec<Problem>,
     cluster_id: Option<String>,
     is_server: bool,
-    leads: bool,
     answering: usize,
 }
 
