@@ -29,6 +29,10 @@ const WRITE_BYTES: usize = 1 << 20;
 /// request, so the client turns to its next endpoint.
 const RESTARTS_MAX: usize = 3;
 
+/// How long the responsible process waits for another one's backup in a shared directory, as for that of the previous leader.
+const LOCKED_TIMEOUT: Duration = Duration::from_secs(300);
+const LOCKED_POLL: Duration = Duration::from_secs(1);
+
 /// The delays between checks whether this process has become responsible for the schedule, and its cluster answers.
 const DUTY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(5));
 
@@ -230,11 +234,17 @@ impl BackupMaker {
 
     /// Creates a backup and reports the result. The caller holds `making`.
     async fn attempt(&self, kind: BackupKind) -> Result<BackupInfo> {
-        let begun = environment::now();
+        let mut begun = environment::now();
         self.activity().is_running = true;
         // Reset the flag even if this future is dropped.
         let _running = Running(self);
         let mut made = self.make(begun, kind).await;
+        let deadline = tokio::time::Instant::now() + LOCKED_TIMEOUT;
+        while matches!(made, Err(Failure::Other(Error::Locked { .. }))) && self.is_on_duty() && tokio::time::Instant::now() < deadline {
+            tokio::time::sleep(LOCKED_POLL).await;
+            begun = environment::now();
+            made = self.make(begun, kind).await;
+        }
         for _ in 0..RESTARTS_MAX {
             let Err(Failure::Interrupted(error @ Error::Unavailable(_))) = &made else { break };
             tracing::warn!(%error, "restarting the backup");

@@ -140,6 +140,30 @@ mod tests {
     }
 
     #[tokio::test]
+    #[ignore = "slow"]
+    async fn leader_waits_for_the_backup_of_its_predecessor() {
+        let home = tempfile::tempdir().unwrap();
+        let server = start_server(home.path()).await;
+        let wanted = BackupConfig::new(home.path().join("backups"));
+        let counters = Arc::new(Counters::default());
+        let site = facts(Some(server.cluster_id()), Some(Arc::new(|| true)));
+        let backups = NodeBackups::start(server.client(), &wanted, counters.clone(), site).unwrap();
+
+        // The predecessor holds the lock for longer than one attempt waits for it.
+        let lock = crate::storage::files::when_unlocked(|| crate::storage::files::lock_dir(&wanted.dir)).await.unwrap();
+        let predecessor = async {
+            tokio::time::sleep(Duration::from_secs(7)).await;
+            drop(lock);
+        };
+        let (made, ()) = tokio::join!(backups.back_up(), predecessor);
+        made.unwrap();
+        assert_eq!(counters.backups.failed.get(), 0);
+
+        backups.close().await;
+        server.shutdown().await.unwrap();
+    }
+
+    #[tokio::test]
     async fn followers_and_clients_miss_backups_only_in_a_shared_store() {
         let home = tempfile::tempdir().unwrap();
         let server = start_server(home.path()).await;
