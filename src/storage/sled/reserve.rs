@@ -11,7 +11,7 @@
 //! A member refuses puts while its reserve is incomplete, or less than [`MARGIN_BYTES`] are free, so its own puts do not reach the reserve.
 
 use std::fs::{self, File};
-use std::os::unix::fs::OpenOptionsExt;
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 
@@ -47,7 +47,8 @@ struct ReserveState {
 
 impl Reserve {
     pub fn open(dir: &Path) -> Reserve {
-        let len = fs::metadata(dir.join("reserve")).map_or(0, |meta| meta.len());
+        // A sparse copy of the file reserves nothing, whatever its length.
+        let len = fs::metadata(dir.join("reserve")).ok().filter(|meta| meta.blocks() * 512 >= meta.len()).map_or(0, |meta| meta.len());
         Reserve { dir: dir.to_owned(), state: Mutex::new(ReserveState { len, deletion_bytes: 0, is_incomplete: false }) }
     }
 
@@ -103,7 +104,8 @@ impl Reserve {
 
     fn resize(&self, from: u64, to: u64) -> Result<(), Errno> {
         let errno = |err: std::io::Error| Errno::from_io_error(&err).unwrap_or(Errno::IO);
-        let file = File::options().write(true).create(true).truncate(false).mode(0o600).open(self.dir.join("reserve")).map_err(errno)?;
+        let file =
+            File::options().write(true).create(true).truncate(from == 0).mode(0o600).open(self.dir.join("reserve")).map_err(errno)?;
         if to < from {
             file.set_len(to).map_err(errno)?;
         } else if let Err(errno) = system::allocate(&file, from, to - from) {
@@ -113,5 +115,17 @@ impl Reserve {
         }
         lock(&self.state).len = to;
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn sparse_copy_is_no_reserve() {
+        let dir = tempfile::tempdir().unwrap();
+        File::create(dir.path().join("reserve")).unwrap().set_len(BASE_BYTES_MIN).unwrap();
+        assert_eq!(Reserve::open(dir.path()).bytes(), 0);
     }
 }

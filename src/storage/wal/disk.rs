@@ -67,6 +67,10 @@ pub(super) trait DiskFile: Send + Sync {
     fn write_at(&self, buf: &[u8], offset: u64) -> io::Result<()>;
     /// Makes the file `len` bytes long and allocates its space, if the file system supports that; otherwise writes allocate it.
     fn reserve(&self, len: u64) -> io::Result<()>;
+    /// Allocates the space that a sparse copy of the file lacks, if the file system supports that. The content does not change.
+    fn fill_holes(&self) -> io::Result<()> {
+        Ok(())
+    }
     /// Makes everything written durable, including the file's length.
     fn sync(&self) -> io::Result<()>;
     /// Writes the whole buffer, which must lie within the file's length, and returns when the data is durable. Fails like `write_at` and
@@ -342,6 +346,12 @@ impl DiskFile for RealFile {
         }
     }
 
+    fn fill_holes(&self) -> io::Result<()> {
+        use std::os::unix::fs::MetadataExt;
+        let meta = self.file.metadata()?;
+        if meta.blocks() * 512 < meta.len() { self.reserve(meta.len()) } else { Ok(()) }
+    }
+
     // fdatasync makes the data and the length durable, but not the timestamps.
     fn sync(&self) -> io::Result<()> {
         if self.fsync { self.file.sync_data() } else { Ok(()) }
@@ -351,6 +361,17 @@ impl DiskFile for RealFile {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    #[cfg(target_os = "linux")]
+    fn sparse_copy_gets_its_space_again() {
+        use std::os::unix::fs::MetadataExt;
+        let here = tempfile::tempdir_in(".").unwrap();
+        let path = here.path().join("file");
+        File::create(&path).unwrap().set_len(1 << 20).unwrap();
+        Directory::new(here.path(), true).open("file", true).unwrap().fill_holes().unwrap();
+        assert!(path.metadata().unwrap().blocks() * 512 >= 1 << 20);
+    }
 
     #[test]
     fn zeros_replace_exactly_their_range() {

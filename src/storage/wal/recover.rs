@@ -270,9 +270,13 @@ impl Repair {
             disk.rename(&from, &to).map_err(|e| Error::io("rename", disk.path(&from), e))?;
             spare_names.push(to);
         }
+        // A copy of the directory may have holes in place of the zeros that reserve space.
+        if let Some(Err(error)) = end.as_ref().map(|end| end.segment.file.fill_holes()) {
+            tracing::warn!(%error, "failed to reserve the space that a sparse copy of the log lacks");
+        }
         let mut spares = Vec::new();
         for name in spare_names {
-            match disk.open(&name, false).and_then(|file| file.len()) {
+            match disk.open(&name, true).and_then(|file| file.fill_holes().and_then(|()| file.len())) {
                 Ok(len) if len == options.segment_bytes && spares.len() < MAX_SPARES => spares.push((name, len)),
                 _ => remove(&name)?,
             }
