@@ -33,7 +33,7 @@ pub(super) struct Heartbeat {
     /// The last entry that the store has, and a revision that it reaches.
     pub index: u64,
     pub revision: i64,
-    /// The age of the oldest write that the store lacks; 0 from release 0.1.4.
+    /// How long before `at_ms` the store last had all writes; 0 from release 0.1.4.
     pub unsaved_ms: u64,
 }
 

@@ -337,9 +337,12 @@ impl Shipper {
             let (Some(cursor), true) = (self.cursor(), self.is_resumed()) else { continue };
             let (index, revision) = cursor.shipped_before.max((cursor.index, cursor.revision));
 
-            at_ms = unix_ms(environment::now()).max(at_ms + 1);
-            let unsaved_ms = self.report(|state| state.unsaved_age()).unwrap_or_default().as_millis() as u64;
-            let unsaved_ms = cursor.saved_before.map_or(unsaved_ms, |at| at_ms.saturating_sub(unix_ms(at)));
+            let now_ms = unix_ms(environment::now());
+            at_ms = now_ms.max(at_ms + 1);
+            let unsaved_age = self.report(|state| state.unsaved_age()).unwrap_or_default().as_millis() as u64;
+            // After the clock was set back, `at_ms` stays ahead of it. The time at which all writes were saved must not.
+            let saved_ms = cursor.saved_before.map_or(now_ms.saturating_sub(unsaved_age), unix_ms).min(now_ms);
+            let unsaved_ms = at_ms - saved_ms;
             let beat = Heartbeat { at_ms, period, index, revision, unsaved_ms };
             let store = self.maker.store.clone();
             let written = self.maker.blocking(move || store.put(&heartbeat_name(cursor.timeline), beat.encode().into())).await;

@@ -37,6 +37,14 @@ pub fn check(mut config: BackupConfig, max_age: Option<Duration>, json: bool) ->
     let age = began.duration_since(current_at).unwrap_or_default();
     let too_old = max_age.filter(|max| age > *max);
     let too_old = too_old.map(|max| format!("the store was last up to date {} s ago, and --max-age is {max:?}", age.as_secs()));
+    // A time in the future would hide any age.
+    let too_old = too_old.or_else(|| {
+        let ahead = current_at
+            .duration_since(began)
+            .ok()
+            .filter(|ahead| max_age.is_some_and(|max| *ahead > max + began.elapsed().unwrap_or_default()))?;
+        Some(format!("the store's age is unknown, because its last time is {} s in the future; check the clocks", ahead.as_secs()))
+    });
 
     let text = if json {
         let report = serde_json::json!({
