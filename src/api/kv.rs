@@ -82,7 +82,8 @@ impl RangeAnswer {
         let hits = &self.result.hits;
         let held: usize = hits.iter().filter(|hit| hit.kv.is_some()).map(|hit| hit.len).sum();
         let chunk = LIMITED_CHUNK_BYTES + hits.iter().map(|hit| hit.len).max().unwrap_or(0);
-        Ok(Some(memory.charge(Part::Reads, hits.capacity() * size_of::<Hit>() + held + chunk)))
+        let charge = memory.charge_read(hits.capacity() * size_of::<Hit>() + held + chunk);
+        Ok(Some(charge.ok_or(ApplyError::TooManyRequests)?))
     }
 
     /// The whole response in memory.

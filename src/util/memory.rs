@@ -183,6 +183,14 @@ impl ClientMemory {
         self.try_add(part, bytes).then(|| Charge { memory: self.clone(), part, bytes: AtomicUsize::new(bytes) })
     }
 
+    /// Charges the result of a read. One that would fill the part by itself counts as three quarters of it, so that other reads go on. Such
+    /// a read gets `None` once half of the part is used, so there is only one at a time.
+    pub fn charge_read(self: &Arc<Self>, bytes: usize) -> Option<Charge> {
+        let limit = self.limit(Part::Reads);
+        let most = limit / 4 * 3;
+        (bytes <= most || self.used(Part::Reads) < limit / 2).then(|| self.charge(Part::Reads, bytes.min(most)))
+    }
+
     /// Charges a watch whose keys have `key_bytes`. Without `memory-limit` only they count, because the number of watches has its own limit.
     pub fn try_charge_watch(self: &Arc<Self>, key_bytes: usize) -> Option<Charge> {
         self.try_charge(Part::Watches, if self.is_limited() { key_bytes + WATCH_BYTES } else { key_bytes })
@@ -221,6 +229,15 @@ mod tests {
 
     const MIB: usize = 1 << 20;
     const BUFFERS: [Part; 4] = [Part::Requests, Part::Responses, Part::Events, Part::Reads];
+
+    #[test]
+    fn one_huge_read_leaves_room_for_others() {
+        let memory = ClientMemory::with_limit(Part::Reads, 1000);
+        let huge = memory.charge_read(5000);
+        assert!(huge.is_some() && !memory.is_full(Part::Reads));
+        assert!(memory.charge_read(5000).is_none());
+        assert!(memory.charge_read(100).is_some());
+    }
 
     #[test]
     fn state_and_idle_clients_shrink_the_buffers() {

@@ -17,6 +17,8 @@
 //!
 //! With `memory-limit`, one response for each connection may be too many. So these measures begin at half of the memory for responses. Once
 //! all of it is used, [no stream](Limits::is_exhausted) produces a message and large reads are refused, and the closing begins sooner.
+//! One response may be larger than that memory, and cannot be split. So one [oversized](Limits::charge_for) payload at a time counts for
+//! only a quarter of it.
 //!
 //! # Invariants
 //! - Until then, a connection waits only while it has unread bytes of the same [`Payload`]. So no connection waits for another one's client,
@@ -33,7 +35,7 @@ use std::task::Poll;
 use std::time::Duration;
 
 use bytes::Bytes;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, OwnedSemaphorePermit};
 
 use super::{ConnectionUsage, Limits};
 use crate::telemetry::metrics::CloseReason;
@@ -184,13 +186,14 @@ impl ConnectionUsage {
 
     /// Counts `bytes` as unread until the guard is dropped.
     pub fn hold(self: &Arc<Self>, payload: Payload, bytes: usize) -> HeldBytes {
+        let (bytes, oversized) = self.limits.charge_for(payload, bytes);
         self.unread.backlog(payload).bytes.fetch_add(bytes, Ordering::Relaxed);
         if self.limits.memory.add(Part::Responses, bytes) >= self.limits.shortage_bytes() {
             self.limits.shortage.notify_one();
         }
         let mut total = lock(&self.client().unread.total);
         total.bytes += bytes;
-        HeldBytes { usage: self.clone(), payload, bytes, round: total.round }
+        HeldBytes { usage: self.clone(), payload, bytes, round: total.round, _oversized: oversized }
     }
 
     /// Returns the same bytes, which count as unread until their last slice is dropped, even if that is in a buffer of h2 or hyper.
@@ -211,6 +214,7 @@ pub(in crate::api) struct HeldBytes {
     payload: Payload,
     bytes: usize,
     round: u64,
+    _oversized: Option<OwnedSemaphorePermit>,
 }
 
 impl Drop for HeldBytes {
@@ -246,6 +250,20 @@ impl Limits {
     fn shortage_bytes(&self) -> usize {
         let limit = self.memory.limit(Part::Responses);
         if self.memory.is_limited() { limit / 2 } else { limit }
+    }
+
+    /// The bytes that a payload counts for, and the permit if that is less than its size. Otherwise a single large response would be a
+    /// shortage, and its reader would be closed at every attempt, however steadily it reads.
+    fn charge_for(&self, payload: Payload, bytes: usize) -> (usize, Option<OwnedSemaphorePermit>) {
+        if self.memory.is_limited() && !matches!(payload, Payload::Prepared) {
+            let most = self.shortage_bytes() / 2;
+            if bytes > most
+                && let Ok(permit) = self.oversized.clone().try_acquire_owned()
+            {
+                return (most, Some(permit));
+            }
+        }
+        (bytes, None)
     }
 
     fn is_short(&self) -> bool {
@@ -335,25 +353,31 @@ mod tests {
         assert_eq!(limits.closed.counts(), [(CloseReason::UnreadResponses, 1)]);
     }
 
-    /// Whether a connection that holds `bytes` of a limit of 16 MiB is closed before half of the usual timeout.
-    async fn is_closed_early(bytes: usize) -> bool {
+    /// Whether a connection that holds payloads of these sizes in MiB, of a limit of 16 MiB, is closed within `timeout`.
+    async fn is_closed(sizes: &[usize], timeout: Duration) -> bool {
         let mut limits = limits();
         Arc::get_mut(&mut limits).unwrap().memory = Arc::new(ClientMemory::shared(96 * MIB, 0));
         assert_eq!(limits.memory.limit(Part::Responses), 16 * MIB);
         let connection = ConnectionUsage::of_host(limits.clone());
-        let _unread = connection.hold(Payload::Message, bytes);
-        let _ = tokio::time::timeout(SHORTAGE_TIMEOUT / 2, limits.end_shortages()).await;
+        let _unread: Vec<_> = sizes.iter().map(|size| connection.hold(Payload::Message, size * MIB)).collect();
+        let _ = tokio::time::timeout(timeout, limits.end_shortages()).await;
         connection.closing.is_cancelled()
     }
 
     #[tokio::test(start_paused = true)]
     async fn holder_that_makes_all_streams_wait_is_closed_early() {
-        assert!(is_closed_early(16 * MIB).await);
+        assert!(is_closed(&[1; 16], SHORTAGE_TIMEOUT / 2).await);
     }
 
     #[tokio::test(start_paused = true)]
     async fn holder_that_leaves_room_is_not_closed_early() {
-        assert!(!is_closed_early(15 * MIB).await);
+        assert!(!is_closed(&[1; 15], SHORTAGE_TIMEOUT / 2).await);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn one_oversized_response_is_no_shortage_but_two_are() {
+        assert!(!is_closed(&[40], 3 * SHORTAGE_TIMEOUT).await);
+        assert!(is_closed(&[40, 40], SHORTAGE_TIMEOUT / 2).await);
     }
 
     #[tokio::test(start_paused = true)]
