@@ -53,6 +53,8 @@ pub(super) fn order_by_value(
 
 #[cfg(test)]
 mod tests {
+    use proptest::collection::vec;
+
     use super::*;
     use crate::error::Error;
 
@@ -77,8 +79,9 @@ mod tests {
 
     proptest::proptest! {
         #[test]
-        fn order_is_that_of_a_stable_sort(shapes in proptest::collection::vec((0..200_usize, 0..3_u8, 0..200_usize), 0..12), hold_bytes in 0..2000_usize) {
-            let values: Vec<Bytes> = shapes.iter().map(|&(before, byte, after)| [vec![1; before], vec![byte], vec![1; after]].concat().into()).collect();
+        fn order_is_that_of_a_stable_sort(shapes in vec((0..200_usize, 0..3_u8, 0..200_usize), 0..12), hold_bytes in 0..2000_usize) {
+            let value = |(before, byte, after)| Bytes::from([vec![1; before], vec![byte], vec![1; after]].concat());
+            let values: Vec<Bytes> = shapes.into_iter().map(value).collect();
             let mut expected: Vec<usize> = (0..values.len()).collect();
             expected.sort_by_key(|position| &values[*position]);
             assert_eq!(order_by_value(values.len(), false, hold_bytes, |position| Ok(values[position].clone())).unwrap(), expected);

@@ -94,7 +94,7 @@ async fn streams_wait_while_the_memory_for_responses_is_used_up() {
     let server = TestServer::start_adjusted(|limits| limits.memory = Arc::new(ClientMemory::shared(64 * MIB, 0))).await;
     let client = server.connect().await;
     let stalled = ConnectionUsage::of_host(server.limits.clone());
-    let unread = stalled.hold(Payload::Message, 16 * MIB);
+    let unread = [16 * MIB; 2].map(|bytes| stalled.hold(Payload::Message, bytes));
 
     let mut watch = Box::pin(post(&client, request("/etcdserverpb.Watch/Watch"), vec![message(&WatchRequest::default())]));
     assert!(timeout(2 * SHORTAGE_RECHECK, &mut watch).await.is_err());
