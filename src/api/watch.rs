@@ -7,7 +7,7 @@
 //! Responses are encoded by hand: a per-watch head, followed by the encoded events, which all watchers share.
 
 use std::sync::Arc;
-use std::task::{Context, Poll, ready};
+use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
@@ -275,7 +275,8 @@ impl WatchStream {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::proto::mvccpb::{Event, KeyValue};
+    use crate::proto::KeyValue;
+    use crate::proto::mvccpb::Event;
 
     const ELECTION_TIMEOUT: Duration = Duration::from_secs(1);
 

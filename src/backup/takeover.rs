@@ -16,6 +16,7 @@ use std::sync::Arc;
 use super::catalog::Catalog;
 use super::ends::StoreContent;
 use crate::config::RestoreOptions;
+use crate::error::Result;
 use crate::proto::internal::fork::Consent;
 use crate::proto::internal::{Fork, Timeline, TimelinePoint};
 use crate::proto::recovery::VerdictFile;

@@ -322,7 +322,7 @@ mod tests {
                 assert_eq!(recovery.start(), recovery.new, "step {step}, wal-dir: {has_wal_dir}");
                 assert!(!recovery.at(RECOVERED).exists(), "step {step}, wal-dir: {has_wal_dir}");
 
-                let former: Vec<_> = former_members(&recovery.config).unwrap().iter().map(ServerDir::cluster_id).collect();
+                let former: Vec<_> = former_members(&recovery.config).unwrap().iter().map(|dir| dir.cluster_id().unwrap()).collect();
                 assert_eq!(former, [Some(recovery.old)], "step {step}, wal-dir: {has_wal_dir}");
             }
         }

@@ -1,5 +1,6 @@
 use super::*;
 use crate::proto::internal::fork::Consent;
+use crate::raft::timeline::forks;
 use crate::recovery::model::{Replica, trees};
 use crate::recovery::rule::{Meeting, Verdict};
 
