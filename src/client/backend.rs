@@ -53,6 +53,7 @@ macro_rules! calls {
                 }
 
                 consume_budget().await;
+                let mut wait_deadline = None;
                 let span = crate::telemetry::spans::of_client_call(concat!("quorate.", stringify!($call)));
                 match self {
                     ClientBackend::InProcess(local) => local.upgrade()?.$call($($arg),*).instrument(span).await,
@@ -70,7 +71,7 @@ macro_rules! calls {
                                     outcome => return Some(outcome),
                                 }
                             }
-                            if !route.remote.has_endpoints() && let Err(err) = route.wait_for_endpoints().await? {
+                            if !route.remote.has_endpoints() && let Err(err) = route.wait_for_endpoints(&mut wait_deadline).await? {
                                 return Some(Err(err));
                             }
                             Some(call_remote(&route.remote, $($arg.clone()),*).await)

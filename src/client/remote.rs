@@ -162,13 +162,15 @@ impl RemoteBackend {
     /// Waits until an endpoint is known. A forwarded call does not wait, because its caller has retries of its own.
     ///
     /// # Errors
-    /// `Unavailable` after the request timeout; `Stopped`.
-    pub async fn wait_for_endpoints(&self) -> Result<()> {
+    /// `Unavailable` at the `deadline`, which a call's first wait sets from the request timeout; `Stopped`.
+    pub async fn wait_for_endpoints(&self, deadline: &mut Option<Instant>) -> Result<()> {
         if self.forwarded.is_some() {
             return Ok(());
         }
         let SharedRemote { options, connections, .. } = &*self.shared;
-        let waited = self.timers.timeout(Some(options.request_timeout), connections.wait_for_configured()).await;
+        let now = Instant::now();
+        let left = deadline.get_or_insert(now + options.request_timeout).saturating_duration_since(now);
+        let waited = self.timers.timeout(Some(left), connections.wait_for_configured()).await;
         waited.map_err(|err| if matches!(err, Error::Timeout) { Error::Unavailable(NO_ENDPOINTS.into()) } else { err })
     }
 
@@ -241,7 +243,7 @@ impl RemoteBackend {
         let deadline = Instant::now() + options.request_timeout;
         let mut backoff = RETRY_BACKOFF;
         let mut failures = 0;
-        let mut strangers = 0;
+        let mut lacking_method = Vec::new();
         // If there is no time for another connection, the error of the last attempt is more informative than the timeout.
         let mut last_error = None;
         loop {
@@ -251,9 +253,11 @@ impl RemoteBackend {
                     Ok(response) => return Ok(response),
                     Err(err) => {
                         // If no endpoint has the method, the cluster itself lacks it.
-                        strangers = if strangers::is_unimplemented(&err) { strangers + 1 } else { 0 };
-                        if strangers > 0 && strangers >= connections.endpoints().len() {
-                            return Err(err);
+                        if strangers::is_unimplemented(&err) && !lacking_method.contains(&connection.url) {
+                            lacking_method.push(connection.url.clone());
+                            if connections.endpoints().iter().all(|url| lacking_method.contains(url)) {
+                                return Err(err);
+                            }
                         }
 
                         // Try each endpoint once before the first pause.
@@ -315,11 +319,12 @@ impl RemoteBackend {
             };
             let request = if kind.needs_leader { with_leader(message.clone()) } else { Request::new(message.clone()) };
             let activity = Activity::default();
+            let socket = connection.channel.server.socket();
             let response = send(connection.observed(&activity), request);
 
             match activity.timeout(&self.timers, limit, self.shared.options.request_timeout / 2, response).await {
                 Ok(Ok(response)) => {
-                    connection.note_member();
+                    connection.channel.server.note_member(socket);
                     return Ok(Ok(response.into_inner()));
                 }
                 Ok(Err(status)) => match self.classifier()(&status) {

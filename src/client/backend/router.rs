@@ -10,6 +10,7 @@
 use std::sync::{Arc, RwLock};
 
 use futures_util::future::BoxFuture;
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::ClientBackend;
@@ -52,8 +53,8 @@ impl Route {
 
     /// Waits until another server is known. Returns `None` if the route is replaced first, as when the only server has restarted. The call
     /// has not been sent then, so even a write can take the next route.
-    pub fn wait_for_endpoints(&self) -> BoxFuture<'_, Option<Result<()>>> {
-        Box::pin(self.replaced.run_until_cancelled(self.remote.wait_for_endpoints()))
+    pub fn wait_for_endpoints<'a>(&'a self, deadline: &'a mut Option<Instant>) -> BoxFuture<'a, Option<Result<()>>> {
+        Box::pin(self.replaced.run_until_cancelled(self.remote.wait_for_endpoints(deadline)))
     }
 
     /// The backend for encoded calls.

@@ -1,9 +1,8 @@
 //! The connections of a remote client, and the endpoints that it fails over to.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Mutex;
 use std::time::Duration;
 
-use tokio::sync::OnceCell;
 use tokio::sync::watch::Receiver;
 
 use super::activity::Activity;
@@ -24,27 +23,12 @@ pub(super) struct MemberConnection {
     id: u64,
     /// The last linearizable read on this connection. The member was up to date then.
     pub confirmed: Activity,
-    /// Set once the server has shown that it is a member, and no [stranger](super::strangers).
-    pub identified: Arc<OnceCell<()>>,
 }
 
 impl MemberConnection {
     /// As [`AuthChannel::observed`].
     pub fn observed(&self, activity: &Activity) -> MemberConnection {
-        MemberConnection {
-            url: self.url.clone(),
-            channel: self.channel.observed(activity),
-            id: self.id,
-            confirmed: self.confirmed.clone(),
-            identified: self.identified.clone(),
-        }
-    }
-
-    /// Notes that the server has answered a call of etcd's API.
-    pub fn note_member(&self) {
-        if !self.identified.initialized() {
-            let _ = self.identified.set(());
-        }
+        MemberConnection { url: self.url.clone(), channel: self.channel.observed(activity), id: self.id, confirmed: self.confirmed.clone() }
     }
 }
 
@@ -71,7 +55,7 @@ struct ConnectionState {
 impl ConnectionState {
     fn new_connection(&mut self, url: Url, channel: AuthChannel) -> MemberConnection {
         self.last_id += 1;
-        MemberConnection { url, channel, id: self.last_id, confirmed: Activity::default(), identified: Arc::default() }
+        MemberConnection { url, channel, id: self.last_id, confirmed: Activity::default() }
     }
 }
 

@@ -4,17 +4,71 @@
 //!   answered a call.
 //! - An etcd ignores the header with the expected cluster's id, and would execute a write. So a client that knows its cluster asks for the
 //!   server's status before the first call on each connection.
+//!
+//! A channel reconnects by itself, so its server is unknown again whenever its socket has closed.
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use tokio_util::io::InspectReader;
 use tonic::Code;
 
 use super::connections::MemberConnection;
 use super::failure::{CallFailure, classify};
 use super::{RemoteBackend, maintenance};
 use crate::api::services::OTHER_CLUSTER;
-use crate::error::{Error, Result};
+use crate::error::{ApplyError, Error, Result};
+use crate::net::channel::{ChannelConnector, SocketFilter};
 use crate::proto::etcdserverpb::{ResponseHeader, StatusRequest};
+
+/// Whether the server on a channel's current socket has shown that it is a member.
+#[derive(Default)]
+pub(super) struct ServerIdentity {
+    closed_sockets: AtomicU64,
+    /// The number of the last socket on which a member has answered; 0 for none.
+    member_socket: AtomicU64,
+    /// Held during a check, so that concurrent calls share it.
+    checking: tokio::sync::Mutex<()>,
+}
+
+/// Counts its socket as closed when it is dropped.
+struct OpenSocket(Arc<ServerIdentity>);
+
+impl Drop for OpenSocket {
+    fn drop(&mut self) {
+        self.0.closed_sockets.fetch_add(1, Ordering::Relaxed);
+    }
+}
+
+impl ServerIdentity {
+    /// A connector whose sockets report their end to this identity.
+    pub fn follow(self: &Arc<Self>, connector: &ChannelConnector) -> ChannelConnector {
+        let identity = self.clone();
+        let filter: SocketFilter = Arc::new(move |_, socket| {
+            // The reader only serves to own the guard.
+            let guard = OpenSocket(identity.clone());
+            Box::new(InspectReader::new(socket, move |_: &[u8]| {
+                let _owned = &guard;
+            }))
+        });
+        ChannelConnector { filter: Some(filter), ..connector.clone() }
+    }
+
+    /// The number of the socket that a call would take now, from 1.
+    pub fn socket(&self) -> u64 {
+        self.closed_sockets.load(Ordering::Relaxed) + 1
+    }
+
+    /// Notes that a call on this socket was answered.
+    pub fn note_member(&self, socket: u64) {
+        self.member_socket.fetch_max(socket, Ordering::Relaxed);
+    }
+
+    fn is_member(&self) -> bool {
+        self.member_socket.load(Ordering::Relaxed) == self.socket()
+    }
+}
 
 pub(super) fn is_unimplemented(err: &Error) -> bool {
     matches!(err, Error::Refused { code, .. } if *code == Code::Unimplemented as i32)
@@ -23,7 +77,7 @@ pub(super) fn is_unimplemented(err: &Error) -> bool {
 impl RemoteBackend {
     /// Whether this error may be that of another service, and the client has another endpoint. The call was not executed.
     pub(super) fn may_be_stranger(&self, connection: &MemberConnection, err: &Error) -> bool {
-        is_unimplemented(err) && !connection.identified.initialized() && self.shared.connections.endpoints().len() > 1
+        is_unimplemented(err) && !connection.channel.server.is_member() && self.shared.connections.endpoints().len() > 1
     }
 
     /// Checks once that the connection leads to the expected cluster, if there is one. If the inner result is an error, the caller may try
@@ -32,15 +86,23 @@ impl RemoteBackend {
     /// # Errors
     /// `Stopped`.
     pub(super) async fn identify(&self, connection: &MemberConnection, left: Duration) -> Result<Result<()>> {
-        if self.expected_cluster().is_none() || connection.identified.initialized() {
+        let server = &connection.channel.server;
+        if self.expected_cluster().is_none() || server.is_member() {
             return Ok(Ok(()));
         }
 
         // Like a read, it leaves half of the time for another member.
         let limit = left.min(self.shared.options.request_timeout / 2);
-        let check = Box::pin(connection.identified.get_or_try_init(|| self.check_status(connection)));
+        let check = Box::pin(async {
+            let _checking = server.checking.lock().await;
+            if server.is_member() {
+                return Ok(());
+            }
+            let socket = server.socket();
+            self.check_status(connection).await.inspect(|()| server.note_member(socket))
+        });
         match self.timers.timeout(Some(limit), check).await {
-            Ok(checked) => Ok(checked.map(drop)),
+            Ok(checked) => Ok(checked),
             Err(Error::Timeout) => Ok(Err(Error::Unavailable(format!("{}: the server does not answer", connection.url)))),
             Err(err) => Err(err),
         }
@@ -53,7 +115,11 @@ impl RemoteBackend {
             Err(CallFailure::Final(err)) if is_unimplemented(&err) => {
                 Err(Error::Unavailable(format!("{}: the server is no member: {err}", connection.url)))
             }
-            // A refusal proves nothing.
+            // Only embedded nodes know their cluster, and it has no users.
+            Err(CallFailure::Unauthorized(Error::Apply(ApplyError::UserEmpty | ApplyError::InvalidAuthToken))) => {
+                Err(Error::Unavailable(format!("{OTHER_CLUSTER}: {} requires a login", connection.url)))
+            }
+            // Any other refusal proves nothing.
             Err(CallFailure::Final(_) | CallFailure::Unauthorized(_)) => Ok(()),
             // The caller's own request was certainly not sent.
             Err(CallFailure::Unknown(err)) => Err(Error::Unavailable(format!("{}: failed to get its status: {err}", connection.url))),
@@ -69,5 +135,72 @@ impl RemoteBackend {
             }
             _ => Ok(()),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::convert::Infallible;
+    use std::sync::Mutex;
+
+    use bytes::Bytes;
+    use http::{HeaderMap, HeaderValue};
+    use prost::Message;
+    use tokio::net::TcpListener;
+
+    use super::*;
+    use crate::client::{Client, RemoteOptions};
+    use crate::proto::etcdserverpb::PutResponse;
+    use crate::util::sync::lock;
+
+    /// Answers calls as an etcd of this cluster would, and records their paths.
+    async fn serve(listener: &TcpListener, cluster_id: u64, paths: &Mutex<Vec<String>>) -> Infallible {
+        // Every response begins with its header, so one message fits all methods.
+        let message =
+            PutResponse { header: Some(ResponseHeader { cluster_id, ..ResponseHeader::default() }), prev_kv: None }.encode_to_vec();
+        let framed = Bytes::from([&[0, 0, 0, 0, message.len() as u8], &message[..]].concat());
+        let trailers = HeaderMap::from_iter([("grpc-status".parse().unwrap(), HeaderValue::from_static("0"))]);
+
+        loop {
+            let Ok(mut connection) = h2::server::handshake(listener.accept().await.unwrap().0).await else { continue };
+            // Dropping a request would reset its stream.
+            let mut requests = Vec::new();
+            while let Some(Ok((request, mut respond))) = connection.accept().await {
+                lock(paths).push(request.uri().path().to_owned());
+                let head = http::Response::builder().header("content-type", "application/grpc").body(()).unwrap();
+                let mut body = respond.send_response(head, false).unwrap();
+                body.send_data(framed.clone(), false).unwrap();
+                body.send_trailers(trailers.clone()).unwrap();
+                requests.push(request);
+            }
+        }
+    }
+
+    #[tokio::test]
+    async fn write_does_not_reach_an_etcd_that_has_replaced_the_member() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let options = RemoteOptions { cluster: Some(7), ..RemoteOptions::default() };
+        let client = Client::remote(format!("http://{}", listener.local_addr().unwrap()).as_str(), options).unwrap();
+        let paths = Mutex::default();
+        let count = |method: &str| lock(&paths).iter().filter(|path: &&String| path.ends_with(method)).count();
+
+        let puts = async { client.put("a", "1").await.and(client.put("b", "2").await) };
+        tokio::select! {
+            written = puts => drop(written.unwrap()),
+            never = serve(&listener, 7, &paths) => match never {},
+        }
+        assert_eq!((count("/Status"), count("/Put")), (1, 2));
+
+        // The member has gone while the client was idle, so no call has failed.
+        let crate::client::backend::ClientBackend::Remote(remote) = &client.backend else { panic!("expected a remote client") };
+        let connection = remote.shared.connections.current().unwrap();
+        harness::until("the socket has closed", async || !connection.channel.server.is_member()).await;
+
+        tokio::select! {
+            written = client.put("c", "3") => panic!("{written:?}"),
+            () = harness::until("the client has tried twice", async || count("/Status") > 2) => {}
+            never = serve(&listener, 8, &paths) => match never {},
+        }
+        assert_eq!(count("/Put"), 2);
     }
 }

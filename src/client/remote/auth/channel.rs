@@ -17,6 +17,7 @@ use super::{Credentials, TokenVersion};
 use crate::client::remote::activity::Activity;
 use crate::client::remote::options::{FILE_NAMES, RemoteOptions};
 use crate::client::remote::single_flight::SingleFlight;
+use crate::client::remote::strangers::ServerIdentity;
 use crate::config::Url;
 use crate::error::Result;
 use crate::net::channel::ChannelConnector;
@@ -52,6 +53,7 @@ pub(crate) struct AuthChannel {
     pub(super) credentials: Credentials,
     /// The login in flight on this channel. It has no timeout: a call that times out discards the channel, which aborts the login.
     pub(super) login: Arc<SingleFlight<TokenVersion, Status>>,
+    pub(in crate::client::remote) server: Arc<ServerIdentity>,
     cluster: Option<HeaderValue>,
     forwarded: Option<Forwarded>,
     activity: Option<Activity>,
@@ -112,21 +114,24 @@ impl AuthConnector {
 
     /// As [`ChannelConnector::lazy`].
     pub fn lazy(&self, url: &Url) -> Result<AuthChannel, String> {
-        self.connector.lazy(url).map(|channel| self.authenticated(channel))
+        let server = Arc::<ServerIdentity>::default();
+        server.follow(&self.connector).lazy(url).map(|channel| self.authenticated(channel, server))
     }
 
     /// As [`ChannelConnector::connect`]. The caller performs the first login: see [`AuthChannel::authenticate`].
     pub fn connect(&self, url: &Url) -> BoxFuture<'static, Result<AuthChannel, String>> {
-        let connecting = self.connector.connect(url);
+        let server = Arc::<ServerIdentity>::default();
+        let connecting = server.follow(&self.connector).connect(url);
         let this = self.clone();
-        async move { connecting.await.map(|channel| this.authenticated(channel)) }.boxed()
+        async move { connecting.await.map(|channel| this.authenticated(channel, server)) }.boxed()
     }
 
-    fn authenticated(&self, channel: Channel) -> AuthChannel {
+    fn authenticated(&self, channel: Channel, server: Arc<ServerIdentity>) -> AuthChannel {
         AuthChannel {
             channel,
             credentials: self.credentials.clone(),
             login: Arc::default(),
+            server,
             cluster: self.cluster.clone(),
             forwarded: None,
             activity: None,
