@@ -82,8 +82,7 @@ impl RangeAnswer {
         let hits = &self.result.hits;
         let held: usize = hits.iter().filter(|hit| hit.kv.is_some()).map(|hit| hit.len).sum();
         let chunk = LIMITED_CHUNK_BYTES + hits.iter().map(|hit| hit.len).max().unwrap_or(0);
-        let charge = memory.charge_read(hits.capacity() * size_of::<Hit>() + held + chunk);
-        Ok(Some(charge.ok_or(ApplyError::TooManyRequests)?))
+        Ok(Some(memory.charge_read(hits.capacity() * size_of::<Hit>() + held + chunk)))
     }
 
     /// The whole response in memory.

@@ -20,7 +20,7 @@
 //! - A limit that shrinks takes nothing back: it only refuses further charges.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 /// The estimated memory of a connection with its buffers, and of a stream with a small request and response.
 pub(crate) const CONNECTION_BYTES: usize = 32 << 10;
@@ -79,20 +79,22 @@ enum Limits {
 pub(crate) struct ClientMemory {
     limits: Limits,
     used: [AtomicUsize; PARTS],
+    /// Whether a [read](Self::charge_read) counts for less than its size.
+    has_reduced_read: AtomicBool,
 }
 
 impl Default for ClientMemory {
     fn default() -> Self {
         use Part::{Connections, Events, Reads, Requests, Responses, State, Streams, Watches};
         let limits = [State, Connections, Streams, Watches, Requests, Responses, Events, Reads].map(Part::fixed_limit);
-        ClientMemory { limits: Limits::Fixed(limits), used: Default::default() }
+        ClientMemory { limits: Limits::Fixed(limits), used: Default::default(), has_reduced_read: AtomicBool::new(false) }
     }
 }
 
 impl ClientMemory {
     /// Parts that share `bytes`. Requests may always take `request_bytes`, so that the largest one can be served.
     pub fn shared(bytes: usize, request_bytes: usize) -> ClientMemory {
-        ClientMemory { limits: Limits::Shared { bytes, request_bytes }, used: Default::default() }
+        ClientMemory { limits: Limits::Shared { bytes, request_bytes }, used: Default::default(), has_reduced_read: AtomicBool::new(false) }
     }
 
     /// The fixed limits, except for one part.
@@ -175,20 +177,22 @@ impl ClientMemory {
     /// Counts `bytes` until the result is dropped, whatever the limit.
     pub fn charge(self: &Arc<Self>, part: Part, bytes: usize) -> Charge {
         self.add(part, bytes);
-        Charge { memory: self.clone(), part, bytes: AtomicUsize::new(bytes) }
+        Charge { memory: self.clone(), part, bytes: AtomicUsize::new(bytes), is_reduced: false }
     }
 
     /// Like [`charge`](Self::charge); `None` if that would exceed the limit.
     pub fn try_charge(self: &Arc<Self>, part: Part, bytes: usize) -> Option<Charge> {
-        self.try_add(part, bytes).then(|| Charge { memory: self.clone(), part, bytes: AtomicUsize::new(bytes) })
+        self.try_add(part, bytes).then(|| Charge { memory: self.clone(), part, bytes: AtomicUsize::new(bytes), is_reduced: false })
     }
 
-    /// Charges the result of a read. One that would fill the part by itself counts as three quarters of it, so that other reads go on. Such
-    /// a read gets `None` once half of the part is used, so there is only one at a time.
-    pub fn charge_read(self: &Arc<Self>, bytes: usize) -> Option<Charge> {
-        let limit = self.limit(Part::Reads);
-        let most = limit / 4 * 3;
-        (bytes <= most || self.used(Part::Reads) < limit / 2).then(|| self.charge(Part::Reads, bytes.min(most)))
+    /// Charges the result of a read. One at a time that would nearly fill the part counts as three quarters of it, so that other reads go
+    /// on.
+    pub fn charge_read(self: &Arc<Self>, bytes: usize) -> Charge {
+        let most = self.limit(Part::Reads) / 4 * 3;
+        let is_reduced = bytes > most && !self.has_reduced_read.swap(true, Ordering::Relaxed);
+        let mut charge = self.charge(Part::Reads, if is_reduced { most } else { bytes });
+        charge.is_reduced = is_reduced;
+        charge
     }
 
     /// Charges a watch whose keys have `key_bytes`. Without `memory-limit` only they count, because the number of watches has its own limit.
@@ -203,6 +207,7 @@ pub(crate) struct Charge {
     memory: Arc<ClientMemory>,
     part: Part,
     bytes: AtomicUsize,
+    is_reduced: bool,
 }
 
 impl Charge {
@@ -220,6 +225,9 @@ impl Charge {
 impl Drop for Charge {
     fn drop(&mut self) {
         self.memory.release(self.part, self.bytes());
+        if self.is_reduced {
+            self.memory.has_reduced_read.store(false, Ordering::Relaxed);
+        }
     }
 }
 
@@ -233,10 +241,13 @@ mod tests {
     #[test]
     fn one_huge_read_leaves_room_for_others() {
         let memory = ClientMemory::with_limit(Part::Reads, 1000);
-        let huge = memory.charge_read(5000);
-        assert!(huge.is_some() && !memory.is_full(Part::Reads));
-        assert!(memory.charge_read(5000).is_none());
-        assert!(memory.charge_read(100).is_some());
+        let first = memory.charge_read(5000);
+        assert!(!memory.is_full(Part::Reads));
+        let second = memory.charge_read(5000);
+        assert!(memory.is_full(Part::Reads));
+
+        drop((first, second));
+        assert_eq!(memory.charge_read(5000).bytes(), 750);
     }
 
     #[test]

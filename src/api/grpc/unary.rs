@@ -142,7 +142,7 @@ pub(super) fn serve(mut call: ServerCall, in_flight: InFlight, stats: Arc<CallSt
 async fn encode_large(call: &mut ServerCall, response: Box<dyn IntoEncoded>, len: usize, inline_max: usize) -> Result<Encoded, Failure> {
     let usage = call.open.usage.clone();
     if !usage.has_room(Payload::Response) {
-        let _waiting = usage.limits.memory.charge(Part::Reads, len);
+        let _waiting = usage.limits.memory.charge_read(len);
         call.until_reset(pin!(usage.room(Payload::Response))).await?;
     }
     if len <= inline_max {

@@ -255,13 +255,12 @@ impl Limits {
     /// The bytes that a payload counts for, and the permit if that is less than its size. Otherwise a single large response would be a
     /// shortage, and its reader would be closed at every attempt, however steadily it reads.
     fn charge_for(&self, payload: Payload, bytes: usize) -> (usize, Option<OwnedSemaphorePermit>) {
-        if self.memory.is_limited() && !matches!(payload, Payload::Prepared) {
-            let most = self.shortage_bytes() / 2;
-            if bytes > most
-                && let Ok(permit) = self.oversized.clone().try_acquire_owned()
-            {
-                return (most, Some(permit));
-            }
+        if self.memory.is_limited()
+            && !matches!(payload, Payload::Prepared)
+            && bytes >= self.shortage_bytes()
+            && let Ok(permit) = self.oversized.clone().try_acquire_owned()
+        {
+            return (self.shortage_bytes() / 2, Some(permit));
         }
         (bytes, None)
     }
