@@ -78,7 +78,8 @@
 //!   the cause, and does not block later backups.
 //! - No backup is removed before a new one is complete, so the store needs space for one more backup than the number retained.
 //! - Metrics and health consider only backups of the member's or node's own cluster. Listings show all backups, each with its cluster.
-//! - A directory shared by members or nodes is locked per backup; the others wait a few seconds for the lock.
+//! - A directory shared by members or nodes is locked per backup; the leader waits up to five minutes for the lock, and the others a few
+//!   seconds.
 //! - Retention removes only earlier states of the timeline that was just backed up. Backups of a lost cluster stay until the operator
 //!   removes them.
 //!

@@ -275,16 +275,16 @@ impl WatchStream {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::proto::KeyValue;
     use crate::proto::mvccpb::Event;
+    use crate::proto::{EncodedKv, KeyValue};
 
     const ELECTION_TIMEOUT: Duration = Duration::from_secs(1);
 
     #[test]
     fn only_a_large_response_is_sent_without_a_copy() {
         for (value_bytes, is_shared) in [(COPIED_MAX / 2, false), (COPIED_MAX, true)] {
-            let events =
-                vec![Event { kv: Some(KeyValue { value: vec![7; value_bytes].into(), ..KeyValue::default() }), ..Event::default() }];
+            let kv = EncodedKv::encode(&KeyValue { value: vec![7; value_bytes].into(), ..KeyValue::default() });
+            let events = vec![Event { kv: Some(kv), ..Event::default() }];
             let body = Bytes::from(WatchResponse { events: events.clone(), ..WatchResponse::default() }.encode_to_vec());
             let head = WatchResponse { watch_id: 3, ..WatchResponse::default() };
 

@@ -210,7 +210,7 @@ pub(super) fn restore_planned(
         0
     } else {
         let _lock = files::lock_if_used(&destination.data_dir.join(MEMBER))?;
-        known_in(destination.data_dir)
+        known_in(destination.data_dir)?
     };
     let surveyed = takeover.decided_forks().iter().map(|fork| fork.surveyed_revision);
     let known = catalogs.iter().map(Catalog::revision).chain(surveyed).fold(in_directory, i64::max);

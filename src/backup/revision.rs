@@ -15,6 +15,7 @@ use crate::proto::internal::Applied;
 use crate::storage::files;
 use crate::storage::history::salvage::DamagedHistory;
 use crate::storage::sled::DamagedStore;
+use crate::util::shortage::if_usable;
 
 /// Maximum initial revision. The revisions above this limit cannot be exhausted in practice.
 pub(super) const REVISION_MAX: i64 = i64::MAX / 2;
@@ -56,23 +57,32 @@ pub(super) fn record(member: &Path, revision: i64) -> Result<()> {
 
 /// The highest revision of the member in a data directory, and of those that were set aside there; 0 if there is none. It may lack the
 /// last seconds of writes. The members must not be running, and are not changed.
-pub(super) fn known_in(data_dir: &Path) -> i64 {
+///
+/// # Errors
+/// A shortage.
+pub(super) fn known_in(data_dir: &Path) -> Result<i64> {
     let mut dirs = vec![data_dir.to_owned()];
     // A member on its own disk keeps its predecessors there.
     for parent in [data_dir, &data_dir.join("member")] {
         for prefix in ["old-", "removed-", "changing-"] {
-            dirs.extend(files::list_with_prefix(parent, prefix).into_iter().flatten().map(|(_, path)| path));
+            dirs.extend(if_usable(files::list_with_prefix(parent, prefix))?.into_iter().flatten().map(|(_, path)| path));
         }
     }
     let members: Vec<PathBuf> = dirs.iter().flat_map(|dir| [dir.join("member"), dir.join("server/member")]).collect();
 
-    let recorded = members.iter().filter_map(|member| std::fs::read_to_string(member.join(RESTORED_AT)).ok()?.trim().parse().ok());
-    let states = members.iter().map(|member| member.join("state")).filter(|state| state.is_dir());
-    let stored = states.filter_map(|state| {
-        let revision = stored_revision(&state, data_dir);
-        revision.inspect_err(|error| tracing::warn!(%error, "cannot read the revision of the previous data in {}", state.display())).ok()
-    });
-    recorded.chain(stored).filter(|revision| *revision <= REVISION_MAX).max().unwrap_or(0)
+    let mut revisions = Vec::new();
+    for member in members {
+        let path = member.join(RESTORED_AT);
+        let recorded = if_usable(std::fs::read_to_string(&path).map_err(|err| Error::io("read", &path, err)))?;
+        revisions.extend(recorded.and_then(|text| text.trim().parse::<i64>().ok()));
+
+        let state = member.join("state");
+        if state.is_dir() {
+            let warn = |error: &Error| tracing::warn!(%error, "cannot read the revision of the previous data in {}", state.display());
+            revisions.extend(if_usable(stored_revision(&state, data_dir).inspect_err(warn))?);
+        }
+    }
+    Ok(revisions.into_iter().filter(|revision| *revision <= REVISION_MAX).max().unwrap_or(0))
 }
 
 /// Reads the revision of a state from a copy in `parent`, because sled writes to the files that it opens.

@@ -29,7 +29,7 @@ use super::lifecycle::{self, Check, Facts, Fate, Peers, Step};
 use super::rule::{self, Loss, Meeting, Verdict};
 use super::server_dir::ServerDir;
 use super::verdicts::Verdicts;
-use crate::backup::{self, StoreReader};
+use crate::backup::StoreReader;
 use crate::config::BackupConfig;
 use crate::error::{Error, Result};
 use crate::member::Member;
@@ -463,7 +463,7 @@ impl Arbiter {
             if identity.as_ref().is_some_and(|found| found.cluster_id != cluster_id) {
                 return Err(Error::Failed(format!("{} now holds a member of another cluster", dir.path.display())));
             }
-            let timeline = timeline.or_else(|| Some(backup::cluster_in(&dir.path).ok()?.0)).unwrap_or_default();
+            let timeline = if timeline.is_some() { timeline } else { dir.timeline_in_state()? }.unwrap_or_default();
             let (log, is_whole) = dir.readable_log()?;
             let voters = newest_membership(&log, 0).ok().flatten().map(|(_, membership)| voter_urls(&membership));
             let log_summary = LogSummary::of_log(cluster_id, &timeline, &log, revision, None);

@@ -190,7 +190,10 @@ impl Rebuilder {
 
     /// Makes the checks that the lifecycle asks for, until the staged cluster may be installed.
     async fn confirm(&self, staged: ServerDir, server: Option<&Arbiter>, mut others: BoxFuture<'_, Vec<ServerProfile>>) -> Result<()> {
-        let read = blocking(move || Ok(staged.verdicts()?.and_then(|file| Some((staged.stored_summary(&file)?, file.confirmation?)))));
+        let read = blocking(move || {
+            let Some(file) = staged.verdicts()? else { return Ok(None) };
+            Ok(staged.stored_summary(&file)?.zip(file.confirmation))
+        });
         let (new, confirmation) = read.await?.ok_or_else(|| Error::Failed("the staged cluster cannot be read".into()))?;
 
         let mut check = StoreCheck::default();

@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 
 use crate::backup::{self, InspectOptions, Inspection};
 use crate::error::{Error, Result};
+use crate::proto::internal::Timeline;
 use crate::proto::recovery::{LogSummary, VerdictFile};
 use crate::storage::dir::{Identity, identity_in};
 use crate::storage::replace::MEMBER;
@@ -47,6 +48,9 @@ impl ServerDir {
     pub(super) fn readable_log(&self) -> Result<(Wal, bool)> {
         let wal_dir = self.wal_dir.clone().map_or_else(|| log_dir::last_used(&self.member()), Ok)?;
         let (log, damage) = wal::readable_part(&wal_dir);
+        if let Some(error) = damage.as_ref().filter(|error| error.is_shortage()) {
+            return Err(error.clone());
+        }
 
         // The log's disk may be late. Only a server that has never run has no state either.
         let is_whole = if log_dir::has_log(&wal_dir)? { damage.is_none() } else { !self.member().join("state").exists() };
@@ -54,16 +58,23 @@ impl ServerDir {
     }
 
     /// The summary of the readable log, with the timeline in the server's verdicts. `None` if it has no data.
-    pub(super) fn stored_summary(&self, file: &VerdictFile) -> Option<LogSummary> {
-        let timeline = file.timeline.clone().or_else(|| {
-            // Release 0.1.4 has kept it only in the state. The file spares the next survey that work, so a failure to write it is harmless.
-            let (timeline, _) = backup::cluster_in(&self.path).ok()?;
-            let _ = verdict_file::write(&self.member(), &VerdictFile { timeline: Some(timeline.clone()), ..file.clone() });
-            Some(timeline)
-        });
-        let (log, _) = self.readable_log().ok()?;
+    pub(super) fn stored_summary(&self, file: &VerdictFile) -> Result<Option<LogSummary>> {
+        let mut timeline = file.timeline.clone();
+        // Release 0.1.4 has kept it only in the state. The file spares the next survey that work, so a failure to write it is harmless.
+        if timeline.is_none()
+            && let Some(found) = self.timeline_in_state()?
+        {
+            timeline = Some(found);
+            let _ = verdict_file::write(&self.member(), &VerdictFile { timeline: timeline.clone(), ..file.clone() });
+        }
+
+        let Some((log, _)) = if_usable(self.readable_log())? else { return Ok(None) };
         let log_summary = LogSummary::of_log(file.cluster_id, &timeline.unwrap_or_default(), &log, 0, None);
-        log_summary.end.is_some().then_some(log_summary)
+        Ok(log_summary.end.is_some().then_some(log_summary))
+    }
+
+    pub(super) fn timeline_in_state(&self) -> Result<Option<Timeline>> {
+        Ok(if_usable(backup::cluster_in(&self.path))?.map(|(timeline, _)| timeline))
     }
 
     /// Saves the state and the whole log as a backup.

@@ -93,8 +93,8 @@ impl Sources {
         let mut offers: Vec<Offer> = ends.map(|(source, point)| Offer { source, location: Location::Store(point) }).collect();
 
         let list_copies = self.list_copies.clone();
-        match blocking(move || Ok(with_verdicts(list_copies()?)?.filter_map(read_copy).collect::<Vec<_>>())).await {
-            Ok(copies) => offers.extend(copies),
+        match blocking(move || with_verdicts(list_copies()?)?.map(read_copy).collect::<Result<Vec<_>>>()).await {
+            Ok(copies) => offers.extend(copies.into_iter().flatten()),
             Err(err) => inventory.warnings.push(format!("failed to read the data that it has set aside: {err}")),
         }
         self.find_lost_suffixes().await;
@@ -167,10 +167,10 @@ impl Sources {
         let list_copies = self.list_copies.clone();
         let suffix = |(dir, file): (ServerDir, VerdictFile)| {
             let without_log = || LogSummary::of_state(file.cluster_id, &file.timeline.clone().unwrap_or_default(), None, 0);
-            let log_summary = dir.stored_summary(&file).unwrap_or_else(without_log);
-            (log_summary, format!("{} were set aside in {}", file.lost_writes, dir.path.display()))
+            let log_summary = dir.stored_summary(&file)?.unwrap_or_else(without_log);
+            Ok((log_summary, format!("{} were set aside in {}", file.lost_writes, dir.path.display())))
         };
-        let read = move || Ok(with_verdicts(list_copies()?)?.filter(|(_, file)| !file.lost_writes.is_empty()).map(suffix).collect());
+        let read = move || with_verdicts(list_copies()?)?.filter(|(_, file)| !file.lost_writes.is_empty()).map(suffix).collect();
         if let Ok(lost_suffixes) = blocking(read).await {
             lock(&self.state).lost_suffixes = lost_suffixes;
         }
@@ -191,14 +191,14 @@ fn with_verdicts(dirs: Vec<ServerDir>) -> Result<impl Iterator<Item = (ServerDir
     Ok(read?.into_iter().flatten())
 }
 
-fn read_copy((dir, file): (ServerDir, VerdictFile)) -> Option<Offer> {
+fn read_copy((dir, file): (ServerDir, VerdictFile)) -> Result<Option<Offer>> {
     if !file.abandoned.is_empty() {
-        return None;
+        return Ok(None);
     }
-    let log_summary = dir.stored_summary(&file).filter(LogSummary::has_served)?;
+    let Some(log_summary) = dir.stored_summary(&file)?.filter(LogSummary::has_served) else { return Ok(None) };
     let revision = dir.given_up_revision(&log_summary).unwrap_or(0);
     let mut offer = Offer::of_directory(Kind::SetAside, dir, log_summary);
     offer.source.revision = revision;
     offer.source.is_reported = !file.lost_writes.is_empty();
-    Some(offer)
+    Ok(Some(offer))
 }

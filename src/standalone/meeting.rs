@@ -13,6 +13,7 @@ use crate::net::channel::ChannelConnector;
 use crate::proto::standalone::{Peer, Request};
 use crate::recovery::arbiter::Arbiter;
 use crate::recovery::blocking;
+use crate::util::shortage::if_usable;
 
 /// A member with data.
 pub(super) struct Visitor<'a> {
@@ -68,8 +69,11 @@ pub(super) async fn is_copy(config: &Config, member_id: u64, peer_urls: &[String
     // The list may be that from before the cluster grew, so the member's own URLs decide, if it has stored them yet.
     let dir = directory::server(config);
     let own_urls = blocking(move || {
-        let from_state = || Some(backup::cluster_in(&dir.path).ok()?.1.get_node(&member_id)?.peer_urls.clone());
-        Ok(dir.verdicts()?.map(|file| file.peer_urls).filter(|urls| !urls.is_empty()).or_else(from_state))
+        if let Some(file) = dir.verdicts()?.filter(|file| !file.peer_urls.is_empty()) {
+            return Ok(Some(file.peer_urls));
+        }
+        let in_state = if_usable(backup::cluster_in(&dir.path))?;
+        Ok(in_state.and_then(|(_, membership)| Some(membership.get_node(&member_id)?.peer_urls.clone())))
     });
     Ok(own_urls.await?.is_none_or(|urls| is_foreign(&urls)))
 }

@@ -18,7 +18,6 @@ use super::format::{PREFIX, frame, head, prefix};
 use super::stats::{CallStats, ResponseStats};
 use crate::telemetry::metrics::InFlight;
 use crate::util::environment;
-use crate::util::memory::Part;
 
 /// Responses up to this size are handed to h2 at once if the peer's window allows; larger ones are sent in chunks as the peer reads.
 const DIRECT_MAX: usize = 64 << 10;

@@ -181,7 +181,7 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let options = RemoteOptions { cluster: Some(7), ..RemoteOptions::default() };
         let client = Client::remote(format!("http://{}", listener.local_addr().unwrap()).as_str(), options).unwrap();
-        let paths = Mutex::default();
+        let paths = Mutex::<Vec<String>>::default();
         let count = |method: &str| lock(&paths).iter().filter(|path: &&String| path.ends_with(method)).count();
 
         let puts = async { client.put("a", "1").await.and(client.put("b", "2").await) };

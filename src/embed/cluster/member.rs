@@ -16,6 +16,7 @@ use crate::member::MemberInfo;
 use crate::member::membership::outdated::{OUTDATED, OtherVotersAt};
 use crate::server::{BOOTSTRAPPED, IdScheme, Promotion};
 use crate::storage::dir::identity_in;
+use crate::util::shortage::if_usable;
 
 /// Part of the message for a server whose directory has lost its member's data.
 const DATA_GONE: &str = "its data is gone";
@@ -72,10 +73,15 @@ pub(in crate::embed) fn promotion(config: &EmbedConfig, grant: &PromotionGrant, 
 }
 
 /// The member id of a node whose role is server; `None` if it was promoted and its data is unreadable.
-pub(in crate::embed) fn member_id(dir: &NodeDir, promotion: Option<&PromotionGrant>, decision: &Decision) -> Option<u64> {
-    let stored = || identity_in(&dir.server().join("member")).ok().flatten().map(|found| found.member_id);
-    let as_founder = || founder_id(decision, decision.founders.iter().find(|founder| founder.node == dir.node())?);
-    promotion.map(|grant| grant.member).or_else(stored).or_else(as_founder)
+///
+/// # Errors
+/// A shortage.
+pub(in crate::embed) fn member_id(dir: &NodeDir, promotion: Option<&PromotionGrant>, decision: &Decision) -> Result<Option<u64>> {
+    if let Some(grant) = promotion {
+        return Ok(Some(grant.member));
+    }
+    let stored = if_usable(identity_in(&dir.server().join("member")))?.flatten().map(|found| found.member_id);
+    Ok(stored.or_else(|| founder_id(decision, decision.founders.iter().find(|founder| founder.node == dir.node())?)))
 }
 
 /// The evidence in a view that a node is not the only server.

@@ -199,7 +199,7 @@ impl NodeParts {
 
         let promotion = node.driver.promotion.as_ref();
         if role == Role::Server {
-            node.server.set_id(member_id(&self.dir, promotion, &known.decision).unwrap_or(UNKNOWN_MEMBER));
+            node.server.set_id(member_id(&self.dir, promotion, &known.decision)?.unwrap_or(UNKNOWN_MEMBER));
             node.recovery.open_arbiter(RecoveryState::read_verdicts(config, raft_cluster_id(&known.decision).unwrap_or(0))?);
         }
         let is_founder = known.decision.founders.iter().any(|founder| founder.node == node.me().node);

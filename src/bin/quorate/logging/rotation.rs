@@ -33,8 +33,8 @@ pub struct RotatingFile {
     file: File,
     /// Bytes in the file.
     size: u64,
-    /// Whether the file has been renamed, and its successor could not be created yet.
-    lacks_successor: bool,
+    /// Whether the file has been renamed, and a new one could not be created yet.
+    lacks_file: bool,
     rotation: LogRotation,
     now: fn() -> SystemTime,
     compression: Option<JoinHandle<()>>,
@@ -47,7 +47,7 @@ impl RotatingFile {
         path.parent().map_or(Ok(()), fs::create_dir_all)?;
         let file = append_to(path)?;
         let size = file.metadata()?.len();
-        Ok(RotatingFile { path: path.to_owned(), file, size, lacks_successor: false, rotation: rotation.clone(), now, compression: None })
+        Ok(RotatingFile { path: path.to_owned(), file, size, lacks_file: false, rotation: rotation.clone(), now, compression: None })
     }
 
     fn rotate(&mut self) -> io::Result<()> {
@@ -56,9 +56,9 @@ impl RotatingFile {
             Err(err) if err.kind() != io::ErrorKind::NotFound => return Err(err),
             _ => {}
         }
-        self.lacks_successor = true;
+        self.lacks_file = true;
         self.file = append_to(&self.path)?;
-        self.lacks_successor = false;
+        self.lacks_file = false;
         self.remove_old()?;
         if self.rotation.compress { self.compress_old() } else { Ok(()) }
     }
@@ -125,7 +125,7 @@ impl RotatingFile {
 
 impl Write for RotatingFile {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
-        if self.lacks_successor || (self.size > 0 && self.size + line.len() as u64 > self.rotation.max_bytes) {
+        if self.lacks_file || (self.size > 0 && self.size + line.len() as u64 > self.rotation.max_bytes) {
             // After any other failure, retry after another `max_bytes` have been written.
             let _ = self.rotate();
             self.size = 0;
