@@ -72,6 +72,7 @@ mod failure;
 mod options;
 mod pinned;
 pub(super) mod renew;
+mod server_identity;
 mod single_flight;
 mod strangers;
 pub(super) mod watch;

@@ -6,6 +6,7 @@ use futures_util::future::join_all;
 use serde_json::Value;
 use tokio::time::{Instant, timeout_at};
 
+use super::members::{self, Connected, MissingMembers};
 use super::page;
 use super::status::ClusterStatus;
 use crate::cli::{AccessFlags, ClusterSource};
@@ -83,10 +84,19 @@ impl Cluster {
         if self.admin.is_some() || urls.len() < 2 {
             return Ok(client);
         }
-        Client::remote(super::members::without_strangers(&client, urls).await?, self.options.clone())
+        Client::remote(members::without_strangers(&client, urls).await?, self.options.clone())
     }
 
-    pub(super) async fn endpoints_and_client(&self) -> Result<(Vec<Url>, Client)> {
+    /// Connects to all members that answer.
+    ///
+    /// # Errors
+    /// As [`client`](Self::client).
+    pub(super) async fn connect_members(&self) -> Result<(Vec<Connected>, MissingMembers)> {
+        let (endpoints, client) = self.endpoints_and_client().await?;
+        Ok(members::connect(&client, &endpoints).await)
+    }
+
+    async fn endpoints_and_client(&self) -> Result<(Vec<Url>, Client)> {
         if self.is_health_port {
             return Err(Error::Config("KV_BACKEND is etcd, so the nodes store no data; use etcd's own tools, or set --endpoints".into()));
         }

@@ -8,7 +8,6 @@ use serde_json::{Value, json};
 use tonic::Code;
 use tonic::metadata::MetadataMap;
 
-use super::cluster::Cluster;
 use crate::api::methods::Method;
 use crate::client::Client;
 use crate::config::Url;
@@ -103,19 +102,15 @@ impl MissingMembers {
 }
 
 /// Connects to all members that answer. Needs no quorum, except for a login with a password.
-///
-/// # Errors
-/// As [`Cluster::client`].
-pub(super) async fn connect(cluster: &Cluster) -> Result<(Vec<Connected>, MissingMembers)> {
-    let (endpoints, client) = cluster.endpoints_and_client().await?;
+pub(super) async fn connect(client: &Client, endpoints: &[Url]) -> (Vec<Connected>, MissingMembers) {
     let mut search = Search::default();
-    search.try_urls(&client, &endpoints).await;
+    search.try_urls(client, endpoints).await;
 
     let newest = search.found.values().filter(|member| !member.listed.is_empty()).max_by_key(|member| member.header.revision);
     let listed = newest.map(|member| member.listed.clone()).unwrap_or_default();
     let remaining = listed.iter().filter(|member| !search.found.contains_key(&member.id));
     let further: Vec<Url> = remaining.flat_map(client_urls).filter(|url| !endpoints.contains(url)).collect();
-    search.try_urls(&client, &further).await;
+    search.try_urls(client, &further).await;
 
     let mut missing = MissingMembers::default();
     for member in &listed {
@@ -134,7 +129,7 @@ pub(super) async fn connect(cluster: &Cluster) -> Result<(Vec<Connected>, Missin
 
     let mut connected: Vec<Connected> = search.found.into_values().collect();
     connected.sort_by(|one, other| one.name.cmp(&other.name));
-    Ok((connected, missing))
+    (connected, missing)
 }
 
 /// The endpoints without those of strangers. Another cluster may have got the address of a lost member.

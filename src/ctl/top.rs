@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use tokio::time::timeout;
 
 use super::cluster::Cluster;
-use super::members::{self, MissingMembers};
+use super::members::MissingMembers;
 use super::{REST, TOTAL, size};
 use crate::api::methods::SAMPLE;
 use crate::error::Result;
@@ -55,7 +55,7 @@ impl TopReport {
     /// # Errors
     /// `Refused`, with the reason for each member, if none has answered; the errors of [`Cluster::client`].
     pub async fn fetch(cluster: &Cluster, duration: Duration, depth: u32) -> Result<TopReport> {
-        let (members, missing) = members::connect(cluster).await?;
+        let (members, missing) = cluster.connect_members().await?;
         let request = SampleRequest { duration_ms: duration.as_millis() as u64, depth };
         let limit = duration.saturating_add(RESPONSE_TIMEOUT);
         let samples = join_few(members.iter().map(|member| timeout(limit, member.call(SAMPLE, &request)))).await;

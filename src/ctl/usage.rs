@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use tokio::time::timeout;
 
 use super::cluster::Cluster;
-use super::members::{self, MissingMembers};
+use super::members::MissingMembers;
 use super::{REST, TOTAL, size};
 use crate::api::methods::USAGE;
 use crate::error::Result;
@@ -32,7 +32,7 @@ impl UsageReport {
     /// # Errors
     /// `Refused`, with the reason for each member, if none has answered; the errors of [`Cluster::client`].
     pub async fn fetch(cluster: &Cluster, prefix: &str, depth: u32) -> Result<UsageReport> {
-        let (mut members, mut missing) = members::connect(cluster).await?;
+        let (mut members, mut missing) = cluster.connect_members().await?;
         members.sort_by_key(|member| Reverse(member.header.revision));
 
         let request = UsageRequest { prefix: parse_prefix(prefix).into(), depth };

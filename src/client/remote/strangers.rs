@@ -4,14 +4,9 @@
 //!   answered a call.
 //! - An etcd ignores the header with the expected cluster's id, and would execute a write. So a client that knows its cluster asks for the
 //!   server's status before the first call on each connection.
-//!
-//! A channel reconnects by itself, so its server is unknown again whenever its socket has closed.
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use tokio_util::io::InspectReader;
 use tonic::Code;
 
 use super::connections::MemberConnection;
@@ -19,56 +14,7 @@ use super::failure::{CallFailure, classify};
 use super::{RemoteBackend, maintenance};
 use crate::api::services::OTHER_CLUSTER;
 use crate::error::{ApplyError, Error, Result};
-use crate::net::channel::{ChannelConnector, SocketFilter};
 use crate::proto::etcdserverpb::{ResponseHeader, StatusRequest};
-
-/// Whether the server on a channel's current socket has shown that it is a member.
-#[derive(Default)]
-pub(super) struct ServerIdentity {
-    closed_sockets: AtomicU64,
-    /// The number of the last socket on which a member has answered; 0 for none.
-    member_socket: AtomicU64,
-    /// Held during a check, so that concurrent calls share it.
-    checking: tokio::sync::Mutex<()>,
-}
-
-/// Counts its socket as closed when it is dropped.
-struct OpenSocket(Arc<ServerIdentity>);
-
-impl Drop for OpenSocket {
-    fn drop(&mut self) {
-        self.0.closed_sockets.fetch_add(1, Ordering::Relaxed);
-    }
-}
-
-impl ServerIdentity {
-    /// A connector whose sockets report their end to this identity.
-    pub fn follow(self: &Arc<Self>, connector: &ChannelConnector) -> ChannelConnector {
-        let identity = self.clone();
-        let filter: SocketFilter = Arc::new(move |_, socket| {
-            // The reader only serves to own the guard.
-            let guard = OpenSocket(identity.clone());
-            Box::new(InspectReader::new(socket, move |_: &[u8]| {
-                let _owned = &guard;
-            }))
-        });
-        ChannelConnector { filter: Some(filter), ..connector.clone() }
-    }
-
-    /// The number of the socket that a call would take now, from 1.
-    pub fn socket(&self) -> u64 {
-        self.closed_sockets.load(Ordering::Relaxed) + 1
-    }
-
-    /// Notes that a call on this socket was answered.
-    pub fn note_member(&self, socket: u64) {
-        self.member_socket.fetch_max(socket, Ordering::Relaxed);
-    }
-
-    fn is_member(&self) -> bool {
-        self.member_socket.load(Ordering::Relaxed) == self.socket()
-    }
-}
 
 pub(super) fn is_unimplemented(err: &Error) -> bool {
     matches!(err, Error::Refused { code, .. } if *code == Code::Unimplemented as i32)
@@ -195,6 +141,7 @@ mod tests {
         let crate::client::backend::ClientBackend::Remote(remote) = &client.backend else { panic!("expected a remote client") };
         let connection = remote.shared.connections.current().unwrap();
         harness::until("the socket has closed", async || !connection.channel.server.is_member()).await;
+        drop(connection);
 
         tokio::select! {
             written = client.put("c", "3") => panic!("{written:?}"),

@@ -363,7 +363,6 @@ mod tests {
     use super::*;
 
     #[test]
-    #[cfg(target_os = "linux")]
     fn sparse_copy_gets_its_space_again() {
         use std::os::unix::fs::MetadataExt;
         let here = tempfile::tempdir_in(".").unwrap();

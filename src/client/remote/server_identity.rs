@@ -1,0 +1,57 @@
+//! Remembers whether the server of a channel has shown that it is a member, and no [stranger](super::strangers).
+//!
+//! A channel reconnects by itself, so its server is unknown again whenever its socket has closed.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use tokio_util::io::InspectReader;
+
+use crate::net::channel::{ChannelConnector, SocketFilter};
+
+#[derive(Default)]
+pub(super) struct ServerIdentity {
+    closed_sockets: AtomicU64,
+    /// The number of the last socket on which a member has answered; 0 for none.
+    member_socket: AtomicU64,
+    /// Held during a check, so that concurrent calls share it.
+    pub checking: tokio::sync::Mutex<()>,
+}
+
+/// Counts its socket as closed when it is dropped.
+struct OpenSocket(Arc<ServerIdentity>);
+
+impl Drop for OpenSocket {
+    fn drop(&mut self) {
+        self.0.closed_sockets.fetch_add(1, Ordering::Relaxed);
+    }
+}
+
+impl ServerIdentity {
+    /// A connector whose sockets report their end to this identity.
+    pub fn follow(self: &Arc<Self>, connector: &ChannelConnector) -> ChannelConnector {
+        let identity = self.clone();
+        let filter: SocketFilter = Arc::new(move |_, socket| {
+            // The reader only serves to own the guard.
+            let guard = OpenSocket(identity.clone());
+            Box::new(InspectReader::new(socket, move |_: &[u8]| {
+                let _owned = &guard;
+            }))
+        });
+        ChannelConnector { filter: Some(filter), ..connector.clone() }
+    }
+
+    /// The number of the socket that a call would take now, from 1.
+    pub fn socket(&self) -> u64 {
+        self.closed_sockets.load(Ordering::Relaxed) + 1
+    }
+
+    /// Notes that a call on this socket was answered.
+    pub fn note_member(&self, socket: u64) {
+        self.member_socket.fetch_max(socket, Ordering::Relaxed);
+    }
+
+    pub fn is_member(&self) -> bool {
+        self.member_socket.load(Ordering::Relaxed) == self.socket()
+    }
+}
