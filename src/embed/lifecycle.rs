@@ -600,7 +600,10 @@ impl Supervisor<'_> {
         };
         let has_others = node.known().is_some_and(|known| known.servers.iter().any(|server| server.node != node.me().node));
         // An abandoned cluster keeps running, to say why it does not serve, and to take part in a recovery.
-        self.control.is_supervised && (has_others || node.recovery.abandoned().is_some()) && !(is_mistake && self.started.is_some())
+        let is_abandoned = node.recovery.abandoned().is_some();
+        // A shortage passes, so it fails only the first start.
+        let is_passing = err.is_shortage() && self.started.is_none();
+        self.control.is_supervised && (has_others || is_abandoned || is_passing) && !(is_mistake && self.started.is_some())
     }
 
     /// Persists the reason that the node cannot continue in its role. If no departure is recorded, the reason is that its member was

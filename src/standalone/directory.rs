@@ -176,7 +176,7 @@ pub(super) fn former_members(config: &Config) -> Result<Vec<ServerDir>> {
     // A member on its own disk keeps its predecessors there.
     for parent in [config.effective_data_dir(), member_dir(config)].iter().filter(|parent| parent.is_dir()) {
         for (time, path) in files::list_with_prefix(parent, OLD)? {
-            let Ok(Some(identity)) = dir::identity_in(&path.join(MEMBER)) else { continue };
+            let Some(identity) = if_usable(dir::identity_in(&path.join(MEMBER)))?.flatten() else { continue };
             let own_log = log_dir::last_used(&path.join(MEMBER))?;
             let wal_dir = if own_log.starts_with(&path) { Some(own_log) } else { log_dir::find(&own_log, identity.as_log_owner()) };
             former.extend(wal_dir.is_some().then(|| ServerDir { name: format!("{OLD}{time}"), path, wal_dir }));

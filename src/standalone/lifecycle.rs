@@ -1,7 +1,7 @@
 //! The loop of a standalone member: find a place in a cluster, run the server, and start over if that place is gone.
 
 use std::collections::BTreeMap;
-use std::future::pending;
+use std::future::{pending, ready};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -30,6 +30,7 @@ use crate::server::{IdScheme, Server, bootstrap_identity, is_blank};
 use crate::storage::dir::Identity;
 use crate::storage::files::when_unlocked;
 use crate::util::environment::{self, Fault, has_fault};
+use crate::util::shortage::outlast;
 
 /// The delay between the surveys of a member that waits, and of a running member.
 const WAITING_POLL: Duration = Duration::from_millis(300);
@@ -166,8 +167,8 @@ impl<M: Machine> Lifecycle<'_, M> {
             let (reason, delay) = match self.attempt(&caller, &mut store).await {
                 Ok(Attempt::Admitted(member_ids)) => return Ok(member_ids),
                 Ok(Attempt::Wait(reason, delay)) => (reason, delay),
-                // The operator may be restoring a backup into the directory.
-                Err(error @ Error::Locked { .. }) => {
+                // The operator may be restoring a backup into the directory. A shortage passes too.
+                Err(error) if matches!(error, Error::Locked { .. }) || error.is_shortage() => {
                     self.port.enter(Phase::Starting);
                     (error.to_string(), WAITING_POLL)
                 }
@@ -423,12 +424,13 @@ impl<M: Machine> Lifecycle<'_, M> {
         let member = server.member();
         if is_first_start {
             first_start::complete(member, password).await;
-            directory::end_first_start(self.config)?;
+            outlast(|| ready(directory::end_first_start(self.config))).await?;
             member.controls().set_startup_delay(None);
         }
 
         // Only now, so that no backup of a new cluster lacks its root user.
-        *backups = self.options.backups().map(|config| Backups::start_shared(server, config.clone())).transpose()?;
+        let start = || self.options.backups().map(|config| Backups::start_shared(server, config.clone())).transpose();
+        *backups = outlast(|| ready(start())).await?;
         if backups.is_none() {
             member.counters().backups.set_disabled();
         }

@@ -381,3 +381,22 @@ async fn wiped_cluster_restores_itself_with_its_users() {
     cluster.iter_mut().for_each(|member| member.spawn_with(&["--restore=never"]));
     until_logged("backups of an earlier one", || cluster.iter().map(Member::recent_log).collect()).await;
 }
+
+#[tokio::test]
+#[cfg(target_os = "linux")]
+async fn waiting_member_outlasts_a_shortage_of_descriptors() {
+    use rustix::process::{Resource, Rlimit, prlimit};
+
+    let mut cluster = cluster(3);
+    cluster[0].spawn();
+    until_logged("waiting for a cluster", || cluster[0].log()).await;
+
+    let pid = Some(cluster[0].process().pid());
+    let limit = rustix::process::getrlimit(Resource::Nofile);
+    let limit = prlimit(pid, Resource::Nofile, Rlimit { current: Some(0), ..limit }).unwrap();
+    until_logged("Too many open files", || cluster[0].log()).await;
+    prlimit(pid, Resource::Nofile, limit).unwrap();
+
+    cluster[1..].iter_mut().for_each(Member::spawn);
+    until_ready(&cluster).await;
+}
