@@ -5,7 +5,7 @@
 //!
 //! ```text
 //! verify(password, hash) -> verified in the last minute?  yes: true, at once
-//!                           no: another caller is verifying the same?  yes: share its result
+//!                           no: another caller is verifying the same?  yes: true if it succeeds; otherwise go on
 //!                               no: wait for a thread (up to WAITING_MAX callers) -> bcrypt -> cache a correct password
 //! ```
 //!
@@ -90,7 +90,7 @@ pub(crate) struct PasswordPool {
     slots: Semaphore,
     verified: Arc<Recent<(), Instant>>,
     /// The verifications in flight. Each holds a slot or a thread, so there are few.
-    in_flight: Mutex<Vec<(Digest, Weak<OnceCell<bool>>)>>,
+    in_flight: Mutex<Vec<(Digest, Weak<OnceCell<()>>)>>,
 }
 
 impl PasswordPool {
@@ -132,15 +132,21 @@ impl PasswordPool {
             return Ok(true);
         }
 
-        // When many clients log in as the same user at once, one check and one slot serve them all.
-        self.shared_result(digest).get_or_try_init(|| self.check(password, hash, digest)).await.copied()
+        // When many clients log in as the same user at once, one check and one slot serve them all. A wrong password is checked
+        // for each of them in turn, which paces their retries and the warnings in the log.
+        let check = || async { self.check(password, hash, digest).await.map_err(Some)?.then_some(()).ok_or(None) };
+        match self.shared_result(digest).get_or_try_init(check).await {
+            Ok(()) => Ok(true),
+            Err(None) => Ok(false),
+            Err(Some(error)) => Err(error),
+        }
     }
 
     fn is_verified(&self, digest: &Digest) -> bool {
         self.verified.get(digest, Instant::now()).is_some()
     }
 
-    fn shared_result(&self, digest: Digest) -> Arc<OnceCell<bool>> {
+    fn shared_result(&self, digest: Digest) -> Arc<OnceCell<()>> {
         let mut in_flight = lock(&self.in_flight);
         in_flight.retain(|(_, result)| result.strong_count() > 0);
         let known = in_flight.iter().filter(|(other, _)| *other == digest).find_map(|(_, result)| result.upgrade());

@@ -160,6 +160,16 @@ async fn concurrent_logins_share_one_check() {
     assert_eq!(gate.begun.load(SeqCst), 1);
 }
 
+#[tokio::test]
+async fn concurrent_wrong_passwords_are_each_checked() {
+    let (gate, pool) = pool(1);
+    let hash = hash(b"secret", COST).unwrap();
+    let logins = join_all((0..5).map(|_| pool.verify(b"wrong", &hash)));
+    gate.open();
+    assert!(logins.await.into_iter().all(|verified| !verified.unwrap()));
+    assert_eq!(gate.begun.load(SeqCst), 5);
+}
+
 #[tokio::test(start_paused = true)]
 async fn correct_password_is_cached_until_expiry() {
     let (gate, pool) = pool(1);
