@@ -28,6 +28,7 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use http::header::{ACCESS_CONTROL_ALLOW_ORIGIN, ALLOW, CONTENT_TYPE, HeaderName, ORIGIN, UPGRADE};
 use http::{HeaderValue, Method, Request, Response, StatusCode, Uri};
+use tokio::sync::Semaphore;
 
 use super::body::{RequestBody, ResponseBody};
 use super::gateway::{self, Gateway};
@@ -48,6 +49,9 @@ mod status;
 
 pub(crate) use access::Access;
 pub(crate) use status::StatusPage;
+
+/// The scrapes that send their page before other tasks get their turn.
+const SCRAPES_PER_TURN: usize = 8;
 
 const TEXT: HeaderValue = HeaderValue::from_static("text/plain; charset=utf-8");
 const JSON: HeaderValue = HeaderValue::from_static("application/json");
@@ -154,6 +158,7 @@ pub(crate) struct Http {
     metrics: Arc<Metrics>,
     /// The page that the waiting scrapes will share. Its rendering has not begun.
     next_page: Mutex<Weak<OnceLock<Bytes>>>,
+    scrape_turns: Semaphore,
     versions: Versions,
     extra: Option<ExtraPaths>,
     access: Access,
@@ -164,8 +169,18 @@ pub(crate) struct Http {
 
 impl Http {
     pub fn new(checks: Arc<dyn Checks>, metrics: Arc<Metrics>, versions: Versions) -> Self {
-        let next_page = Mutex::default();
-        Http { checks, metrics, next_page, versions, extra: None, access: Access::default(), gateway: None, status: None, transport: None }
+        Http {
+            checks,
+            metrics,
+            next_page: Mutex::default(),
+            scrape_turns: Semaphore::new(SCRAPES_PER_TURN),
+            versions,
+            extra: None,
+            access: Access::default(),
+            gateway: None,
+            status: None,
+            transport: None,
+        }
     }
 
     /// Restricts the allowed origins and host names.
@@ -322,7 +337,12 @@ impl Http {
             let of_node = self.extra.as_ref().and_then(|extra| extra("/metrics"));
             Bytes::from(of_node.map_or_else(|| self.metrics.text(), |(_, text)| text))
         };
-        page.get_or_init(render).clone()
+        let text = page.get_or_init(render).clone();
+
+        // Sending a page takes time too, so only a few scrapes go on in each turn of the runtime.
+        let _turn = self.scrape_turns.acquire().await;
+        yield_to_io().await;
+        text
     }
 
     fn version(&self) -> Response<Bytes> {
