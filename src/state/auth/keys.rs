@@ -81,28 +81,37 @@ impl KeySet {
 }
 
 /// Looks up ascending keys in several sets. A set that lacks a key is not searched again before the start of its next range.
-struct AscendingLookup<'a> {
+struct AscendingLookup<'a, I> {
+    /// The sets that no key has needed yet. Most checks end at the first set that contains their key.
+    unseen: I,
     sets: Vec<&'a KeySet>,
     /// The positions in `sets`, each with the lowest key that the set may still contain.
     due: BinaryHeap<Reverse<(&'a [u8], usize)>>,
 }
 
-impl<'a> AscendingLookup<'a> {
-    fn new(sets: impl Iterator<Item = &'a KeySet>) -> Self {
-        let sets: Vec<_> = sets.collect();
-        let lowest: &[u8] = &[];
-        AscendingLookup { due: (0..sets.len()).map(|position| Reverse((lowest, position))).collect(), sets }
+impl<'a, I: Iterator<Item = &'a KeySet>> AscendingLookup<'a, I> {
+    fn new(unseen: I) -> Self {
+        AscendingLookup { unseen, sets: Vec::new(), due: BinaryHeap::new() }
     }
 
     /// A range that contains `key`, which must not be lower than the key of the previous call.
     fn containing(&mut self, key: &[u8]) -> Option<&'a KeySpan> {
         loop {
-            let Reverse((_, position)) = self.due.peek().copied().filter(|Reverse((lowest, _))| *lowest <= key)?;
+            let position = match self.due.peek().copied() {
+                Some(Reverse((lowest, position))) if lowest <= key => {
+                    self.due.pop();
+                    position
+                }
+                _ => {
+                    self.sets.push(self.unseen.next()?);
+                    self.sets.len() - 1
+                }
+            };
             let set: &'a KeySet = self.sets[position];
             if let Some(range) = set.containing(key) {
+                self.due.push(Reverse((&range.start[..], position)));
                 return Some(range);
             }
-            self.due.pop();
             self.due.extend(set.start_after(key).map(|start| Reverse((start, position))));
         }
     }
@@ -181,6 +190,8 @@ mod tests {
         assert_eq!(taken.take(), sets.len());
         assert!(union.covers(&key(0), &key(1000)));
         assert_eq!(taken.take(), sets.len());
+        assert!(union.covers(&key(0), &key(1)));
+        assert_eq!(taken.take(), 1);
     }
 
     proptest! {
