@@ -244,7 +244,7 @@ impl RemoteBackend {
         let deadline = Instant::now() + options.request_timeout;
         let mut backoff = RETRY_BACKOFF;
         let mut failures = 0;
-        let mut lacking_method = Vec::new();
+        let mut refusing = Vec::new();
         // If there is no time for another connection, the error of the last attempt is more informative than the timeout.
         let mut last_error = None;
         loop {
@@ -253,10 +253,10 @@ impl RemoteBackend {
                 Ok(Ok(connection)) => match self.attempt(kind, &connection, &message, deadline, &send).await? {
                     Ok(response) => return Ok(response),
                     Err(err) => {
-                        // If no endpoint has the method, the cluster itself lacks it.
-                        if strangers::is_unimplemented(&err) && !lacking_method.contains(&connection.url) {
-                            lacking_method.push(connection.url.clone());
-                            if connections.endpoints().iter().all(|url| lacking_method.contains(url)) {
+                        // If all endpoints refuse the call, the refusal is that of the cluster.
+                        if strangers::is_foreign_refusal(&err) && !refusing.contains(&connection.url) {
+                            refusing.push(connection.url.clone());
+                            if connections.endpoints().iter().all(|url| refusing.contains(url)) {
                                 return Err(err);
                             }
                         }

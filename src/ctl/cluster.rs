@@ -93,7 +93,7 @@ impl Cluster {
     /// As [`client`](Self::client).
     pub(super) async fn connect_members(&self) -> Result<(Vec<Connected>, MissingMembers)> {
         let (endpoints, client) = self.endpoints_and_client().await?;
-        Ok(members::connect(&client, &endpoints).await)
+        members::connect(&client, &endpoints).await
     }
 
     async fn endpoints_and_client(&self) -> Result<(Vec<Url>, Client)> {

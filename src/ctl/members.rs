@@ -102,15 +102,18 @@ impl MissingMembers {
 }
 
 /// Connects to all members that answer. Needs no quorum, except for a login with a password.
-pub(super) async fn connect(client: &Client, endpoints: &[Url]) -> (Vec<Connected>, MissingMembers) {
+///
+/// # Errors
+/// As [`largest_cluster`].
+pub(super) async fn connect(client: &Client, endpoints: &[Url]) -> Result<(Vec<Connected>, MissingMembers)> {
     let mut search = Search::default();
-    search.try_urls(client, endpoints).await;
+    search.try_urls(client, endpoints).await?;
 
     let newest = search.found.values().filter(|member| !member.listed.is_empty()).max_by_key(|member| member.header.revision);
     let listed = newest.map(|member| member.listed.clone()).unwrap_or_default();
     let remaining = listed.iter().filter(|member| !search.found.contains_key(&member.id));
     let further: Vec<Url> = remaining.flat_map(client_urls).filter(|url| !endpoints.contains(url)).collect();
-    search.try_urls(client, &further).await;
+    search.try_urls(client, &further).await?;
 
     let mut missing = MissingMembers::default();
     for member in &listed {
@@ -129,48 +132,48 @@ pub(super) async fn connect(client: &Client, endpoints: &[Url]) -> (Vec<Connecte
 
     let mut connected: Vec<Connected> = search.found.into_values().collect();
     connected.sort_by(|one, other| one.name.cmp(&other.name));
-    (connected, missing)
+    Ok((connected, missing))
 }
 
-/// The endpoints without those of strangers. Another cluster may have got the address of a lost member.
+/// The endpoints without those of strangers, and with those that have answered first. Another cluster may have got the address of a lost
+/// member.
 ///
 /// # Errors
-/// `Config` if two clusters have equally many members among the endpoints that answer.
+/// As [`largest_cluster`].
 pub(super) async fn without_strangers(client: &Client, urls: Vec<Url>) -> Result<Vec<Url>> {
     let outcomes = join_few(urls.iter().map(|url| Connected::to(client, url))).await;
-    let answers = || outcomes.iter().flatten();
-    let own = match largest_clusters(&outcomes)[..] {
-        [] => return Ok(urls),
-        [only] => only,
-        _ => {
-            let found: Vec<_> = answers().map(|member| format!("{} is of cluster {:x}", member.name, member.header.cluster_id)).collect();
-            return Err(Error::Config(format!("{}; name the members of one cluster in --endpoints", found.join(", "))));
-        }
-    };
+    let own = largest_cluster(&outcomes)?;
 
-    let mut kept = Vec::new();
+    let mut members = Vec::new();
+    let mut unknown = Vec::new();
     for (url, outcome) in urls.into_iter().zip(&outcomes) {
         match outcome {
-            Ok(member) if member.header.cluster_id != own => tracing::warn!("skipping {url}: it belongs to another cluster"),
-            _ => kept.push(url),
+            Ok(member) if Some(member.header.cluster_id) == own => members.push(url),
+            Ok(_) => tracing::warn!("skipping {url}: it belongs to another cluster"),
+            Err(_) => unknown.push(url),
         }
     }
-    Ok(kept)
+    Ok([members, unknown].concat())
 }
 
-/// The ids of the clusters of which the most members have answered, in the order of the answers.
-fn largest_clusters(outcomes: &[Result<Connected, String>]) -> Vec<u64> {
-    let headers = || outcomes.iter().flatten().map(|member| member.header);
-    let size = |id: u64| BTreeSet::from_iter(headers().filter(|it| it.cluster_id == id).map(|it| it.member_id)).len();
-    let largest = headers().map(|it| size(it.cluster_id)).max();
-
-    let mut ids = Vec::new();
-    for ResponseHeader { cluster_id, .. } in headers() {
-        if Some(size(cluster_id)) == largest && !ids.contains(&cluster_id) {
-            ids.push(cluster_id);
-        }
+/// The id of the cluster of which the most members have answered; `None` if none has.
+///
+/// # Errors
+/// `Config` if that holds for several clusters.
+fn largest_cluster(outcomes: &[Result<Connected, String>]) -> Result<Option<u64>> {
+    let mut clusters: BTreeMap<u64, BTreeSet<u64>> = BTreeMap::new();
+    for Connected { header, .. } in outcomes.iter().flatten() {
+        clusters.entry(header.cluster_id).or_default().insert(header.member_id);
     }
-    ids
+    let most = clusters.values().map(BTreeSet::len).max();
+    clusters.retain(|_, members| Some(members.len()) == most);
+
+    if clusters.len() > 1 {
+        let describe = |member: &Connected| format!("{} is of cluster {:x}", member.name, member.header.cluster_id);
+        let found: Vec<String> = outcomes.iter().flatten().map(describe).collect();
+        return Err(Error::Config(format!("{}; name the members of one cluster in --endpoints", found.join(", "))));
+    }
+    Ok(clusters.into_keys().next())
 }
 
 fn client_urls(member: &Member) -> impl Iterator<Item = Url> {
@@ -186,10 +189,12 @@ struct Search {
 }
 
 impl Search {
-    async fn try_urls(&mut self, client: &Client, urls: &[Url]) {
+    async fn try_urls(&mut self, client: &Client, urls: &[Url]) -> Result<()> {
         let outcomes = join_few(urls.iter().map(|url| Connected::to(client, url))).await;
-        let known = self.found.values().next().map(|member| member.header.cluster_id);
-        let cluster_id = known.or_else(|| largest_clusters(&outcomes).first().copied());
+        let cluster_id = match self.found.values().next() {
+            Some(member) => Some(member.header.cluster_id),
+            None => largest_cluster(&outcomes)?,
+        };
         for (url, outcome) in urls.iter().zip(outcomes) {
             match outcome {
                 Ok(member) if Some(member.header.cluster_id) != cluster_id => {
@@ -204,5 +209,6 @@ impl Search {
                 }
             }
         }
+        Ok(())
     }
 }

@@ -114,9 +114,8 @@ async fn undecodable_response_leaves_the_outcome_of_a_write_unknown() {
     assert!(err.to_string().contains("decode"), "{err}");
 }
 
-#[tokio::test]
-async fn client_leaves_an_endpoint_that_is_another_service() {
-    let store = quorate::testing::TestServer::start().await.unwrap();
+/// Starts a gRPC server that ends every call with this status code.
+async fn refusing_service(code: &'static str) -> quorate::config::Url {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let stranger = url(listener.local_addr().unwrap());
     tokio::spawn(async move {
@@ -126,7 +125,7 @@ async fn client_leaves_an_endpoint_that_is_another_service() {
                 // Dropping a request would reset its stream.
                 let mut requests = Vec::new();
                 while let Some(Ok((request, mut respond))) = connection.accept().await {
-                    let head = http::Response::builder().header("content-type", "application/grpc").header("grpc-status", "12");
+                    let head = http::Response::builder().header("content-type", "application/grpc").header("grpc-status", code);
                     let _ = respond.send_response(head.body(()).unwrap(), true);
                     requests.push((request, respond));
                 }
@@ -134,7 +133,19 @@ async fn client_leaves_an_endpoint_that_is_another_service() {
         }
     });
 
-    remote(&[stranger.clone(), store.endpoint().clone()]).put("a", "1").await.unwrap();
-    let err = remote(&[stranger]).put("a", "2").await.unwrap_err();
-    assert_eq!(err.kind(), quorate::ErrorKind::Unsupported, "{err}");
+    stranger
+}
+
+#[tokio::test]
+async fn client_leaves_an_endpoint_that_is_another_service() {
+    use quorate::ErrorKind::{PermissionDenied, Unsupported};
+
+    let store = quorate::testing::TestServer::start().await.unwrap();
+    for (code, kind) in [("12", Unsupported), ("7", PermissionDenied), ("16", PermissionDenied)] {
+        let stranger = refusing_service(code).await;
+        remote(&[stranger.clone(), store.endpoint().clone()]).put("a", "1").await.unwrap();
+
+        let all_refuse = remote(&[stranger, refusing_service(code).await]);
+        assert_eq!(all_refuse.put("a", "2").await.unwrap_err().kind(), kind);
+    }
 }

@@ -1,7 +1,7 @@
 //! Recognises a stranger at the address of a lost member, so that the client goes on to its next endpoint.
 //!
-//! - Another gRPC or HTTP/2 service lacks every method. A member may lack one too, so the error counts only on a connection that has never
-//!   answered a call.
+//! - Another gRPC or HTTP/2 service refuses every call. A member may lack a method too, so the error counts only on a connection that
+//!   has never answered a call.
 //! - An etcd ignores the header with the expected cluster's id, and would execute a write. So a client that knows its cluster asks for the
 //!   server's status before the first call on each connection.
 
@@ -16,14 +16,17 @@ use crate::api::services::OTHER_CLUSTER;
 use crate::error::{ApplyError, Error, Result};
 use crate::proto::etcdserverpb::{ResponseHeader, StatusRequest};
 
-pub(super) fn is_unimplemented(err: &Error) -> bool {
-    matches!(err, Error::Refused { code, .. } if *code == Code::Unimplemented as i32)
+/// Whether a server has refused a call as another service would: it lacks the method, or wants credentials. The errors of etcd's users have
+/// texts of their own, and are not among these.
+pub(super) fn is_foreign_refusal(err: &Error) -> bool {
+    let codes = [Code::Unimplemented, Code::Unauthenticated, Code::PermissionDenied];
+    matches!(err, Error::Refused { code, .. } if codes.contains(&Code::from(*code)))
 }
 
 impl RemoteBackend {
     /// Whether this error may be that of another service, and the client has another endpoint. The call was not executed.
     pub(super) fn may_be_stranger(&self, connection: &MemberConnection, err: &Error) -> bool {
-        is_unimplemented(err) && !connection.channel.server.is_member() && self.shared.connections.endpoints().len() > 1
+        is_foreign_refusal(err) && !connection.channel.server.is_member() && self.shared.connections.endpoints().len() > 1
     }
 
     /// Checks once that the connection leads to the expected cluster, if there is one. If the inner result is an error, the caller may try
@@ -58,7 +61,7 @@ impl RemoteBackend {
         match maintenance(connection.clone()).status(StatusRequest {}).await.map_err(|status| classify(&status)) {
             Ok(response) => self.check_cluster(connection, &response.into_inner().header),
             Err(CallFailure::NotExecuted(err)) => Err(err),
-            Err(CallFailure::Final(err)) if is_unimplemented(&err) => {
+            Err(CallFailure::Final(err)) if is_foreign_refusal(&err) => {
                 Err(Error::Unavailable(format!("{}: the server is no member: {err}", connection.url)))
             }
             // Only embedded nodes know their cluster, and it has no users.
