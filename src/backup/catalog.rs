@@ -204,8 +204,13 @@ impl Catalog {
 
     /// The last time at which a chain is known to have had all of its cluster's writes.
     pub fn saved_at(&self, chain: &Chain) -> SystemTime {
-        let beat = self.logs.get(&chain.end.key()).and_then(|log| log.heartbeat).filter(|beat| beat.index <= chain.end.index);
-        beat.and_then(|beat| beat.saved_at()).map_or(chain.base.created, |at| at.max(chain.base.created))
+        self.heartbeat_time(chain).map_or(chain.base.created, |at| at.max(chain.base.created))
+    }
+
+    /// As [`saved_at`](Self::saved_at), according to the heartbeat alone.
+    pub fn heartbeat_time(&self, chain: &Chain) -> Option<SystemTime> {
+        let beat = self.logs.get(&chain.end.key())?.heartbeat.filter(|beat| beat.index <= chain.end.index)?;
+        beat.saved_at()
     }
 
     /// The last signs of life of a timeline.

@@ -44,7 +44,8 @@ pub fn rehearse(config: &BackupConfig, scratch: impl AsRef<Path>) -> Result<Rehe
     RestorePlan::run(&config.dir, &options, |plan| {
         let usable = readable(&plan.catalog.backups).map(|(backup, _)| backup).find(|backup| is_trusted(backup, config.key_file.is_some()));
         let oldest = usable.unwrap_or(&plan.chain.base).clone();
-        let current_at = plan.catalog.saved_at(&plan.chain);
+        let heartbeat = plan.catalog.heartbeat_time(&plan.chain);
+        let base_at = plan.chain.base.created;
 
         let destination = Destination { data_dir: dir.path(), is_embedded: false };
         let takeover = Takeover::copy();
@@ -52,10 +53,32 @@ pub fn rehearse(config: &BackupConfig, scratch: impl AsRef<Path>) -> Result<Rehe
         Ok(Rehearsal {
             revision: restored.backup_revision,
             saved: restored.created,
-            current_at: current_at.max(restored.created),
+            current_at: latest_credible(heartbeat, [base_at, restored.created], SystemTime::now()),
             keys: restored.keys,
             oldest,
             duration: began.elapsed(),
         })
     })
+}
+
+/// The latest of the heartbeat's time and of those at which objects were saved. An object keeps the time of a clock that was ahead, while
+/// the heartbeat follows its correction. So a future time is ignored, unless the heartbeat is in the future too.
+fn latest_credible(heartbeat: Option<SystemTime>, saved: [SystemTime; 2], now: SystemTime) -> SystemTime {
+    let is_credible = |time: &SystemTime| *time <= now || heartbeat.is_none_or(|beat| beat > now);
+    saved.into_iter().chain(heartbeat).filter(is_credible).max().unwrap_or(now)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn corrected_heartbeat_overrides_a_future_time() {
+        let at = |seconds| SystemTime::UNIX_EPOCH + Duration::from_secs(seconds);
+        let latest = |heartbeat: Option<u64>, saved: [u64; 2]| latest_credible(heartbeat.map(at), saved.map(at), at(100));
+        assert_eq!(latest(Some(90), [10, 95]), at(95));
+        assert_eq!(latest(Some(90), [500, 20]), at(90));
+        assert_eq!(latest(Some(110), [10, 120]), at(120));
+        assert_eq!(latest(None, [500, 20]), at(500));
+    }
 }
