@@ -177,6 +177,10 @@ fn run_task(shared: &WalShared, task: SpaceTask, paused: &mut Paused) {
             shared.lock().spares.extend(kept);
         }
         SpaceTask::Prepare { sequence, mut capacity, least, spare } => {
+            // The disk may have been too full for this when a sparse copy was opened. The next preparation tries again.
+            let current = shared.lock().segments.last_key_value().map(|(_, segment)| segment.file.clone());
+            let _ = current.map(|file| file.fill_holes());
+
             let smaller = |capacity: u64| (capacity / 2 >= least).then(|| (capacity / 2).next_multiple_of(OVERSIZE_STEP));
             while spare.is_none()
                 && shared.disk.free() < capacity.saturating_add(shared.options.segment_bytes)
