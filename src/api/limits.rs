@@ -92,8 +92,8 @@ pub(crate) struct Limits {
     shortage: Notify,
     /// Locked by the task that [ends shortages](Self::end_shortages).
     shortage_task: tokio::sync::Mutex<()>,
-    /// One permit, for a response that is too large for its part of `memory-limit`.
-    oversized: Arc<Semaphore>,
+    /// The response that is too large for its part of `memory-limit`, and counts for less.
+    oversized: Mutex<Weak<unread::Oversized>>,
     pub(super) headers: AtomicUsize,
     /// Large requests are decompressed one at a time, because blocking threads are scarce.
     pub(super) decompression: Arc<Semaphore>,
@@ -134,7 +134,7 @@ impl Limits {
             closed,
             shortage: Notify::new(),
             shortage_task: tokio::sync::Mutex::default(),
-            oversized: Arc::new(Semaphore::new(1)),
+            oversized: Mutex::default(),
             headers: AtomicUsize::new(0),
             decompression: Arc::new(Semaphore::new(1)),
         })

@@ -17,8 +17,8 @@
 //!
 //! With `memory-limit`, one response for each connection may be too many. So these measures begin at half of the memory for responses. Once
 //! all of it is used, [no stream](Limits::is_exhausted) produces a message and large reads are refused, and the closing begins sooner.
-//! One response may be larger than that memory, and cannot be split. So one [oversized](Limits::charge_for) payload at a time counts for
-//! only a quarter of it.
+//! One response may be larger than that memory, and cannot be split. So one [oversized](ConnectionUsage::charge_for) payload at a time
+//! counts for only a quarter of it.
 //!
 //! # Invariants
 //! - Until then, a connection waits only while it has unread bytes of the same [`Payload`]. So no connection waits for another one's client,
@@ -30,12 +30,13 @@ use std::convert::Infallible;
 use std::future::poll_fn;
 use std::pin::pin;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, Weak};
 use std::task::Poll;
 use std::time::Duration;
 
 use bytes::Bytes;
-use tokio::sync::{Notify, OwnedSemaphorePermit};
+use tokio::sync::Notify;
+use tokio::time::Instant;
 
 use super::{ConnectionUsage, Limits};
 use crate::telemetry::metrics::CloseReason;
@@ -52,6 +53,9 @@ pub(in crate::api) const SHORTAGE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The same while the memory is [exhausted](Limits::is_exhausted), because all other streams then wait.
 const EXHAUSTION_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// How long an oversized payload keeps its reduced charge although another connection is closed for lack of memory.
+const OVERSIZED_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How often a stream or connection that waits because of a shortage checks whether other connections have ended it.
 pub(in crate::api) const SHORTAGE_RECHECK: Duration = Duration::from_millis(250);
@@ -186,7 +190,7 @@ impl ConnectionUsage {
 
     /// Counts `bytes` as unread until the guard is dropped.
     pub fn hold(self: &Arc<Self>, payload: Payload, bytes: usize) -> HeldBytes {
-        let (bytes, oversized) = self.limits.charge_for(payload, bytes);
+        let (bytes, oversized) = self.charge_for(payload, bytes);
         self.unread.backlog(payload).bytes.fetch_add(bytes, Ordering::Relaxed);
         if self.limits.memory.add(Part::Responses, bytes) >= self.limits.shortage_bytes() {
             self.limits.shortage.notify_one();
@@ -194,6 +198,23 @@ impl ConnectionUsage {
         let mut total = lock(&self.client().unread.total);
         total.bytes += bytes;
         HeldBytes { usage: self.clone(), payload, bytes, round: total.round, _oversized: oversized }
+    }
+
+    /// The bytes that a payload counts for. That is less than its size for one oversized payload at a time, for as long as the returned
+    /// record lives. Otherwise a single large response would be a shortage, and its reader would be closed at every attempt.
+    fn charge_for(self: &Arc<Self>, payload: Payload, bytes: usize) -> (usize, Option<Arc<Oversized>>) {
+        let limits = &self.limits;
+        if !limits.memory.is_limited() || matches!(payload, Payload::Prepared) || bytes < limits.shortage_bytes() {
+            return (bytes, None);
+        }
+
+        let mut current = lock(&limits.oversized);
+        if current.strong_count() > 0 {
+            return (bytes, None);
+        }
+        let oversized = Arc::new(Oversized { holder: Arc::downgrade(self), since: Instant::now() });
+        *current = Arc::downgrade(&oversized);
+        (limits.shortage_bytes() / 2, Some(oversized))
     }
 
     /// Returns the same bytes, which count as unread until their last slice is dropped, even if that is in a buffer of h2 or hyper.
@@ -208,13 +229,19 @@ impl ConnectionUsage {
     }
 }
 
+/// The payload that counts for less than its size.
+pub(super) struct Oversized {
+    holder: Weak<ConnectionUsage>,
+    since: Instant,
+}
+
 /// Counts unread bytes until it is dropped.
 pub(in crate::api) struct HeldBytes {
     usage: Arc<ConnectionUsage>,
     payload: Payload,
     bytes: usize,
     round: u64,
-    _oversized: Option<OwnedSemaphorePermit>,
+    _oversized: Option<Arc<Oversized>>,
 }
 
 impl Drop for HeldBytes {
@@ -250,19 +277,6 @@ impl Limits {
     fn shortage_bytes(&self) -> usize {
         let limit = self.memory.limit(Part::Responses);
         if self.memory.is_limited() { limit / 2 } else { limit }
-    }
-
-    /// The bytes that a payload counts for, and the permit if that is less than its size. Otherwise a single large response would be a
-    /// shortage, and its reader would be closed at every attempt, however steadily it reads.
-    fn charge_for(&self, payload: Payload, bytes: usize) -> (usize, Option<OwnedSemaphorePermit>) {
-        if self.memory.is_limited()
-            && !matches!(payload, Payload::Prepared)
-            && bytes >= self.shortage_bytes()
-            && let Ok(permit) = self.oversized.clone().try_acquire_owned()
-        {
-            return (self.shortage_bytes() / 2, Some(permit));
-        }
-        (bytes, None)
     }
 
     fn is_short(&self) -> bool {
@@ -304,6 +318,15 @@ impl Limits {
         holders.sort_by_key(|(bytes, _)| Reverse(*bytes));
 
         let mut left: usize = holders.iter().map(|(bytes, _)| bytes).sum();
+
+        // A paused client must not keep the reduced charge from the readers that are closed for lack of it.
+        let oversized = lock(&self.oversized).upgrade();
+        if left >= self.shortage_bytes()
+            && let Some(holder) = oversized.filter(|it| it.since.elapsed() >= OVERSIZED_TIMEOUT).and_then(|it| it.holder.upgrade())
+        {
+            holder.client().close(CloseReason::UnreadResponses);
+        }
+
         for (bytes, connection) in holders {
             if left < self.shortage_bytes() {
                 return;
@@ -377,6 +400,24 @@ mod tests {
     async fn one_oversized_response_is_no_shortage_but_two_are() {
         assert!(!is_closed(&[40], 3 * SHORTAGE_TIMEOUT).await);
         assert!(is_closed(&[40, 40], SHORTAGE_TIMEOUT / 2).await);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn paused_holder_of_an_oversized_response_gives_way_after_a_while() {
+        let mut limits = limits();
+        Arc::get_mut(&mut limits).unwrap().memory = Arc::new(ClientMemory::shared(96 * MIB, 0));
+        let paused = ConnectionUsage::of_host(limits.clone());
+        let _unread = paused.hold(Payload::Message, 40 * MIB);
+
+        for is_overdue in [false, true] {
+            let reader = ConnectionUsage::of_host(limits.clone());
+            let unread = reader.hold(Payload::Message, 40 * MIB);
+            let _ = tokio::time::timeout(SHORTAGE_TIMEOUT / 2, limits.end_shortages()).await;
+            assert_eq!(paused.closing.is_cancelled(), is_overdue);
+
+            drop(unread);
+            sleep(OVERSIZED_TIMEOUT).await;
+        }
     }
 
     #[tokio::test(start_paused = true)]
