@@ -240,11 +240,23 @@ impl BackupMaker {
         let _running = Running(self);
         let mut made = self.make(begun, kind).await;
         let deadline = tokio::time::Instant::now() + LOCKED_TIMEOUT;
-        while matches!(made, Err(Failure::Other(Error::Locked { .. }))) && self.is_on_duty() && tokio::time::Instant::now() < deadline {
+        let mut has_waited = false;
+        while let Err(Failure::Other(error @ Error::Locked { .. })) = &made
+            && tokio::time::Instant::now() < deadline
+        {
+            match (self.is_on_duty(), has_waited) {
+                (true, false) => tracing::warn!(%error, "waiting for the backup of another process"),
+                (true, true) => {}
+                // The backup is now the job of the next leader, so it has not failed.
+                (false, true) => return Err(error.clone()),
+                (false, false) => break,
+            }
+            has_waited = true;
             tokio::time::sleep(LOCKED_POLL).await;
             begun = environment::now();
             made = self.make(begun, kind).await;
         }
+
         for _ in 0..RESTARTS_MAX {
             let Err(Failure::Interrupted(error @ Error::Unavailable(_))) = &made else { break };
             tracing::warn!(%error, "restarting the backup");
