@@ -231,7 +231,9 @@ impl Supervisor<'_> {
     async fn run_with_etcd(&mut self) -> Result<()> {
         let ip = self.config.listen_ip.or(self.config.advertise_ip).unwrap_or(Ipv4Addr::UNSPECIFIED.into());
         self.outputs.connect(&self.config, &self.security, None)?;
-        self.outputs.open_mirror(&self.config).await?;
+        // A start that is cancelled must not go on waiting for the mirror's lock.
+        let Some(opened) = self.control.stop.run_until_cancelled(self.outputs.open_mirror(&self.config)).await else { return Ok(()) };
+        opened?;
         self.health_port = health::open(ip, &self.config, &self.outputs.report).await?;
         self.open_endpoint().await?;
         self.outputs.publish(Role::Client, None, self.started, &self.control.stop);
