@@ -4,6 +4,9 @@
 //!   has never answered a call.
 //! - An etcd ignores the header with the expected cluster's id, and would execute a write. So a client that knows its cluster asks for the
 //!   server's status before the first call on each connection.
+//!
+//! # Caveats
+//! - If the cluster itself refuses a client's first call in that way while a member is down, the error arrives only at the request timeout.
 
 use std::time::Duration;
 

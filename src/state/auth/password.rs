@@ -90,7 +90,7 @@ pub(crate) struct PasswordPool {
     slots: Semaphore,
     verified: Arc<Recent<(), Instant>>,
     /// The verifications in flight. Each holds a slot or a thread, so there are few.
-    in_flight: Mutex<Vec<(Digest, Weak<OnceCell<()>>)>>,
+    in_flight: Mutex<Vec<(Digest, Weak<OnceCell<bool>>)>>,
 }
 
 impl PasswordPool {
@@ -132,21 +132,23 @@ impl PasswordPool {
             return Ok(true);
         }
 
-        // When many clients log in as the same user at once, one check and one slot serve them all. A wrong password is checked
-        // for each of them in turn, which paces their retries and the warnings in the log.
-        let check = || async { self.check(password, hash, digest).await.map_err(Some)?.then_some(()).ok_or(None) };
-        match self.shared_result(digest).get_or_try_init(check).await {
-            Ok(()) => Ok(true),
-            Err(None) => Ok(false),
-            Err(Some(error)) => Err(error),
-        }
+        // When many clients log in as the same user at once, one check and one slot serve them all.
+        let mut is_own_check = false;
+        let own_check = || {
+            is_own_check = true;
+            self.check(password, hash, digest)
+        };
+        let is_right = *self.shared_result(digest).get_or_try_init(own_check).await?;
+
+        // A wrong password is checked for each of them. That paces their retries, and the warnings in the log.
+        if is_right || is_own_check { Ok(is_right) } else { self.check(password, hash, digest).await }
     }
 
     fn is_verified(&self, digest: &Digest) -> bool {
         self.verified.get(digest, Instant::now()).is_some()
     }
 
-    fn shared_result(&self, digest: Digest) -> Arc<OnceCell<()>> {
+    fn shared_result(&self, digest: Digest) -> Arc<OnceCell<bool>> {
         let mut in_flight = lock(&self.in_flight);
         in_flight.retain(|(_, result)| result.strong_count() > 0);
         let known = in_flight.iter().filter(|(other, _)| *other == digest).find_map(|(_, result)| result.upgrade());
