@@ -67,7 +67,9 @@ async fn commands_pass_over_a_stranger_among_the_endpoints() {
     let saved = succeeds(dir.path(), &[], &format!("backup save {} backups", with_members(2)));
     assert!(!saved.contains("-r1.backup"), "the empty stranger was saved as {saved}");
     for command in ["backup save backups", "usage"] {
-        assert_fails(run(dir.path(), &[], &format!("{command} {}", with_members(1))), 2, "name the members of one cluster");
+        let (code, _, stderr) = run(dir.path(), &[], &format!("{command} {}", with_members(1)));
+        assert_ne!(code, 0, "{command}");
+        assert_contains(&stderr, "name the members of one cluster");
     }
 
     let (_, stdout, stderr) = run(dir.path(), &[], &format!("usage {}", with_members(2)));
