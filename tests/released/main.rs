@@ -23,6 +23,9 @@ mod api_25196a08;
 #[rustfmt::skip]
 #[path = "956dc452/api.rs"]
 mod api_956dc452;
+#[rustfmt::skip]
+#[path = "79720290/api.rs"]
+mod api_79720290;
 mod host;
 mod member;
 mod samples;

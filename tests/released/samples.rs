@@ -630,3 +630,87 @@ async fn writes_that_were_set_aside_can_be_restored() {
     let mut member = restore_with(&current(), &given_up, &[], dir.path(), "127.83.0.94").unwrap();
     check_data(&anonymous(&mut member).await, &expected).await;
 }
+
+// ---- 79720290
+
+/// The steps share the original's address, so they cannot be tests of their own.
+#[tokio::test]
+async fn original_passes_over_the_backups_of_its_copy() {
+    const ADDRESS: &str = "127.83.0.101";
+    let (dir, expected) = unpack_from("79720290", "copied", "original");
+    let store = dir.path().join("shared");
+
+    // Only the peer URLs in the backups show that this restore is for the original's machine.
+    let mut restored = restore_with(&current(), &store, &["--latest"], dir.path(), ADDRESS).unwrap();
+    check_data(&anonymous(&mut restored).await, &expected).await;
+    restored.kill();
+
+    // If the copy's fork were read as a claim, the original would stop its writes.
+    let store_flag = format!("--backup-store={}", store.display());
+    let mut member = start(dir.path(), "original", ADDRESS, &["--initial-cluster-state=auto", &store_flag, "--backup-continuous=1s"]);
+    let user = anonymous(&mut member).await;
+    check_data(&user, &expected).await;
+    check_members(&user, &expected).await;
+    until_reported(ADDRESS, "backup-store").await;
+    put(&user, "new").await.unwrap();
+}
+
+#[tokio::test]
+async fn backups_of_a_copy_are_the_latest_for_other_machines() {
+    let (dir, expected) = unpack_from("79720290", "copied", "copy");
+    let store = dir.path().join("shared");
+    check_store(&store, None, 2);
+    let mut member = restore_with(&current(), &store, &["--latest"], dir.path(), "127.83.0.103").unwrap();
+    check_data(&anonymous(&mut member).await, &expected).await;
+}
+
+#[tokio::test]
+async fn verdict_ends_once_the_servers_that_it_lists_have_joined() {
+    const MEMBERS: [(&str, &str); 3] = [("a", "127.83.0.111"), ("b", "127.83.0.112"), ("c", "127.83.0.113")];
+    let (dir, expected) = unpack_from("79720290", "stopped", "stopped");
+    let cluster = format!("--initial-cluster={}", MEMBERS.map(|(name, at)| format!("{name}=http://{at}:2380")).join(","));
+    let start = |(name, at)| start(dir.path(), name, at, &[&cluster, "--initial-cluster-state=auto"]);
+    let mut member = start(MEMBERS[0]);
+    let user = anonymous(&mut member).await;
+    until_reported(MEMBERS[0].1, "diverged").await;
+    let refusal = put(&user, "new").await.unwrap_err();
+    assert!(refusal.message().contains("diverged"), "{refusal}");
+    check_data(&user, &expected).await;
+    check_members(&user, &expected).await;
+
+    let _emptied = [MEMBERS[1], MEMBERS[2]].map(start);
+    harness::eventually("a put", WAIT_TIMEOUT, async || put(&user, "new").await).await;
+}
+
+/// The old server has a quorum and a recent write, so it joins only because of the choice that the client has recorded.
+#[tokio::test]
+async fn rollback_on_a_client_remembers_the_earlier_one() {
+    const OLD_SERVER: (&str, &str) = ("old-server", "127.83.0.121");
+    const CLIENT: (&str, &str) = ("client", "127.83.0.122");
+    let (dir, expected) = unpack_from("79720290", "reverted", "reverted");
+    let variables = |(name, address): (&str, &str)| {
+        let mut variables = node_variables(&dir.path().join(name), address).to_vec();
+        variables.extend([("JOIN", "127.83.0.121:2380,127.83.0.122:2380".into()), ("HOSTNAME", name.into())]);
+        variables
+    };
+    let start = |node @ (name, address): (&str, &str)| {
+        let log = dir.path().join(format!("{name}.log"));
+        Member::spawn(&current(), &["embed".into()], &variables(node), &format!("http://{address}:2379"), log)
+    };
+    let restore = ["restore", "saved.backup", "--node", "--rejoin", "--bump-revision=0"];
+    harness::run(Command::new(current()).current_dir(dir.path()).env_clear().envs(variables(CLIENT)).args(restore));
+
+    let mut old_server = start(OLD_SERVER);
+    let user = anonymous(&mut old_server).await;
+    harness::eventually("a put", WAIT_TIMEOUT, async || put(&user, "given up").await).await;
+
+    let mut restored = start(CLIENT);
+    let user = anonymous(&mut restored).await;
+    harness::until_within("the old server has set its data aside", WAIT_TIMEOUT, async || {
+        let mut files = std::fs::read_dir(dir.path().join(OLD_SERVER.0)).unwrap();
+        files.any(|file| file.unwrap().file_name().to_string_lossy().starts_with("removed-"))
+    })
+    .await;
+    check_data(&user, &expected).await;
+    harness::eventually("a put", WAIT_TIMEOUT, async || put(&user, "new").await).await;
+}

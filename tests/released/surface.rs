@@ -25,7 +25,8 @@ const SETTINGS: &str = concat!(
     include_str!("38afa7a/settings.txt"),
     include_str!("d30f3fc/settings.txt"),
     include_str!("25196a08/settings.txt"),
-    include_str!("956dc452/settings.txt")
+    include_str!("956dc452/settings.txt"),
+    include_str!("79720290/settings.txt")
 );
 
 /// How long a recording collects a cluster's metrics.
@@ -252,9 +253,10 @@ async fn paths_metrics_and_json() {
         include_str!("b69908e/outputs.txt"),
         include_str!("38afa7a/outputs.txt"),
         include_str!("d30f3fc/outputs.txt"),
-        include_str!("25196a08/outputs.txt")
+        include_str!("25196a08/outputs.txt"),
+        include_str!("956dc452/outputs.txt")
     );
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released/956dc452/outputs.txt");
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released/79720290/outputs.txt");
     let is_recording = std::env::var_os("RECORD").is_some();
     let recorded = earlier.to_owned() + &std::fs::read_to_string(&path).unwrap();
     let began = Instant::now();
