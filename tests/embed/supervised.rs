@@ -9,6 +9,7 @@
 //! `QUORATE_BIN` selects another binary.
 
 mod chaos;
+mod continuity;
 mod copies;
 mod directories;
 mod disks;

@@ -27,6 +27,8 @@ type Variables = BTreeMap<String, String>;
 struct Node {
     process: Option<Process>,
     binary: PathBuf,
+    /// The program and the arguments that run instead of `quorate embed`.
+    program: Option<(PathBuf, Vec<String>)>,
     host: usize,
     /// Overrides the fleet's variables.
     variables: Variables,
@@ -69,7 +71,13 @@ impl Fleet {
 
     fn on_hosts(binary: PathBuf, parent_dir: &Path, hosts: impl Iterator<Item = (Host, Ipv4Addr)>, listed: usize) -> Fleet {
         let (hosts, addresses): (Vec<_>, Vec<_>) = hosts.unzip();
-        let nodes = (0..hosts.len() - 1).map(|host| Node { process: None, binary: binary.clone(), host, variables: Variables::new() });
+        let nodes = (0..hosts.len() - 1).map(|host| Node {
+            process: None,
+            binary: binary.clone(),
+            program: None,
+            host,
+            variables: Variables::new(),
+        });
         let dir = TempDir::with_prefix_in("fleet-", parent_dir).expect("the parent directory is writable");
         let join = addresses[..listed].iter().map(Ipv4Addr::to_string).collect::<Vec<_>>().join(",");
         let variables = [("JOIN".into(), join)].into();
@@ -95,6 +103,11 @@ impl Fleet {
         self.nodes[node].binary = binary.into();
     }
 
+    /// Runs another program on the node's host, with the node's variables: one that embeds a node, or an etcd member.
+    pub fn set_program(&mut self, node: usize, program: impl Into<PathBuf>, args: &[impl ToString]) {
+        self.nodes[node].program = Some((program.into(), args.iter().map(ToString::to_string).collect()));
+    }
+
     /// Makes `JOIN` one DNS name, and the current addresses of these nodes its records. The records change at once.
     pub fn publish(&mut self, nodes: &[usize]) {
         self.set_all("JOIN", POOL);
@@ -113,7 +126,11 @@ impl Fleet {
 
     /// The node's binary, with the node's variables.
     pub fn node_command(&self, node: usize) -> Command {
-        let mut command = Process::command(&self.nodes[node].binary);
+        self.command_of(node, &self.nodes[node].binary)
+    }
+
+    fn command_of(&self, node: usize, program: &Path) -> Command {
+        let mut command = Process::command(program);
         command.env("HOSTNAME", format!("n{node}")).env("KV_DATA_DIR", self.dir(node)).env("KV_HEALTH_PORT", HEALTH_PORT.to_string());
         command.envs(&self.variables).envs(&self.nodes[node].variables);
         command
@@ -123,9 +140,11 @@ impl Fleet {
     pub fn start(&mut self, nodes: &[usize]) {
         for &at in nodes {
             assert!(self.process(at).is_none(), "n{at} is already running");
-            let mut command = self.node_command(at);
+            let node = &self.nodes[at];
+            let (program, args) = node.program.clone().unwrap_or_else(|| (node.binary.clone(), vec!["embed".into()]));
+            let mut command = self.command_of(at, &program);
             let log = self.log_path(at);
-            self.nodes[at].process = Some(self.beside(at, move || Process::logged(command.arg("embed"), &log)));
+            self.nodes[at].process = Some(self.beside(at, move || Process::logged(command.args(args), &log)));
         }
     }
 

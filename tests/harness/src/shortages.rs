@@ -12,7 +12,7 @@ use std::fmt;
 use std::fs::{self, File};
 use std::io::{self, BufRead, BufReader, Write};
 use std::os::unix::fs::FileExt;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::Stdio;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};
@@ -30,9 +30,6 @@ const INTERRUPT_DELAY: Duration = Duration::from_millis(20);
 /// The variable with the child's directory, and the start of each of its requests to the parent.
 const DIRECTORY: &str = "QUORATE_SHORTAGE_DIR";
 const REQUEST: &str = "injector: ";
-
-/// The free space from which runs use memory instead of the disk, where they would mostly fill segments with zeros.
-const MEMORY_BYTES_MIN: u64 = 8 << 30;
 
 /// An injected error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -126,8 +123,8 @@ struct State {
 }
 
 fn run_child(test: &str, planned: Vec<Point>, is_survey: bool) -> (Outcome, Vec<Point>) {
-    let has_memory = rustix::fs::statvfs("/dev/shm").is_ok_and(|stat| stat.f_bavail * stat.f_frsize >= MEMORY_BYTES_MIN);
-    let home = if has_memory { Home::below(Path::new("/dev/shm"), "shortage") } else { Home::new("shortage") };
+    // On a disk, the runs would mostly fill segments with zeros.
+    let home = Home::in_memory("shortage");
     let dir = home.path().canonicalize().expect("the directory exists").join("data");
     let log = home.path().join("log");
     fs::create_dir(&dir).expect("the directory is writable");
