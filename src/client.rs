@@ -80,6 +80,7 @@ mod backup;
 mod changes;
 mod compat;
 mod election;
+mod epoch;
 mod events;
 mod forward;
 mod gate;
@@ -119,6 +120,7 @@ pub(crate) use backend::router::Router;
 pub use backup::Backup;
 pub use changes::{Change, Changes};
 pub use election::{Election, Leadership, Observer};
+pub(crate) use epoch::Epochs;
 pub use events::{EventKind, WatchEvent, WatchMessage};
 pub(crate) use gate::Gate;
 pub use keys::{Key, Prefix};
@@ -297,6 +299,13 @@ impl Client {
     /// Whether a remote call can be sent without connecting or logging in first.
     pub(crate) fn is_ready(&self) -> bool {
         self.remote_backend().is_ok_and(|remote| remote.is_ready())
+    }
+
+    /// Makes a remote client check its token before the next call, because a call has had no response.
+    pub(crate) fn doubt_token(&self) {
+        if let Ok(remote) = self.remote_backend() {
+            remote.doubt_token();
+        }
     }
 
     /// Returns this client with a gate that can reject its writes and linearizable reads. Lease renewals and revocations bypass the gate.
@@ -563,8 +572,8 @@ impl Client {
     /// # Errors
     /// [`ApplyError::LeaseNotFound`] if the lease does not exist.
     pub async fn lease_keep_alive(&self, id: i64) -> Result<i64> {
-        match self.backend.lease_renew(id).await? {
-            0 => Err(ApplyError::LeaseNotFound.into()),
+        match self.backend.lease_renew(id).await?.ttl {
+            ..=0 => Err(ApplyError::LeaseNotFound.into()),
             ttl => Ok(ttl),
         }
     }

@@ -105,7 +105,8 @@ pub enum Error {
         message: String,
     },
 
-    /// The session's lease has expired, or may have expired. Another session may now hold whatever this session held.
+    /// The session's lease has expired or may have expired, or the store was restored. Another session may now hold whatever this
+    /// session held.
     SessionLost,
 
     /// A [required condition](crate::client::Transaction::require) of a transaction was false, so nothing was written.
@@ -132,6 +133,12 @@ pub enum Error {
     MirrorStale {
         /// The time since the mirror was confirmed to be current, if it ever was.
         age: Option<std::time::Duration>,
+    },
+
+    /// A key without a lease lies under the name of a lock or an election. It counts as the holder, and would never expire.
+    QueueBlocked {
+        /// The key.
+        key: bytes::Bytes,
     },
 }
 
@@ -165,6 +172,11 @@ impl fmt::Display for Error {
             ),
             Error::MirrorStale { age: Some(age) } => write!(f, "the mirror is stale: it was last confirmed {age:.1?} ago"),
             Error::MirrorStale { age: None } => f.write_str("the mirror is stale: it was never confirmed"),
+            Error::QueueBlocked { key } => write!(
+                f,
+                "the key {:?} blocks this lock or election, because it lies under its name and has no lease; move it, or use another name",
+                String::from_utf8_lossy(key)
+            ),
         }
     }
 }
@@ -256,7 +268,7 @@ impl Error {
             Error::Timeout | Error::Removed | Error::OutcomeUnknown(_) => ErrorKind::OutcomeUnknown,
             Error::SessionLost => ErrorKind::SessionLost,
             Error::Corrupt { .. } => ErrorKind::Corrupt,
-            Error::ConditionFailed => ErrorKind::FailedPrecondition,
+            Error::ConditionFailed | Error::QueueBlocked { .. } => ErrorKind::FailedPrecondition,
             Error::NotMirrored(_) => ErrorKind::InvalidRequest,
             Error::MirrorTooLarge { .. } => ErrorKind::NoSpace,
             Error::Refused { code: code::INVALID_ARGUMENT, .. } => ErrorKind::InvalidRequest,

@@ -407,6 +407,16 @@ impl Member {
         self.machine.store()
     }
 
+    /// Whether the Lock and Election services of all peers write an existing key again. `None` until they have all answered a ping.
+    pub fn do_peers_rewrite_queue_keys(&self) -> Option<bool> {
+        let membership = self.machine.applied().membership;
+        let answers = lock(&self.ctx.rewrites_queue_keys);
+        if answers.values().any(|rewrites| !rewrites) {
+            return Some(false);
+        }
+        membership.nodes().all(|(id, _)| *id == self.ctx.id() || answers.contains_key(id)).then_some(true)
+    }
+
     pub fn counters(&self) -> &Counters {
         &self.machine.counters
     }

@@ -504,7 +504,9 @@ async fn run(
         opened.record_removal();
     }
 
-    let closed = opened.close().await;
+    opened.member.stop().await;
+    running.anchor.release_store();
+    let closed = opened.close_storage();
     drop(threads);
     Ok((failed.and(closed), cut))
 }

@@ -7,11 +7,13 @@ use futures_util::TryFutureExt;
 use tokio::task::coop::consume_budget;
 use tracing::Instrument;
 
+use super::epoch::Epochs;
 use super::local::LocalBackend;
 use super::remote::RemoteBackend;
 use super::runtime::{Task, Timers};
 use super::{LeaseTime, Result};
 use crate::api::methods::{self, CallKind};
+use crate::error::{ApplyError, Error};
 use crate::proto::etcdserverpb::{
     self, AlarmRequest, AlarmResponse, CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse, HashKvRequest,
     HashKvResponse, LeaseGrantRequest, LeaseGrantResponse, LeaseRevokeRequest, LeaseRevokeResponse, Member, PutRequest, PutResponse,
@@ -68,6 +70,9 @@ macro_rules! calls {
                                 };
                                 match outcome {
                                     Err(err) if router.can_fall_back(&route, &err) => {}
+                                    // The member has stopped during the call.
+                                    Err(Error::Apply(ApplyError::Stopped))
+                                        if $kind.is_idempotent && router.can_fall_back(&route, &Error::Stopped) => {}
                                     outcome => return Some(outcome),
                                 }
                             }
@@ -98,8 +103,8 @@ calls! {
     compact(request: CompactionRequest) -> CompactionResponse, methods::COMPACT.kind;
     lease_grant(request: LeaseGrantRequest) -> LeaseGrantResponse, methods::LEASE_GRANT.kind;
     lease_revoke(request: LeaseRevokeRequest) -> LeaseRevokeResponse, methods::LEASE_REVOKE.kind;
-    /// Renews a lease, and returns its TTL, or 0 if the lease does not exist.
-    lease_renew(id: i64) -> i64, methods::LEASE_KEEP_ALIVE.kind;
+    /// Renews a lease. The TTL is 0 if the lease does not exist.
+    lease_renew(id: i64) -> etcdserverpb::LeaseKeepAliveResponse, methods::LEASE_KEEP_ALIVE.kind;
     /// As `lease_renew`, for a lease that is about to expire: if the current member does not respond within `timeout`, all members are
     /// tried. On a retry, all members are tried immediately.
     lease_renew_urgently(id: i64, timeout: Duration, is_retry: bool) -> i64, methods::LEASE_KEEP_ALIVE.kind;
@@ -164,6 +169,24 @@ impl ClientBackend {
             ClientBackend::InProcess(local) => local.timers(),
             ClientBackend::Remote(remote) => &remote.timers,
             ClientBackend::Routed(router) => &router.timers,
+        }
+    }
+
+    pub fn epochs(&self) -> &Epochs {
+        match self {
+            ClientBackend::InProcess(local) => local.epochs(),
+            ClientBackend::Remote(remote) => remote.epochs(),
+            ClientBackend::Routed(router) => &router.epochs,
+        }
+    }
+
+    /// Converts an error of the member in this process. `Stopped` is final, so it must not reach the host of a node that goes on.
+    pub fn member_error(&self, err: Error) -> Error {
+        match (self, err) {
+            (ClientBackend::Routed(router), Error::Stopped) if router.timers.check().is_ok() => {
+                Error::Unavailable("this node's server has stopped".into())
+            }
+            (_, err) => err,
         }
     }
 

@@ -19,7 +19,7 @@ impl Client {
     /// As [`get`](Self::get).
     pub async fn backup(&self) -> Result<Backup> {
         let chunks = match self.backend.target() {
-            Target::InProcess(local) => local.upgrade()?.backup().await?,
+            Target::InProcess(local) => async { local.upgrade()?.backup().await }.await.map_err(|err| self.backend.member_error(err))?,
             Target::Remote(remote) => Box::pin(remote.backup()).await?,
         };
         Ok(Backup(Streamed::new(BackupSource { backend: self.backend.clone(), chunks, failure: None })))
@@ -58,8 +58,8 @@ impl Backup {
     /// Cancel-safe. A remote member ends a backup that is not read for a minute.
     ///
     /// # Errors
-    /// `Corrupt` and `Io` if reading the storage fails; `Stopped` if the member stops; `Unavailable` if the connection breaks. Every later
-    /// call repeats the error after a pause, so start a new backup.
+    /// `Corrupt` and `Io` if reading the storage fails; `Stopped` if the client stops; `Unavailable` if the connection breaks or a node's
+    /// server stops. Every later call repeats the error after a pause, so start a new backup.
     pub async fn next(&mut self) -> Result<Option<Bytes>> {
         self.0.next().await
     }
@@ -83,6 +83,6 @@ impl Source for BackupSource {
         if let Some(err) = &self.failure {
             return Err(err.clone());
         }
-        self.chunks.try_next().await.inspect_err(|err| self.failure = Some(err.clone()))
+        self.chunks.try_next().await.map_err(|err| self.backend.member_error(err)).inspect_err(|err| self.failure = Some(err.clone()))
     }
 }

@@ -58,7 +58,7 @@ impl Client {
 
     /// Forwards one message of a LeaseKeepAlive stream.
     pub(crate) async fn forward_renewal(&self, request: LeaseKeepAliveRequest) -> Result<LeaseKeepAliveResponse> {
-        self.remote_backend()?.keep_alive(request.id).await
+        self.backend.lease_renew(request.id).await
     }
 
     pub(crate) fn is_of_embedded_node(&self) -> bool {

@@ -165,15 +165,15 @@ impl InProcess {
         call.end(self.written(self.as_caller(request, |caller, request| self.api().lease_revoke(caller, request))).await)
     }
 
-    pub async fn lease_renew(&self, id: i64) -> Result<i64> {
+    pub async fn lease_renew(&self, id: i64) -> Result<etcdserverpb::LeaseKeepAliveResponse> {
         let request = etcdserverpb::LeaseKeepAliveRequest { id };
         let call = HostCall::without_key(self, methods::LEASE_KEEP_ALIVE, &request);
-        Ok(call.end(self.api().keep_alive(&self.caller(), request).await)?.ttl)
+        call.end(self.api().keep_alive(&self.caller(), request).await)
     }
 
     /// The member forwards the renewal to the leader, and retries every few milliseconds while there is no leader.
     pub async fn lease_renew_urgently(&self, id: i64, _: Duration, _: bool) -> Result<i64> {
-        self.lease_renew(id).await
+        Ok(self.lease_renew(id).await?.ttl)
     }
 
     pub async fn lease_time_to_live(&self, id: i64) -> Result<Option<LeaseTime>> {

@@ -9,6 +9,7 @@
 //! - There is at most one guard per key, and the map contains exactly the keys that have a guard.
 //! - Tasks acquire the guard in request order. Cancelled waiters are skipped.
 
+use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex};
 
@@ -52,6 +53,14 @@ impl KeyLocks {
     /// Locks a key. Returns `None` if another task is waiting for the key, or holds it and is not about to release it.
     pub async fn try_lock(self: &Arc<Self>, key: &Bytes) -> Option<KeyGuard> {
         self.lock_if(key, |lock| lock.is_releasing && lock.waiting.is_empty()).await
+    }
+
+    /// Locks a free key, to delete it: see [`KeyGuard::releasing`].
+    pub fn lock_for_release(self: &Arc<Self>, key: &Bytes) -> Option<KeyGuard> {
+        let mut locks = lock(&self.0);
+        let Entry::Vacant(free) = locks.entry(key.clone()) else { return None };
+        free.insert(KeyLock { is_releasing: true, ..KeyLock::default() });
+        Some(self.guard(key))
     }
 
     async fn lock_if(self: &Arc<Self>, key: &Bytes, may_wait: impl Fn(&KeyLock) -> bool) -> Option<KeyGuard> {

@@ -12,10 +12,11 @@
 //! - Only a call in flight holds the member, as an [`InProcess`]. A stream that waits for its next item does not.
 //! - The member's last status is stored before the member becomes unreachable.
 
-use std::sync::{Arc, OnceLock, Weak};
+use std::sync::{Arc, Mutex, OnceLock, Weak};
 
 use tokio_util::sync::CancellationToken;
 
+use super::epoch::Epochs;
 use super::in_process::{Identity, InProcess};
 use super::kept::Anchored;
 use super::remote::LastKnown;
@@ -23,6 +24,13 @@ use super::runtime::{RuntimeShutdown, Timers};
 use crate::api::Api;
 use crate::error::{Error, Result};
 use crate::proto::etcdserverpb::ResponseHeader;
+use crate::util::sync::lock;
+
+/// A mirror that reads a member's store. It is a trait because the mirror is built on this module.
+pub(super) trait StoreReader: Send + Sync {
+    /// Stops reading the store of a stopped member. It may block.
+    fn release(&self, member: &LocalBackend);
+}
 
 /// Keeps a member reachable for the host's clients. Once it is dropped, their calls fail with `Stopped`.
 pub(crate) struct Anchor {
@@ -38,6 +46,12 @@ impl Anchor {
 
     pub(super) fn backend(&self) -> LocalBackend {
         self.backend.clone()
+    }
+
+    /// Blocks until no mirror needs the member's store. Call it after the member has stopped, and before its files are closed.
+    pub fn release_store(&self) {
+        let readers = std::mem::take(&mut *lock(&self.backend.link.readers));
+        readers.iter().filter_map(Weak::upgrade).for_each(|reader| reader.release(&self.backend));
     }
 }
 
@@ -65,13 +79,23 @@ struct Link {
     /// Cancelled when the member begins to shut down.
     stopping: CancellationToken,
     last: OnceLock<LastKnown>,
+    /// A running member's store is never replaced, so the first epoch lasts.
+    epochs: Epochs,
+    readers: Mutex<Vec<Weak<dyn StoreReader>>>,
 }
 
 fn connect(api: Api, identity: Identity) -> (Arc<Anchored>, LocalBackend) {
     let timers = Timers::new(api.member.runtime().clone(), RuntimeShutdown::announced_by(api.member.stop_token()));
     let stopping = api.stop.clone();
     let anchored = Anchored::new(api);
-    let link = Link { anchored: Arc::downgrade(&anchored), timers, stopping, last: OnceLock::new() };
+    let link = Link {
+        anchored: Arc::downgrade(&anchored),
+        timers,
+        stopping,
+        last: OnceLock::new(),
+        epochs: Epochs::default(),
+        readers: Mutex::default(),
+    };
     (anchored, LocalBackend { link: Arc::new(link), identity, _owned: None })
 }
 
@@ -100,6 +124,17 @@ impl LocalBackend {
 
     pub fn timers(&self) -> &Timers {
         &self.link.timers
+    }
+
+    pub fn epochs(&self) -> &Epochs {
+        &self.link.epochs
+    }
+
+    /// Registers a reader for [`Anchor::release_store`].
+    pub fn add_reader(&self, reader: Weak<dyn StoreReader>) {
+        let mut readers = lock(&self.link.readers);
+        readers.retain(|other| other.strong_count() > 0 && !other.ptr_eq(&reader));
+        readers.push(reader);
     }
 
     /// Returns when the member begins to shut down.

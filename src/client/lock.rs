@@ -19,7 +19,8 @@ impl Session {
     /// The lock is not reentrant: a second call on the session or one of its clones waits until the lock is released.
     ///
     /// # Errors
-    /// `SessionLost` if the lease may have expired; else as [`Client::txn`](super::Client::txn).
+    /// `SessionLost` if the lease may have expired; `QueueBlocked` if a key without a lease lies under `name/`; else as
+    /// [`Client::txn`](super::Client::txn).
     ///
     /// ```
     /// # fn main() -> Result<(), Box<dyn std::error::Error>> {

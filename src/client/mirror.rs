@@ -5,7 +5,8 @@
 //!                                                                   └──> saver ──> a file, loaded at the next start
 //! ```
 //!
-//! While the client uses a member in this process, the mirror reads that member's store instead of a replica, and nothing is copied.
+//! While the client uses a member in this process, the mirror reads that member's store instead of a replica, and copies the
+//! keys only when that member [stops](handover).
 //!
 //! # Invariants
 //! - Every read returns the store's content at the revision that it reports.
@@ -22,6 +23,7 @@ use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
+use super::backend::ClientBackend;
 use super::events::decode;
 use super::local::LocalBackend;
 use super::namespace::Namespace;
@@ -42,6 +44,7 @@ use crate::util::sync::{lock, read};
 mod access;
 mod file;
 mod follower;
+mod handover;
 mod saver;
 mod updates;
 mod watcher;
@@ -94,6 +97,8 @@ struct Shared {
     bytes_max: usize,
     created: Instant,
     source: RwLock<Source>,
+    /// Each open [`MirrorView`] holds a clone.
+    views: Mutex<Arc<()>>,
     /// The highest revision that was read from a member. Kept here because the member's store may be gone by the time the next source is
     /// compared with it.
     member_revision: AtomicI64,
@@ -145,6 +150,8 @@ impl Client {
     /// Copies the keys with a prefix into memory, and keeps them up to date. An empty prefix means all keys. The limit is 1 GiB. The client
     /// of a member in this process reads that member's store instead of a copy.
     ///
+    /// The new mirror is [confirmed](MirrorRead::confirmed), unless it reads a member that has no quorum.
+    ///
     /// # Errors
     /// As [`list`](Self::list); `MirrorTooLarge`.
     pub async fn mirror(&self, prefix: impl AsRef<[u8]>) -> Result<Mirror> {
@@ -160,7 +167,8 @@ impl Client {
         let mirror = Mirror::new(self, prefixes.into_iter().map(copied).collect(), bytes_max, false)?;
         self.linearizable(async {
             mirror.start();
-            mirror.until(|| mirror.revision().is_ok(), true).await
+            let has_tried = || mirror.shared.confirmed().is_some() || mirror.shared.error().is_some();
+            mirror.until(|| mirror.revision().is_ok() && has_tried(), true).await
         })
         .await?;
         Ok(mirror)
@@ -189,6 +197,7 @@ impl Mirror {
             bytes_max,
             created: Instant::now(),
             source: RwLock::new(Source::Loading),
+            views: Mutex::default(),
             member_revision: AtomicI64::new(0),
             fetches: AtomicU64::new(0),
             confirmed: AtomicU64::new(0),
@@ -205,10 +214,17 @@ impl Mirror {
 
     pub(crate) fn start(&self) {
         // Install an in-process member right away, so that the first read succeeds immediately.
-        if let Some(member) = self.shared.client.own_member() {
+        if let Some(member) = self.shared.own_member() {
             self.shared.install(Source::Member(member), false);
         }
         lock(&self.follower).get_or_insert_with(|| self.shared.client.backend.spawn(follower::run(self.shared.clone())));
+    }
+
+    /// Gives a server's mirror its first confirmation, after a linearizable read of that server which began at this time.
+    pub(crate) fn confirm_member(&self, began: SystemTime) {
+        if self.shared.confirmed().is_none() && matches!(*read(&self.shared.source), Source::Member(_)) {
+            self.shared.confirm(began);
+        }
     }
 
     /// Reads a key.
@@ -252,6 +268,7 @@ impl Mirror {
     /// # Errors
     /// As [`get`](Self::get); the error of `reads`.
     pub fn read<T>(&self, reads: impl FnOnce(&MirrorView<'_>) -> Result<T>) -> Result<MirrorRead<T>> {
+        let _view = lock(&self.shared.views).clone();
         self.pin(0)?.try_map(|pin| reads(&MirrorView { mirror: self, pin }))
     }
 
@@ -325,7 +342,10 @@ impl Mirror {
         let (value, revision) = match &*read(&shared.source) {
             Source::Copy(copy) => read_store(copy.replica.store())?,
             Source::Member(local) => {
-                let (value, revision) = read_store(&readable_store(local)?)?;
+                let (value, revision) = shared
+                    .readable_store(local)
+                    .and_then(|store| read_store(&store))
+                    .map_err(|err| shared.client.backend.member_error(err))?;
                 shared.member_revision.fetch_max(revision, Ordering::Relaxed);
                 (value, revision)
             }
@@ -475,20 +495,6 @@ impl MirrorView<'_> {
     }
 }
 
-/// The store of a member, if it may be read.
-fn readable_store(local: &LocalBackend) -> Result<Arc<Store>> {
-    let local = local.upgrade()?;
-    let member = local.member();
-    if member.is_quarantined() {
-        return Err(ApplyError::Corrupt.into());
-    }
-    if member.machine.is_halted() {
-        return Err(Error::behind());
-    }
-    local.check_running()?;
-    Ok(member.store())
-}
-
 fn scan(pin: &Pin, request: &RangeRequest) -> Result<RangeResponse> {
     let result = RangeScan::new(request, pin.at(), usize::MAX).run(pin)?;
     let kvs = result.hits.into_iter().map(|hit| hit.fetch(Some(pin), request.keys_only)).collect::<Result<_>>()?;
@@ -510,6 +516,29 @@ fn not_mirrored(key: &[u8]) -> Error {
 }
 
 impl Shared {
+    /// The member in this process, if the mirror should read it. That member will [hand its keys over](handover).
+    fn own_member(self: &Arc<Self>) -> Option<LocalBackend> {
+        self.client.own_member().inspect(|member| member.add_reader(Arc::<Shared>::downgrade(self)))
+    }
+
+    /// The store of a member, if it may be read.
+    fn readable_store(&self, local: &LocalBackend) -> Result<Arc<Store>> {
+        let local = local.upgrade()?;
+        let member = local.member();
+        if member.is_quarantined() {
+            return Err(ApplyError::Corrupt.into());
+        }
+        if member.machine.is_halted() {
+            return Err(Error::behind());
+        }
+        match &self.client.backend {
+            // A node's stopped member stays readable until the handover.
+            ClientBackend::Routed(router) => router.timers.check()?,
+            _ => local.check_running()?,
+        }
+        Ok(member.store())
+    }
+
     fn covers(&self, key: &[u8], range_end: &[u8]) -> bool {
         // As in etcd, an end of `\0` means that the range has no end.
         let reaches_end = |prefix: &Bytes| match (range_end, &prefix_end(prefix)[..]) {

@@ -11,31 +11,27 @@
 //! unlock                 delete n/7, if its create revision is still 20
 //! ```
 //!
-//! A member's Lock and Election services [enter the queues](Client::lead_queue) on behalf of clients written in other languages. Those
-//! clients renew their own leases, which are called [foreign](super::session) leases here.
+//! Every key under `n/` counts. One without a lease would be first for ever, so a session that finds it ahead fails with `QueueBlocked`.
+//!
+//! A member's Lock and Election [services] enter the queues on behalf of clients written in other languages.
 //!
 //! # Invariants
-//! - Entering is a single idempotent transaction, so it may be retried if its response is lost.
+//! - Entering is a single idempotent transaction, so it may be retried if its response is lost. If the first attempt arrives after
+//!   the session has left the queue, the [session](super::session) deletes that key after its next renewal.
 //! - A waiter also watches its own key, which may be deleted with its lease, and reads it again before it counts as first.
 //! - To leave the queue, the key is deleted only if it still has its create revision. Until that is confirmed, or the session is lost, the
 //!   session does not enter the same queue again ([`KeyLocks`](super::key_locks) ensure that).
 //! - A separate task enters the queue, and hands over the [`QueueEntry`]. If the caller has stopped waiting, the task deletes the key. The
 //!   key is kept only if it belongs to a foreign lease and was already first before the call.
-//!
-//! # Caveat
-//! A request whose response is lost is retried. If the first attempt is executed only after the session has left the queue again, the
-//! session has a key that it does not know of, until it re-enters that queue or is closed. A member executes a request within its request
-//! timeout, so this can happen only to a lock that is held for less than that.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use bytes::{BufMut, Bytes, BytesMut};
+use futures_util::TryFutureExt;
 use tokio::sync::oneshot;
 
-use super::backend::ClientBackend;
 use super::events::{EventKind, WatchMessage, decode};
-use super::key_locks::{KeyGuard, KeyLocks};
+use super::key_locks::KeyGuard;
 use super::session::Session;
 use super::swap::first_of;
 use super::{Client, Result, prefix_end, revision_of};
@@ -43,6 +39,10 @@ use crate::error::{Error, ErrorKind};
 use crate::proto::KeyValue;
 use crate::proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use crate::proto::etcdserverpb::{Compare, DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest, WatchCreateRequest};
+
+mod services;
+
+pub(crate) use services::QueueCalls;
 
 /// A session's key in a queue, with the create revision that distinguishes it from an earlier or later key of the same name.
 #[derive(Clone, Debug)]
@@ -58,6 +58,8 @@ pub(super) struct SessionQueue {
     prefix: Bytes,
     /// The session's key.
     key: Bytes,
+    /// For a foreign lease: the mod revision at which an existing key need not be [rewritten](services), or 0.
+    granted: i64,
 }
 
 /// A place in a queue. If it is dropped, its key is deleted in the background.
@@ -67,6 +69,8 @@ pub(super) struct QueueEntry {
     prefix: Bytes,
     /// The value of the key. If the key already existed, this may differ from the requested value.
     value: Bytes,
+    /// The key's mod revision after the queue was entered.
+    modified: i64,
     /// The store revisions at which the queue was entered, and at which this entry was seen to be first.
     entered_at: i64,
     pub first_at: i64,
@@ -105,26 +109,28 @@ fn lease_hex(lease: i64) -> String {
     format!("{}{:x}", if lease < 0 { "-" } else { "" }, lease.unsigned_abs())
 }
 
+/// The key of a lease in a queue.
+fn queue_key_of(name: &[u8], lease: i64) -> Bytes {
+    [&queue_prefix(name), lease_hex(lease).as_bytes()].concat().into()
+}
+
 impl SessionQueue {
     pub fn new(session: &Session, name: &[u8]) -> SessionQueue {
-        let prefix = queue_prefix(name);
-        let mut key = BytesMut::from(&prefix[..]);
-        key.extend_from_slice(lease_hex(session.lease()).as_bytes());
-        SessionQueue { session: session.clone(), prefix, key: key.freeze() }
+        SessionQueue { session: session.clone(), prefix: queue_prefix(name), key: queue_key_of(name, session.lease()), granted: 0 }
     }
 
     /// Enters the queue, or finds the session's existing key, and waits until it is first. Sets the key's value unless `value` is `None`.
     /// If another task of the session is using the queue, waits for that task.
     ///
     /// # Errors
-    /// `SessionLost`; as [`Client::txn`].
+    /// `SessionLost`; `QueueBlocked`; as [`Client::txn`].
     pub async fn lead(self, value: Option<Bytes>) -> Result<QueueEntry> {
         let guard = self.session.unless_lost(self.session.key_locks().lock(&self.key)).await?.ok_or(Error::SessionLost)?;
         let (mut entry, is_first) = self.enter_with(guard, value.clone().unwrap_or_default()).await?;
         if let Some(value) = value
             && entry.value != value
         {
-            entry.own.put(value).await?;
+            entry.modified = entry.own.put(value).await?;
         }
 
         if !is_first {
@@ -158,31 +164,56 @@ impl SessionQueue {
 
     /// Puts the session's key into the queue, unless it is there already. Also returns whether the key is the first.
     async fn put_key(self, guard: KeyGuard, value: Bytes) -> Result<(QueueEntry, bool)> {
-        let SessionQueue { session, prefix, key } = self;
-        let put = PutRequest { key: key.clone(), value: value.clone(), lease: session.lease(), ..PutRequest::default() };
-        let own = RangeRequest { key: key.clone(), ..RangeRequest::default() };
-        let txn = TxnRequest {
-            compare: vec![Compare::create_revision_is(key.clone(), 0)],
-            success: vec![put.into(), first_in(&prefix).into()],
-            failure: vec![own.into(), first_in(&prefix).into()],
-        };
-        let response = session.retry(|| session.client().txn(txn.clone())).await?;
+        let SessionQueue { session, prefix, key, granted } = self;
+        let put = PutRequest { key: key.clone(), value, lease: session.lease(), ..PutRequest::default() };
+        let mut txn = TxnRequest::new().when(Compare::create_revision_is(key.clone(), 0)).then(put.clone());
+        if session.is_foreign() {
+            let is_granted = Compare::mod_revision_is(key.clone(), granted);
+            let rewrite = PutRequest { value: Bytes::new(), ignore_value: true, ..put.clone() };
+            txn = txn.otherwise(TxnRequest::new().when(is_granted).otherwise(rewrite));
+        }
+        let txn = txn.then(first_in(&prefix)).otherwise(RangeRequest::key(&key)).otherwise(first_in(&prefix));
 
-        // The first response is that of the put, or the existing key. The second is the head of the queue.
-        let entered_at = revision_of(&response.header);
-        let (revision, value) = if response.succeeded {
-            (entered_at, value)
-        } else {
-            let own = first_of(&response, 0)?;
-            let own = own.ok_or_else(|| Error::Failed("queue key is missing despite a non-zero create revision".into()))?;
-            (own.create_revision, own.value)
+        let note_failure = |err: &Error| {
+            if err.kind() == ErrorKind::OutcomeUnknown {
+                session.audit().note_unsettled(&key);
+            }
         };
-        let is_first = first_of(&response, 1)?.is_none_or(|first| first.create_revision >= revision);
+        let response = session.retry(|| session.client().txn(txn.clone()).inspect_err(note_failure)).await;
+
+        // etcd applies the write that exceeds its quota.
+        if response.as_ref().is_err_and(|err| err.kind() == ErrorKind::NoSpace)
+            && !session.is_foreign()
+            && let (Some(applied), _) = read_first(&session, &RangeRequest::key(&key)).await?
+        {
+            QueueKey { session: session.clone(), key: key.clone(), revision: applied.create_revision }.delete().await?;
+        }
+        let response = response?;
+
+        // The last response is the head of the queue. The one before is that of the put, or the existing key.
+        let last = response.responses.len().max(2) - 1;
+        let entered_at = revision_of(&response.header);
+        let (revision, modified, value) = if response.succeeded {
+            (entered_at, entered_at, put.value)
+        } else {
+            let own = first_of(&response, last - 1)?;
+            let own = own.ok_or_else(|| Error::Failed("queue key is missing despite a non-zero create revision".into()))?;
+            (own.create_revision, own.mod_revision, own.value)
+        };
+        let head = first_of(&response, last)?.filter(|head| head.create_revision < revision);
+        session.audit().note_entry(&key, revision);
 
         // If a foreign lease already held the lock, an earlier call owns the key: do not delete it on cancellation.
-        let is_new = response.succeeded || !is_first || !session.is_foreign();
+        let is_new = response.succeeded || head.is_some() || !session.is_foreign();
         let own = QueueKey { session, key, revision };
-        Ok((QueueEntry { own, prefix, value, entered_at, first_at: entered_at, guard: is_new.then_some(guard) }, is_first))
+        let entry = QueueEntry { own, prefix, value, modified, entered_at, first_at: entered_at, guard: is_new.then_some(guard) };
+        match &head {
+            // This very response may have revealed a restore.
+            _ if entry.own.session.is_lost() => return Err(Error::SessionLost),
+            Some(head) => entry.check_predecessor(head)?,
+            None => {}
+        }
+        Ok((entry, head.is_none()))
     }
 }
 
@@ -197,9 +228,14 @@ impl QueueKey {
     /// # Errors
     /// `SessionLost` if the key does not exist any more; else as [`Client::txn`].
     pub async fn put(&self, value: Bytes) -> Result<i64> {
+        if !self.session.is_foreign() {
+            let is_held = |stored: Option<&KeyValue>| stored.is_some_and(|kv| kv.create_revision == self.revision);
+            return self.session.put_if(&self.key, value, is_held).await?.ok_or(Error::SessionLost);
+        }
+
         let put = PutRequest { key: self.key.clone(), value, lease: self.session.lease(), ..PutRequest::default() };
         let txn = TxnRequest { compare: vec![self.held_condition()], success: vec![put.into()], failure: Vec::new() };
-        let response = self.session.retry(|| self.session.client().txn(txn.clone())).await?;
+        let response = self.session.client().txn(txn).await?;
         if response.succeeded { Ok(revision_of(&response.header)) } else { Err(Error::SessionLost) }
     }
 
@@ -223,12 +259,24 @@ impl QueueKey {
             }
             outcome
         };
-        let response = self.session.retry(attempt).await?;
+
+        let audit = self.session.audit();
+        audit.note_leaving(&self.key);
+        let response = self.session.retry(attempt).await.inspect_err(|_| audit.note_unsettled(&self.key))?;
+        audit.note_release(&self.key, self.revision);
         Ok((revision_of(&response.header), response.succeeded || may_be_done.load(Ordering::Relaxed)))
     }
 }
 
 impl QueueEntry {
+    /// Checks a key that is ahead in the queue. The callers of the services wait for any key, as they do with etcd.
+    ///
+    /// # Errors
+    /// `QueueBlocked`.
+    fn check_predecessor(&self, kv: &KeyValue) -> Result<()> {
+        if kv.lease == 0 && !self.own.session.is_foreign() { Err(Error::QueueBlocked { key: kv.key.clone() }) } else { Ok(()) }
+    }
+
     /// Waits until the entry is first, and returns the revision at which that was observed.
     ///
     /// # Errors
@@ -245,7 +293,16 @@ impl QueueEntry {
             let (previous, previous_at) = read_first(session, &previous).await?;
             let (own, own_at) = read_first(session, &own).await?;
             let own = own.filter(|own| own.create_revision == *revision && !session.is_lost()).ok_or(Error::SessionLost)?;
-            let Some(previous) = previous else { return Ok(own_at) };
+            let Some(previous) = previous else {
+                // Another call with this lease has rewritten the key, and would delete that version if it were cancelled.
+                let is_shared = session.is_foreign() && own.mod_revision != self.modified;
+                return if is_shared { self.own.put(own.value).await } else { Ok(own_at) };
+            };
+
+            self.check_predecessor(&previous)?;
+            if previous.lease == 0 || !previous.key.ends_with(lease_hex(previous.lease).as_bytes()) {
+                tracing::warn!(key = ?previous.key, "a lock or an election waits for a key under its name that does not look like a candidate");
+            }
 
             let either_deleted = async {
                 tokio::select! {
@@ -287,77 +344,19 @@ impl Drop for QueueEntry {
         }
         guard.releasing();
         let own = self.own.clone();
+        let modified = self.modified;
         let leave = async move {
-            if let Err(err) = own.delete_with(&own.session.client().as_host()).await {
+            let client = own.session.client().as_host();
+            let outcome = match own.session.is_foreign() {
+                true => services::delete_abandoned(&client, &own, modified, guard).await,
+                false => own.delete_with(&client).await.map(|_| drop(guard)),
+            };
+            if let Err(err) = outcome {
                 tracing::debug!(error = %err, "failed to delete a queue key; it will be deleted with its lease");
             }
-            drop(guard);
         };
         // The task keeps the session alive until the key is deleted or the session is lost.
         self.own.session.client().backend.spawn(leave).detach();
-    }
-}
-
-/// A key that was observed to be first in its queue.
-pub(crate) struct FirstKey {
-    pub own: QueueKey,
-    /// The store revisions at which the queue was entered, and at which the key was observed to be first.
-    pub entered_at: i64,
-    pub first_at: i64,
-}
-
-/// Locks on the keys that in-flight Lock and Election calls are using. If a call is cancelled and retried with the same lease, the retry
-/// must not take over the key that the first call is about to delete.
-#[derive(Clone, Default)]
-pub(crate) struct QueueCalls(Arc<KeyLocks>);
-
-/// Calls for the Lock and Election services of a member, which act for clients that renew their leases themselves.
-impl Client {
-    /// Enters a queue with a foreign lease, and waits until its key is first. The key then remains until it is deleted or the lease
-    /// expires. Sets the key's value unless `value` is `None`. Dropping the future leaves the queue in the background.
-    ///
-    /// # Errors
-    /// `SessionLost` if the key was deleted during the wait; `PermissionDenied` if the caller may no longer read the queue or write its
-    /// key; otherwise as [`txn`](Self::txn).
-    pub(crate) async fn lead_queue(&self, calls: &QueueCalls, name: &[u8], lease: i64, value: Option<Bytes>) -> Result<FirstKey> {
-        let session = Session::of_foreign_lease(self.clone(), lease, calls.0.clone());
-        let mut entry = SessionQueue::new(&session, name).lead(value).await?;
-
-        // Waiting needs only the permission to read. Its last read has brought this member's users and roles up to date.
-        if entry.first_at > entry.entered_at
-            && let ClientBackend::InProcess(member) = &self.backend
-        {
-            member.upgrade()?.check_delete(&entry.own.key)?;
-        }
-        entry.guard = None;
-        Ok(FirstKey { own: entry.own.clone(), entered_at: entry.entered_at, first_at: entry.first_at })
-    }
-
-    /// A foreign lease's key in a queue, identified by its create revision.
-    pub(crate) fn queue_key(&self, lease: i64, key: Bytes, revision: i64) -> QueueKey {
-        QueueKey { session: Session::of_foreign_lease(self.clone(), lease, Arc::default()), key, revision }
-    }
-
-    /// The first key of a queue, and the revision of the store.
-    ///
-    /// # Errors
-    /// As [`range`](Self::range).
-    pub(crate) async fn first_in_queue(&self, name: &[u8]) -> Result<(Option<KeyValue>, i64)> {
-        head_of(self, name).await
-    }
-
-    /// Runs a call that may wait indefinitely, and cancels it when the in-process member starts to shut down, because shutdown waits for
-    /// in-flight calls.
-    ///
-    /// # Errors
-    /// `Stopped` if the member shuts down; otherwise the call's error.
-    pub(crate) async fn while_serving<T>(&self, call: impl Future<Output = Result<T>>) -> Result<T> {
-        let ClientBackend::InProcess(member) = &self.backend else { return call.await };
-        tokio::select! {
-            biased;
-            outcome = call => outcome,
-            () = member.stopping() => Err(Error::Stopped),
-        }
     }
 }
 

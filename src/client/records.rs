@@ -206,7 +206,7 @@ impl<T: Serialize + DeserializeOwned> Records<T> {
         Ok(self.decode_valid(&self.pairs_from(namespace, found)?))
     }
 
-    /// Writes a record when the transaction commits.
+    /// Writes a record when the transaction commits. If its key had a lease, it loses it, and no longer expires.
     pub fn put_in(&self, transaction: &Transaction, name: &str, value: &T) -> Result<()> {
         transaction.put(self.key_in(transaction.namespace(), name)?, self.encode(name, value)?);
         Ok(())

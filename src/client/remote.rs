@@ -19,6 +19,8 @@
 //!   (`auth.rs`).
 //! - All calls of a client share one connection. If the connection fails, all calls move to the next endpoint. Only urgent lease renewals
 //!   use several connections at the same time (`renew.rs`).
+//! - A member is *silent* if it has failed a probe, or left a renewal unanswered, that another member has served. Reads, renewals and
+//!   watches then leave it at once. A write in flight cannot, and gets as long to finish as a ping would.
 //! - All watches of a client share one stream (`watch.rs`).
 //! - A call that a proxy forwards fails as soon as no endpoint accepts a connection, because its caller has retries of its own.
 //!
@@ -26,6 +28,7 @@
 //! - Host names are resolved by the system, within the connect timeout.
 //! - Keepalive pings respect the limits of etcd servers: they are sent only while a call is in progress, and at most every five seconds.
 
+use std::convert::Infallible;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
@@ -38,6 +41,7 @@ use tokio::time::Instant;
 use tonic::metadata::AsciiMetadataValue;
 use tonic::{Request, Response, Status, Streaming};
 
+use super::epoch::{Baseline, Epochs};
 use super::runtime::{RuntimeShutdown, Task, Timers};
 use super::{LeaseTime, RETRY_BACKOFF};
 use crate::api;
@@ -59,7 +63,7 @@ use crate::util::sync::lock;
 use activity::Activity;
 use auth::channel::{AuthChannel, Forwarded};
 use auth::{TOKEN_RETRIES_MAX, TokenVersion};
-use connections::{Connections, MemberConnection, NO_ENDPOINTS};
+use connections::{Connections, MemberConnection, NO_ENDPOINTS, SILENT};
 use failure::{CallFailure, classify, classify_forwarded, is_beyond_limit};
 use single_flight::SingleFlight;
 use watch::WatchStreams;
@@ -98,6 +102,7 @@ pub(super) struct RemoteBackend {
 struct SharedRemote {
     options: RemoteOptions,
     connections: Arc<Connections>,
+    epochs: Epochs,
     connecting: SingleFlight<MemberConnection, Error>,
     /// The header of the last response, except that its revision is the highest seen in any response.
     header: Mutex<ResponseHeader>,
@@ -110,9 +115,10 @@ struct SharedRemote {
 }
 
 impl SharedRemote {
-    fn new(connections: Connections, options: RemoteOptions, is_pinned: bool) -> Arc<SharedRemote> {
+    fn new(connections: Connections, options: RemoteOptions, epochs: Epochs, is_pinned: bool) -> Arc<SharedRemote> {
         Arc::new(SharedRemote {
             connections: Arc::new(connections),
+            epochs,
             connecting: SingleFlight::default(),
             options,
             header: Mutex::default(),
@@ -140,10 +146,11 @@ fn with_leader<T>(message: T) -> Request<T> {
 }
 
 impl RemoteBackend {
-    pub fn new(endpoints: Endpoints, options: RemoteOptions, shutdown: RuntimeShutdown) -> Result<Self> {
+    pub fn new(endpoints: Endpoints, mut options: RemoteOptions, shutdown: RuntimeShutdown) -> Result<Self> {
         let runtime =
             Handle::try_current().map_err(|err| Error::Config(format!("a remote client has to be created on a tokio runtime: {err}")))?;
-        let shared = SharedRemote::new(Connections::new(endpoints.0?, &options)?, options, false);
+        let epochs = options.epochs.get_or_insert_default().clone();
+        let shared = SharedRemote::new(Connections::new(endpoints.0?, &options)?, options, epochs, false);
         let remote = RemoteBackend { shared, timers: Timers::new(runtime, shutdown), forwarded: None, is_relaying: false };
         if remote.shared.options.follow_members {
             let update = update_endpoints(Arc::downgrade(&remote.shared), remote.timers.clone());
@@ -154,6 +161,21 @@ impl RemoteBackend {
 
     pub fn endpoint(&self) -> Option<Url> {
         self.shared.connections.current().map(|connection| connection.url)
+    }
+
+    pub fn epochs(&self) -> &Epochs {
+        &self.shared.epochs
+    }
+
+    /// As [`Connections::move_to`].
+    pub fn move_to(&self, answering: &Url, silent: &[Url]) {
+        self.shared.connections.move_to(answering, silent);
+    }
+
+    pub fn move_to_first(&self) {
+        if let Some(first) = self.shared.connections.endpoints().first() {
+            self.move_to(first, &[]);
+        }
     }
 
     pub fn has_endpoints(&self) -> bool {
@@ -225,6 +247,14 @@ impl RemoteBackend {
         if let Some(header) = header {
             let mut last = lock(&self.shared.header);
             *last = ResponseHeader { revision: last.revision.max(header.revision), ..*header };
+        }
+    }
+
+    /// Notes a response. If it is from a quorum, `before` is the baseline that preceded its request.
+    fn note_response(&self, before: Option<Baseline>, header: &Option<ResponseHeader>) {
+        match (before, header) {
+            (Some(before), Some(header)) if self.epochs().confirm(before, header) => *lock(&self.shared.header) = *header,
+            _ => self.note_revision(header),
         }
     }
 
@@ -323,7 +353,13 @@ impl RemoteBackend {
             let socket = connection.channel.server.socket();
             let response = send(connection.observed(&activity), request);
 
-            match activity.timeout(&self.timers, limit, self.shared.options.request_timeout / 2, response).await {
+            let outcome = tokio::select! {
+                biased;
+                outcome = activity.timeout(&self.timers, limit, self.shared.options.request_timeout / 2, response) => outcome,
+                // A defragmentation, for example, makes its own member silent.
+                err = self.until_abandoned(kind, connection, &activity), if !kind.is_unlimited => Err(err),
+            };
+            match outcome {
                 Ok(Ok(response)) => {
                     connection.channel.server.note_member(socket);
                     return Ok(Ok(response.into_inner()));
@@ -354,12 +390,29 @@ impl RemoteBackend {
         if may_retry { Ok(Err(err)) } else { Err(err) }
     }
 
+    /// Returns when a call stops waiting for a silent member. It keeps waiting for a response that is arriving.
+    async fn until_abandoned(&self, kind: CallKind, connection: &MemberConnection, activity: &Activity) -> Error {
+        connection.silent.cancelled().await;
+        let silence = self.shared.options.keep_alive_timeout;
+        let limit = if kind.is_idempotent { Duration::ZERO } else { silence };
+        let Err(err) = Box::pin(activity.timeout(&self.timers, Some(limit), silence, std::future::pending::<Infallible>())).await;
+        err
+    }
+
     /// Ensures that the connection leads to the expected cluster, and has a token if it needs one. If the inner result is an error, the
     /// caller may try the next member, because the call was not sent.
     ///
     /// # Errors
     /// The cluster's error if it rejects the user, or `Stopped`.
     async fn authenticate(&self, connection: &MemberConnection, left: Duration) -> Result<Result<TokenVersion>> {
+        tokio::select! {
+            biased;
+            () = connection.silent.cancelled() => Ok(Err(Error::Unavailable(format!("{}: {SILENT}", connection.url)))),
+            outcome = self.identify_and_log_in(connection, left) => outcome,
+        }
+    }
+
+    async fn identify_and_log_in(&self, connection: &MemberConnection, left: Duration) -> Result<Result<TokenVersion>> {
         if let Err(err) = self.identify(connection, left).await? {
             return Ok(Err(err));
         }
@@ -393,21 +446,21 @@ impl RemoteBackend {
                 |status| if is_beyond_limit(&status, bytes_max) { api::status(ApplyError::ResponseTooLarge.into()) } else { status },
             )
         };
+        // Some implementations of the API answer a read of the past with that revision in the header.
+        let before = (kind.needs_leader && request.revision <= 0).then(|| self.epochs().baseline());
         let response = self.call(kind, request, send).await?;
-        self.note_revision(&response.header);
+        self.note_response(before, &response.header);
         Ok(response)
     }
 
     pub async fn lease_grant(&self, request: LeaseGrantRequest) -> Result<LeaseGrantResponse> {
+        let before = self.epochs().baseline();
         let response: LeaseGrantResponse = self.request(methods::LEASE_GRANT, request).await?;
+        self.note_response(Some(before), &response.header);
         if response.error.is_empty() { Ok(response) } else { Err(Error::Refused { code: 2, message: response.error }) }
     }
 
-    pub async fn lease_renew(&self, id: i64) -> Result<i64> {
-        Ok(self.keep_alive(id).await?.ttl.max(0))
-    }
-
-    pub async fn keep_alive(&self, id: i64) -> Result<LeaseKeepAliveResponse> {
+    pub async fn lease_renew(&self, id: i64) -> Result<LeaseKeepAliveResponse> {
         let send = |to, id: Request<i64>| async move {
             let (response, mut rest) = keep_alive(to, id.into_inner()).await?;
             // Let the stream end instead of resetting it: servers take many resets for an attack. It usually has ended already.
@@ -436,6 +489,9 @@ impl RemoteBackend {
             connections.endpoints().into_iter().map(Target::Endpoint).collect()
         };
 
+        let before = self.epochs().baseline();
+        // The current member, until it has answered. Even a refusal shows that it is not silent.
+        let unanswered = &Mutex::new(current.as_ref().map(|connection| connection.url.clone()));
         let ask = |target: Target| async move {
             let connection = match target {
                 Target::Current(connection) => connection,
@@ -450,8 +506,15 @@ impl RemoteBackend {
                 }
                 response
             };
-            let (response, _) = renewal.await.map_err(|status| classify(&status).into_error())?;
+            let renewed = connection.silent.run_until_cancelled(renewal).await.ok_or(Error::Timeout)?;
+            lock(unanswered).take_if(|url| *url == connection.url);
+            let (response, _) = renewed.map_err(|status| classify(&status).into_error())?;
             self.check_cluster(&connection, &response.header)?;
+            self.epochs().confirm_renewal(before, &response.header.unwrap_or_default());
+
+            if let Some(silent) = lock(unanswered).take() {
+                connections.move_to(&connection.url, &[silent]);
+            }
             connections.keep(connection);
             Ok(response.ttl.max(0))
         };
@@ -524,8 +587,9 @@ macro_rules! calls {
         impl RemoteBackend {
             $(pub async fn $call(&self, request: $type) -> Result<$response> {
                 let method = methods::$method$(.with_kind($kind(&request)))?;
+                let before = method.kind.needs_leader.then(|| self.epochs().baseline());
                 let response: $response = self.request(method, request).await?;
-                self.note_revision(&response.header);
+                self.note_response(before, &response.header);
                 Ok(response)
             })*
         }

@@ -12,6 +12,10 @@
 //! round trip before the margin begins. With a TTL of 15 s, that is any failure of up to 6 s, and of up to 11 s if the failure begins right
 //! at a renewal. A longer TTL survives longer failures.
 //!
+//! # Restores
+//! A restored store may still have the lease, but with the keys of an earlier time. So a session is lost at the end of its
+//! [epoch](super::epoch), and its lease is left to expire with those keys. Its [`audit`] finds the restores that give no other sign.
+//!
 //! # Foreign leases
 //! A member's Lock and Election services act for clients that renew their leases themselves. A [session for such a
 //! lease](Session::of_foreign_lease) renews nothing, is never lost, and sends each request once: the client sees every error, and decides
@@ -26,14 +30,22 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use bytes::Bytes;
+use futures_util::TryFutureExt;
 use tokio::runtime::Handle;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::key_locks::KeyLocks;
 use super::runtime::Task;
-use super::{Client, Result};
+use super::{Client, Result, revision_of};
 use crate::error::{ApplyError, Error, ErrorKind};
+use crate::proto::KeyValue;
+use crate::proto::etcdserverpb::{Compare, PutRequest, TxnRequest};
+
+mod audit;
+
+use audit::Audit;
 
 /// Renewals per TTL, if they succeed.
 const RENEWALS: u32 = 3;
@@ -58,7 +70,7 @@ struct SharedSession {
     client: Client,
     lease: i64,
     validity: Arc<LeaseValidity>,
-    key_locks: Arc<KeyLocks>,
+    audit: Arc<Audit>,
     /// Renews the lease until the session is dropped; `None` for a foreign lease.
     renewer: Option<Task>,
 }
@@ -86,8 +98,8 @@ fn now_on(runtime: &Handle) -> Instant {
 }
 
 impl LeaseValidity {
-    fn new(runtime: &Handle, began: Instant, until_ms: u64) -> Arc<LeaseValidity> {
-        Arc::new(LeaseValidity { runtime: runtime.clone(), began, until_ms: AtomicU64::new(until_ms), lost: CancellationToken::new() })
+    fn new(runtime: &Handle, began: Instant, until_ms: u64, lost: CancellationToken) -> Arc<LeaseValidity> {
+        Arc::new(LeaseValidity { runtime: runtime.clone(), began, until_ms: AtomicU64::new(until_ms), lost })
     }
 
     fn extend(&self, until: Instant) {
@@ -109,7 +121,7 @@ impl Client {
     pub async fn session(&self, ttl: i64) -> Result<Session> {
         let sent = now_on(self.backend.runtime());
         let granted = self.lease_grant(0, ttl).await?;
-        Ok(Session::new(self.clone(), granted.id, granted.ttl, sent))
+        self.start_session(granted.id, granted.ttl, sent).await
     }
 
     /// Creates a session that keeps an existing lease alive.
@@ -119,29 +131,36 @@ impl Client {
     pub async fn session_of(&self, lease: i64) -> Result<Session> {
         let sent = now_on(self.backend.runtime());
         let ttl = self.lease_keep_alive(lease).await?;
+        self.start_session(lease, ttl, sent).await
+    }
+
+    async fn start_session(&self, lease: i64, ttl: i64, mut sent: Instant) -> Result<Session> {
+        // A request that has waited for the store vouches for little of the TTL, or for none. The session would be lost at once.
+        let now = now_on(self.backend.runtime());
+        if now - sent > seconds(ttl) / RENEWALS && self.lease_keep_alive(lease).await.is_ok() {
+            sent = now;
+        }
         Ok(Session::new(self.clone(), lease, ttl, sent))
     }
 }
 
 impl Session {
     fn new(client: Client, lease: i64, ttl: i64, sent: Instant) -> Session {
-        let validity = LeaseValidity::new(client.backend.runtime(), sent, 0);
+        let (audit, lost) = Audit::new(client.clone(), lease, Arc::default());
+        let validity = LeaseValidity::new(client.backend.runtime(), sent, 0, lost);
         let ttl = seconds(ttl);
         validity.extend(sent + ttl - margin(ttl).min(ttl));
-        let backend = client.backend.clone();
-        let renew = move |timeout, is_retry| {
-            let backend = backend.clone();
-            async move { backend.lease_renew_urgently(lease, timeout, is_retry).await }
-        };
-        let renewer = Some(client.backend.spawn(keep_alive(renew, lease, ttl, sent, validity.clone())));
-        Session(Arc::new(SharedSession { client, lease, validity, key_locks: Arc::default(), renewer }))
+
+        let renewer = Some(client.backend.spawn(maintain(client.clone(), lease, ttl, validity.clone(), audit.clone())));
+        Session(Arc::new(SharedSession { client, lease, validity, audit, renewer }))
     }
 
     /// A session for a lease that its owner renews. A missing lease is detected only when a key is attached to it. Several sessions may use
     /// the same lease; sessions that enter queues share `key_locks`.
     pub(super) fn of_foreign_lease(client: Client, lease: i64, key_locks: Arc<KeyLocks>) -> Session {
-        let validity = LeaseValidity::new(client.backend.runtime(), Instant::now(), u64::MAX);
-        Session(Arc::new(SharedSession { client, lease, validity, key_locks, renewer: None }))
+        let (audit, _) = Audit::new(client.clone(), lease, key_locks);
+        let validity = LeaseValidity::new(client.backend.runtime(), Instant::now(), u64::MAX, CancellationToken::new());
+        Session(Arc::new(SharedSession { client, lease, validity, audit, renewer: None }))
     }
 
     /// The ID of the lease, for [`PutRequest::lease`](crate::proto::etcdserverpb::PutRequest).
@@ -155,7 +174,7 @@ impl Session {
     }
 
     /// Returns when the lease can no longer be relied on: a margin before it can expire (a quarter of the TTL, from 0.5 s to 5 s), or as
-    /// soon as it is known to be revoked.
+    /// soon as it is known that the lease was revoked, that the store was restored, or that the client has stopped.
     pub async fn lost(&self) {
         self.0.validity.lost.cancelled().await;
     }
@@ -184,7 +203,11 @@ impl Session {
 
     /// The locks among the tasks that share the session.
     pub(super) fn key_locks(&self) -> &Arc<KeyLocks> {
-        &self.0.key_locks
+        &self.0.audit.key_locks
+    }
+
+    pub(super) fn audit(&self) -> &Audit {
+        &self.0.audit
     }
 
     /// Awaits a future, unless the session is lost first.
@@ -234,6 +257,29 @@ impl Session {
         };
         self.unless_lost(trying).await?
     }
+
+    /// Puts a key with the session's lease if the stored pair satisfies a condition, and returns the revision. Each attempt names the
+    /// version that it replaces, so that one which arrives late cannot overwrite a later value.
+    ///
+    /// # Errors
+    /// As [`retry`](Self::retry).
+    pub(super) async fn put_if(&self, key: &Bytes, value: Bytes, condition: impl Fn(Option<&KeyValue>) -> bool) -> Result<Option<i64>> {
+        let client = self.client();
+        let put = PutRequest { key: key.clone(), value, lease: self.lease(), ..PutRequest::default() };
+        loop {
+            let stored = self.retry(|| client.get(key.clone())).await?;
+            if !condition(stored.as_ref()) {
+                return Ok(None);
+            }
+
+            let is_unchanged = Compare::mod_revision_is(key.clone(), stored.map_or(0, |kv| kv.mod_revision));
+            let txn = TxnRequest::new().when(is_unchanged).then(put.clone());
+            let response = self.retry(|| client.txn(txn.clone())).await?;
+            if response.succeeded {
+                return Ok(Some(revision_of(&response.header)));
+            }
+        }
+    }
 }
 
 /// The maximum TTL, some 285 years, as in etcd. A longer TTL from a server is clamped to this value, so that time arithmetic cannot
@@ -242,6 +288,17 @@ const TTL_MAX_SECS: u64 = 9_000_000_000;
 
 fn seconds(ttl: i64) -> Duration {
     Duration::from_secs(u64::try_from(ttl).unwrap_or(0).min(TTL_MAX_SECS))
+}
+
+/// Renews a session's lease and audits its keys, until the session is lost or its client has stopped.
+async fn maintain(client: Client, lease: i64, ttl: Duration, validity: Arc<LeaseValidity>, audit: Arc<Audit>) {
+    let renew =
+        |timeout, is_retry| client.backend.lease_renew_urgently(lease, timeout, is_retry).inspect_ok(|_| audit.renewed.notify_one());
+    tokio::select! {
+        biased;
+        () = keep_alive(renew, lease, ttl, validity.began, validity) => {}
+        _ = client.backend.timers().timeout(None, Box::pin(audit.run())) => {}
+    }
 }
 
 /// Renews a lease until the session is lost, and cancels `validity.lost` on exit. `renew` takes the timeout after which to try other
@@ -328,7 +385,7 @@ mod tests {
                 // At the last possible moment, or never.
                 let outage = if in_time { (reliable - RETRY - 3 * ROUND_TRIP) * step / steps } else { 10 * ttl };
                 let recovery = began + outage;
-                let validity = LeaseValidity::new(timers.runtime(), began, 0);
+                let validity = LeaseValidity::new(timers.runtime(), began, 0, CancellationToken::new());
                 let ask = |member: Member| async move {
                     tokio::time::sleep(ROUND_TRIP).await;
                     match member {

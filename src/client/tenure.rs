@@ -18,7 +18,7 @@ use super::requests::copied;
 use super::{Client, EventKind, RETRY_BACKOFF, Session, WatchMessage, revision_of};
 use crate::error::{Error, Result};
 use crate::proto::KeyValue;
-use crate::proto::etcdserverpb::{Compare, PutRequest, RangeRequest, TxnRequest, WatchCreateRequest};
+use crate::proto::etcdserverpb::{Compare, RangeRequest, WatchCreateRequest};
 use crate::util::backoff::Backoff;
 
 /// One uninterrupted period of a [`Registration`], or of a [`Candidacy`]'s leadership.
@@ -107,8 +107,8 @@ macro_rules! keeper_methods {
             /// Cancel-safe.
             ///
             /// # Errors
-            /// The error of the last attempt if it requires operator action, such as `PermissionDenied`; retries continue in the
-            /// background. `Stopped` if the client's member or node has stopped.
+            /// The error of the last attempt if it requires operator action, such as `PermissionDenied` or `QueueBlocked`; retries
+            /// continue in the background. `Stopped` if the client's member or node has stopped.
             pub async fn $wait(&self) -> Result<Tenure> {
                 self.0.tenure().await
             }
@@ -238,12 +238,17 @@ impl KeeperTask {
                     let is_taken = |kv: &KeyValue| ![0, held_with, session.lease()].contains(&kv.lease);
                     session.unless_lost(self.wait_while(&session, key, is_taken)).await??;
                 }
-                let put = PutRequest::new(&key, value.borrow_and_update().clone()).with_lease(session.lease());
-                let response = session.retry(|| self.client.put_with(put.clone())).await?;
-                let revision = revision_of(&response.header);
-                (None, revision, revision, Compare::lease_is(&put.key, session.lease()))
+                let value = value.borrow_and_update().clone();
+                let revision = session.put_if(key, value, |_| true).await?.ok_or(Error::SessionLost)?;
+                (None, revision, revision, Compare::lease_is(key, session.lease()))
             }
             Claim::Leadership { election, value } => {
+                // Each campaign writes twice, so a blocked one is repeated only when its obstacle is gone.
+                let last = self.state.borrow().clone();
+                if let Some(Err(Error::QueueBlocked { key })) = last {
+                    session.unless_lost(self.wait_while(&session, &key, |kv| kv.lease == 0)).await??;
+                }
+
                 self.state.send_replace(None);
                 let leadership = session.election(election.clone()).campaign(value.clone()).await?;
                 let revision = leadership.revision();
@@ -273,28 +278,12 @@ impl KeeperTask {
         let Claim::Key { key, mut value } = claim else { return std::future::pending().await };
         let mut backoff = RETRY_BACKOFF;
         let mut has_warned = false;
-        let mut revision = tenure.revision;
+        let is_held = |stored: Option<&KeyValue>| stored.is_some_and(|kv| kv.lease == tenure.session.lease());
         while value.changed().await.is_ok() {
-            let put = PutRequest::new(&key, value.borrow_and_update().clone()).with_lease(tenure.session.lease());
-            // The second condition keeps a write that has timed out from overwriting a later one.
-            let txn = TxnRequest::new().when(tenure.held_condition()).when(Compare::mod_revision_is(key.clone(), revision)).then(put);
-            let written = async {
-                let response = self.client.txn(txn).await?;
-                if response.succeeded {
-                    return Ok(Some(revision_of(&response.header)));
-                }
-                // The key is lost, or has another revision than expected. If it still has our lease, the value is written again.
-                value.mark_changed();
-                let stored = self.client.range(RangeRequest::key(&key)).await?.key_values()?;
-                Ok::<_, Error>(stored.first().filter(|kv| kv.lease == tenure.session.lease()).map(|kv| kv.mod_revision))
-            };
-
-            match written.await {
-                Ok(None) => return,
-                Ok(Some(newest)) => {
-                    revision = newest;
-                    backoff.reset();
-                }
+            let newest = value.borrow_and_update().clone();
+            match tenure.session.put_if(&key, newest, is_held).await {
+                Ok(None) | Err(Error::SessionLost) => return,
+                Ok(Some(_)) => backoff.reset(),
                 // The old value is still registered, so the tenure continues.
                 Err(err) => {
                     if !err.is_transient() && !std::mem::replace(&mut has_warned, true) {

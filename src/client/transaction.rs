@@ -365,7 +365,7 @@ impl Transaction {
         Ok(found.into_values().collect())
     }
 
-    /// Puts a key when the transaction commits.
+    /// Puts a key when the transaction commits. If the key had a lease, it loses it.
     pub fn put(&self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) {
         self.put_with_lease(key, value, 0);
     }

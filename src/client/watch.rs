@@ -52,8 +52,6 @@ struct Watch {
     source: WatchSource,
     /// The route that the source was chosen for.
     route: Option<Arc<Route>>,
-    /// The cluster of the first route.
-    cluster: Option<u64>,
     /// Messages that precede those of the source.
     backlog: Inbox,
     start: Option<i64>,
@@ -122,7 +120,7 @@ impl LocalWatch {
 impl Watch {
     fn new(backend: ClientBackend, namespace: Option<Namespace>) -> Watch {
         let backlog = Inbox::default();
-        Watch { backend, namespace, source: WatchSource::Ended, route: None, cluster: None, backlog, start: None, wants_progress: false }
+        Watch { backend, namespace, source: WatchSource::Ended, route: None, backlog, start: None, wants_progress: false }
     }
 
     /// Opens the watch at the backend's current destination. With `avoids_member`, the member in this process has just failed the watch,
@@ -134,19 +132,12 @@ impl Watch {
             ClientBackend::Routed(router) => {
                 let route = router.route();
                 let is_avoided = avoids_member && self.route.as_ref().is_some_and(|last| Arc::ptr_eq(last, &route));
-                let cluster = route.remote.expected_cluster().unwrap_or_default();
-                if self.cluster.is_none() {
-                    self.cluster = Some(cluster);
-                    cursor.seen.cluster = cluster;
+                if cursor.seen.cluster == 0 {
+                    cursor.seen.cluster = route.remote.expected_cluster().unwrap_or_default();
                 }
                 self.route = Some(route.clone());
 
-                // If the node has joined a restored cluster, the remote watch reports that.
-                let is_same_cluster = self.cluster == Some(cluster);
-                if is_same_cluster
-                    && !is_avoided
-                    && let Some(member) = route.local()
-                {
+                if !is_avoided && let Some(member) = route.local() {
                     self.open_locally(member, cursor);
                 } else {
                     let is_notified = cursor.request.progress_notify;
@@ -161,7 +152,17 @@ impl Watch {
         }
     }
 
-    fn open_locally(&mut self, member: &LocalBackend, cursor: Cursor) {
+    fn open_locally(&mut self, member: &LocalBackend, mut cursor: Cursor) {
+        let header = member.header();
+        let epoch = self.backend.epochs().current();
+        // A watch that no server has created yet has no epoch, but its start revision may belong to the former cluster.
+        let is_of_other_cluster = cursor.next() != 0 && ![0, header.cluster_id].contains(&cursor.seen.cluster);
+        if is_of_other_cluster || *cursor.seen.epoch.get_or_insert(epoch) != epoch {
+            self.start.get_or_insert(cursor.next());
+            return self.backlog.push(Ok(WatchMessage::Compacted { revision: header.revision }));
+        }
+
+        cursor.seen.cluster = header.cluster_id;
         match member.upgrade().and_then(|member| InProcessWatch::new(&member, &cursor.request)) {
             Ok((watch, revision)) => self.set_local(LocalWatch::new(LocalStore::Member(Box::new(watch)), cursor, revision)),
             Err(err) if self.can_recover_from(&err) => self.open(cursor, true),

@@ -8,10 +8,11 @@
 //! # Invariants
 //! - Tasks and timers belong to the server's own runtimes: a caller may be on any executor, or on none.
 
+use std::collections::BTreeMap;
 use std::panic::AssertUnwindSafe;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures_util::FutureExt;
@@ -172,6 +173,8 @@ pub(super) struct MemberContext {
     is_shedding: AtomicBool,
     pub(super) admission: Admission,
     pub controls: NodeControls,
+    /// Whether each peer's Lock and Election services write an existing key again, by its last answer to a ping.
+    pub rewrites_queue_keys: Mutex<BTreeMap<u64, bool>>,
     /// The highest index that [`commit_and_apply`](Self::commit_and_apply) has passed to Raft.
     reported_commit: AtomicU64,
     tasks: TaskTracker,
@@ -220,6 +223,7 @@ impl MemberContext {
             is_shedding: AtomicBool::new(false),
             admission: Admission::default(),
             controls,
+            rewrites_queue_keys: Mutex::default(),
             reported_commit: AtomicU64::new(0),
             tasks,
             stop,

@@ -13,6 +13,7 @@ use crate::error::Error;
 use crate::net::peer::unary::members_at;
 use crate::proto::peer::MembersRequest;
 use crate::proto::stream::Lane;
+use crate::util::sync::lock;
 
 /// How often a member pings a peer. The ping also checks that the sender still belongs to the cluster.
 const PING_INTERVAL: Duration = Duration::from_secs(1);
@@ -107,6 +108,11 @@ pub(super) async fn ping_members(ctx: Arc<MemberContext>, on_applied: impl Fn(u6
         let request = MembersRequest { newest: false, ..MembersRequest::default() };
         let asked = wall_clock_ms();
         let answer = client.call(request, PING_INTERVAL).await;
+        if let Ok(answer) = &answer {
+            let mut rewrites = lock(&ctx.rewrites_queue_keys);
+            rewrites.retain(|id, _| membership.get_node(id).is_some());
+            rewrites.insert(id, answer.rewrites_queue_keys);
+        }
         if let Some(applied) = answer.as_ref().ok().and_then(|answer| answer.applied) {
             on_applied(applied);
         }

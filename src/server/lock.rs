@@ -9,13 +9,13 @@
 //! lease, and a lease that already holds the lock acquires it again, as in etcd.
 //!
 //! # Invariants
-//! - Cancelling a waiting call removes its key from the queue. A granted lock is held until it is unlocked or its lease expires.
+//! - Cancelling a waiting call removes its key from the queue, at the latest when the member has a leader again. A granted lock is held
+//!   until it is unlocked or its lease expires.
 //! - A waiting call fails as soon as its lease expires. It outlasts its token, but not its user's password or permissions.
 //!
 //! # Caveats
-//! - The key of a cancelled or failed call is deleted at most once. If the leader or the quorum is lost just then, the key keeps
-//!   its place, and later holds the lock, until its lease ends or calls again. A retry is not safe: the caller may meanwhile have acquired
-//!   the lock with the same key at another member.
+//! - A key stays if its member stops, or if the write that creates it has an unknown outcome. It keeps its place, and later holds the lock,
+//!   until its lease ends or calls again. Only the caller knows whether it has acquired that key at another member meanwhile.
 
 use tonic::Code;
 

@@ -350,6 +350,11 @@ impl OpenMember {
     /// Stops all components in order. A failure does not skip later steps.
     pub(super) async fn close(self) -> Result<()> {
         self.member.stop().await;
+        self.close_storage()
+    }
+
+    /// Closes the files of a stopped member.
+    pub(super) fn close_storage(self) -> Result<()> {
         self.background.stop();
         self.member.machine.close();
         self.wal.close()

@@ -10,6 +10,7 @@ mod builders;
 mod changes;
 mod channels;
 mod conformance;
+mod continuity;
 mod endpoint;
 mod entrances;
 mod etcd;

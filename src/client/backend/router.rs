@@ -14,10 +14,11 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::ClientBackend;
-use crate::client::Client;
 use crate::client::local::LocalBackend;
 use crate::client::remote::RemoteBackend;
 use crate::client::runtime::Timers;
+use crate::client::{Client, Epochs};
+use crate::config::Url;
 use crate::error::{ApplyError, Error, Result};
 use crate::util::sync::{read, write};
 
@@ -25,6 +26,7 @@ use crate::util::sync::{read, write};
 pub(crate) struct Router {
     route: RwLock<Arc<Route>>,
     pub(in crate::client) timers: Timers,
+    pub(in crate::client) epochs: Epochs,
     /// Whether a member that has stopped will be started again.
     restarts_member: bool,
     /// The router for the callers of the node's local endpoint. It follows this one, and its remote calls are forwarded ones.
@@ -82,7 +84,13 @@ impl Router {
         let ClientBackend::Remote(remote) = &remote.backend else { return None };
         let route = Route { member: None, uses_member: false, remote: remote.clone(), own_first: None, replaced: CancellationToken::new() };
         let router = |route, forwarding| {
-            Arc::new(Router { route: RwLock::new(Arc::new(route)), timers: remote.timers.clone(), restarts_member, forwarding })
+            Arc::new(Router {
+                route: RwLock::new(Arc::new(route)),
+                timers: remote.timers.clone(),
+                epochs: remote.epochs().clone(),
+                restarts_member,
+                forwarding,
+            })
         };
         let forwarding = router(route.forwarded(), None);
         Some(router(route, Some(forwarding)))
@@ -102,9 +110,29 @@ impl Router {
         let remote = |client: &Client| if let ClientBackend::Remote(remote) = &client.backend { Some(remote.clone()) } else { None };
         let Some(others) = remote(others) else { return };
         self.replace(|route| {
+            if let Some(cluster) = others.expected_cluster() {
+                self.epochs.join(cluster);
+            }
             route.remote = others;
             route.own_first = own_first.and_then(remote);
         });
+    }
+
+    /// The other server that calls go to, if there is a connection.
+    pub fn remote_endpoint(&self) -> Option<Url> {
+        self.route().remote.endpoint()
+    }
+
+    /// Moves the calls to a server that has answered a probe, which the `silent` ones have failed.
+    pub fn follow_probe(&self, answering: &Url, silent: &[Url]) {
+        self.route().remote.move_to(answering, silent);
+    }
+
+    /// Moves the encoded calls back to this node's server, which has answered a probe. The other servers are not probed meanwhile.
+    pub fn follow_local_probe(&self) {
+        if let Some(own_first) = &self.route().own_first {
+            own_first.move_to_first();
+        }
     }
 
     /// Sets the in-process client, and whether calls go to it.

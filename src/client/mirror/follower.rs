@@ -39,6 +39,7 @@ use crate::util::sync::{read, write};
 use crate::util::timetable::{POLL_SLOT, until_poll_slot};
 
 const CONFIRM_INTERVAL: Duration = Duration::from_secs(5);
+const CONFIRM_RETRY: Duration = Duration::from_secs(1);
 
 /// The delay between cleanups of a replica that is changing.
 const TIDY_INTERVAL: Duration = Duration::from_millis(500);
@@ -55,13 +56,20 @@ pub(super) async fn run(shared: Arc<Shared>) {
 }
 
 /// Follows the store again and again: after an error, a compaction or a restore, and when the client's own member comes or goes.
-async fn keep_following(shared: &Shared) {
+async fn keep_following(shared: &Arc<Shared>) {
+    let epochs = shared.client.backend.epochs();
     let mut backoff = RETRY_BACKOFF;
+    let mut last_epoch = epochs.current();
+    let mut is_replaced = false;
     loop {
-        let member = shared.client.own_member();
+        let (epoch, replaced) = epochs.subscribe();
+        is_replaced |= std::mem::replace(&mut last_epoch, epoch) != epoch;
+        let member = shared.own_member();
         let began = Instant::now();
         let outcome = tokio::select! {
-            outcome = follow(shared, member.clone()) => outcome,
+            biased;
+            () = replaced.cancelled() => continue,
+            outcome = follow(shared, member.clone(), &mut is_replaced) => outcome,
             () = shared.client.own_member_changed(member.as_ref()) => continue,
         };
         if began.elapsed() > CONFIRM_INTERVAL {
@@ -82,29 +90,33 @@ async fn keep_following(shared: &Shared) {
     }
 }
 
-/// Follows the store until the keys have to be fetched again.
-async fn follow(shared: &Shared, member: Option<LocalBackend>) -> Result<()> {
+/// Follows the store until the keys have to be fetched again. `is_replaced` is set while the mirror shows the store of an earlier epoch.
+async fn follow(shared: &Shared, member: Option<LocalBackend>, is_replaced: &mut bool) -> Result<()> {
     let began = SystemTime::now();
+    let before = shared.revision_of(&read(&shared.source));
     let (source, seen) = match member {
         Some(member) => (Source::Member(member), vec![SeenHistory::default(); shared.prefixes.len()]),
         None => {
-            let before = shared.revision_of(&read(&shared.source));
             let (replica, seen) = fetch(shared).await?;
-            let is_restored = replica.store().revision() < before;
+            // The epochs know nothing of a copy that an earlier process has saved.
+            *is_replaced |= replica.store().revision() < before;
             let copy = LocalCopy::new(replica, 0);
             if shared.checks_access {
                 copy.access.check(shared).await;
             }
-
-            // The follower installs a source once it has caught up with the previous one, which a restored store may never do.
-            let source = Source::Copy(copy);
-            if is_restored {
-                tracing::warn!(before, now = shared.revision_of(&source), "the store was restored: resetting the mirror to its revision");
-                shared.install(source.clone(), true);
+            // The first read that succeeds is to be confirmed already.
+            if matches!(*read(&shared.source), Source::Loading) {
+                shared.confirm(began);
             }
-            (source, seen)
+            (Source::Copy(copy), seen)
         }
     };
+
+    // The follower installs a source once it has caught up with the previous one, which a restored store may never do.
+    if *is_replaced && shared.install(source.clone(), true) {
+        tracing::warn!(before, now = source.store_revision(), "the store was restored: resetting the mirror to its revision");
+        *is_replaced = false;
+    }
 
     let start = source.store_revision();
     let watch = |(prefix, seen)| {
@@ -257,6 +269,9 @@ impl Follower<'_> {
                     }
                 }
                 confirmed = &mut confirming => {
+                    // After an outage the mirror is stale, so it must not wait for a whole interval.
+                    let is_outage = confirmed.as_ref().is_err_and(Error::is_transient);
+                    let pause = if is_outage { CONFIRM_RETRY } else { CONFIRM_INTERVAL - POLL_SLOT + until_poll_slot() };
                     match confirmed {
                         Ok(None) => {
                             // The store was restored. A member already has the restored keys.
@@ -270,7 +285,7 @@ impl Follower<'_> {
                         Err(err @ Error::Stopped) => return Err(err),
                         Err(ref err) => shared.set_error(Some(err.clone())),
                     }
-                    confirming.set(confirm(shared, &source, CONFIRM_INTERVAL - POLL_SLOT + until_poll_slot()));
+                    confirming.set(confirm(shared, &source, pause));
                 }
             }
         };
@@ -409,9 +424,16 @@ impl Shared {
 
     /// Switches reads to `source`, unless it is behind the current source and `is_forced` is not set. Returns whether it switched.
     pub(super) fn install(&self, source: Source, is_forced: bool) -> bool {
+        self.install_if(source, is_forced, |_| true)
+    }
+
+    /// As [`install`](Self::install), if the current source satisfies a condition.
+    pub(super) fn install_if(&self, source: Source, is_forced: bool, condition: impl Fn(&Source) -> bool) -> bool {
         let mut current = write(&self.source);
         let revision = source.store_revision();
-        if !is_forced && revision < self.revision_of(&current) {
+        // A stopped member may be past its handover.
+        let is_stopped = matches!(&source, Source::Member(member) if member.upgrade().and_then(|member| member.check_running()).is_err());
+        if is_stopped || !condition(&current) || (!is_forced && revision < self.revision_of(&current)) {
             return false;
         }
         self.member_revision.store(revision, Ordering::Relaxed);

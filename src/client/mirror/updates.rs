@@ -21,11 +21,11 @@ use crate::client::events::{WatchMessage, confirm_creation, message_of};
 use crate::client::kept::Kept;
 use crate::client::list::{ListUpdate, Listing};
 use crate::client::requests::copied;
-use crate::error::Result;
+use crate::error::{Error, Result};
 use crate::proto::KeyValue;
 use crate::proto::etcdserverpb::WatchCreateRequest;
 use crate::state::mvcc::watch::Session;
-use crate::util::sync::read;
+use crate::util::sync::{lock, read};
 
 /// The pause before a member that has fallen behind is read again.
 const BEHIND_PAUSE: Duration = Duration::from_secs(1);
@@ -87,8 +87,10 @@ impl Updates {
         loop {
             let outcome = if self.followed.is_some() { self.receive().await } else { self.list().await };
             let update = match outcome {
-                // The member in this process will catch up, or the mirror will get another source.
-                Err(err) if err.is_behind() => {
+                // The member in this process will catch up, or the mirror will get another source. If the client has stopped, the pause fails.
+                Err(err)
+                    if err.is_behind() || (matches!(err, Error::Stopped) && matches!(self.mirror.backend(), ClientBackend::Routed(_))) =>
+                {
                     self.followed = None;
                     self.mirror.shared.client.sleep(BEHIND_PAUSE).await?;
                     continue;
@@ -112,6 +114,7 @@ impl Updates {
     async fn list(&mut self) -> Result<Option<ListUpdate>> {
         let mirror = &self.mirror;
         mirror.wait_for(0).await?;
+        let _view = lock(&mirror.shared.views).clone();
         let source = read(&mirror.shared.source).clone();
         let (mut session, member) = match &source {
             Source::Copy(copy) => (copy.replica.watch(), None),

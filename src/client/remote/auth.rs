@@ -5,7 +5,13 @@
 //! each call and watch     ── header token: ...
 //! the token is rejected   ── Authenticate again, repeat the call
 //! auth is not enabled     ── continue without a token; once it is enabled, calls are rejected as if their token had expired
+//! the store was replaced  ── Authenticate again
 //! ```
+//!
+//! # Stalled tokens
+//! etcd's default tokens contain a log index, and a member answers only once it has applied that index. A restore resets the log, so an
+//! older token is never rejected: its calls hang. Such a token is therefore checked on each new socket, by a read that needs no quorum. If
+//! that read hangs while an anonymous one is answered, the client logs in again.
 //!
 //! # Invariants
 //! - A call that was rejected because of its token was not executed, so even a write may be repeated.
@@ -15,17 +21,23 @@
 //! - The password and the token never appear in logs or errors.
 
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use http::HeaderValue;
 use tokio::runtime::Handle;
+use tokio::time::sleep;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
-use super::options::Secret;
+use super::failure::{CallFailure, classify};
+use super::options::{RemoteOptions, Secret};
 use super::with_leader;
+use crate::client::epoch::{Epoch, Epochs};
 use crate::error::{ApplyError, Error};
-use crate::proto::etcdserverpb::AuthenticateRequest;
 use crate::proto::etcdserverpb::auth_client::AuthClient;
+use crate::proto::etcdserverpb::kv_client::KvClient;
+use crate::proto::etcdserverpb::{AuthenticateRequest, RangeRequest};
+use crate::state::auth::tokens::ParsedToken;
 use crate::util::sync::lock;
 
 pub(super) mod channel;
@@ -36,13 +48,20 @@ use channel::AuthChannel;
 /// the server does not accept its own tokens.
 pub(super) const TOKEN_RETRIES_MAX: u32 = 3;
 
+/// How long the check of a token waits before the anonymous read, and again after its answer.
+const STALL_DELAY: Duration = Duration::from_millis(250);
+
+/// Timeout for the check of a token. After it, the call is sent with the unchecked token.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
+
 /// The configured user, if any, and the user's token. Clones share the token.
-#[derive(Clone)]
+#[derive(Clone, Default)]
 pub(crate) struct Credentials(Option<Arc<User>>);
 
 struct User {
     name: String,
     password: Secret,
+    epochs: Epochs,
     token: Mutex<CurrentToken>,
 }
 
@@ -51,6 +70,9 @@ struct CurrentToken {
     /// Incremented with each new token.
     version: u64,
     token: Option<UserToken>,
+    /// The cluster ID and the log index of the login, if the token has an index.
+    index: Option<(u64, u64)>,
+    epoch: Epoch,
     is_rejected: bool,
 }
 
@@ -62,13 +84,15 @@ enum UserToken {
 }
 
 /// The version of the token that a call was made with.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) struct TokenVersion(u64);
 
 impl Credentials {
-    pub fn new(name: &str, password: &Secret) -> Credentials {
-        let user = || Arc::new(User { name: name.to_owned(), password: password.clone(), token: Mutex::default() });
-        Credentials((!name.is_empty()).then(user))
+    pub fn new(options: &RemoteOptions) -> Credentials {
+        let epochs = options.epochs.clone().unwrap_or_default();
+        let user =
+            || Arc::new(User { name: options.username.clone(), password: options.password.clone(), epochs, token: Mutex::default() });
+        Credentials((!options.username.is_empty()).then(user))
     }
 
     /// Returns the value of the token header, or `None` if there is no token to send.
@@ -81,21 +105,21 @@ impl Credentials {
 }
 
 impl User {
-    /// The version of the current token, if there is one that has not been rejected.
+    /// The version of the current token, if there is one of the current epoch that has not been rejected.
     fn version(&self) -> Option<TokenVersion> {
         let current = lock(&self.token);
-        (current.token.is_some() && !current.is_rejected).then_some(TokenVersion(current.version))
+        (current.token.is_some() && !current.is_rejected && current.epoch == self.epochs.current()).then_some(TokenVersion(current.version))
     }
 
-    /// Requests a token, unless another login has just provided one.
-    async fn log_in(self: Arc<Self>, channel: Channel) -> Result<TokenVersion, Status> {
-        if let Some(version) = self.version() {
-            return Ok(version);
-        }
+    async fn log_in(&self, channel: Channel) -> Result<TokenVersion, Status> {
+        let CurrentToken { index: former_index, epoch: former_epoch, .. } = *lock(&self.token);
+        let mut index = None;
 
         let request = AuthenticateRequest { name: self.name.clone(), password: self.password.reveal().to_owned() };
         let token = match AuthClient::new(channel).authenticate(with_leader(request)).await {
             Ok(response) => {
+                let cluster = response.get_ref().header.unwrap_or_default().cluster_id;
+                index = ParsedToken::parse(&response.get_ref().token).map(|token| (cluster, token.index));
                 let mut value = HeaderValue::try_from(response.into_inner().token)
                     .map_err(|_| Status::internal("the server returned a token that is not a valid header"))?;
                 value.set_sensitive(true);
@@ -109,10 +133,16 @@ impl User {
             Err(status) => return Err(status),
         };
 
+        // A probe may have logged in at a stranger, whose log says nothing about the store.
+        if let (Some((cluster, index)), Some((former_cluster, former_index))) = (index, former_index)
+            && cluster == former_cluster
+            && index < former_index
+        {
+            self.epochs.end(former_epoch, "its log has become shorter");
+        }
         let mut current = lock(&self.token);
-        current.version += 1;
-        current.token = Some(token);
-        current.is_rejected = false;
+        *current =
+            CurrentToken { version: current.version + 1, token: Some(token), index, epoch: self.epochs.current(), is_rejected: false };
         Ok(TokenVersion(current.version))
     }
 }
@@ -140,17 +170,66 @@ impl AuthChannel {
         self.credentials.0.as_ref().is_none_or(|user| user.version().is_some())
     }
 
-    /// Requests a token if the client needs one and does not have one yet.
+    /// Requests a token if the client needs one and has none that works here.
     ///
     /// # Errors
     /// The error of the `Authenticate` request.
     pub async fn authenticate(&self, runtime: &Handle) -> Result<TokenVersion, Status> {
         let Some(user) = &self.credentials.0 else { return Ok(TokenVersion(0)) };
-        if let Some(version) = user.version() {
+        if let Some(version) = user.version()
+            && (self.server.has_checked_token() || lock(&user.token).index.is_none())
+        {
             return Ok(version);
         }
-        let login = self.login.run(runtime, || user.clone().log_in(self.channel.clone())).await;
+        let login = self.login.run(runtime, || self.detached().check_or_log_in(user.clone())).await;
         login.unwrap_or_else(|| Err(Status::unavailable("the client's runtime has shut down")))
+    }
+
+    /// A handle for the login's task, which must not own itself.
+    fn detached(&self) -> AuthChannel {
+        let mut detached = self.clone();
+        detached.login = Arc::default();
+        detached
+    }
+
+    async fn check_or_log_in(self, user: Arc<User>) -> Result<TokenVersion, Status> {
+        let socket = self.server.socket();
+        let mut stalled = None;
+        if let Some(version) = user.version()
+            && self.is_token_stalled(socket).await
+        {
+            stalled = Some(version);
+        }
+
+        // Another login may just have provided a token.
+        match user.version().filter(|version| Some(*version) != stalled) {
+            Some(version) => Ok(version),
+            None => user.log_in(self.channel).await.inspect(|_| self.server.note_token(socket)),
+        }
+    }
+
+    async fn is_token_stalled(&self, socket: u64) -> bool {
+        let request = RangeRequest::key("health").with_serializable(true).with_limit(1);
+        let mut with_token = KvClient::new(self.clone());
+        let mut anonymous = self.clone();
+        anonymous.credentials = Credentials::default();
+        let overtake = async {
+            sleep(STALL_DELAY).await;
+            let _ = KvClient::new(anonymous).range(request.clone()).await;
+            sleep(STALL_DELAY).await;
+        };
+
+        tokio::select! {
+            biased;
+            answer = with_token.range(request.clone()) => {
+                if !matches!(answer.map_err(|status| classify(&status)), Err(CallFailure::NotExecuted(_) | CallFailure::Unknown(_))) {
+                    self.server.note_token(socket);
+                }
+                false
+            }
+            () = overtake => true,
+            () = sleep(CHECK_TIMEOUT) => false,
+        }
     }
 }
 
@@ -158,7 +237,6 @@ impl AuthChannel {
 mod tests {
     use super::channel::AuthConnector;
     use super::*;
-    use crate::client::RemoteOptions;
 
     /// Another call may have passed its login, and not yet have been sent.
     #[tokio::test]

@@ -1,9 +1,11 @@
 //! The connections of a remote client, and the endpoints that it fails over to.
 
+use std::collections::BTreeMap;
 use std::sync::Mutex;
 use std::time::Duration;
 
 use tokio::sync::watch::Receiver;
+use tokio_util::sync::CancellationToken;
 
 use super::activity::Activity;
 use super::auth::channel::{AuthChannel, AuthConnector};
@@ -13,6 +15,7 @@ use crate::error::{Error, Result};
 use crate::util::sync::lock;
 
 pub(super) const NO_ENDPOINTS: &str = "no endpoints are known";
+pub(super) const SILENT: &str = "the server does not answer";
 
 /// A connection to a member.
 #[derive(Clone)]
@@ -23,12 +26,20 @@ pub(super) struct MemberConnection {
     id: u64,
     /// The last linearizable read on this connection. The member was up to date then.
     pub confirmed: Activity,
+    /// Cancelled when the member is found silent.
+    pub silent: CancellationToken,
 }
 
 impl MemberConnection {
     /// As [`AuthChannel::observed`].
     pub fn observed(&self, activity: &Activity) -> MemberConnection {
-        MemberConnection { url: self.url.clone(), channel: self.channel.observed(activity), id: self.id, confirmed: self.confirmed.clone() }
+        MemberConnection {
+            url: self.url.clone(),
+            channel: self.channel.observed(activity),
+            id: self.id,
+            confirmed: self.confirmed.clone(),
+            silent: self.silent.clone(),
+        }
     }
 }
 
@@ -49,13 +60,26 @@ struct ConnectionState {
     additional: Vec<MemberConnection>,
     /// The endpoint that failed last. The endpoint after it in the list is tried next.
     failed: Option<Url>,
+    /// An endpoint that has answered since. It is tried first instead.
+    preferred: Option<Url>,
+    /// The signal of each endpoint's connections, including discarded ones that calls or watches still use.
+    silence: BTreeMap<Url, CancellationToken>,
     last_id: u64,
 }
 
 impl ConnectionState {
     fn new_connection(&mut self, url: Url, channel: AuthChannel) -> MemberConnection {
         self.last_id += 1;
-        MemberConnection { url, channel, id: self.last_id, confirmed: Activity::default() }
+        MemberConnection { silent: self.silence_of(&url), url, channel, id: self.last_id, confirmed: Activity::default() }
+    }
+
+    fn silence_of(&mut self, url: &Url) -> CancellationToken {
+        self.silence.entry(url.clone()).or_default().clone()
+    }
+
+    fn note_failure(&mut self, url: &Url) {
+        self.failed = Some(url.clone());
+        self.preferred.take_if(|preferred| preferred == url);
     }
 }
 
@@ -131,7 +155,20 @@ impl Connections {
         state.additional.retain(|other| other.id != connection.id);
         if state.current.as_ref().is_some_and(|current| current.id == connection.id) {
             state.current = None;
-            state.failed = Some(connection.url.clone());
+            state.note_failure(&connection.url);
+        }
+    }
+
+    /// Sends further calls to an endpoint that has just answered, and signals that the `silent` ones have not.
+    pub fn move_to(&self, answering: &Url, silent: &[Url]) {
+        let mut state = lock(&self.state);
+        state.preferred = Some(answering.clone());
+        state.current.take_if(|current| current.url != *answering);
+        state.additional.retain(|other| !silent.contains(&other.url));
+        for url in silent {
+            if let Some(signal) = state.silence.remove(url) {
+                signal.cancel();
+            }
         }
     }
 
@@ -157,7 +194,9 @@ impl Connections {
     pub fn keep(&self, connection: MemberConnection) {
         let mut state = lock(&self.state);
         state.additional.clear();
-        state.current.get_or_insert(connection);
+        if !connection.silent.is_cancelled() {
+            state.current.get_or_insert(connection);
+        }
     }
 
     pub fn discard_additional(&self) {
@@ -178,10 +217,14 @@ impl Connections {
         if urls.is_empty() {
             return Err(Error::Unavailable(NO_ENDPOINTS.into()));
         }
-        let failed = lock(&self.state).failed.clone();
-        if let Some(index) = failed.and_then(|failed| urls.iter().position(|url| *url == failed)) {
-            urls.rotate_left(index + 1);
-        }
+        let first = {
+            let mut state = lock(&self.state);
+            state.silence.retain(|url, _| urls.contains(url));
+            let position = |wanted: Option<Url>| urls.iter().position(|url| Some(url) == wanted.as_ref());
+            position(state.preferred.take()).or(position(state.failed.clone()).map(|failed| failed + 1))
+        };
+        urls.rotate_left(first.unwrap_or(0));
+
         let mut errors = Vec::new();
         for url in urls {
             match self.connect(&url, timers).await {
@@ -193,7 +236,7 @@ impl Connections {
                     return Ok(connection);
                 }
                 Err(err) => {
-                    lock(&self.state).failed = Some(url.clone());
+                    lock(&self.state).note_failure(&url);
                     errors.push(format!("{url}: {err}"));
                 }
             }
@@ -202,8 +245,9 @@ impl Connections {
     }
 
     async fn connect(&self, url: &Url, timers: &Timers) -> Result<AuthChannel, String> {
-        match timers.timeout(Some(self.connect_timeout), self.connector.connect(url)).await {
-            Ok(connected) => connected,
+        let silent = lock(&self.state).silence_of(url);
+        match timers.timeout(Some(self.connect_timeout), silent.run_until_cancelled(self.connector.connect(url))).await {
+            Ok(connected) => connected.unwrap_or_else(|| Err(SILENT.into())),
             Err(Error::Timeout) => Err("connection timed out".into()),
             Err(err) => Err(err.to_string()),
         }

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use tokio::sync::watch::Receiver;
 
+use crate::client::Epochs;
 use crate::config::tls::FileNames;
 use crate::config::{TlsFiles, Url, parse_endpoints};
 use crate::error::{Error, Result};
@@ -124,6 +125,8 @@ pub struct RemoteOptions {
     pub(crate) skip_verify: bool,
     /// The ID of the expected cluster, if known. Members of any other cluster reject the calls.
     pub(crate) cluster: Option<u64>,
+    /// The epochs of a node, which outlive its remote clients.
+    pub(crate) epochs: Option<Epochs>,
     /// A TLS connector to use instead of the files in `tls`.
     pub(crate) connector: Option<crate::net::tls::Connector>,
     /// Whether the client certificate is known to have no common name.
@@ -185,6 +188,7 @@ impl Default for RemoteOptions {
             password: Secret::default(),
             skip_verify: false,
             cluster: None,
+            epochs: None,
             connector: None,
             is_certificate_anonymous: false,
             member_list_interval: Duration::from_secs(30),

@@ -6,6 +6,7 @@
 use std::time::Duration;
 
 use super::{RemoteBackend, SharedRemote};
+use crate::client::Epochs;
 use crate::config::Url;
 use crate::error::Result;
 
@@ -18,11 +19,18 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 impl RemoteBackend {
     pub(in crate::client) async fn pinned(&self, url: Url) -> Result<RemoteBackend> {
         let SharedRemote { connections, options, .. } = &*self.shared;
-        let shared = SharedRemote::new(connections.to_one(url, TCP_TIMEOUT, CONNECT_TIMEOUT), options.clone(), true);
+        // It has epochs of its own, so that a probe of a stranger ends no session.
+        let shared = SharedRemote::new(connections.to_one(url, TCP_TIMEOUT, CONNECT_TIMEOUT), options.clone(), Epochs::default(), true);
         let pinned = RemoteBackend { shared, timers: self.timers.clone(), forwarded: None, is_relaying: false };
         let connection = pinned.connection().await?;
         pinned.authenticate(&connection, options.request_timeout).await??;
         Ok(pinned)
+    }
+
+    pub(in crate::client) fn doubt_token(&self) {
+        if let Some(current) = self.shared.connections.current() {
+            current.channel.server.doubt_token();
+        }
     }
 
     pub(in crate::client) fn is_ready(&self) -> bool {

@@ -1,4 +1,5 @@
-//! Remembers whether the server of a channel has shown that it is a member, and no [stranger](super::strangers).
+//! Remembers whether the server of a channel has shown that it is a member, and no [stranger](super::strangers), and whether it has
+//! answered a call with the [token](super::auth).
 //!
 //! A channel reconnects by itself, so its server is unknown again whenever its socket has closed.
 
@@ -14,6 +15,8 @@ pub(super) struct ServerIdentity {
     closed_sockets: AtomicU64,
     /// The number of the last socket on which a member has answered; 0 for none.
     member_socket: AtomicU64,
+    /// The number of the last socket on which the token was issued or checked; 0 for none.
+    token_socket: AtomicU64,
     /// Held during a check, so that concurrent calls share it.
     pub checking: tokio::sync::Mutex<()>,
 }
@@ -49,6 +52,19 @@ impl ServerIdentity {
     /// Notes that a call on this socket was answered.
     pub fn note_member(&self, socket: u64) {
         self.member_socket.fetch_max(socket, Ordering::Relaxed);
+    }
+
+    pub fn note_token(&self, socket: u64) {
+        self.token_socket.fetch_max(socket, Ordering::Relaxed);
+    }
+
+    /// For a socket that has outlived its server, as behind a proxy.
+    pub fn doubt_token(&self) {
+        self.token_socket.store(0, Ordering::Relaxed);
+    }
+
+    pub fn has_checked_token(&self) -> bool {
+        self.token_socket.load(Ordering::Relaxed) == self.socket()
     }
 
     pub fn is_member(&self) -> bool {

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use tonic::Code;
 
-use super::connections::MemberConnection;
+use super::connections::{MemberConnection, SILENT};
 use super::failure::{CallFailure, classify};
 use super::{RemoteBackend, maintenance};
 use crate::api::services::OTHER_CLUSTER;
@@ -55,7 +55,7 @@ impl RemoteBackend {
         });
         match self.timers.timeout(Some(limit), check).await {
             Ok(checked) => Ok(checked),
-            Err(Error::Timeout) => Ok(Err(Error::Unavailable(format!("{}: the server does not answer", connection.url)))),
+            Err(Error::Timeout) => Ok(Err(Error::Unavailable(format!("{}: {SILENT}", connection.url)))),
             Err(err) => Err(err),
         }
     }

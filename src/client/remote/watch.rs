@@ -6,7 +6,8 @@
 //! |---|---|
 //! | it breaks, or the server is silent while a watch is being created | the next member |
 //! | its token is rejected | the same member, with a new token |
-//! | its member has fallen behind the store | the member that has answered instead |
+//! | its member is silent, or has fallen behind the store | the member that has answered instead |
+//! | the store was replaced | the current member |
 //!
 //! # Members that fall behind
 //! A member that has stopped applying keeps its streams open, and sends nothing. It also cannot serve a linearizable read. So the task
@@ -35,6 +36,7 @@ use super::{RemoteBackend, kv, with_leader};
 use crate::api::methods;
 use crate::api::watch::REPORT_REWINDS;
 use crate::client::RETRY_BACKOFF;
+use crate::client::epoch::Epoch;
 use crate::client::events::WatchMessage;
 use crate::client::resume::{Cursor, Engine, HistoryCheck, Inbox, Reaction, WatchId};
 use crate::client::runtime::Task;
@@ -143,7 +145,7 @@ impl Drop for RemoteWatch {
 
 /// Why a stream ended.
 enum StreamEnd {
-    /// No watch is left, or the member has fallen behind and the client is connected to another.
+    /// No watch is left, the client has moved to another member, or the store was replaced.
     Closed,
     Broken(Error),
     /// The token was discarded.
@@ -243,7 +245,16 @@ impl Driver {
         // etcd sends the headers only with its first response, so requests must flow while the call is pending.
         let mut responses = pin!(stream::once(async move { client.watch(request).await.map(tonic::Response::into_inner) }).try_flatten());
 
-        let mut probing = pin!(self.until_behind(connection));
+        let (_, replaced) = self.remote.epochs().subscribe();
+        let baseline = self.remote.epochs().baseline();
+        lock(&self.shared.engine).set_baseline(baseline);
+        let mut probing = pin!(async {
+            tokio::select! {
+                end = self.until_behind(connection) => end,
+                () = connection.silent.cancelled() => StreamEnd::Closed,
+                () = replaced.cancelled() => StreamEnd::Closed,
+            }
+        });
         let mut checks = FuturesUnordered::new();
         loop {
             // Take as many requests and checks from the engine as there is room for.
@@ -312,7 +323,7 @@ impl Driver {
         let mut engine = lock(&self.shared.engine);
         match engine.receive(response) {
             Reaction::Continue => {}
-            Reaction::Restored(revision) => self.note_restore(revision),
+            Reaction::Restored(epoch, revision) => self.note_restore(epoch, revision),
             Reaction::Unauthorized { error, rejections, .. }
                 if rejections <= TOKEN_RETRIES_MAX && connection.channel.invalidate_token(token, &error) =>
             {
@@ -324,20 +335,25 @@ impl Driver {
     }
 
     async fn check(&self, ids: Vec<WatchId>, check: HistoryCheck) -> (Vec<WatchId>, Result<Option<i64>>) {
-        (ids, check.find_divergence(|request| self.remote.range(request, usize::MAX)).await)
+        let divergence = check.find_divergence(self.remote.epochs().current(), |request| self.remote.range(request, usize::MAX)).await;
+        if let Ok(Some(revision)) = divergence {
+            self.note_restore(check.epoch, revision);
+        }
+        (ids, divergence)
     }
 
     fn finish_check(&self, ids: Vec<WatchId>, divergence: Result<Option<i64>>) -> Option<StreamEnd> {
         match divergence {
             Err(err) if err.is_transient() || err.kind() == ErrorKind::FutureRevision => return Some(StreamEnd::Broken(err)),
-            Ok(Some(revision)) => self.note_restore(revision),
-            _ => {}
+            divergence => lock(&self.shared.engine).finish_check(ids, divergence),
         }
-        lock(&self.shared.engine).finish_check(ids, divergence);
         None
     }
 
-    fn note_restore(&self, revision: i64) {
+    fn note_restore(&self, epoch: Option<Epoch>, revision: i64) {
+        if let Some(epoch) = epoch {
+            self.remote.epochs().end(epoch, "it lacks changes that a watch has seen");
+        }
         tracing::warn!(revision, "watches have ended because the store was restored from a backup");
         // The client's revision otherwise only rises.
         lock(&self.remote.shared.header).revision = revision;
@@ -362,6 +378,9 @@ impl Driver {
                     // The failed attempt has made the client leave this connection.
                     Ok(Err(err)) if !remote.range(request, usize::MAX).await.is_err_and(|err| err.is_transient()) => {
                         tracing::warn!(endpoint = %connection.url, error = %err, "a member has fallen behind the store; moving its watches");
+                        if let Some(answering) = remote.endpoint().filter(|answering| *answering != connection.url) {
+                            remote.move_to(&answering, std::slice::from_ref(&connection.url));
+                        }
                         return StreamEnd::Closed;
                     }
                     Ok(Err(_)) | Err(_) => {}

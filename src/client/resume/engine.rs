@@ -25,6 +25,7 @@ use tokio::time::Instant;
 
 use super::cursor::Cursor;
 use super::history::{HistoryCheck, Origin};
+use crate::client::epoch::{Baseline, Epoch};
 use crate::client::events::WatchMessage;
 use crate::client::first_key;
 use crate::error::{ApplyError, Error, Result};
@@ -54,8 +55,8 @@ pub(in crate::client) type WatchId = u64;
 #[derive(Debug)]
 pub(in crate::client) enum Reaction {
     Continue,
-    /// The store was restored from a backup, and has this revision.
-    Restored(i64),
+    /// The store was restored from a backup during or after this epoch, and has this revision.
+    Restored(Option<Epoch>, i64),
     /// The server has rejected the stream's user for one watch. The driver [ends](Engine::end) the watch, or restarts with a new token.
     Unauthorized {
         watch: WatchId,
@@ -126,8 +127,9 @@ struct Creation {
 #[derive(Default)]
 struct StreamState {
     number: u64,
-    /// The watches that wait for a check, by origin and cluster. A watch that cannot share its check has a group of its own.
-    unchecked: BTreeMap<(Origin, u64, WatchId), Vec<WatchId>>,
+    baseline: Baseline,
+    /// The watches that wait for a check, by origin, epoch and cluster. A watch that cannot share its check has a group of its own.
+    unchecked: BTreeMap<(Origin, Option<Epoch>, u64, WatchId), Vec<WatchId>>,
     /// The watches to create, each with its [`Creation::is_from_now`].
     unsent: VecDeque<(WatchId, bool)>,
     creations: VecDeque<Creation>,
@@ -226,6 +228,11 @@ impl Engine {
 
 /// The calls of the driver.
 impl Engine {
+    /// Sets the baseline from before the stream was opened. A stream never outlives its store.
+    pub fn set_baseline(&mut self, baseline: Baseline) {
+        self.stream.baseline = baseline;
+    }
+
     /// Whether any watch needs a stream.
     pub fn is_active(&self) -> bool {
         self.active > 0
@@ -307,7 +314,7 @@ impl Engine {
                 Ok(Some(revision)) => self.end(id, Ok(WatchMessage::Compacted { revision: *revision })),
                 // The user may have lost the permission for only some of the watches, so check each one on its own.
                 Err(Error::Apply(ApplyError::PermissionDenied)) if is_shared => {
-                    self.stream.unchecked.insert((Origin::Unknown, 0, id), vec![id]);
+                    self.stream.unchecked.insert((Origin::Unknown, None, 0, id), vec![id]);
                 }
                 Err(err) => self.end(id, Err(err.clone())),
             }
@@ -433,7 +440,7 @@ impl StreamState {
             return self.unsent.push_back((id, false));
         }
 
-        let group = (seen.origin, seen.cluster, if seen.can_share_check() { 0 } else { id });
+        let group = (seen.origin, seen.epoch, seen.cluster, if seen.can_share_check() { 0 } else { id });
         self.unchecked.entry(group).or_default().push(id);
     }
 

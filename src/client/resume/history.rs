@@ -6,21 +6,23 @@
 //!
 //! | check | detects |
 //! |---|---|
+//! | the [epoch](crate::client::epoch) | a restore that any part of the client has noticed |
 //! | the cluster ID, and the revision of a linearizable read | another cluster; a store that has not reached the old revision again |
 //! | the last put and the last deletion are read at their revisions | delivered events that were lost |
 //! | the watch starts right after its last event, instead of at its position | new events at revisions that had none |
 //!
-//! Watches that come from the same source have seen the same history, so they share the first two checks: one [`HistoryCheck`] of at most
-//! four reads. A watch that follows a read of one key, or of an empty range, replays nothing before that read. Its check repeats the read
+//! Watches that come from the same source have seen the same history, so they share all checks but the last: one [`HistoryCheck`] of a
+//! few reads. A watch that follows a read of one key, or of an empty range, replays nothing before that read. Its check repeats the read
 //! instead, and is not shared.
 //!
 //! # Caveat
-//! The last two checks need history. A restore goes unnoticed if, before the watch reconnects, the store passes the old revision and the
+//! The last two checks need history. They miss a restore if, before the watch reconnects, the store passes the old revision and the
 //! differing revisions are compacted or are more than [`REPLAY_REVISIONS_MAX`] revisions old. A listing hides deletions, so
 //! differences between its newest put and its revision go unnoticed too, once the store has passed that revision.
 
 use bytes::Bytes;
 
+use crate::client::epoch::Epoch;
 use crate::client::events::{EventKind, WatchEvent, WatchMessage, decode};
 use crate::client::first_key;
 use crate::error::{ErrorKind, Result};
@@ -48,6 +50,8 @@ pub(in crate::client) enum Origin {
 pub(in crate::client) struct SeenHistory {
     /// The cluster ID; 0 if unknown.
     pub cluster: u64,
+    /// The epoch in which the watch was created, if that is known.
+    pub epoch: Option<Epoch>,
     pub origin: Origin,
     /// A revision that the store has reached; 0 before the watch is created.
     pub revision: i64,
@@ -79,14 +83,16 @@ impl Write {
         Write { key: Bytes::copy_from_slice(&kv.key), range_end: Bytes::new(), revision: kv.mod_revision, checksum }
     }
 
+    fn request(&self, revision: i64) -> RangeRequest {
+        RangeRequest { key: self.key.clone(), range_end: self.range_end.clone(), revision, limit: 1, ..RangeRequest::default() }
+    }
+
     /// Whether this is the last write to the key as of `revision`; `None` if that revision was compacted.
     async fn is_last_at<F>(&self, read: &impl Fn(RangeRequest) -> F, revision: i64) -> Result<Option<bool>>
     where
         F: Future<Output = Result<RangeResponse>>,
     {
-        let request =
-            RangeRequest { key: self.key.clone(), range_end: self.range_end.clone(), revision, limit: 1, ..RangeRequest::default() };
-        let found = match read(request).await {
+        let found = match read(self.request(revision)).await {
             Err(err) if err.kind() == ErrorKind::Compacted => return Ok(None),
             response => response?.kvs.first().map(decode).transpose()?,
         };
@@ -179,7 +185,13 @@ impl SeenHistory {
             Some(ExpectedWrite { write, read_at, unchanged_at })
         };
 
-        HistoryCheck { key: first_key(&watch.key), cluster: self.cluster, revision: self.revision, writes: writes.map(expect) }
+        HistoryCheck {
+            key: first_key(&watch.key),
+            epoch: self.epoch,
+            cluster: self.cluster,
+            revision: self.revision,
+            writes: writes.map(expect),
+        }
     }
 }
 
@@ -188,6 +200,7 @@ impl SeenHistory {
 pub(in crate::client) struct HistoryCheck {
     /// A key that the user may read.
     key: Bytes,
+    pub epoch: Option<Epoch>,
     cluster: u64,
     revision: i64,
     /// The newest put and the newest deletion.
@@ -217,25 +230,29 @@ impl HistoryCheck {
         self
     }
 
-    /// Returns the store's revision if its history differs.
+    /// Returns the store's revision if its history differs, or if `current` is a later epoch.
     ///
     /// # Errors
     /// Those of `read`.
-    pub async fn find_divergence<F>(&self, read: impl Fn(RangeRequest) -> F) -> Result<Option<i64>>
+    pub async fn find_divergence<F>(&self, current: Epoch, read: impl Fn(RangeRequest) -> F) -> Result<Option<i64>>
     where
         F: Future<Output = Result<RangeResponse>>,
     {
         let request = RangeRequest { key: self.key.clone(), count_only: true, ..RangeRequest::default() };
         let header = read(request).await?.header.unwrap_or_default();
-        if header.revision < self.revision || (self.cluster != 0 && self.cluster != header.cluster_id) {
+        let has_ended = self.epoch.is_some_and(|epoch| epoch != current);
+        if has_ended || header.revision < self.revision || (self.cluster != 0 && self.cluster != header.cluster_id) {
             return Ok(Some(header.revision));
         }
 
-        // A write whose revisions are all compacted cannot be checked, and passes.
         for ExpectedWrite { write, read_at, unchanged_at } in self.writes.iter().flatten() {
             let mut matches = write.is_last_at(&read, *read_at).await?;
             if let (None, Some(revision)) = (matches, unchanged_at) {
                 matches = write.is_last_at(&read, *revision).await?;
+            }
+            // A restore may compact all history. The write is then known to be lost only if its key is older than the write.
+            if matches.is_none() {
+                matches = read(write.request(0)).await?.key_values()?.first().map(|kv| kv.mod_revision >= write.revision);
             }
             if matches == Some(false) {
                 return Ok(Some(header.revision));
@@ -262,12 +279,12 @@ mod tests {
     fn divergence(revision: i64, compacted: i64, pairs: &[KeyValue]) -> Option<i64> {
         let check = |kv: KeyValue| SeenHistory::of_listing(8, Some(&kv)).check(&WatchCreateRequest::key(&kv.key));
         let read = |request: RangeRequest| {
-            let found = pairs.iter().rfind(|kv| kv.key == request.key && kv.mod_revision <= request.revision);
+            let found = pairs.iter().rfind(|kv| kv.key == request.key && (request.revision == 0 || kv.mod_revision <= request.revision));
             let header = Some(ResponseHeader { revision, ..ResponseHeader::default() });
             let response = RangeResponse { header, kvs: found.map(EncodedKv::encode).into_iter().collect(), ..RangeResponse::default() };
             std::future::ready(if (1..compacted).contains(&request.revision) { Err(ApplyError::Compacted.into()) } else { Ok(response) })
         };
-        check(pair("a", 3, "x")).merge(check(pair("b", 5, "y"))).find_divergence(read).now_or_never().unwrap().unwrap()
+        check(pair("a", 3, "x")).merge(check(pair("b", 5, "y"))).find_divergence(Epoch::default(), read).now_or_never().unwrap().unwrap()
     }
 
     #[test]
@@ -291,5 +308,6 @@ mod tests {
         assert_eq!(divergence(10, 0, &[pair("a", 3, "x")]), Some(10));
         assert_eq!(divergence(10, 0, &[pair("a", 3, "x"), pair("b", 5, "other")]), Some(10));
         assert_eq!(divergence(10, 7, &[pair("a", 3, "x"), pair("b", 6, "y")]), Some(10));
+        assert_eq!(divergence(1000, 1000, &[pair("a", 3, "x"), pair("b", 4, "old")]), Some(1000));
     }
 }

@@ -10,7 +10,7 @@ use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
 use super::Started;
-use crate::client::{Client, Mirror, MirrorSaver, RemoteOptions, Router, RuntimeShutdown};
+use crate::client::{Client, Epochs, Mirror, MirrorSaver, RemoteOptions, Router, RuntimeShutdown};
 use crate::config::Url;
 use crate::embed::availability::{Access, Availability};
 use crate::embed::bootstrap::node_dir::MIRROR;
@@ -69,6 +69,7 @@ pub(super) struct Outputs {
     /// This node's URL, followed by `other_urls`.
     own_first_urls: watch::Sender<Vec<Url>>,
     router: OnceLock<Arc<Router>>,
+    epochs: Epochs,
     /// The node and the cluster for which the router's remote client was created.
     connected_as: Mutex<Option<(Option<KeyUse>, Option<u64>)>>,
     targets: watch::Sender<Option<ProbeTargets>>,
@@ -104,6 +105,7 @@ impl Outputs {
             other_urls: watch::Sender::default(),
             own_first_urls: watch::Sender::default(),
             router: OnceLock::new(),
+            epochs: Epochs::default(),
             connected_as: Mutex::default(),
             targets: watch::Sender::default(),
             client_metrics,
@@ -126,8 +128,8 @@ impl Outputs {
 
         // The router is created once, because the host keeps its client. Its remote clients are replaced when the key or the cluster
         // changes.
-        let options =
-            RemoteOptions { cluster: known.as_ref().and_then(|known| raft_cluster_id(&known.decision)), ..security.options.clone() };
+        let cluster = known.as_ref().and_then(|known| raft_cluster_id(&known.decision));
+        let options = RemoteOptions { cluster, epochs: Some(self.epochs.clone()), ..security.options.clone() };
         let identity = Some((security.own_key, options.cluster));
         if *lock(&self.connected_as) != identity {
             let client =
@@ -374,11 +376,11 @@ impl Outputs {
     pub fn fail(&self, err: &Error) {
         tracing::error!(error = %err, "this node has stopped");
         self.targets.send_replace(None);
-        // Nothing is readable or writable, and the client's writes and linearizable reads fail at once.
-        self.publisher.set(Access::ReadOnly, &err.to_string(), false, false, true, true);
+        // The gate stays open, so that the client's calls fail with `Stopped`, which ends the host's retries.
+        self.runtime_end.announce();
+        self.publisher.set(Access::ReadOnly, &err.to_string(), false, false, false, false);
         self.peers.send_replace(Vec::new());
         self.report.set(|facts| facts.node = Weak::new());
-        self.runtime_end.announce();
         self.failed.send_replace(Some(err.clone()));
     }
 

@@ -131,7 +131,10 @@ impl ServerProbe {
             Ok(Ok(response)) => Ok((began.elapsed(), Some(response))),
             Ok(Err(Error::Apply(ApplyError::PermissionDenied | ApplyError::InvalidAuthToken))) => Ok((began.elapsed(), None)),
             Ok(Err(err)) => Err(ProbeFailure::Transient(describe(&self.endpoint, &err))),
-            Err(_) => Err(ProbeFailure::Transient("request timed out".into())),
+            Err(_) => {
+                client.doubt_token();
+                Err(ProbeFailure::Transient("request timed out".into()))
+            }
         }
     }
 

@@ -9,6 +9,8 @@
 //!
 //! The server in this process is probed without a socket. While it is unhealthy, the other servers are probed too, and the node's client is
 //! [routed](Router) to them if they answer. The client switches back after [`RECOVERED`] good probes of the local server.
+//!
+//! Among the other servers, the one that the client uses is probed first. If another answers in its place, the client follows.
 
 use std::collections::BTreeMap;
 use std::future::ready;
@@ -47,7 +49,7 @@ const SPARSE_MEASURE_INTERVAL: Duration = Duration::from_secs(10);
 /// How often the state is updated while a probe is in flight.
 const UPDATE_INTERVAL: Duration = Duration::from_millis(100);
 
-/// How long to wait for the server that answered the last probe before also trying the others.
+/// How long to wait for the server in use before also trying the others.
 const FIRST_TIMEOUT: Duration = Duration::from_millis(400);
 
 /// How long all servers have to answer after [`FIRST_TIMEOUT`]. The sum of the two timeouts is within [`PROBE_TIMEOUT`].
@@ -215,6 +217,11 @@ impl StoreProber {
                     continue;
                 }
                 answer = &mut probe => {
+                    // A host that waits until the node is read-write then finds its mirror confirmed.
+                    if let ((Some(ProbeOutcome { found: Ok(_), .. }), _), Some(mirror)) = (&answer, publisher.gate.mirror()) {
+                        mirror.confirm_member(SystemTime::now() - probed_at.elapsed());
+                    }
+
                     let ProbeOutcome { found, can_read } = self.route(answer);
                     if self.targets.local.is_none() {
                         status.probed(&self.connections, found.as_ref().ok().map(|(_, (took, _))| *took));
@@ -300,10 +307,11 @@ impl StoreProber {
                 (Some(_), slowdown) => slowdown.is_none() || self.probes % SPARSE_ALARMS_EVERY == 1,
             };
             let mut servers = self.connect();
-            if let Some(last) = servers.iter().position(|server| Some(&server.endpoint) == self.last.as_ref()) {
-                servers.swap(0, last);
+            let used = self.targets.router.remote_endpoint().or_else(|| self.last.as_ref()?.parse().ok());
+            if let Some(used) = servers.iter().position(|server| server.endpoint.parse().ok() == used) {
+                servers.swap(0, used);
             }
-            in_time(probe_servers(servers, with_alarms))
+            in_time(probe_servers(servers, with_alarms, self.targets.router.clone()))
         });
         join(OptionFuture::from(local), OptionFuture::from(remote)).boxed()
     }
@@ -335,6 +343,9 @@ impl StoreProber {
                 Some(_) => tracing::warn!(reason = fault.as_deref(), "this node's client uses the other servers instead of its own"),
                 None => tracing::info!("this node's client uses its own server"),
             }
+        }
+        if is_healed {
+            router.follow_local_probe();
         }
         remote.unwrap_or(local)
     }
@@ -386,8 +397,8 @@ async fn probe_local(client: Client) -> ProbeOutcome {
     ProbeOutcome { found, can_read }
 }
 
-/// Asks the first server, and the others as well if it fails or takes long.
-async fn probe_servers(servers: Vec<Arc<ServerProbe>>, with_alarms: bool) -> ProbeOutcome {
+/// Asks the first server, and the others as well if it fails or takes long. The router's calls follow the fastest answer.
+async fn probe_servers(servers: Vec<Arc<ServerProbe>>, with_alarms: bool, router: Arc<Router>) -> ProbeOutcome {
     let Some((first, others)) = servers.split_first() else {
         return ProbeOutcome::failed("no server is known".into());
     };
@@ -414,6 +425,13 @@ async fn probe_servers(servers: Vec<Arc<ServerProbe>>, with_alarms: bool) -> Pro
         }
     }
     let fastest = found.into_iter().min_by_key(|(_, (took, _))| *took);
+    if let Some((endpoint, _)) = &fastest
+        && *endpoint != first.endpoint
+        && let Ok(answering) = endpoint.parse()
+    {
+        let silent: Vec<_> = failures.iter().filter_map(|(endpoint, _)| endpoint.parse().ok()).collect();
+        router.follow_probe(&answering, &silent);
+    }
     ProbeOutcome { found: fastest.ok_or_else(|| explain(failures)), can_read }
 }
 

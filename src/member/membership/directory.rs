@@ -96,6 +96,7 @@ impl ClusterMembership {
             members: members.collect(),
             newest,
             knows_users: true,
+            rewrites_queue_keys: true,
             applied,
             unix_ms,
             is_disk_full,

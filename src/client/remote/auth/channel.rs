@@ -67,7 +67,7 @@ impl AuthChannel {
 
     /// Replaces this handle's own credentials with those of a caller.
     pub(in crate::client::remote) fn forward(&mut self, caller: Forwarded) {
-        self.credentials = Credentials::new("", &Default::default());
+        self.credentials = Credentials::default();
         self.forwarded = Some(caller);
     }
 }
@@ -95,7 +95,7 @@ impl AuthConnector {
             tls_hint: "use an https:// URL",
             filter: None,
         };
-        let credentials = Credentials::new(&options.username, &options.password);
+        let credentials = Credentials::new(options);
         let cluster = options.cluster.and_then(|cluster| HeaderValue::try_from(format!("{cluster:016x}")).ok());
         Ok(AuthConnector { connector, credentials, cluster })
     }

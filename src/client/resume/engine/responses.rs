@@ -71,6 +71,7 @@ impl Engine {
         }
         watch.cursor.record_creation(header.revision);
         watch.cursor.seen.cluster = header.cluster_id;
+        watch.cursor.seen.epoch = watch.cursor.seen.epoch.or(stream.baseline.epoch_of(&header));
         watch.cursor.seen.origin = Origin::Stream(stream.number);
         watch.rejections = 0;
         watch.state = State::Open(Box::new(OpenWatch {
@@ -121,6 +122,8 @@ impl Engine {
         let revision = revision_of(&response.header);
         let Some(watch) = self.watches.get_mut(&id) else { return Reaction::Continue };
         let State::Open(open) = &mut watch.state else { return Reaction::Continue };
+        // The member may have lagged when it created the watch.
+        watch.cursor.seen.epoch = watch.cursor.seen.epoch.or_else(|| self.stream.baseline.epoch_of(response.header.as_ref()?));
 
         // A response without events is a progress notification for this watch, unless it is part of a fragmented revision.
         if response.events.is_empty() && open.fragments.is_empty() && !response.fragment {
@@ -143,8 +146,9 @@ impl Engine {
         match joined {
             Err(err) => self.end(id, Err(err)),
             Ok((replayed, _)) if !watch.cursor.seen.record_replayed(&replayed) => {
+                let epoch = watch.cursor.seen.epoch;
                 self.end(id, Ok(WatchMessage::Compacted { revision }));
-                return Reaction::Restored(revision);
+                return Reaction::Restored(epoch, revision);
             }
             Ok((_, events)) if events.is_empty() => {}
             Ok((_, events)) => {

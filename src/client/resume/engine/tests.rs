@@ -191,7 +191,7 @@ fn new_event_at_a_revision_that_had_none_is_a_restore() {
     stream.check(Ok(None));
     assert_eq!(stream.requests(), "a@11");
     stream.confirm(25);
-    assert!(matches!(stream.put("a", 15), Reaction::Restored(15)));
+    assert!(matches!(stream.put("a", 15), Reaction::Restored(_, 15)));
     assert_eq!(stream.read(a), "compacted:15");
 }
 

@@ -1,0 +1,195 @@
+//! The signal that the store was replaced: restored from a backup, recovered, or exchanged for another cluster.
+//!
+//! An *epoch* is the time between two replacements, as one client has noticed them. Whichever part of the client finds proof of a
+//! replacement ends the epoch, and all parts obey:
+//!
+//! | part | proof that it can find | at the end of its epoch |
+//! |---|---|---|
+//! | a node | it has joined another cluster | |
+//! | a call that needs a quorum | another cluster ID; a lower revision than in a response that preceded the call | |
+//! | a watch | the store lacks the [history](super::resume) that it has delivered | ends with `Compacted` |
+//! | a session | the store has undone one of its [locks or releases](super::session) | is lost |
+//! | a login | its token has a lower log index than the previous one | is repeated |
+//! | a mirror | that of its calls and watches | lists its keys again |
+//!
+//! # Invariants
+//! - A response without a quorum proves nothing, because its member may lag or belong to an abandoned cluster.
+//! - Proof refers to an epoch, and ends only that one. So a part that notices a replacement late does not end the handles of the new store.
+
+use std::sync::{Arc, Mutex};
+
+use tokio_util::sync::CancellationToken;
+
+use crate::proto::etcdserverpb::ResponseHeader;
+use crate::util::sync::lock;
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Epoch(u64);
+
+/// The epochs of one client. Clones share them.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Epochs(Arc<Mutex<State>>);
+
+#[derive(Debug, Default)]
+struct State {
+    baseline: Baseline,
+    ended: CancellationToken,
+    /// The cluster of the node that owns the client. Responses of other clusters are then ignored.
+    own_cluster: Option<u64>,
+    is_in_doubt: bool,
+}
+
+/// The facts that quorums have confirmed within an epoch; 0 stands for unknown. Every later call must find them again.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Baseline {
+    epoch: Epoch,
+    cluster: u64,
+    revision: i64,
+}
+
+impl Baseline {
+    /// The epoch of a later response without a quorum. `None` if it may come from a replacement that has not been noticed yet.
+    pub fn epoch_of(&self, header: &ResponseHeader) -> Option<Epoch> {
+        (!self.is_other_cluster(header) && !self.is_ahead_of(header)).then_some(self.epoch)
+    }
+
+    fn is_other_cluster(&self, header: &ResponseHeader) -> bool {
+        self.cluster != 0 && ![0, self.cluster].contains(&header.cluster_id)
+    }
+
+    fn is_ahead_of(&self, header: &ResponseHeader) -> bool {
+        (1..self.revision).contains(&header.revision)
+    }
+}
+
+impl State {
+    fn end_epoch(&mut self, proof: &str) {
+        tracing::warn!(proof, "the store was restored or replaced: sessions are lost, watches end, and mirrors are fetched again");
+        self.baseline = Baseline { epoch: Epoch(self.baseline.epoch.0 + 1), cluster: self.own_cluster.unwrap_or(0), revision: 0 };
+        std::mem::take(&mut self.ended).cancel();
+    }
+}
+
+impl Epochs {
+    pub(super) fn current(&self) -> Epoch {
+        self.baseline().epoch
+    }
+
+    pub(super) fn baseline(&self) -> Baseline {
+        lock(&self.0).baseline
+    }
+
+    /// The current epoch, and a new token that is cancelled at its end.
+    pub(super) fn subscribe(&self) -> (Epoch, CancellationToken) {
+        let state = lock(&self.0);
+        (state.baseline.epoch, state.ended.child_token())
+    }
+
+    /// Ends an epoch, unless it has ended already.
+    pub(super) fn end(&self, epoch: Epoch, proof: &str) {
+        let mut state = lock(&self.0);
+        if state.baseline.epoch == epoch {
+            state.end_epoch(proof);
+        }
+    }
+
+    /// Sets the cluster of the node that owns the client.
+    pub(super) fn join(&self, cluster: u64) {
+        let mut state = lock(&self.0);
+        if state.own_cluster.replace(cluster).is_some_and(|former| former != cluster) {
+            state.end_epoch("the node has joined another cluster");
+        }
+    }
+
+    /// Checks the response of a quorum against the baseline from before its request. Returns whether this has ended the epoch.
+    pub(super) fn confirm(&self, before: Baseline, header: &ResponseHeader) -> bool {
+        let mut state = lock(&self.0);
+        if state.baseline.epoch != before.epoch || state.own_cluster.is_some_and(|own| own != header.cluster_id) {
+            return false;
+        }
+
+        if before.is_other_cluster(header) {
+            state.end_epoch("its cluster ID has changed");
+        } else if before.is_ahead_of(header) {
+            state.end_epoch("its revision has fallen");
+        }
+        if state.baseline.cluster == 0 {
+            state.baseline.cluster = header.cluster_id;
+        }
+        state.baseline.revision = state.baseline.revision.max(header.revision);
+        state.is_in_doubt = false;
+        state.baseline.epoch != before.epoch
+    }
+
+    /// As [`confirm`](Self::confirm), for a renewal. A leader has confirmed its cluster, but its revision is that of any member.
+    pub(super) fn confirm_renewal(&self, before: Baseline, header: &ResponseHeader) {
+        self.confirm(before, &ResponseHeader { revision: 0, ..*header });
+        lock(&self.0).is_in_doubt = before.is_ahead_of(header);
+    }
+
+    /// Whether the last response was a renewal with a lower revision. A linearizable read tells a lagging member from a restore.
+    pub(super) fn is_in_doubt(&self) -> bool {
+        lock(&self.0).is_in_doubt
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn header(cluster_id: u64, revision: i64) -> ResponseHeader {
+        ResponseHeader { cluster_id, revision, ..ResponseHeader::default() }
+    }
+
+    /// The epochs of a client that has seen revision 10 of cluster 7.
+    fn epochs() -> (Epochs, CancellationToken) {
+        let epochs = Epochs::default();
+        assert!(!epochs.confirm(epochs.baseline(), &header(7, 10)));
+        let (_, ended) = epochs.subscribe();
+        (epochs, ended)
+    }
+
+    #[test]
+    fn lower_revision_or_another_cluster_ends_one_epoch() {
+        for replaced in [header(7, 9), header(8, 20)] {
+            let (epochs, ended) = epochs();
+            let before = epochs.baseline();
+            assert_eq!(before.epoch_of(&replaced), None);
+            assert!(epochs.confirm(before, &replaced));
+            assert!(ended.is_cancelled());
+
+            // Late proof, and a late response of the old store.
+            let (_, next_ended) = epochs.subscribe();
+            epochs.end(before.epoch, "late");
+            epochs.confirm(before, &replaced);
+            epochs.confirm(before, &header(7, 30));
+            epochs.confirm(epochs.baseline(), &replaced);
+            assert!(!next_ended.is_cancelled());
+        }
+    }
+
+    #[test]
+    fn overtaken_response_and_lagging_renewal_prove_nothing() {
+        let (epochs, ended) = epochs();
+        let before = epochs.baseline();
+        for response in [header(7, 12), header(7, 11), header(0, 0)] {
+            epochs.confirm(before, &response);
+        }
+        epochs.confirm_renewal(epochs.baseline(), &header(7, 5));
+        assert!(epochs.is_in_doubt());
+        epochs.confirm(epochs.baseline(), &header(7, 12));
+        assert!(!epochs.is_in_doubt());
+        assert!(!ended.is_cancelled());
+    }
+
+    #[test]
+    fn node_follows_only_its_own_cluster() {
+        let (epochs, ended) = epochs();
+        epochs.join(7);
+        epochs.join(7);
+        epochs.confirm(epochs.baseline(), &header(6, 1));
+        assert!(!ended.is_cancelled());
+        epochs.join(8);
+        assert!(ended.is_cancelled());
+    }
+}

@@ -1,0 +1,65 @@
+//! Keeps a mirror readable when the member whose store it reads stops, and the node goes on.
+//!
+//! There may be no other server to fetch the keys from, as during a recovery. So the mirror copies them from the stopped member, which
+//! closes its files only afterwards. The copy is not updated: the follower replaces it as soon as it has another source.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use super::{LocalCopy, Shared, Source, scan};
+use crate::client::list::key_after;
+use crate::client::local::{LocalBackend, StoreReader};
+use crate::error::{Error, Result};
+use crate::proto::etcdserverpb::RangeRequest;
+use crate::state::mvcc::replica::{Replica, ReplicaLoader};
+use crate::util::sync::{lock, read};
+
+/// Keys per read. They are few because each value may be large.
+const PAGE_KEYS: i64 = 32;
+
+/// How long the member waits for the host's open views. After that, their reads may fail.
+const VIEWS_TIMEOUT: Duration = Duration::from_secs(2);
+const VIEWS_POLL_INTERVAL: Duration = Duration::from_millis(1);
+
+impl StoreReader for Shared {
+    fn release(&self, member: &LocalBackend) {
+        let is_member = |source: &Source| matches!(source, Source::Member(own) if own.is_same_member(member));
+        if self.client.backend.timers().check().is_err() {
+            return;
+        }
+
+        if is_member(&read(&self.source)) {
+            match self.copy_from(member) {
+                Ok(replica) => drop(self.install_if(Source::Copy(LocalCopy::new(replica, 0)), false, is_member)),
+                Err(Error::MirrorTooLarge { .. }) => drop(self.install_if(Source::TooLarge, true, is_member)),
+                Err(err) => tracing::warn!(error = %err, "failed to copy the mirror from the stopped server: it has to be fetched first"),
+            }
+        }
+
+        let views = std::mem::take(&mut *lock(&self.views));
+        let began = Instant::now();
+        while Arc::strong_count(&views) > 1 && began.elapsed() < VIEWS_TIMEOUT {
+            std::thread::sleep(VIEWS_POLL_INTERVAL);
+        }
+    }
+}
+
+impl Shared {
+    fn copy_from(&self, member: &LocalBackend) -> Result<Replica> {
+        let pin = self.readable_store(member)?.pin(0)?;
+        let mut loader = ReplicaLoader::new(self.bytes_max)?;
+        for prefix in &self.prefixes {
+            let mut request = RangeRequest::prefix(prefix).with_limit(PAGE_KEYS);
+            loop {
+                let page = scan(&pin, &request)?.key_values()?;
+                let Some(last) = page.last() else { break };
+                request.key = key_after(&last.key);
+                loader.add(page)?;
+            }
+        }
+
+        loader.sort();
+        while loader.step()? {}
+        loader.finish(pin.at())
+    }
+}

@@ -1,0 +1,134 @@
+//! The queues as the Lock and Election services use them. Their callers renew their own leases, which are called
+//! [foreign](crate::client::session) here.
+//!
+//! # Abandoned keys
+//! The key of a cancelled or failed call must go, even if there is no leader just then. But its caller may meanwhile have called again at
+//! another member, and hold the lock with the same key. So a call that finds its key writes it again, and a deletion names the version:
+//!
+//! ```text
+//! member A   Lock with lease 7 puts n/7 at revision 20, and waits. A loses its leader, and the call is cancelled.
+//! member B   Lock with lease 7 finds n/7, writes it again at revision 25, and gets the lock.
+//! member A   deletes n/7 if its mod revision is still 20: nothing happens.
+//! ```
+//!
+//! No deletion names a version that was granted. A holder that calls the same member again therefore writes nothing, as in etcd.
+
+use std::collections::BTreeSet;
+use std::sync::{Arc, Mutex};
+
+use bytes::Bytes;
+
+use super::{QueueKey, SessionQueue, head_of, queue_key_of};
+use crate::client::backend::{ClientBackend, Target};
+use crate::client::key_locks::{KeyGuard, KeyLocks};
+use crate::client::{Client, RETRY_BACKOFF, Session};
+use crate::error::{Error, Result};
+use crate::proto::KeyValue;
+use crate::proto::etcdserverpb::{Compare, DeleteRangeRequest, TxnRequest};
+use crate::util::sync::lock;
+
+/// Maximum grants that are remembered. The holder of an older one writes its key if it calls again.
+const GRANTED_MAX: usize = 4096;
+
+/// A key that was observed to be first in its queue.
+pub(crate) struct FirstKey {
+    pub own: QueueKey,
+    /// The store revisions at which the queue was entered, and at which the key was observed to be first.
+    pub entered_at: i64,
+    pub first_at: i64,
+}
+
+/// The state that the Lock and Campaign calls of one member or proxy share.
+#[derive(Clone, Default)]
+pub(crate) struct QueueCalls {
+    /// The keys in use. If a call is cancelled and retried with the same lease, the retry waits until the first has tried to leave.
+    keys: Arc<KeyLocks>,
+    /// The mod revisions of the keys that were granted last.
+    granted: Arc<Mutex<BTreeSet<i64>>>,
+}
+
+/// Calls for the Lock and Election services of a member, which act for clients that renew their leases themselves.
+impl Client {
+    /// Enters a queue with a foreign lease, and waits until its key is first. The key then remains until it is deleted or the lease
+    /// expires. Sets the key's value unless `value` is `None`. Dropping the future leaves the queue in the background.
+    ///
+    /// # Errors
+    /// `SessionLost` if the key was deleted during the wait; `PermissionDenied` if the caller may no longer read the queue or write its
+    /// key; otherwise as [`txn`](Self::txn).
+    pub(crate) async fn lead_queue(&self, calls: &QueueCalls, name: &[u8], lease: i64, value: Option<Bytes>) -> Result<FirstKey> {
+        // Without a quorum this read fails. A write might instead stay in the log, and create the key long after the call.
+        let existing = self.get(queue_key_of(name, lease)).await?.map(|kv| kv.mod_revision);
+        let granted = existing.filter(|modified| lock(&calls.granted).contains(modified)).unwrap_or(0);
+
+        let session = Session::of_foreign_lease(self.clone(), lease, calls.keys.clone());
+        let mut entry = SessionQueue { granted, ..SessionQueue::new(&session, name) }.lead(value).await?;
+
+        // Waiting needs only the permission to read. Its last read has brought this member's users and roles up to date.
+        if entry.first_at > entry.entered_at
+            && let ClientBackend::InProcess(member) = &self.backend
+        {
+            member.upgrade()?.check_delete(&entry.own.key)?;
+        }
+
+        let mut granted = lock(&calls.granted);
+        granted.insert(entry.modified);
+        if granted.len() > GRANTED_MAX {
+            granted.pop_first();
+        }
+        entry.guard = None;
+        Ok(FirstKey { own: entry.own.clone(), entered_at: entry.entered_at, first_at: entry.first_at })
+    }
+
+    /// A foreign lease's key in a queue, identified by its create revision.
+    pub(crate) fn queue_key(&self, lease: i64, key: Bytes, revision: i64) -> QueueKey {
+        QueueKey { session: Session::of_foreign_lease(self.clone(), lease, Arc::default()), key, revision }
+    }
+
+    /// The first key of a queue, and the revision of the store.
+    ///
+    /// # Errors
+    /// As [`range`](Self::range).
+    pub(crate) async fn first_in_queue(&self, name: &[u8]) -> Result<(Option<KeyValue>, i64)> {
+        head_of(self, name).await
+    }
+
+    /// Runs a call that may wait indefinitely, and cancels it when the in-process member starts to shut down, because shutdown waits for
+    /// in-flight calls.
+    ///
+    /// # Errors
+    /// `Stopped` if the member shuts down; otherwise the call's error.
+    pub(crate) async fn while_serving<T>(&self, call: impl Future<Output = Result<T>>) -> Result<T> {
+        let ClientBackend::InProcess(member) = &self.backend else { return call.await };
+        tokio::select! {
+            biased;
+            outcome = call => outcome,
+            () = member.stopping() => Err(Error::Stopped),
+        }
+    }
+}
+
+/// Deletes the key of a call that has ended, unless another call has written it since the revision `modified`. Retries until the store
+/// answers.
+pub(super) async fn delete_abandoned(client: &Client, own: &QueueKey, modified: i64, guard: KeyGuard) -> Result<()> {
+    let is_unchanged = Compare::mod_revision_is(own.key.clone(), modified);
+    let txn = TxnRequest::new().when(own.held_condition()).when(is_unchanged).then(DeleteRangeRequest::key(&own.key));
+    let mut outcome = client.txn(txn.clone()).await;
+    drop(guard);
+
+    let mut backoff = RETRY_BACKOFF;
+    while outcome.as_ref().is_err_and(Error::is_transient) {
+        client.sleep(backoff.next_jittered()).await?;
+        match is_late_deletion_safe(client) {
+            Some(true) => outcome = client.txn(txn.clone()).await,
+            Some(false) => break,
+            None => {}
+        }
+    }
+    outcome.map(drop)
+}
+
+/// A member of a release before 0.1.7 grants an existing key without writing it. The callers of a client node have no other endpoint.
+fn is_late_deletion_safe(client: &Client) -> Option<bool> {
+    let Target::InProcess(local) = client.backend.nearest() else { return Some(true) };
+    local.inspect(|api| api.member.do_peers_rewrite_queue_keys(), |_| None)
+}

@@ -1,0 +1,232 @@
+//! Compares a session's keys in [queues](crate::client::queue) with the store, after each renewal.
+//!
+//! A renewal shows only that the lease exists. Its keys can still differ from the session's locks:
+//!
+//! | the store has | cause | action |
+//! |---|---|---|
+//! | a new key of a released lock | a request whose outcome was unknown has arrived late | delete the key |
+//! | the old key of a released lock | a restore | end the [epoch](crate::client::epoch) |
+//! | no trace of a held lock | a restore | end the epoch |
+//! | the deletion of a held lock | another client | none: the session's other keys are intact |
+//!
+//! A session that has released a key lists the keys of its lease. Of the held keys it reads only the new ones and the newest other: a
+//! restore that has lost an older one has lost that one too.
+//!
+//! # Invariants
+//! - A key is deleted only if this session may have created it, and only under its [guard](crate::client::key_locks).
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex};
+
+use bytes::Bytes;
+use tokio::sync::Notify;
+use tokio_util::sync::CancellationToken;
+
+use super::REQUEST_RETRY;
+use crate::client::epoch::Epoch;
+use crate::client::key_locks::KeyLocks;
+use crate::client::{Client, revision_of};
+use crate::error::{ErrorKind, Result};
+use crate::proto::etcdserverpb::{Compare, DeleteRangeRequest, RangeRequest, TxnRequest};
+use crate::util::sync::lock;
+
+/// Maximum released keys that are remembered. Beyond it, the older half is forgotten.
+const RELEASED_MAX: usize = 16_384;
+
+/// Maximum keys with unsettled requests. Beyond it the session is lost, which settles them all.
+const UNSETTLED_MAX: usize = 65_536;
+
+/// Without unsettled requests, the listing skips one renewal for each this many keys of the lease.
+const LISTED_KEYS_PER_RENEWAL: usize = 1000;
+
+const UNDONE: &str = "it has undone a session's lock or its release";
+
+pub(in crate::client) struct Audit {
+    client: Client,
+    lease: i64,
+    epoch: Epoch,
+    lost: CancellationToken,
+    pub key_locks: Arc<KeyLocks>,
+    keys: Mutex<QueueKeys>,
+    pub(super) renewed: Notify,
+}
+
+#[derive(Default)]
+struct QueueKeys {
+    held: BTreeMap<Bytes, HeldKey>,
+    /// The revision at which an audit has last seen any held key.
+    verified_at: i64,
+    /// The create revisions of the keys whose deletion is confirmed.
+    released: BTreeMap<Bytes, i64>,
+    /// The keys that may exist without an owner, now or at any later time.
+    unsettled: BTreeSet<Bytes>,
+}
+
+#[derive(Clone, Copy)]
+struct HeldKey {
+    created: i64,
+    /// The revision at which an audit has last seen the key.
+    seen_at: Option<i64>,
+}
+
+impl Audit {
+    /// Also returns the token that is cancelled when the session is lost, at the latest with the current epoch.
+    pub(super) fn new(client: Client, lease: i64, key_locks: Arc<KeyLocks>) -> (Arc<Audit>, CancellationToken) {
+        let (epoch, lost) = client.backend.epochs().subscribe();
+        (Arc::new(Audit { client, lease, epoch, lost: lost.clone(), key_locks, keys: Mutex::default(), renewed: Notify::new() }), lost)
+    }
+
+    pub fn note_entry(&self, key: &Bytes, created: i64) {
+        let mut keys = lock(&self.keys);
+        keys.held.insert(key.clone(), HeldKey { created, seen_at: None });
+        if keys.released.remove(key) >= Some(created) {
+            self.note_restore();
+        }
+    }
+
+    /// Call this before the deletion is sent.
+    pub fn note_leaving(&self, key: &Bytes) {
+        lock(&self.keys).held.remove(key);
+    }
+
+    pub fn note_release(&self, key: &Bytes, created: i64) {
+        let released = &mut lock(&self.keys).released;
+        released.insert(key.clone(), created);
+        if released.len() > RELEASED_MAX {
+            let mut revisions: Vec<i64> = released.values().copied().collect();
+            let (_, median, _) = revisions.select_nth_unstable(RELEASED_MAX / 2);
+            released.retain(|_, created| created > median);
+        }
+    }
+
+    /// Notes that the outcome of a key's creation is unknown, or that its deletion has failed.
+    pub fn note_unsettled(&self, key: &Bytes) {
+        let unsettled = &mut lock(&self.keys).unsettled;
+        if unsettled.insert(key.clone()) && unsettled.len() > UNSETTLED_MAX {
+            self.give_up("too many of its lock requests have had no response");
+        }
+    }
+
+    fn note_restore(&self) {
+        self.client.backend.epochs().end(self.epoch, UNDONE);
+    }
+
+    fn give_up(&self, reason: &str) {
+        tracing::warn!(lease = %format_args!("{:x}", self.lease), "session lost: {reason}");
+        self.lost.cancel();
+    }
+
+    /// Audits after each renewal. Never returns.
+    pub(super) async fn run(&self) {
+        let mut skipped_listings = 0;
+        loop {
+            self.renewed.notified().await;
+            while let Err(err) = self.check(&mut skipped_listings).await {
+                tracing::debug!(error = %err, "failed to check the keys of a session");
+                if !err.is_transient() || self.client.sleep(REQUEST_RETRY).await.is_err() {
+                    break;
+                }
+            }
+        }
+    }
+
+    async fn check(&self, skipped_listings: &mut usize) -> Result<()> {
+        let verified_at = lock(&self.keys).verified_at;
+        let (held, has_released, has_unsettled) = {
+            let keys = lock(&self.keys);
+            let newest_seen = keys.held.iter().filter(|(_, held)| held.seen_at.is_some()).max_by_key(|(_, held)| held.created);
+            let due = keys.held.iter().filter(|(_, held)| held.seen_at.is_none()).chain(newest_seen);
+            (due.map(|(key, held)| (key.clone(), *held)).collect::<Vec<_>>(), !keys.released.is_empty(), !keys.unsettled.is_empty())
+        };
+        for (key, held) in held {
+            self.check_held(&key, held, verified_at).await?;
+        }
+        {
+            let keys = &mut *lock(&self.keys);
+            keys.verified_at = keys.held.values().filter_map(|held| held.seen_at).fold(verified_at, i64::max);
+        }
+
+        let is_in_doubt = self.client.backend.epochs().is_in_doubt();
+        if has_unsettled || is_in_doubt || (has_released && *skipped_listings == 0) {
+            let attached = self.client.lease_time_to_live(self.lease).await?.map(|lease| lease.keys).unwrap_or_default();
+            for key in &attached {
+                self.check_attached(key).await?;
+            }
+            *skipped_listings = attached.len() / LISTED_KEYS_PER_RENEWAL;
+
+            // The backend compares the response's revision, so any key that the user may read will do.
+            if is_in_doubt {
+                self.read(attached.first().map_or(b"health", |key| &key[..]), 0).await?;
+            }
+        } else {
+            *skipped_listings = skipped_listings.saturating_sub(1);
+        }
+        Ok(())
+    }
+
+    /// `verified_at` must precede this audit, whose other reads may already be those of a restored store.
+    async fn check_held(&self, key: &Bytes, held: HeldKey, verified_at: i64) -> Result<()> {
+        let is_same = |now: &HeldKey| now.created == held.created;
+        let (created, revision) = self.read(key, 0).await?;
+        {
+            let keys = &mut *lock(&self.keys);
+            let Some(now) = keys.held.get_mut(key).filter(|now| is_same(now)) else { return Ok(()) };
+            if created == Some(held.created) {
+                now.seen_at = Some(revision);
+                return Ok(());
+            }
+        }
+
+        // The key is gone. Unlike a restore, a deletion leaves it in the history.
+        match self.read_past(key, held.seen_at.unwrap_or(held.created)).await? {
+            Some(created) if created != Some(held.created) => self.note_restore(),
+            // A restore that raises the revision compacts everything, whereas a routine compaction leaves the last seconds.
+            None if self.read_past(key, verified_at.max(held.created)).await?.is_none() => {
+                self.give_up("the key of one of its locks is gone with all recent history, as after a restore");
+            }
+            _ => lock(&self.keys).held.retain(|_, now| !is_same(now)),
+        }
+        Ok(())
+    }
+
+    /// Checks a key of the lease, unless it is in use or was never in a queue of this session.
+    async fn check_attached(&self, key: &Bytes) -> Result<()> {
+        let record = || {
+            let keys = lock(&self.keys);
+            (keys.released.get(key).copied(), keys.unsettled.contains(key))
+        };
+        if record() == (None, false) {
+            return Ok(());
+        }
+        let Some(guard) = self.key_locks.lock_for_release(key) else { return Ok(()) };
+
+        let (released, is_unsettled) = record();
+        let (Some(created), _) = self.read(key, 0).await? else { return Ok(()) };
+        if released >= Some(created) {
+            self.note_restore();
+        } else if is_unsettled {
+            tracing::info!(?key, "deleting the key of a lock that was released; a late request has created it again");
+            // The guard is kept until the outcome is known, or the session could adopt the key and lose it to a late deletion.
+            let delete = TxnRequest::new().when(Compare::create_revision_is(key.clone(), created)).then(DeleteRangeRequest::key(key));
+            while self.client.txn(delete.clone()).await.is_err_and(|err| err.is_transient()) {
+                self.client.sleep(REQUEST_RETRY).await?;
+            }
+        }
+        drop(guard);
+        Ok(())
+    }
+
+    /// The create revision of a key in the past; `None` if that revision was compacted.
+    async fn read_past(&self, key: &[u8], revision: i64) -> Result<Option<Option<i64>>> {
+        match self.read(key, revision).await {
+            Err(err) if err.kind() == ErrorKind::Compacted => Ok(None),
+            outcome => Ok(Some(outcome?.0)),
+        }
+    }
+
+    /// The create revision of a key at a revision (0: the newest), and the store's revision.
+    async fn read(&self, key: &[u8], revision: i64) -> Result<(Option<i64>, i64)> {
+        let response = self.client.range(RangeRequest::key(key).with_revision(revision)).await?;
+        Ok((response.key_values()?.first().map(|kv| kv.create_revision), revision_of(&response.header)))
+    }
+}
