@@ -41,6 +41,7 @@ jobs:
           - soak
           - sustained
           - chaos
+          - continuity
           - drill
           - conversion oldest-etcd
           - newest-openraft
