@@ -13,6 +13,8 @@ use super::journal::Report;
 use super::site::{SPARE, Site};
 use crate::supervised::fleet::{command, until_health, until_role, until_writable, wait_until_redundant};
 use crate::supervised::loopback::TIMEOUT;
+use crate::supervised::recovery::until_read_only;
+use crate::supervised::self_restore::until_saved;
 
 /// The delay of a late request. By then its client has given up, and has succeeded at another server.
 const LATE_DELAY: Duration = Duration::from_secs(12);
@@ -50,7 +52,7 @@ pub enum Event {
     Recover,
     /// `node recover` after the loss of all servers' disks.
     RecoverFromBackup,
-    /// `restore --rejoin` from a file, while the other nodes keep running.
+    /// A rollback by `restore --rejoin`, while a server and the client keep running.
     Restore,
     /// The nodes in `JOIN` lose their disks while the fourth is cut off.
     SelfRestore,
@@ -266,15 +268,15 @@ impl Site {
 
     async fn restore(&mut self, servers: &[usize], client: usize) {
         let &[first, second, third] = servers else { unreachable!("there are three servers") };
-        let mut save = self.fleet.node_command(first);
-        save.args(["backup", "save"]).arg(self.path("backups"));
-        let backup = self.fleet.beside(first, move || run(&mut save));
+        let revision = self.fleet.health(first).await["mirror"]["revision"].as_i64().unwrap();
+        until_saved(&self.fleet, revision).await;
         self.outdate_backup().await;
 
         self.fleet.kill(&[first, second]);
         self.note_replacement();
+        until_read_only(&self.fleet, &[third]).await;
         let mut restore = self.fleet.node_command(first);
-        restore.args(["restore", backup.trim(), "--node", "--rejoin"]);
+        restore.args(["restore", "--to-revision", &revision.to_string(), "--node", "--rejoin"]).arg(self.path("backups"));
         self.fleet.beside(first, move || run(&mut restore));
         self.fleet.start(&[first]);
         until_role(&self.fleet, &[first], "server").await;
