@@ -1,8 +1,10 @@
 //! Elections: the first session in a [queue](super::queue) is the leader, and the value of its key is the value that it proclaims.
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 
 use bytes::Bytes;
+use tokio::sync::Mutex;
 
 use super::backend::ClientBackend;
 use super::events::{EventKind, WatchEvent, WatchMessage};
@@ -59,38 +61,45 @@ impl Election {
     /// # }
     /// ```
     pub async fn campaign(&self, value: impl Into<Bytes>) -> Result<Leadership> {
-        SessionQueue::new(&self.session, &self.name).lead(Some(value.into())).await.map(Leadership)
+        SessionQueue::new(&self.session, &self.name)
+            .lead(Some(value.into()))
+            .await
+            .map(|entry| Leadership { entry, proclaiming: Arc::default() })
     }
 }
 
 /// Leadership of an election. Dropping it resigns in the background, on a best-effort basis; [`resign`](Self::resign) does so immediately.
 #[derive(Debug)]
-pub struct Leadership(QueueEntry);
+pub struct Leadership {
+    entry: QueueEntry,
+    /// Concurrent proclamations take turns, because each would make the others retry.
+    proclaiming: Arc<Mutex<()>>,
+}
 
 impl Leadership {
     /// The leader's key.
     pub fn key(&self) -> &Bytes {
-        &self.0.own.key
+        &self.entry.own.key
     }
 
     /// The fencing token, as [`Lock::revision`](super::Lock::revision): every later leader has a higher revision.
     pub fn revision(&self) -> i64 {
-        self.0.own.revision
+        self.entry.own.revision
     }
 
     /// The store revision at which this candidate was observed to be the leader.
     pub(super) fn elected_at(&self) -> i64 {
-        self.0.first_at
+        self.entry.first_at
     }
 
     /// A transaction condition that holds only while this is the leader.
     pub fn held_condition(&self) -> Compare {
-        self.0.own.held_condition()
+        self.entry.own.held_condition()
     }
 
     /// The leader's session. Leadership is lost when the session is [lost](Session::lost).
     pub fn session(&self) -> &Session {
-        &self.0.own.session
+        &self.entry.own.session
     }
 
     /// Announces a new value without a new election.
@@ -98,7 +107,14 @@ impl Leadership {
     /// # Errors
     /// `SessionLost` if this is no longer the leader; else as [`Client::txn`].
     pub async fn proclaim(&self, value: impl Into<Bytes>) -> Result<()> {
-        self.0.own.put(value.into()).await.map(drop)
+        let own = self.entry.own.clone();
+        let proclaiming = self.proclaiming.clone();
+        let value = value.into();
+        let proclaim = async move {
+            let _turn = proclaiming.lock().await;
+            own.put(value).await.map(drop)
+        };
+        self.session().in_task(proclaim).await
     }
 
     /// Gives up the leadership.
@@ -106,7 +122,7 @@ impl Leadership {
     /// # Errors
     /// As [`Lock::unlock`](super::Lock::unlock).
     pub async fn resign(self) -> Result<()> {
-        self.0.leave().await
+        self.entry.leave().await
     }
 }
 

@@ -127,6 +127,14 @@ impl Epochs {
         lock(&self.0).is_in_doubt = before.is_ahead_of(header);
     }
 
+    /// Raises the baseline to a response with events, which are committed. `before` preceded its stream.
+    pub(super) fn note_events(&self, before: Baseline, header: &ResponseHeader) {
+        let baseline = &mut lock(&self.0).baseline;
+        if baseline.epoch == before.epoch && !baseline.is_other_cluster(header) {
+            baseline.revision = baseline.revision.max(header.revision);
+        }
+    }
+
     /// Whether the last response was a renewal with a lower revision. A linearizable read tells a lagging member from a restore.
     pub(super) fn is_in_doubt(&self) -> bool {
         lock(&self.0).is_in_doubt

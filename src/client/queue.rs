@@ -345,10 +345,11 @@ impl Drop for QueueEntry {
         guard.releasing();
         let own = self.own.clone();
         let modified = self.modified;
+        let prefix = self.prefix.clone();
         let leave = async move {
             let client = own.session.client().as_host();
             let outcome = match own.session.is_foreign() {
-                true => services::delete_abandoned(&client, &own, modified, guard).await,
+                true => services::delete_abandoned(&client, &own, &prefix, modified, guard).await,
                 false => own.delete_with(&client).await.map(|_| drop(guard)),
             };
             if let Err(err) = outcome {

@@ -467,7 +467,10 @@ impl RemoteBackend {
             let _ = self.timers.timeout(Some(STREAM_END_TIMEOUT), rest.message()).await;
             Ok(Response::new(response))
         };
-        self.call(methods::LEASE_KEEP_ALIVE.kind, id, send).await
+        let before = self.epochs().baseline();
+        let response = self.call(methods::LEASE_KEEP_ALIVE.kind, id, send).await?;
+        self.epochs().confirm_renewal(before, &response.header.unwrap_or_default());
+        Ok(response)
     }
 
     /// Renews a lease that expires soon: see [`renew`].

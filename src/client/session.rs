@@ -131,6 +131,10 @@ impl Client {
     pub async fn session_of(&self, lease: i64) -> Result<Session> {
         let sent = now_on(self.backend.runtime());
         let ttl = self.lease_keep_alive(lease).await?;
+        // If the store was restored, the client should notice before the session joins an epoch.
+        if self.backend.epochs().is_in_doubt() {
+            let _ = self.get("health").await;
+        }
         self.start_session(lease, ttl, sent).await
     }
 

@@ -109,6 +109,39 @@ async fn restore_ends_old_sessions_and_spares_new_ones() {
     assert!(matches!(within(watcher.next()).await, Ok(Some(WatchMessage::Events(_)))));
 }
 
+#[tokio::test]
+async fn first_session_after_a_reset_outlives_the_old_watches() {
+    for is_adopted in [false, true] {
+        let server = TestServer::start().await.unwrap();
+        let client = remote(server.endpoints());
+        let mut watcher = client.prefix("").watch().unwrap();
+        watcher.started().await.unwrap();
+        put(server.client(), "a", "lost").await;
+        within(watcher.next()).await.unwrap();
+
+        server.reset().await.unwrap();
+        let lease = server.client().lease_grant(0, LONG_TTL).await.unwrap().id;
+        let session = if is_adopted { client.session_of(lease).await } else { client.session(LONG_TTL).await }.unwrap();
+        assert!(matches!(within(watcher.next()).await, Ok(Some(WatchMessage::Compacted { .. }))));
+        assert!(!session.is_lost());
+    }
+}
+
+#[tokio::test]
+async fn cancelled_lock_leaves_even_if_its_key_was_written() {
+    let server = TestServer::start().await.unwrap();
+    let client = server.client();
+    let _held = client.session(LONG_TTL).await.unwrap().lock("lock").await.unwrap();
+    client.lease_grant(7, LONG_TTL).await.unwrap();
+    let mut locks = LockClient::new(channel(server.endpoint()).await);
+    let call = tokio::spawn(async move { locks.lock(LockRequest { name: "lock".into(), lease: 7 }).await });
+    until_queued(client, "lock", 2).await;
+
+    client.put_with(PutRequest::new("lock/7", "a note").with_lease(7)).await.unwrap();
+    call.abort();
+    until_queued(client, "lock", 1).await;
+}
+
 /// The cluster keeps its id, its revision rises, its history is gone, and there are no tokens.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs etcd: set QUORATE_REFERENCE_DIR"]

@@ -18,9 +18,10 @@ use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 
-use super::{QueueKey, SessionQueue, head_of, queue_key_of};
+use super::{QueueKey, SessionQueue, first_in, head_of, queue_key_of};
 use crate::client::backend::{ClientBackend, Target};
 use crate::client::key_locks::{KeyGuard, KeyLocks};
+use crate::client::swap::first_of;
 use crate::client::{Client, RETRY_BACKOFF, Session};
 use crate::error::{Error, Result};
 use crate::proto::KeyValue;
@@ -107,12 +108,20 @@ impl Client {
     }
 }
 
-/// Deletes the key of a call that has ended, unless another call has written it since the revision `modified`. Retries until the store
+/// Deletes the key of a call that has ended, unless another call may have got it since the revision `modified`. Retries until the store
 /// answers.
-pub(super) async fn delete_abandoned(client: &Client, own: &QueueKey, modified: i64, guard: KeyGuard) -> Result<()> {
-    let is_unchanged = Compare::mod_revision_is(own.key.clone(), modified);
-    let txn = TxnRequest::new().when(own.held_condition()).when(is_unchanged).then(DeleteRangeRequest::key(&own.key));
-    let mut outcome = client.txn(txn.clone()).await;
+pub(super) async fn delete_abandoned(client: &Client, own: &QueueKey, prefix: &Bytes, modified: i64, guard: KeyGuard) -> Result<()> {
+    let delete_if = |condition| TxnRequest::new().when(own.held_condition()).when(condition).then(DeleteRangeRequest::key(&own.key));
+    let txn = delete_if(Compare::mod_revision_is(own.key.clone(), modified));
+    let mut outcome = client.txn(txn.clone().otherwise(first_in(prefix))).await;
+
+    // The key was written meanwhile, but it cannot have been granted while an older one exists.
+    if let Ok(response) = &outcome
+        && !response.succeeded
+        && let Some(head) = first_of(response, 0)?.filter(|head| head.create_revision < own.revision)
+    {
+        return client.txn(delete_if(Compare::create_revision_is(head.key, head.create_revision))).await.map(drop);
+    }
     drop(guard);
 
     let mut backoff = RETRY_BACKOFF;

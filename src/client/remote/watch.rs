@@ -294,6 +294,9 @@ impl Driver {
                 response = responses.next() => match response {
                     Some(Ok(response)) => {
                         *token_retries = 0;
+                        if !response.events.is_empty() {
+                            self.remote.epochs().note_events(baseline, &response.header.unwrap_or_default());
+                        }
                         // The connection may have many responses buffered; let their callers read them.
                         tokio::task::consume_budget().await;
                         self.receive(response, connection, token)
