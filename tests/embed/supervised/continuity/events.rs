@@ -54,7 +54,7 @@ pub enum Event {
     RecoverFromBackup,
     /// A rollback by `restore --rejoin`, while a server and the client keep running.
     Restore,
-    /// The nodes in `JOIN` lose their disks while the fourth is cut off.
+    /// The nodes in `JOIN` lose their disks while the client is cut off.
     SelfRestore,
 
     RestoreEtcd,
@@ -131,13 +131,7 @@ impl Site {
             }
 
             Restart => self.fleet.restart(any).await,
-            Drain => {
-                command(&self.fleet, &["drain", &self.fleet.address(server).to_string()]).await;
-                until_role(&self.fleet, &[server], "client").await;
-                self.settle().await;
-                // Only a restart makes the node eligible again.
-                self.fleet.restart(server).await;
-            }
+            Drain => self.drain(server).await,
             Reinstall => self.reinstall(&[server]),
             RollBack => {
                 let image = self.fleet.take_image(server);
@@ -171,7 +165,7 @@ impl Site {
                 command(&self.fleet, &["recover", "--yes"]).await;
             }
             Restore => self.restore(&servers, client).await,
-            SelfRestore => self.restore_automatically().await,
+            SelfRestore => self.restore_automatically(&servers).await,
 
             RestoreEtcd => self.restore_etcd(&[]).await,
             RestoreEtcdWithBump => self.restore_etcd(&["--bump-revision=1000000", "--mark-compacted"]).await,
@@ -199,6 +193,14 @@ impl Site {
     fn isolate(&mut self, node: usize) {
         self.excuse(&[node]);
         self.fleet.cut(&[node], &self.fleet.all());
+    }
+
+    async fn drain(&mut self, server: usize) {
+        command(&self.fleet, &["drain", &self.fleet.address(server).to_string()]).await;
+        until_role(&self.fleet, &[server], "client").await;
+        self.settle().await;
+        // Only a restart makes the node eligible again.
+        self.fleet.restart(server).await;
     }
 
     fn reinstall(&mut self, nodes: &[usize]) {
@@ -288,9 +290,16 @@ impl Site {
     }
 
     /// Only the nodes in `JOIN` restore themselves, and only while no node of the old cluster answers.
-    async fn restore_automatically(&mut self) {
+    async fn restore_automatically(&mut self, servers: &[usize]) {
         let listed = [0, 1, 2];
-        self.isolate(3);
+        let unlisted = 3;
+        // A surviving server may have writes that the backups lack, and would then wait for an operator's choice.
+        if servers.contains(&unlisted) {
+            self.drain(unlisted).await;
+            self.settle().await;
+        }
+
+        self.isolate(unlisted);
         self.reinstall(&listed);
         self.note_replacement();
         until_writable(&self.fleet, &listed).await;
