@@ -403,6 +403,10 @@ async fn run(
         "snapshot-catchup-entries" = config.snapshot_catchup_entries,
         "threads" = config.threads(),
         "quota-backend-bytes" = config.quota().map_or(config.quota_backend_bytes, |bytes| bytes as i64),
+        "memory-limit" = config.memory_limit.unwrap_or(0),
+        "value-cache-bytes" = config.value_cache(),
+        "max-request-bytes" = config.max_request_bytes,
+        "max-connections" = config.max_connections(),
         "auto-compaction-retention" = config.auto_compaction_retention,
         "starting"
     );

@@ -30,7 +30,7 @@ const VARIABLES: &[(&str, &str)] = &[
     ("KV_MIRROR_MAX_BYTES", "The limit of that copy. Default: 1073741824."),
     ("KV_QUOTA_BYTES", "Bytes of live data until writes are refused. Default: 2147483648."),
     ("KV_THREADS", "Threads that serve clients, at most 256. Default: 1."),
-    ("KV_MEMORY_LIMIT", "Bytes of memory that this node's server and ports may take, at least 134217728. Default: none."),
+    ("KV_MEMORY_LIMIT", "Memory that this node's server and ports may take, such as 512Mi or 1.5G; at least 128Mi. Default: none."),
     ("KV_MAX_CONNECTIONS", "Connections on all ports of this node, at least 64. Default: derived from the limit of open files."),
     ("KV_HEALTH_PORT", "Serves /status, /health, /livez, /readyz, /metrics and /v1/health. Default: none."),
     ("KV_BACKUP_STORE", "A directory for backups, which the nodes may share, or a URL such as s3://bucket/prefix. Default: none."),

@@ -19,6 +19,8 @@ pub(super) enum ValueKind {
     Bool,
     /// An integer.
     Number,
+    /// A number of bytes, with an optional unit.
+    Size,
     /// A duration in Go's notation. A configuration file may also give it as an integer number of nanoseconds.
     Duration,
     /// A string.
@@ -143,6 +145,7 @@ impl ValueKind {
             ValueKind::Bool => ("BOOL", true),
             ValueKind::Any => ("VALUE", true),
             ValueKind::Number => ("NUMBER", false),
+            ValueKind::Size => ("SIZE", false),
             ValueKind::Duration => ("DURATION", false),
             ValueKind::List => ("LIST", false),
             ValueKind::Text | ValueKind::Amount => ("VALUE", false),
@@ -157,6 +160,7 @@ impl ValueKind {
         match self {
             ValueKind::Bool => boolean(value).map(drop),
             ValueKind::Number => int::<i128>(value).map(drop),
+            ValueKind::Size => size::<i128>(value).map(drop),
             // etcd accepts negative durations.
             ValueKind::Duration => parse_duration(value.strip_prefix('-').unwrap_or(value)).map(drop),
             ValueKind::Text | ValueKind::Amount | ValueKind::List | ValueKind::Any => Ok(()),
@@ -172,10 +176,16 @@ impl ValueKind {
         match self {
             ValueKind::Bool => boolean(a).ok() == boolean(b).ok(),
             ValueKind::Number => int::<i128>(a).ok() == int::<i128>(b).ok(),
+            ValueKind::Size => size::<i128>(a).ok() == size::<i128>(b).ok(),
             ValueKind::Duration => parse_duration(a).ok() == parse_duration(b).ok(),
             ValueKind::Text | ValueKind::Amount | ValueKind::List | ValueKind::Any => a.trim() == b.trim(),
         }
     }
+}
+
+/// A number of bytes: an [`int`] as in etcd, or a number with a unit.
+pub(super) fn size<T: TryFrom<i128>>(value: &str) -> Parsed<T> {
+    int(value).or_else(|_| crate::config::value::size(value))
 }
 
 /// A non-negative integer.

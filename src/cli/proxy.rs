@@ -3,8 +3,8 @@
 use clap::{ArgMatches, Command};
 
 use super::args::apply;
-use super::flag::ValueKind::{Bool, Duration as Time, List, Number, Text};
-use super::flag::{self, Flag, FlagEffect, Parsed, boolean, int, list, one_of, operand, path, set, text, uint, undescribed};
+use super::flag::ValueKind::{Bool, Duration as Time, List, Number, Size, Text};
+use super::flag::{self, Flag, FlagEffect, Parsed, boolean, int, list, one_of, operand, path, set, size, text, uint, undescribed};
 use super::server_flags::{MAX_VERSIONS, MIN_VERSIONS};
 use super::{LogConfig, LogLevel, Note};
 use crate::config::value::mirror_prefixes;
@@ -90,13 +90,13 @@ static FLAGS: &[Flag<ProxySettings>] = &[
     set!(LISTEN, "listen-cipher-suites", List, "", "Comma-separated TLS 1.2 cipher suites to allow. Empty: all supported.", config.server.cipher_suites = list),
     set!(LISTEN, "cors", List, "", "Comma-separated origins whose web pages may send requests, such as https://example.org. Empty: none.", config.server.cors = origins),
     set!(LISTEN, "host-whitelist", List, "", "Comma-separated host names by which HTTP clients may address the proxy without TLS. Empty: all.", config.server.host_whitelist = list),
-    set!(LISTEN, "max-send-bytes", Number, "1572864", "Maximum size of a request.", config.server.max_request_bytes = uint),
+    set!(LISTEN, "max-send-bytes", Size, "1572864", "Maximum size of a request.", config.server.max_request_bytes = size),
     set!(LISTEN, "max-concurrent-streams", Number, "4294967295", "Maximum number of concurrent streams of a connection; never more than 16384.", config.server.max_concurrent_streams = uint),
     set!(LISTEN, "grpc-keepalive-interval", Time, "2h", "Time after which an idle client connection is pinged. 0: never.", config.server.grpc_keepalive_interval = parse_duration),
     set!(LISTEN, "grpc-keepalive-timeout", Time, "20s", "Time to wait for a ping response before the connection is closed. 0: no limit.", config.server.grpc_keepalive_timeout = parse_duration),
     set!(KEYS, "namespace", Text, "", "Prefix for the keys of all reads, writes and watches.", config.namespace = text),
     set!(KEYS, "mirror", List, "", "Comma-separated prefixes to keep a local copy of, or all.", config.mirror = prefixes),
-    set!(KEYS, "mirror-max-bytes", Number, "1073741824", "Maximum size of that copy.", config.mirror_max_bytes = uint),
+    set!(KEYS, "mirror-max-bytes", Size, "1073741824", "Maximum size of that copy.", config.mirror_max_bytes = size),
     set!(KEYS, "data-dir", Text, "default.proxy", "Directory for the copy, and for a generated certificate.", config.server.data_dir = path),
     set!(KEYS, "experimental-serializable-ordering", Bool, "false", "Keep forwarded serializable reads from going back in time, by making them linearizable.", config.serializable_ordering = boolean),
     set!(KEYS, "experimental-leasing-prefix", Text, "", "No effect: linearizable reads are always forwarded.", leasing_prefix = text),
@@ -108,7 +108,7 @@ static UNUSED_FLAGS: &[Flag<ProxySettings>] = undescribed! {
         "dial-keepalive-time" "dial-keepalive-timeout" "grpc-keepalive-min-time";
     FlagEffect::Accepted("they tune or debug Go's runtime and libraries"), Bool, "false":
         "permit-without-stream" "enable-pprof" "experimental-enable-grpc-logging";
-    FlagEffect::Accepted("the size of responses is not limited"), Number, "2147483647": "max-recv-bytes";
+    FlagEffect::Accepted("the size of responses is not limited"), Size, "2147483647": "max-recv-bytes";
 };
 
 pub(super) fn command() -> Command {

@@ -12,8 +12,8 @@ use std::time::Duration;
 
 use super::feature_gates;
 use super::flag::FlagEffect::{self, Accepted, Ignored, Unsupported};
-use super::flag::ValueKind::{self, Amount, Any, Bool, Duration as Time, List, Number, Text};
-use super::flag::{Flag, Parsed, boolean, int, list, one_of, path, set, sorted, text, uint, undescribed, urls};
+use super::flag::ValueKind::{self, Amount, Any, Bool, Duration as Time, List, Number, Size, Text};
+use super::flag::{Flag, Parsed, boolean, int, list, one_of, path, set, size, sorted, text, uint, undescribed, urls};
 use super::log_config::{LogFormat, LogLevel, LogOutput, ROTATION_JSON};
 use super::settings::ServerSettings;
 use crate::config::{
@@ -76,9 +76,9 @@ pub(super) static FLAGS: &[Flag<ServerSettings>] = &[
     set!(MEMBER, "election-timeout", Number, "1000", "Time without a heartbeat after which a follower starts an election, in milliseconds. At least 5 heartbeat intervals.", config.election_timeout_ms = uint),
     set!(MEMBER, "snapshot-count", Number, "10000", "No effect: the log is truncated as soon as the state is stored.", config.snapshot_count = or_default(10_000)),
     set!(MEMBER, "snapshot-catchup-entries", Number, "5000", "Log entries to retain for slow followers. A follower that lags further behind receives a snapshot.", config.snapshot_catchup_entries = uint),
-    set!(MEMBER, "quota-backend-bytes", Number, "0", "Maximum size of the stored data in bytes; beyond it writes fail and the NOSPACE alarm is raised. 0: 2 GiB. Negative: no quota.", config.quota_backend_bytes = int),
+    set!(MEMBER, "quota-backend-bytes", Size, "0", "Maximum size of the stored data in bytes; beyond it writes fail and the NOSPACE alarm is raised. 0: 2 GiB. Negative: no quota.", config.quota_backend_bytes = size),
     set!(MEMBER, "max-txn-ops", Number, "128", "Maximum number of operations in a transaction.", config.max_txn_ops = uint),
-    set!(MEMBER, "max-request-bytes", Number, "1572864", "Maximum size of a client request in bytes; never more than 32505856.", config.max_request_bytes = uint),
+    set!(MEMBER, "max-request-bytes", Size, "1572864", "Maximum size of a client request in bytes; never more than 32505856.", config.max_request_bytes = size),
     set!(MEMBER, "max-concurrent-streams", Number, "4294967295", "Maximum number of concurrent gRPC streams of a client connection; never more than 16384.", config.max_concurrent_streams = or_default(u32::MAX)),
     set!(MEMBER, "grpc-keepalive-min-time", Time, "5s", "No effect: clients are not disconnected for frequent pings.", config.grpc_keepalive_min_time = parse_duration),
     set!(MEMBER, "grpc-keepalive-interval", Time, "2h", "Time after which an idle client connection is pinged. 0: never.", config.grpc_keepalive_interval = parse_duration),
@@ -87,8 +87,8 @@ pub(super) static FLAGS: &[Flag<ServerSettings>] = &[
     set!(MEMBER, "enable-grpc-gateway", Bool, "true", "Serve the JSON gateway, /v3/..., on the client URLs.", config.enable_grpc_gateway = boolean),
     Flag { name: "feature-gates", kind: List, default: "", help: "Comma-separated feature gates of etcd, as Gate=true. InitialCorruptCheck and CompactHashCheck are on by default.", group: MEMBER, effect: FlagEffect::Set(feature_gates::set) },
     set!(MEMBER, "threads", Number, "0", "Number of threads that serve clients, at most 256. 0: the number of CPUs that the cgroup and CPU set allow, minus one. Not an etcd flag.", config.threads = uint),
-    set!(MEMBER, "value-cache-bytes", Number, "0", "Maximum size of the in-memory cache of stored values, in bytes. 0: half of the quota, at most a quarter of the memory that the machine and cgroup allow. Not an etcd flag.", config.value_cache_bytes = unless_zero),
-    set!(MEMBER, "memory-limit", Number, "0", "Memory that the member may take, in bytes; at least 134217728. Caches and buffers are derived from it, and beyond them clients are slowed or refused. 0: each buffer has a fixed limit. Not an etcd flag.", config.memory_limit = unless_zero),
+    set!(MEMBER, "value-cache-bytes", Size, "0", "Maximum size of the in-memory cache of stored values, in bytes. 0: half of the quota, at most a quarter of the memory that the machine and cgroup allow. Not an etcd flag.", config.value_cache_bytes = size_unless_zero),
+    set!(MEMBER, "memory-limit", Size, "0", "Memory that the member may take, such as 512Mi or 1.5G; at least 128Mi. Caches and buffers are derived from it, and beyond them clients are slowed or refused. 0: each buffer has a fixed limit. Not an etcd flag.", config.memory_limit = size_unless_zero),
     set!(MEMBER, "max-connections", Number, "0", "Maximum number of connections on all ports together; at least 64. 0: derived from the limit of open files, at most 60000. Not an etcd flag.", config.max_connections = unless_zero),
 
     set!(CLUSTER, "advertise-client-urls", List, "", "Comma-separated client URLs of this member to advertise. Empty: the listen-client-urls.", config.advertise_client_urls = urls),
@@ -311,6 +311,10 @@ fn progress_interval(value: &str) -> Parsed<Duration> {
 
 fn batch_limit(value: &str) -> Parsed<usize> {
     Ok(usize::try_from(int::<i64>(value)?).ok().filter(|limit| *limit > 0).unwrap_or(1_000))
+}
+
+fn size_unless_zero(value: &str) -> Parsed<Option<usize>> {
+    Ok(Some(size(value)?).filter(|bytes| *bytes > 0))
 }
 
 fn unless_zero(value: &str) -> Parsed<Option<usize>> {

@@ -236,11 +236,13 @@ fn flag_text(kind: ValueKind, value: Value) -> std::result::Result<Option<String
         (_, Value::String(text)) if text.is_empty() => return Ok(None),
         (ValueKind::Bool, Value::Bool(value)) => value.to_string(),
         (ValueKind::Bool, _) => return Err("true or false"),
-        (ValueKind::Number | ValueKind::Amount, Value::Number(number)) if is_integer(&number) => number.to_string(),
-        (ValueKind::Number, Value::Number(number)) => match number.as_f64() {
+        (ValueKind::Number | ValueKind::Size | ValueKind::Amount, Value::Number(number)) if is_integer(&number) => number.to_string(),
+        (ValueKind::Number | ValueKind::Size, Value::Number(number)) => match number.as_f64() {
             Some(float) if float.fract() == 0.0 && float.abs() <= EXACT_FLOAT_MAX => format!("{float:.0}"),
             _ => return Err("an integer without quotes"),
         },
+        (ValueKind::Size, Value::String(text)) => text,
+        (ValueKind::Size, _) => return Err("a number of bytes, or a size such as 512Mi"),
         (ValueKind::Number, _) => return Err("an integer without quotes"),
         (ValueKind::Duration, Value::Number(nanos)) if is_integer(&nanos) => format!("{nanos}ns"),
         (ValueKind::Duration | ValueKind::Text | ValueKind::Amount | ValueKind::List, Value::String(text)) => text,

@@ -213,3 +213,15 @@ fn bootstrap_settings() {
     joining.validate().unwrap();
     assert!(joining.validate_bootstrap().unwrap_err().to_string().contains("initial-cluster-state existing"));
 }
+
+#[test]
+fn sizes_take_units() {
+    let size = super::value::size::<u64>;
+    for (text, bytes) in [("7", 7), ("7B", 7), ("512Mi", 512 << 20), ("1.5GiB", 3 << 29), ("512m", 512_000_000), ("1.5 GB", 1_500_000_000)]
+    {
+        assert_eq!(size(text), Ok(bytes), "{text}");
+    }
+    for text in ["", "M", "1.5", "1i", "1X", "1MM", "-1M", ".+5M", "1,5G", "1.2.3G", "99999999Ti", "1é"] {
+        assert!(size(text).is_err(), "{text}");
+    }
+}

@@ -30,6 +30,24 @@ pub(crate) fn switch(text: &str) -> Result<bool, String> {
     }
 }
 
+/// A number of bytes, with an optional unit in any case. As in Kubernetes, `M` is a power of 1000, and `Mi` one of 1024.
+pub(crate) fn size<T: TryFrom<i128>>(text: &str) -> Result<T, String> {
+    let bytes = || {
+        let text = text.trim().to_ascii_lowercase();
+        let (number, unit) = text.split_at(text.find(char::is_alphabetic).unwrap_or(text.len()));
+        let unit = unit.strip_suffix('b').unwrap_or(unit);
+        let (prefix, base) = unit.strip_suffix('i').filter(|prefix| !prefix.is_empty()).map_or((unit, 1000_i128), |prefix| (prefix, 1024));
+        let power = ["", "k", "m", "g", "t"].iter().position(|known| *known == prefix)?;
+
+        let number = number.trim_end();
+        let has_fraction = |(_, fraction): &(&str, &str)| power > 0 && fraction.bytes().all(|byte| byte.is_ascii_digit());
+        let (whole, fraction) = number.split_once('.').filter(has_fraction).unwrap_or((number, ""));
+        let digits: i128 = format!("{whole}{fraction}").parse().ok()?;
+        T::try_from(digits.checked_mul(base.pow(power as u32))? / 10_i128.checked_pow(fraction.len() as u32)?).ok()
+    };
+    bytes().ok_or_else(|| "it must be a number of bytes, or a size such as 512Mi, 512M or 1.5G".into())
+}
+
 /// The prefixes to mirror. `all` and `true` stand for all keys, which is the empty prefix, and `false` for none.
 pub(crate) fn mirror_prefixes(text: &str) -> Vec<String> {
     let text = unquoted(text);

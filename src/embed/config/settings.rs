@@ -11,7 +11,7 @@ use super::compat::Former;
 use super::host::{self, host_and_port, port, split_scheme};
 use super::{Backend, EmbedConfig, REPLACE_AFTER_MIN, Servers, TlsMode, unknown};
 use crate::client::Secret;
-use crate::config::value::{entries, mirror_prefixes, switch, unquoted};
+use crate::config::value::{entries, mirror_prefixes, size, switch, unquoted};
 use crate::config::{BackupConfig, Url, parse_duration, parse_endpoint, without_user};
 use crate::embed::bootstrap::token::Token;
 use crate::embed::bootstrap::wire::is_name;
@@ -143,15 +143,15 @@ const SETTINGS: &[Setting] = &[
     setting("ETCD_NAMESPACE", |config, text| put(&mut config.namespace, Ok(text.into()))).with_former(Former::Kept),
     setting("KV_MIRROR", |config, text| put(&mut config.mirror, Ok(mirror_prefixes(text)))),
     setting("KV_MIRROR_MAX_BYTES", |config, text| {
-        put(&mut config.mirror_max_bytes, text.parse().map_err(|_| "it must be a number of bytes".into()))
+        put(&mut config.mirror_max_bytes, size(text))
     }),
     setting("KV_THREADS", |config, text| {
         put(&mut config.server.threads, text.parse().map_err(|_| "it must be a number of threads; 0 derives it from the CPU count".into()))
     }),
     setting("KV_QUOTA_BYTES", |config, text| {
-        put(&mut config.server.quota_backend_bytes, text.parse().map_err(|_| "it must be a number of bytes; -1 for no quota".into()))
+        put(&mut config.server.quota_backend_bytes, size(text).map_err(|why| format!("{why}; -1 for no quota")))
     }),
-    setting("KV_MEMORY_LIMIT", |config, text| put(&mut config.server.memory_limit, unless_zero(text, "bytes"))),
+    setting("KV_MEMORY_LIMIT", |config, text| put(&mut config.server.memory_limit, size(text).map(|bytes: usize| (bytes > 0).then_some(bytes)))),
     setting("KV_MAX_CONNECTIONS", |config, text| put(&mut config.server.max_connections, unless_zero(text, "connections"))),
     setting("KV_HEALTH_PORT", |config, text| put(&mut config.health_port, port(text).map(Some))),
     setting("KV_BACKUP_STORE", |config, text| put(&mut backup(config).dir, Ok(text.into()))).with_former(Former::Path),
