@@ -288,15 +288,15 @@ async fn lock_that_is_cancelled_without_a_leader_leaves_unless_it_was_acquired_e
     cluster.move_leader(Some(0)).await.unwrap();
     let client = remote(&cluster.endpoints()[..1]);
     let lease = client.lease_grant(0, LONG_TTL).await.unwrap().id;
-    let lock_at = async |member: usize, name: &'static str| {
-        let mut locks = LockClient::new(channel(&cluster.endpoints()[member]).await);
-        tokio::spawn(async move { locks.lock(LockRequest { name: name.into(), lease }).await })
+    let lock_at = |member: usize, name: &'static str| {
+        let endpoint = cluster.endpoints()[member].clone();
+        tokio::spawn(async move { LockClient::new(channel(&endpoint).await).lock(LockRequest { name: name.into(), lease }).await })
     };
 
     let holder = client.session(LONG_TTL).await.unwrap();
     let mut waiting = Vec::new();
     for name in ["abandoned", "acquired"] {
-        waiting.push((holder.lock(name).await.unwrap(), lock_at(2, name).await));
+        waiting.push((holder.lock(name).await.unwrap(), lock_at(2, name)));
         until_queued(&client, name, 2).await;
     }
     let address = cluster.endpoints()[2].to_string().replace("http://", "");
@@ -308,7 +308,7 @@ async fn lock_that_is_cancelled_without_a_leader_leaves_unless_it_was_acquired_e
         call.abort();
         held.unlock().await.unwrap();
     }
-    within(lock_at(0, "acquired").await).await.unwrap().unwrap();
+    within(lock_at(0, "acquired")).await.unwrap().unwrap();
     let acquired = client.leader_of("acquired").await.unwrap().unwrap();
     // This write began after the first deletions, and fails like them.
     let mut isolated = quorate::proto::etcdserverpb::kv_client::KvClient::new(channel(&cluster.endpoints()[2]).await);

@@ -194,6 +194,10 @@ async fn waiter_is_told_at_once_that_its_lease_is_gone() {
         assert_eq!(outcome(waiter).await, Err(expected.into()));
     }
 
+    // The library waits only behind a key with a lease.
+    site.release().await;
+    let _held = site.host.session(LEASE_TTL).await.unwrap().lock("q").await.unwrap();
+
     // The library's session would not notice before its next renewal.
     let session = site.host.session(LEASE_TTL).await.unwrap();
     let lease = session.lease();
