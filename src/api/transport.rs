@@ -26,21 +26,22 @@
 //! - *Accountable*: whenever a limit closes a connection, that is counted and logged with its [`CloseReason`].
 //!
 //! # Memory bounds
-//! Per connection: its [window](windows) of unread data, [`SMALL_FRAMES_BYTES_MAX`](http2) for its frames,
-//! [`HELD_BYTES_MAX`](super::limits) of responses (plus the response that
+//! Per connection: [`CONNECTION_WINDOW`](http2) of unread data, [`SMALL_FRAMES_BYTES_MAX`](http2) for its frames,
+//! [`PARTIAL_BYTES_MAX`](super::limits) of incomplete requests, [`HELD_BYTES_MAX`](super::limits) of responses (plus the response that
 //! exceeded it), 64 KiB of buffered writes, one frame, [`HEADER_BYTES_MAX`](super::limits) of large headers, and h2's state and small
 //! headers for each open stream (up to [`STREAMS_MAX`](http2)). h2 also keeps state for up to the same number of streams that were reset in
 //! the last few seconds. A WebSocket of the [gateway](super::gateway) adds one message and its read buffer.
 //!
-//! Across all connections that share one [`Limits`]: the [pool](crate::util::memory) for connections, streams, requests and responses, and
-//! [`SERVER_HEADER_BYTES_MAX`](super::limits) of large headers (plus [`HEADER_BYTES_FREE`](super::limits) per connection). Each
-//! connection may hold one further response and one message.
+//! Across all connections that share one [`Limits`]: the [parts](crate::util::memory) for connections, streams, requests and responses, and
+//! [`SERVER_HEADER_BYTES_MAX`](super::limits) of large headers (plus [`HEADER_BYTES_FREE`](super::limits) per connection). Without
+//! `memory-limit`, each connection may hold one further response and one message.
 //!
 //! The limit on responses is checked twice: before a request is handled and, if the handler had to wait, before a large response is
 //! encoded. Streams check it before each message. [`unread`](super::limits::unread) has the details.
 //!
 //! # Caveats
-//! - The response to a write counts only once the write is applied. Reads [wait](crate::util::memory) for their memory beforehand.
+//! - Without `memory-limit`, results that a handler has not encoded yet are not limited here: a request that waited for the log or for a thread returns its pairs as
+//!   slices of data that the store holds or has read. The member limits the results of long reads, and the events queued for a watch stream.
 //! - A payload of a few KiB is counted only if the socket is already full, so each stream may have one that is not counted.
 //! - Idle streams stay open, because an idle Watch is normal. Dead peers are detected by pings, or by TCP keepalive on HTTP/1.
 //! - A panic in a handler closes only the connection that the request came from.
@@ -87,7 +88,6 @@ mod socket;
 #[cfg(test)]
 mod tests;
 mod threads;
-mod windows;
 
 use socket::{ConnectionIo, SocketStream};
 #[cfg(feature = "testing")]

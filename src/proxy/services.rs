@@ -32,7 +32,6 @@ use crate::proto::health::{HealthCheckRequest, HealthCheckResponse};
 use crate::server::concurrency::{Endpoint, add_waiting_methods};
 use crate::state::mvcc::txn;
 use crate::telemetry::metrics::Metrics;
-use crate::util::memory::Ticket;
 
 const KV: &str = "etcdserverpb.KV";
 const LEASE: &str = "etcdserverpb.Lease";
@@ -40,9 +39,6 @@ const CLUSTER: &str = "etcdserverpb.Cluster";
 const MAINTENANCE: &str = "etcdserverpb.Maintenance";
 const LOCK: &str = "v3lockpb.Lock";
 const ELECTION: &str = "v3electionpb.Election";
-
-/// The memory that a forwarded list counts for until the store has answered.
-const LIST_BYTES: usize = 8 << 20;
 
 /// How long a read waits for the mirror to catch up with an earlier write through the same proxy. After that it is forwarded.
 const OWN_WRITE_TIMEOUT: Duration = Duration::from_millis(100);
@@ -72,10 +68,7 @@ pub(super) fn router(proxy: &Arc<Proxy>, config: &Config, metrics: &Arc<Metrics>
                 Error::Stopped
             })
         })
-        .unary(KV, "Range", proxy, |proxy, call, request| async move {
-            let _ticket = proxy.admit_range(&call, &request).await?;
-            proxy.range(proxy.caller(&call), request).await
-        })
+        .unary(KV, "Range", proxy, |proxy, call, request| async move { proxy.range(proxy.caller(&call), request).await })
         .unary(KV, "Put", proxy, |proxy, call, request| async move {
             proxy.caller(&call).put_with(request).await.inspect(|response| proxy.note_write(&response.header))
         })
@@ -199,14 +192,6 @@ impl Proxy {
             }
         }
         client.txn(request).await.inspect(|response| self.note_write(&response.header))
-    }
-
-    /// Waits for the memory of a list. One from the mirror does not wait, because the others may be waiting for a lost store.
-    async fn admit_range(&self, call: &CallInfo, request: &RangeRequest) -> Result<Ticket> {
-        let is_list = !request.range_end.is_empty() && request.limit != 1 && !request.count_only;
-        let is_local = || request.serializable && self.mirror.as_ref().is_some_and(|mirror| self.caller(call).is_mirrored(mirror, request));
-        let mut ticket = Ticket::new(Some(call.account()));
-        if !is_list || is_local() || ticket.cover(LIST_BYTES) { Ok(ticket) } else { ticket.wait_as_call().await }
     }
 
     /// Serves a Range: from the mirror if it is serializable and the mirror is recent enough, and otherwise from the store.

@@ -1,48 +1,26 @@
-//! The pool of memory for clients, and the policy that says who gets it, who waits, and who is refused. It does no I/O.
+//! Counts the memory that clients make a member hold, in [parts](Part) that each have a limit.
 //!
-//! Without `memory-limit` the pool is only very large, so that just the ceiling of each [part](Part) applies. The state comes out of the
-//! pool first, and clients have two uses for the rest:
-//!
-//! - *Standing* memory lasts as long as its client likes, so waiting for it is pointless, and it is [refused](ClientMemory::try_charge).
-//!   All its parts count in one sum. Watches are refused first, and short calls last, which is their reserve.
-//! - *Buffers* are freed by progress, so large work [waits](Ticket) for them in a [fair queue](queue), before it begins. They get half of
-//!   the memory that is left, because they are copied on their way, and an allocator keeps the peak of each thread.
+//! Without `memory-limit`, each part has a fixed limit. With it, the parts share the memory that the caches and queues leave, in three
+//! steps. Each step gets the rest of the previous one, so a growing store or a crowd of idle clients shrinks the buffers:
 //!
 //! ```text
-//! pool 164 MiB, state 14, standing 10: buffers get 70
-//! lists of 20 MiB    a b c d run, since each found less than 70 in use; e and f wait
-//! a get of 20 kB     runs at once: it is small
-//! a put of 1 MB      runs at once: uploads always have a quarter of the 70
-//! a is sent          e runs
+//! shared memory        228 MiB
+//! - State               36          never refused: every member has to apply the log
+//! = left for clients   192          Connections may take 4/8 of it, Streams 2/8, and Watches 1/8
+//! - those three         96
+//! - a third             32          buffers are copied on their way, and an allocator keeps the peak of each thread
+//! = left for buffers    64          Requests may take 3/8 of it, Responses 2/8, Events 2/8, and Reads 1/8
 //! ```
 //!
 //! # Invariants
-//! - Work is admitted whenever its kind is below its limit, whatever its size. So the limit is exceeded by one piece of work at most, and
-//!   work that is larger than the pool runs too.
-//! - A ticket holds nothing while it waits, so waiters cannot block each other. The transport evicts holders that make no progress.
-//! - Uploads, reads and events may each use all free buffers, and always a quarter. So writes that wait for a quorum starve no read.
-//! - Clients keep a quarter of the pool, however large the state is. The member then exceeds its limit, and health warns.
+//! - A part never uses the limit of another. So requests that wait for a quorum cannot stop the watches, and idle watches no request.
+//! - Clients keep a quarter of the shared memory, however large the state is. The member then exceeds its limit, and health warns.
 //!
 //! # Caveats
-//! - A limit that shrinks takes nothing back.
+//! - A limit that shrinks takes nothing back: it only refuses further charges.
 
-use std::sync::atomic::Ordering::{Relaxed, SeqCst};
-use std::sync::atomic::{AtomicU64, AtomicUsize};
-use std::sync::{Arc, Mutex};
-
-use tokio::sync::{Notify, oneshot};
-
-use crate::error::Result;
-use crate::util::pressure::{Pressure, Refusal};
-use crate::util::sync::lock;
-
-mod queue;
-#[cfg(test)]
-mod tests;
-mod ticket;
-
-use queue::FairQueue;
-pub(crate) use ticket::{SMALL_BYTES, Ticket};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 /// The estimated memory of a connection with its buffers, and of a stream with a small request and response.
 pub(crate) const CONNECTION_BYTES: usize = 32 << 10;
@@ -51,218 +29,175 @@ pub(crate) const STREAM_BYTES: usize = 4 << 10;
 /// The memory of a watch besides its keys.
 const WATCH_BYTES: usize = 768;
 
-/// A use of memory.
+/// A use of memory. Each comment gives the behaviour beyond the limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Part {
-    /// The index of keys, and the leases. Never refused.
+    /// The index of keys, and the leases. Health warns.
     State,
-    /// The room that connections have promised to fast uploads. It shrinks the buffers, but causes no refusal.
-    Windows,
-    /// Watches, and the calls that may wait for days.
-    Idle,
-    /// The keys and requests of those.
-    Keys,
+    /// A further connection is closed, and a gateway call is refused.
     Connections,
-    /// Small requests until they are answered, and calls that wait for their turn.
-    Requests,
+    /// A further stream is refused, and may be retried.
     Streams,
-    /// Large requests until they are answered. Further ones wait.
-    Uploads,
-    /// Large reads and catch-up steps until they are sent. Further ones wait while these and the responses reach the limit.
-    Reads,
-    /// Encoded responses that clients have not read. Beyond the limit, each connection gets its responses one at a time.
+    /// A further watch is canceled.
+    Watches,
+    /// Requests from their first byte until they are answered. A further one fails with `too many requests`.
+    Requests,
+    /// Responses that clients have not read. Further ones wait.
     Responses,
-    /// Published events, once for all their watches. Beyond the limit, watches read the history instead.
+    /// Published events in the queues of watches. These watches fall behind, and read the history instead.
     Events,
-    /// A connection's references to buffers that count in another part. They count only in its [`Account`].
-    Shared,
+    /// The results of large reads until they are sent. A further one fails with `too many requests`.
+    Reads,
 }
 
-const STANDING: [Part; 5] = [Part::Idle, Part::Keys, Part::Connections, Part::Requests, Part::Streams];
-const QUEUED: [Part; 2] = [Part::Uploads, Part::Reads];
+const PARTS: usize = Part::Reads as usize + 1;
 
-/// The limit of each kind of buffer, however large the pool is.
-const BUFFER_BYTES_MAX: usize = 512 << 20;
+impl Part {
+    /// The limit without `memory-limit`. The number of connections has its own limit.
+    fn fixed_limit(self) -> usize {
+        match self {
+            Part::State | Part::Connections | Part::Reads => usize::MAX,
+            Part::Streams => 262_144 * STREAM_BYTES,
+            Part::Watches => 256 << 20,
+            Part::Requests | Part::Responses | Part::Events => 512 << 20,
+        }
+    }
+}
 
-/// The pool.
+#[derive(Clone, Copy, Debug)]
+enum Limits {
+    Fixed([usize; PARTS]),
+    /// `request_bytes` is the least limit of [`Part::Requests`].
+    Shared {
+        bytes: usize,
+        request_bytes: usize,
+    },
+}
+
+/// The counters of all parts.
 #[derive(Debug)]
 pub(crate) struct ClientMemory {
-    bytes: usize,
-    used: [AtomicUsize; Part::Shared as usize + 1],
-    lines: [Line; QUEUED.len()],
-    accounts: AtomicU64,
-    /// Notified when work begins to wait, or finds its buffers used up.
-    pub shortage: Notify,
-    pub pressure: Pressure,
-}
-
-/// The work that waits for one part.
-#[derive(Debug, Default)]
-struct Line {
-    queue: Mutex<FairQueue<(Account, oneshot::Sender<Charge>)>>,
-    /// The queue's length, so that a release usually needs no lock.
-    len: AtomicUsize,
+    limits: Limits,
+    used: [AtomicUsize; PARTS],
+    /// Whether a [read](Self::charge_read) counts for less than its size.
+    has_reduced_read: AtomicBool,
 }
 
 impl Default for ClientMemory {
     fn default() -> Self {
-        ClientMemory::new(usize::MAX)
+        use Part::{Connections, Events, Reads, Requests, Responses, State, Streams, Watches};
+        let limits = [State, Connections, Streams, Watches, Requests, Responses, Events, Reads].map(Part::fixed_limit);
+        ClientMemory { limits: Limits::Fixed(limits), used: Default::default(), has_reduced_read: AtomicBool::new(false) }
     }
 }
 
 impl ClientMemory {
-    pub fn new(bytes: usize) -> ClientMemory {
-        let (used, lines, accounts, shortage, pressure) = Default::default();
-        ClientMemory { bytes, used, lines, accounts, shortage, pressure }
+    /// Parts that share `bytes`. Requests may always take `request_bytes`, so that the largest one can be served.
+    pub fn shared(bytes: usize, request_bytes: usize) -> ClientMemory {
+        ClientMemory { limits: Limits::Shared { bytes, request_bytes }, used: Default::default(), has_reduced_read: AtomicBool::new(false) }
     }
 
-    /// The size of the pool.
-    pub fn bytes(&self) -> usize {
-        self.bytes
+    /// The fixed limits, except for one part.
+    #[cfg(test)]
+    pub fn with_limit(part: Part, bytes: usize) -> Arc<ClientMemory> {
+        let mut memory = ClientMemory::default();
+        if let Limits::Fixed(limits) = &mut memory.limits {
+            limits[part as usize] = bytes;
+        }
+        Arc::new(memory)
     }
 
-    pub fn used(&self, part: Part) -> usize {
-        self.used[part as usize].load(SeqCst)
-    }
-
-    /// Whether the state leaves the clients only their least share.
-    pub fn is_low(&self) -> bool {
-        self.for_clients() == self.bytes / 4
-    }
-
-    fn for_clients(&self) -> usize {
-        self.bytes.saturating_sub(self.used(Part::State)).max(self.bytes / 4)
-    }
-
-    fn standing(&self) -> usize {
-        STANDING.iter().map(|part| self.used(*part)).sum()
-    }
-
-    /// The further bytes that a standing part may take.
-    pub fn room(&self, part: Part) -> usize {
-        // The level of all standing memory at which the part is refused, and the ceiling of the part itself.
-        let (eighths, ceiling) = match part {
-            Part::Windows => (6, self.for_clients() / 4),
-            Part::Idle => (6, usize::MAX),
-            Part::Keys => (6, 256 << 20),
-            Part::Connections => (7, usize::MAX),
-            Part::Requests => (7, 512 << 20),
-            _ => (8, 262_144 * STREAM_BYTES),
-        };
-        (self.for_clients() / 8 * eighths).saturating_sub(self.standing()).min(ceiling.saturating_sub(self.used(part)))
-    }
-
-    /// The bytes in a kind of buffer. Reads turn into responses, so those are one kind.
-    fn buffered(&self, part: Part) -> usize {
-        if matches!(part, Part::Reads | Part::Responses) { self.used(Part::Reads) + self.used(Part::Responses) } else { self.used(part) }
-    }
-
-    /// The current limit of a kind of buffer.
-    pub fn limit(&self, part: Part) -> usize {
-        let for_clients = self.for_clients();
-        let buffers = for_clients.saturating_sub(self.standing() + self.used(Part::Windows)).max(for_clients / 8) / 2;
-        let all = self.buffered(Part::Uploads) + self.buffered(Part::Reads) + self.buffered(Part::Events);
-        (buffers + self.buffered(part)).saturating_sub(all).max(buffers / 4).clamp(1, BUFFER_BYTES_MAX)
-    }
-
-    /// Whether a buffer has reached its limit. Reads make no response wait, because small calls have those too.
-    pub fn is_full(&self, part: Part) -> bool {
-        (if part == Part::Responses { self.used(part) } else { self.buffered(part) }) >= self.limit(part)
-    }
-
-    fn line(&self, part: Part) -> &Line {
-        &self.lines[usize::from(part != Part::Uploads)]
-    }
-
-    /// The number of uploads or reads that wait for their turn.
-    pub fn waiting(&self, part: Part) -> usize {
-        self.line(part).len.load(SeqCst)
-    }
-
-    /// The lowest limit that holds up any work; `None` if there is no shortage.
-    pub fn scarcest_limit(&self) -> Option<usize> {
-        let queued = QUEUED.into_iter().filter(|part| self.waiting(*part) > 0);
-        queued.chain([Part::Responses, Part::Events].into_iter().filter(|part| self.is_full(*part))).map(|part| self.limit(part)).min()
-    }
-
-    /// Admits the waiters for which there is room.
-    fn dispatch(&self) {
-        for part in QUEUED {
-            let line = self.line(part);
-            while self.waiting(part) > 0 && !self.is_full(part) {
-                let mut queue = lock(&line.queue);
-                let next = if self.is_full(part) { None } else { queue.pop() };
-                let Some((bytes, (account, waiter))) = next else { break };
-                let charge = account.charge(part, bytes);
-                line.len.store(queue.len(), SeqCst);
-
-                // If the waiter has just gone, the charge is dropped here, which takes the lock.
-                drop(queue);
-                let _ = waiter.send(charge);
-            }
+    /// The memory that all parts share; `None` without `memory-limit`.
+    pub fn shared_bytes(&self) -> Option<usize> {
+        match self.limits {
+            Limits::Fixed(_) => None,
+            Limits::Shared { bytes, .. } => Some(bytes),
         }
     }
 
-    /// Counts `bytes` until they are [released](Self::release), whatever the limit.
-    pub fn add(&self, part: Part, bytes: usize) {
-        self.used[part as usize].fetch_add(bytes, SeqCst);
+    /// Whether `memory-limit` is set.
+    pub fn is_limited(&self) -> bool {
+        self.shared_bytes().is_some()
+    }
+
+    pub fn used(&self, part: Part) -> usize {
+        self.used[part as usize].load(Ordering::Relaxed)
+    }
+
+    pub fn limit(&self, part: Part) -> usize {
+        let (bytes, request_bytes) = match &self.limits {
+            Limits::Fixed(limits) => return limits[part as usize],
+            Limits::Shared { bytes, request_bytes } => (*bytes, *request_bytes),
+        };
+
+        let for_clients = bytes.saturating_sub(self.used(Part::State)).max(bytes / 4);
+        let for_buffers = || {
+            let idle = self.used(Part::Connections) + self.used(Part::Streams) + self.used(Part::Watches);
+            for_clients.saturating_sub(idle).max(for_clients / 8) / 3 * 2
+        };
+        match part {
+            Part::State => bytes - bytes / 4,
+            Part::Connections => for_clients / 2,
+            Part::Streams => for_clients / 4,
+            Part::Watches => for_clients / 8,
+            Part::Requests => (for_buffers() / 8 * 3).max(request_bytes),
+            Part::Responses | Part::Events => for_buffers() / 4,
+            Part::Reads => for_buffers() / 8,
+        }
+    }
+
+    /// Whether a part has reached its limit.
+    pub fn is_full(&self, part: Part) -> bool {
+        self.used(part) >= self.limit(part)
+    }
+
+    /// Counts `bytes` until they are [released](Self::release), whatever the limit. Returns the part's new total.
+    pub fn add(&self, part: Part, bytes: usize) -> usize {
+        self.used[part as usize].fetch_add(bytes, Ordering::Relaxed).saturating_add(bytes)
+    }
+
+    /// Like [`add`](Self::add), but counts nothing and returns `false` if that would exceed the limit.
+    pub fn try_add(&self, part: Part, bytes: usize) -> bool {
+        let fits = self.add(part, bytes) <= self.limit(part);
+        if !fits {
+            self.release(part, bytes);
+        }
+        fits
     }
 
     pub fn release(&self, part: Part, bytes: usize) {
-        self.used[part as usize].fetch_sub(bytes, SeqCst);
-        self.dispatch();
+        self.used[part as usize].fetch_sub(bytes, Ordering::Relaxed);
     }
 
+    /// Sets the size of the state.
     pub fn set_state(&self, bytes: usize) {
-        self.used[Part::State as usize].store(bytes, SeqCst);
-        self.dispatch();
+        self.used[Part::State as usize].store(bytes, Ordering::Relaxed);
     }
 
     /// Counts `bytes` until the result is dropped, whatever the limit.
     pub fn charge(self: &Arc<Self>, part: Part, bytes: usize) -> Charge {
         self.add(part, bytes);
-        Charge { memory: self.clone(), held: None, part, bytes: bytes.into() }
+        Charge { memory: self.clone(), part, bytes: AtomicUsize::new(bytes), is_reduced: false }
     }
 
-    /// Charges a standing part.
-    ///
-    /// # Errors
-    /// The [refusal](Pressure::refuse), if the part has no room.
-    pub fn try_charge(self: &Arc<Self>, part: Part, bytes: usize, reason: Refusal) -> Result<Charge> {
-        if bytes <= self.room(part) { Ok(self.charge(part, bytes)) } else { Err(self.pressure.refuse(reason)) }
+    /// Like [`charge`](Self::charge); `None` if that would exceed the limit.
+    pub fn try_charge(self: &Arc<Self>, part: Part, bytes: usize) -> Option<Charge> {
+        self.try_add(part, bytes).then(|| Charge { memory: self.clone(), part, bytes: AtomicUsize::new(bytes), is_reduced: false })
     }
 
-    /// Like [`try_charge`](Self::try_charge), for a watch whose keys have `key_bytes`.
-    pub fn try_charge_watch(self: &Arc<Self>, key_bytes: usize) -> Result<[Charge; 2]> {
-        Ok([self.try_charge(Part::Idle, WATCH_BYTES, Refusal::Watches)?, self.try_charge(Part::Keys, key_bytes, Refusal::Watches)?])
-    }
-
-    /// Opens the account of a connection.
-    pub fn account(self: &Arc<Self>) -> Account {
-        Account { memory: self.clone(), id: self.accounts.fetch_add(1, Relaxed), held: Arc::default(), read_overhead: 0 }
-    }
-}
-
-/// The buffers of one connection, which is the unit of fairness and of eviction.
-#[derive(Clone, Debug)]
-pub(crate) struct Account {
-    pub memory: Arc<ClientMemory>,
-    pub id: u64,
-    held: Arc<AtomicUsize>,
-    /// The memory that each large read takes further along its way, as in the JSON gateway.
-    pub read_overhead: usize,
-}
-
-impl Account {
-    pub fn held(&self) -> usize {
-        self.held.load(Relaxed)
-    }
-
-    /// Like [`ClientMemory::charge`], for this connection.
-    pub fn charge(&self, part: Part, bytes: usize) -> Charge {
-        let charge = Charge { memory: self.memory.clone(), held: Some(self.held.clone()), part, bytes: 0.into() };
-        charge.grow(bytes);
+    /// Charges the result of a read. One at a time that would nearly fill the part counts as three quarters of it, so that other reads go
+    /// on.
+    pub fn charge_read(self: &Arc<Self>, bytes: usize) -> Charge {
+        let most = self.limit(Part::Reads) / 4 * 3;
+        let is_reduced = bytes > most && !self.has_reduced_read.swap(true, Ordering::Relaxed);
+        let mut charge = self.charge(Part::Reads, if is_reduced { most } else { bytes });
+        charge.is_reduced = is_reduced;
         charge
+    }
+
+    /// Charges a watch whose keys have `key_bytes`. Without `memory-limit` only they count, because the number of watches has its own limit.
+    pub fn try_charge_watch(self: &Arc<Self>, key_bytes: usize) -> Option<Charge> {
+        self.try_charge(Part::Watches, if self.is_limited() { key_bytes + WATCH_BYTES } else { key_bytes })
     }
 }
 
@@ -270,59 +205,79 @@ impl Account {
 #[derive(Debug)]
 pub(crate) struct Charge {
     memory: Arc<ClientMemory>,
-    held: Option<Arc<AtomicUsize>>,
     part: Part,
     bytes: AtomicUsize,
+    is_reduced: bool,
 }
 
 impl Charge {
     pub fn bytes(&self) -> usize {
-        self.bytes.load(Relaxed)
+        self.bytes.load(Ordering::Relaxed)
     }
 
     /// Counts further bytes, whatever the limit.
     pub fn grow(&self, bytes: usize) {
         self.memory.add(self.part, bytes);
-        self.bytes.fetch_add(bytes, Relaxed);
-        if let Some(held) = &self.held {
-            held.fetch_add(bytes, Relaxed);
-        }
-    }
-
-    /// Counts `bytes` from now on, whatever the limit.
-    pub fn resize(&mut self, bytes: usize) {
-        let Some(freed) = self.bytes().checked_sub(bytes) else { return self.grow(bytes - self.bytes()) };
-        *self.bytes.get_mut() = bytes;
-        if let Some(held) = &self.held {
-            held.fetch_sub(freed, Relaxed);
-        }
-        self.memory.release(self.part, freed);
-    }
-
-    /// A further charge to the same part, for no connection.
-    pub fn another(&self, bytes: usize) -> Charge {
-        self.memory.charge(self.part, bytes)
+        self.bytes.fetch_add(bytes, Ordering::Relaxed);
     }
 }
 
 impl Drop for Charge {
     fn drop(&mut self) {
-        self.resize(0);
+        self.memory.release(self.part, self.bytes());
+        if self.is_reduced {
+            self.memory.has_reduced_read.store(false, Ordering::Relaxed);
+        }
     }
 }
 
-/// Returns the same bytes, which keep `guard` until their last slice is dropped, even if that is in a buffer of h2 or hyper.
-pub(crate) fn guarded(bytes: bytes::Bytes, guard: impl Send + 'static) -> bytes::Bytes {
-    struct Guarded<G> {
-        bytes: bytes::Bytes,
-        _guard: G,
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MIB: usize = 1 << 20;
+    const BUFFERS: [Part; 4] = [Part::Requests, Part::Responses, Part::Events, Part::Reads];
+
+    #[test]
+    fn one_huge_read_leaves_room_for_others() {
+        let memory = ClientMemory::with_limit(Part::Reads, 1000);
+        let first = memory.charge_read(5000);
+        assert!(!memory.is_full(Part::Reads));
+        let second = memory.charge_read(5000);
+        assert!(memory.is_full(Part::Reads));
+
+        drop((first, second));
+        assert_eq!(memory.charge_read(5000).bytes(), 750);
     }
 
-    impl<G> AsRef<[u8]> for Guarded<G> {
-        fn as_ref(&self) -> &[u8] {
-            &self.bytes
+    #[test]
+    fn state_and_idle_clients_shrink_the_buffers() {
+        let memory = Arc::new(ClientMemory::shared(228 * MIB, MIB));
+        memory.set_state(36 * MIB);
+        let connections = memory.try_charge(Part::Connections, 96 * MIB).unwrap();
+        assert!(memory.try_charge(Part::Connections, 1).is_none());
+        assert_eq!(BUFFERS.map(|part| memory.limit(part) / MIB), [24, 16, 16, 8]);
+
+        drop(connections);
+        assert_eq!(BUFFERS.map(|part| memory.limit(part) / MIB), [48, 32, 32, 16]);
+    }
+
+    #[test]
+    fn full_parts_stay_within_the_shared_memory() {
+        let memory = ClientMemory::shared(224 * MIB, MIB);
+        memory.set_state(32 * MIB);
+        for part in [Part::Connections, Part::Streams, Part::Watches].into_iter().chain(BUFFERS) {
+            assert!(memory.try_add(part, memory.limit(part)));
         }
+        assert_eq!(memory.used.iter().map(|used| used.load(Ordering::Relaxed)).sum::<usize>(), 216 * MIB);
     }
 
-    bytes::Bytes::from_owner(Guarded { bytes, _guard: guard })
+    #[test]
+    fn clients_keep_a_share_beside_an_oversized_state() {
+        let memory = ClientMemory::shared(160 * MIB, 20 * MIB);
+        memory.set_state(1000 * MIB);
+        assert!(memory.is_full(Part::State));
+        assert_eq!(memory.limit(Part::Connections), 20 * MIB);
+        assert_eq!(memory.limit(Part::Requests), 20 * MIB);
+    }
 }

@@ -15,7 +15,8 @@
 //! # Invariants
 //! - No task is spawned. A caller that does not poll for the next response applies backpressure to the handler, like a client that does not
 //!   read.
-//! - At most [`RESPONSE_MAX`] bytes of a response are in memory, and they count against the memory limits until they are serialized.
+//! - At most [`RESPONSE_MAX`] bytes of a response are in memory, and they count against the memory limits until they are serialized
+//!   ([`PartialBytes`](super::super::limits::PartialBytes)).
 
 use std::convert::Infallible;
 use std::future::{Future, poll_fn};
@@ -33,12 +34,10 @@ use tonic::{Code, Status};
 
 use super::super::PipeServer;
 use super::super::grpc::PREFIX;
-use super::super::limits::ConnectionUsage;
-use super::printer::PIECE_BYTES;
-use crate::util::memory::{Charge, Part};
+use super::super::limits::{ConnectionUsage, PartialBytes};
 
 /// Maximum size of a response that is read whole. Serializing a response takes several times as much memory, especially with many short
-/// keys, so all but those for a WebSocket are read in [chunks](Call::next_large) from [`PIECE_BYTES`] on.
+/// keys. A larger response is read in [chunks](Call::next_large).
 pub(super) const RESPONSE_MAX: usize = 16 << 20;
 
 /// Bytes in flight in each direction of a pipe.
@@ -55,7 +54,7 @@ pub(super) struct Call {
     driver: Driver,
     state: State,
     usage: Arc<ConnectionUsage>,
-    /// Whether a large message may be read in chunks.
+    /// Whether a message of more than [`RESPONSE_MAX`] bytes may be read in chunks. Otherwise it fails the call.
     allows_large: bool,
 }
 
@@ -70,34 +69,33 @@ struct Replies {
     body: RecvStream,
     /// The part of a message received so far, and its memory accounting.
     buf: BytesMut,
-    partial: Charge,
+    partial: PartialBytes,
 }
 
 /// A response message. It counts against the memory limits until it is dropped, because it may have to wait to be serialized.
 pub(super) struct Reply {
     pub message: Bytes,
-    _counted: Charge,
+    _counted: PartialBytes,
 }
 
 impl Call {
     /// Calls a method. `send` sends the request, and runs concurrently with the call.
     ///
     /// # Errors
-    /// Unavailable, if the server has too many gateway calls.
+    /// ResourceExhausted, if the server has too many gateway calls.
     pub async fn start<F>(
         server: &PipeServer,
         usage: &Arc<ConnectionUsage>,
         path: &str,
         headers: HeaderMap,
-        send: impl FnOnce(SendStream<Bytes>, Arc<ConnectionUsage>) -> F,
+        send: impl FnOnce(SendStream<Bytes>) -> F,
     ) -> Result<Call, Status>
     where
         F: Future<Output = ()> + Send + 'static,
     {
         let broken = |err: &dyn std::fmt::Display| Status::internal(format!("failed to call {path}: {err}"));
         let (near, far) = tokio::io::duplex(PIPE_BYTES);
-        let pipe = usage.for_call()?;
-        let served = server.serve(far, pipe.clone());
+        let served = server.serve(far, usage.for_call()?);
         let mut builder = h2::client::Builder::new();
         builder.initial_window_size(WINDOW).initial_connection_window_size(WINDOW).enable_push(false);
         // The peer is this server, which may fill the window with the smallest messages.
@@ -112,7 +110,7 @@ impl Call {
         request.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
         request.headers_mut().insert(TE, HeaderValue::from_static("trailers"));
         let (response, stream) = client.send_request(request, false).map_err(|err| broken(&err))?;
-        let send = send(stream, pipe);
+        let send = send(stream);
 
         // The driver runs both ends of the pipe. It never finishes: the response shows how the call has ended.
         let driver: Driver = Box::pin(async move {
@@ -122,7 +120,7 @@ impl Call {
         Ok(Call { driver, state: State::Head(response), usage: usage.clone(), allows_large: true })
     }
 
-    /// Sets whether [`next_large`](Self::next_large) reports large messages. If it does not, [`next`](Self::next) reads them whole.
+    /// Sets whether [`next_large`](Self::next_large) reports large messages. If it does not, [`next`](Self::next) rejects them.
     pub fn with_large_messages(self, allows_large: bool) -> Call {
         Call { allows_large, ..self }
     }
@@ -142,13 +140,13 @@ impl Call {
         Ok(Some(reply))
     }
 
-    /// Waits for the next message. If it is large, returns its size; the caller must then [`read`](Self::read)
+    /// Waits for the next message. If it is too large for [`next`](Self::next), returns its size; the caller must then [`read`](Self::read)
     /// that many bytes.
     ///
     /// # Errors
     /// The status of a call that has failed.
     pub async fn next_large(&mut self) -> Result<Option<usize>, Status> {
-        let Some(len) = self.next_len().await?.filter(|len| self.allows_large && *len > PIECE_BYTES) else { return Ok(None) };
+        let Some(len) = self.next_len().await?.filter(|len| self.allows_large && *len > RESPONSE_MAX) else { return Ok(None) };
         self.read(PREFIX).await.map(|_| Some(len))
     }
 
@@ -160,8 +158,8 @@ impl Call {
         let usage = self.usage.clone();
         let replies = self.fill(len).await?.ok_or_else(|| interrupted("the response is incomplete"))?;
         let message = replies.buf.split_to(len).freeze();
-        let counted = usage.account.charge(Part::Reads, len);
-        replies.partial.resize(replies.buf.len());
+        let counted = std::mem::replace(&mut replies.partial, usage.partial());
+        replies.partial.grow(replies.buf.len())?;
         Ok(Reply { message, _counted: counted })
     }
 
@@ -187,7 +185,7 @@ impl State {
             if let Some(status) = Status::from_header_map(&head.headers) {
                 return finished(status);
             }
-            *self = State::Body(Replies { body, buf: BytesMut::new(), partial: usage.account.charge(Part::Reads, 0) });
+            *self = State::Body(Replies { body, buf: BytesMut::new(), partial: usage.partial() });
         }
         let State::Body(Replies { body, buf, partial }) = self else { return Ok(false) };
         while buf.len() < len {
@@ -197,7 +195,7 @@ impl State {
             };
             let data = data.map_err(interrupted)?;
             let _ = body.flow_control().release_capacity(data.len());
-            partial.grow(data.len());
+            partial.grow(data.len())?;
             buf.extend_from_slice(&data);
         }
         Ok(true)

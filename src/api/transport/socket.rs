@@ -33,8 +33,11 @@ use crate::telemetry::metrics::CloseReason;
 use crate::util::sync::lock;
 
 /// Maximum bytes buffered for a single write at the end of a connection's turn. Beyond it, they are sent earlier or wait in h2. The
-/// allocation may be twice as large. A connection whose socket is full keeps it, so it is at most a quarter of a stream's window.
+/// allocation may be twice as large.
 const GATHER_MAX: usize = 64 << 10;
+
+/// The same with `memory-limit`, because each connection whose socket is full keeps its buffer.
+const LIMITED_GATHER_MAX: usize = 16 << 10;
 
 /// Buffer capacity that is retained between turns.
 const GATHER_KEPT: usize = 8 << 10;
@@ -169,7 +172,7 @@ impl WriteBuffer {
 
     /// Buffers at least one byte of `bufs`, flushing first if the buffer is full.
     fn poll_gather(&mut self, cx: &mut Context<'_>, bufs: &[IoSlice<'_>]) -> Poll<io::Result<usize>> {
-        let gather_max = GATHER_MAX.min(self.usage.limits.stream_window() / 4);
+        let gather_max = if self.usage.limits.memory.is_limited() { LIMITED_GATHER_MAX } else { GATHER_MAX };
         if self.gathered.len() >= gather_max {
             ready!(self.poll_flush(cx))?;
         }

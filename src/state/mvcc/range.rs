@@ -277,19 +277,6 @@ impl RangeScan {
         RangeScan { hold_bytes, ..self }
     }
 
-    /// An estimate of the memory that the scan needs besides the values that it holds.
-    pub fn working_bytes(&self, store: &Store) -> usize {
-        let keys = match self.range.span() {
-            Some((start, end)) if self.walking => store.state().index.count_live(start, end).min(self.wanted()),
-            _ => 0,
-        };
-        let keys = keys.max(self.hits.len());
-        let by_value = matches!(self.sort, Some((SortTarget::Value, _)));
-        let sort_bytes = if by_value { keys.saturating_mul(INLINE_BYTES).min(SORT_HOLD_BYTES) } else { 0 };
-        // Without values, the walk builds the pairs, which take about as much as their hits.
-        keys * size_of::<Hit>() * if self.keys_only { 2 } else { 1 } + sort_bytes
-    }
-
     /// Makes the scan charge its work to `allowance`.
     pub(super) fn within(self, allowance: &Allowance) -> Self {
         RangeScan { allowance: allowance.clone(), ..self }
