@@ -114,7 +114,7 @@ impl Leadership {
             let _turn = proclaiming.lock().await;
             own.put(value).await.map(drop)
         };
-        self.session().in_task(proclaim).await
+        self.session().in_task(proclaim).await.map_err(Error::in_flight)
     }
 
     /// Gives up the leadership.

@@ -446,7 +446,7 @@ impl RemoteBackend {
                 |status| if is_beyond_limit(&status, bytes_max) { api::status(ApplyError::ResponseTooLarge.into()) } else { status },
             )
         };
-        // Some implementations of the API answer a read of the past with that revision in the header.
+        // Only a linearizable read of the present is proof of the store's revision.
         let before = (kind.needs_leader && request.revision <= 0).then(|| self.epochs().baseline());
         let response = self.call(kind, request, send).await?;
         self.note_response(before, &response.header);

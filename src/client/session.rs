@@ -276,8 +276,12 @@ impl Session {
                 return Ok(None);
             }
 
-            let is_unchanged = Compare::mod_revision_is(key.clone(), stored.map_or(0, |kv| kv.mod_revision));
-            let txn = TxnRequest::new().when(is_unchanged).then(put.clone());
+            // A restore without a bump repeats revisions, so the mod revision alone does not identify the pair.
+            let stored = stored.unwrap_or_default();
+            let txn = TxnRequest::new()
+                .when(Compare::mod_revision_is(key.clone(), stored.mod_revision))
+                .when(Compare::create_revision_is(key.clone(), stored.create_revision))
+                .then(put.clone());
             let response = self.retry(|| client.txn(txn.clone())).await?;
             if response.succeeded {
                 return Ok(Some(revision_of(&response.header)));

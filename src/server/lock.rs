@@ -9,8 +9,8 @@
 //! lease, and a lease that already holds the lock acquires it again, as in etcd.
 //!
 //! # Invariants
-//! - Cancelling a waiting call removes its key from the queue, at the latest when the member has a leader again. A granted lock is held
-//!   until it is unlocked or its lease expires.
+//! - Cancelling a waiting call removes its key from the queue. Without a leader, the removal is repeated once every peer has shown that it
+//!   runs 0.1.7 or later. A granted lock is held until it is unlocked or its lease expires.
 //! - A waiting call fails as soon as its lease expires. It outlasts its token, but not its user's password or permissions.
 //!
 //! # Caveats

@@ -8,6 +8,7 @@
 //! | the old key of a released lock | a restore | end the [epoch](crate::client::epoch) |
 //! | no trace of a held lock | a restore | end the epoch |
 //! | the deletion of a held lock | another client | none: the session's other keys are intact |
+//! | neither a held lock nor recent history | a restore with a bump, or a deletion and a compaction | lose the session |
 //!
 //! A session that has released a key lists the keys of its lease. Of the held keys it reads only the new ones and the newest other: a
 //! restore that has lost an older one has lost that one too.
