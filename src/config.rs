@@ -263,7 +263,7 @@ pub struct Config {
     /// Maximum size of the in-memory cache of stored values, in bytes. Not an etcd setting. Default: see [`Config::value_cache`].
     pub value_cache_bytes: Option<usize>,
     /// The memory that the member may take, in bytes, and at least [`MEMORY_LIMIT_MIN`]. All caches, queues and buffers are derived from it;
-    /// beyond them, clients are slowed or refused. The index of keys and the leases count too, but are never refused: the status page warns
+    /// beyond them, large requests wait. The index of keys and the leases count too, but are never refused: the status page warns
     /// when they leave too little. Not an etcd setting. Default: none, and each buffer has a fixed limit.
     pub memory_limit: Option<usize>,
     /// Maximum number of connections on all ports together, and at least 64. Peers and health checks keep a share that clients cannot take.

@@ -42,7 +42,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, SystemTime};
 
 use openraft::async_runtime::watch::WatchReceiver;
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use crate::error::{Error, Result};
@@ -166,8 +166,6 @@ pub(crate) struct Member {
     refusals: Refusals,
     repair: Arc<StateRepair>,
     catch_ups: CatchUpQueue,
-    /// Limits how many long reads may keep their values in memory until their clients have read them.
-    held_answers: Arc<Semaphore>,
     pub sampler: Arc<Sampler>,
     pub long_reads: LongReads,
     /// Held during a [scan](Self::usage).
@@ -240,7 +238,6 @@ impl Member {
             snapshot_server: SnapshotServer::new(ctx.clone()),
             refusals: Refusals::new(ctx.clone()),
             catch_ups,
-            held_answers: Arc::new(Semaphore::new(ctx.options.budget.long_reads)),
             sampler: Arc::default(),
             usage_turn: tokio::sync::Mutex::default(),
             long_reads: LongReads::new(ctx.runtime.clone()),
@@ -292,9 +289,7 @@ impl Member {
                 ctx.spawn(self.scrubber.clone().run(self.options.scrub_interval));
             }
         }
-        if self.options.budget.memory_limit.is_some() {
-            ctx.spawn(memory::count_state(ctx.clone()));
-        }
+        ctx.spawn(memory::count_state(ctx.clone()));
         if !self.options.corrupt_check_time.is_zero() {
             ctx.spawn(self.corruption.clone().check_history());
         }

@@ -132,6 +132,7 @@ impl Proxy {
         let options = ServeOptions { max_concurrent_streams: config.max_concurrent_streams, keepalive: config.grpc_keepalive() };
         let closed = metrics.closed_connections();
         let budget = config.budget();
+        metrics.set_memory(&budget.memory);
         let ports = [
             (
                 listeners,

@@ -13,6 +13,7 @@ pub(crate) mod listening;
 pub(crate) mod log_limiter;
 pub(crate) mod member_ids;
 pub(crate) mod memory;
+pub(crate) mod pressure;
 pub(crate) mod progress;
 pub(crate) mod relay;
 pub(crate) mod setters;

@@ -32,8 +32,8 @@
 //!   [open-ended](Route::is_open_ended) calls. The others are answered, unless the transport finds that the client has gone.
 //!
 //! # Caveats
-//! - A response of more than [`RESPONSE_MAX`](call::RESPONSE_MAX) bytes is [printed](printer) as it arrives. If the call fails midway, the
-//!   JSON is truncated and followed by the error. Over WebSocket, a response of that size is rejected.
+//! - A response of more than [`PIECE_BYTES`] is [printed](printer) as it arrives. If the call fails midway, the
+//!   JSON is truncated and followed by the error. Over WebSocket, one beyond [`RESPONSE_MAX`](call::RESPONSE_MAX) is rejected.
 //! - A gateway call costs more than a gRPC call, because its messages are converted and pass through a second connection.
 //! - The error message for a value of the wrong type differs from etcd's.
 
@@ -54,8 +54,9 @@ use tonic::{Code, Status};
 use super::PipeServer;
 use super::body::{EndOfInput, PIECE, RequestBody, ResponseBody};
 use super::grpc::{MESSAGE_OVERHEAD, send_all};
-use super::limits::{ConnectionUsage, PartialBytes, Payload};
+use super::limits::{ConnectionUsage, Payload};
 use crate::error::Result;
+use crate::util::memory::{Charge, Part, guarded};
 
 mod call;
 #[cfg(fuzzing)]
@@ -165,14 +166,13 @@ impl Gateway {
         if route.takes_stream() {
             let route = route.clone();
             let permits = self.permits.clone();
-            let used = usage.clone();
-            return Call::start(&self.server, usage, &path, metadata, |send| forward(permits, route, requests, used, send)).await;
+            return Call::start(&self.server, usage, &path, metadata, |send, pipe| forward(permits, route, requests, pipe, send)).await;
         }
 
         // As in etcd, an empty body is an empty message, and any data after the first value is ignored.
         let json = requests.next(false).await?.unwrap_or_else(|| Bytes::from_static(b"{}"));
-        let message = encode(&self.permits, route, json, usage).await?;
-        let send = |mut send: SendStream<Bytes>| async move {
+        let message = encode(&self.permits, route, json).await?;
+        let send = |mut send: SendStream<Bytes>, _| async move {
             // A send error surfaces in the response.
             let _ = send.send_data(message, true);
         };
@@ -222,7 +222,7 @@ struct Printing {
     permits: Arc<Semaphore>,
     /// Set while a large message is being printed: its printer, the number of bytes left to read, and the memory accounting for the
     /// printer's buffer.
-    large: Option<(Printer, usize, PartialBytes)>,
+    large: Option<(Printer, usize, Charge)>,
 }
 
 impl Printing {
@@ -231,7 +231,7 @@ impl Printing {
     }
 
     fn begin_large(&mut self, len: usize) {
-        self.large = Some((Printer::new(self.route.output(), len), len, self.usage.partial()));
+        self.large = Some((Printer::new(self.route.output(), len), len, self.usage.account.charge(Part::Reads, 0)));
     }
 
     /// # Errors
@@ -259,12 +259,11 @@ impl Printing {
             self.begin_large(len);
         }
         let json = match self.large.take() {
-            Some((mut printer, left, _counted)) => {
+            Some((mut printer, left, mut counted)) => {
                 let chunk = self.call.read(left.min(PIECE_BYTES)).await?;
                 let left = left - chunk.message.len();
                 let (json, printer) = convert(&self.permits, PIECE_BYTES, move || (printer.print(&chunk.message), printer)).await?;
-                let mut counted = self.usage.partial();
-                counted.grow(printer.buffered())?;
+                counted.resize(printer.buffered());
                 self.large = (left > 0).then_some((printer, left, counted));
                 json?
             }
@@ -286,10 +285,16 @@ impl Printing {
 }
 
 /// Forwards the requests in a body as they arrive.
-async fn forward(permits: Arc<Semaphore>, route: Route, mut requests: Requests, usage: Arc<ConnectionUsage>, mut send: SendStream<Bytes>) {
-    while let Ok(Some(json)) = requests.next(true).await {
-        let Ok(message) = encode(&permits, &route, json, &usage).await else { break };
-        if send_all(&mut send, message).await.is_err() {
+async fn forward(permits: Arc<Semaphore>, route: Route, mut requests: Requests, pipe: Arc<ConnectionUsage>, mut send: SendStream<Bytes>) {
+    loop {
+        let json = match requests.next(true).await {
+            Ok(Some(json)) => json,
+            // A watch stream would stay open without its watch, so a refusal ends the call.
+            Err(status) if status.code() == Code::Unavailable => return send.send_reset(h2::Reason::CANCEL),
+            Ok(None) | Err(_) => break,
+        };
+        let Ok(message) = encode(&permits, &route, json).await else { break };
+        if send_all(&mut send, message, &pipe).await.is_err() {
             return;
         }
     }
@@ -316,12 +321,11 @@ async fn convert<T: Send + 'static>(permits: &Arc<Semaphore>, len: usize, work: 
     converting.await.flatten().map_err(|err| Status::internal(format!("failed to convert a message: {err}")))
 }
 
-/// Encodes a request. Its JSON counts against the memory limits until the conversion is done.
-async fn encode(permits: &Arc<Semaphore>, route: &Route, json: Bytes, usage: &Arc<ConnectionUsage>) -> Result<Bytes, Status> {
-    let mut waiting = usage.partial();
-    waiting.grow(json.len())?;
+/// Encodes a request. The message keeps its JSON, and with that its charge, until the server has received it.
+async fn encode(permits: &Arc<Semaphore>, route: &Route, json: Bytes) -> Result<Bytes, Status> {
     let route = route.clone();
-    convert(permits, json.len(), move || route.request(&json)).await?.map_err(Status::invalid_argument)
+    let encoded = convert(permits, json.len(), move || route.request(&json).map(|message| guarded(message, json))).await?;
+    encoded.map_err(Status::invalid_argument)
 }
 
 async fn print(permits: &Arc<Semaphore>, route: &Route, reply: Reply) -> Result<Vec<u8>, Status> {

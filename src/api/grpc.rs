@@ -46,7 +46,7 @@ use tonic::service::Routes;
 use tracing::Instrument;
 
 use super::intercept::Interceptor;
-use super::limits::{ConnectionUsage, Limits, OpenStream};
+use super::limits::{ConnectionUsage, OpenStream};
 use super::methods::{OnlyReads, READ_ONLY_CALLER};
 use crate::error::Error;
 use crate::net::tls::ClientCertificate;
@@ -54,6 +54,7 @@ use crate::state::auth::Caller;
 use crate::telemetry::metrics::{MethodKind, MethodMetrics, Metrics};
 use crate::telemetry::sampler::{ClientAddress, ClientId, Sampler};
 use crate::telemetry::spans;
+use crate::util::memory::Account;
 
 mod call;
 mod duplex;
@@ -112,9 +113,9 @@ impl CallInfo {
         Credentials { address: self.connection.address, ..Credentials::new(&self.headers, self.certificate.as_ref()) }
     }
 
-    /// The limits of the call's port.
-    pub(super) fn limits(&self) -> &Limits {
-        &self.connection.limits
+    /// The memory of the call's connection.
+    pub fn account(&self) -> &Account {
+        &self.connection.account
     }
 
     /// Identifies the caller again, because the users may have changed while the message was being received.

@@ -1,13 +1,12 @@
-//! The read methods of the KV service. The other methods go directly to the member.
+//! The methods of the KV service whose responses may be large. The others go directly to the member.
 //!
 //! A range that is too large to hold in memory is read chunk by chunk, as the client consumes it; the revision is pinned from the first
 //! chunk to the last. A large range that is in memory is also sent in chunks, so that other responses on the connection can interleave.
 //! Range sends the chunks as one message, whose length is known in advance. RangeStream sends each chunk as a separate message, the last
-//! one with the header, `more` and the count. Its chunks start with a few keys and grow towards [`CHUNK_BYTES`], so that the first keys
+//! one with the header, `more` and the count. Its chunks start with a few keys and grow towards [`RangeAnswer::chunk_bytes`], so that the first keys
 //! arrive quickly and a large range needs few messages.
 //!
-//! With `memory-limit`, a large result counts until it is sent. Its size is known only after the read, so it is refused then, if the memory
-//! for reads or for responses is used up. Small reads are never refused.
+//! A large read waits for [its memory](crate::util::memory), and keeps that until it is encoded.
 
 use std::sync::Arc;
 
@@ -20,71 +19,24 @@ use tonic::Code;
 use crate::error::{ApplyError, Error, Result};
 use crate::member::{Member, RangeAnswer};
 use crate::proto::etcdserverpb::range_request::{SortOrder, SortTarget};
-use crate::proto::etcdserverpb::{RangeRequest, RangeResponse, RangeStreamResponse, TxnRequest, TxnResponse};
+use crate::proto::etcdserverpb::{
+    DeleteRangeRequest, DeleteRangeResponse, RangeRequest, RangeResponse, RangeStreamResponse, TxnRequest, TxnResponse,
+};
 use crate::state::mvcc::allowance::record_work;
-use crate::state::mvcc::range::{self, Hit, RangeResult};
-use crate::state::mvcc::txn;
-use crate::util::memory::{Charge, Part};
+use crate::state::mvcc::range::{self, RangeResult};
+use crate::state::mvcc::response_size::{delete_pairs, txn_pairs};
+use crate::state::mvcc::{KeyRange, txn};
 
 use super::grpc::{CallInfo, MaybeStreamed, Responses, Streamed};
-use super::{Limits, permissions, status};
+use super::{permissions, status};
 
 /// Keys in the first chunk of a RangeStream; the limit doubles with each later chunk.
 const CHUNK_KEYS: usize = 10;
 
-/// Target size in bytes that the chunks of a RangeStream grow towards. A chunk is cut once it reaches this size, so its last pair may
-/// exceed the target.
-const CHUNK_BYTES: usize = 1 << 20;
-
 /// Bytes read per chunk of a large Range response.
 const RANGE_CHUNK_BYTES: usize = 256 << 10;
 
-/// Maximum bytes of pairs that are sent without chunking. The limit is lower for long-running reads, because any number of them may be
-/// waiting on a client that does not read.
-const UNCHUNKED_BYTES: usize = 1 << 20;
-const LONG_READ_UNCHUNKED_BYTES: usize = 64 << 10;
-
-/// With `memory-limit`, the size up to which a result is not counted, and the size of all chunks.
-const UNCOUNTED_BYTES: usize = 16 << 10;
-const LIMITED_CHUNK_BYTES: usize = 64 << 10;
-
-/// Refuses a result of `bytes` if it is large, and the memory for reads or for responses is used up. Returns whether it has to be counted.
-fn check_room(limits: &Limits, bytes: impl FnOnce() -> usize) -> Result<bool> {
-    if !limits.memory.is_limited() || bytes() <= UNCOUNTED_BYTES {
-        return Ok(false);
-    }
-    if limits.memory.is_full(Part::Reads) || limits.is_exhausted() { Err(ApplyError::TooManyRequests.into()) } else { Ok(true) }
-}
-
 impl RangeAnswer {
-    fn pair_bytes(&self) -> usize {
-        self.result.hits.iter().map(|hit| hit.len).sum()
-    }
-
-    /// Counts a large result while it is sent in chunks.
-    ///
-    /// # Errors
-    /// As [`check_room`].
-    fn charge(&mut self, limits: &Limits) -> Result<Option<Charge>> {
-        if !check_room(limits, || self.pair_bytes())? {
-            return Ok(None);
-        }
-
-        // Once memory gets scarce, the values are read a second time instead of being held.
-        let memory = &limits.memory;
-        let is_scarce = memory.used(Part::Reads) + self.pair_bytes() > memory.limit(Part::Reads) / 2;
-        if is_scarce && self.pin.is_some() && self.pair_bytes() > LIMITED_CHUNK_BYTES {
-            self.result.hits.iter_mut().for_each(|hit| hit.kv = None);
-            self.result.held = false;
-            self.held = None;
-        }
-
-        let hits = &self.result.hits;
-        let held: usize = hits.iter().filter(|hit| hit.kv.is_some()).map(|hit| hit.len).sum();
-        let chunk = LIMITED_CHUNK_BYTES + hits.iter().map(|hit| hit.len).max().unwrap_or(0);
-        Ok(Some(memory.charge_read(hits.capacity() * size_of::<Hit>() + held + chunk)))
-    }
-
     /// The whole response in memory.
     pub fn collect(self) -> Result<RangeResponse> {
         let RangeAnswer { result: RangeResult { hits, more, count, .. }, pin, keys_only, header, .. } = self;
@@ -129,7 +81,7 @@ async fn identify_again(member: &Arc<Member>, call: &mut CallInfo, refused: Appl
 
 async fn read(member: &Arc<Member>, call: &mut CallInfo, request: &RangeRequest) -> Result<RangeAnswer> {
     loop {
-        match member.range(&call.caller, request).await {
+        match member.range_for(&call.caller, request, Some(call.account())).await {
             Err(Error::Apply(refused @ (ApplyError::AuthOldRevision | ApplyError::UserEmpty))) => {
                 Box::pin(identify_again(member, call, refused)).await?;
             }
@@ -141,26 +93,34 @@ async fn read(member: &Arc<Member>, call: &mut CallInfo, request: &RangeRequest)
 /// Runs a Txn. A read-only Txn is handled like a Range: it may wait, and is then retried if its caller has to be identified again.
 pub(super) async fn txn(member: Arc<Member>, mut call: CallInfo, request: TxnRequest) -> Result<TxnResponse> {
     while txn::is_read_only(&request) {
-        match member.read_only_txn(&call.caller, &request).await {
+        match member.read_only_txn(&call.caller, &request, Some(call.account())).await {
             Err(Error::Apply(refused @ (ApplyError::AuthOldRevision | ApplyError::UserEmpty))) => {
                 Box::pin(identify_again(&member, &mut call, refused)).await?;
             }
-            response => {
-                let response = response?;
-                check_room(call.limits(), || response.encoded_len())?;
-                return Ok(response);
-            }
+            response => return response,
         }
     }
+
+    let pairs = txn_pairs(&request, &|key, end| listed_keys(&member, key, end));
+    let _reserved = call.account().reserve_result(pairs).await?;
     member.txn(call.caller, request).await
+}
+
+pub(super) async fn delete_range(member: Arc<Member>, call: CallInfo, request: DeleteRangeRequest) -> Result<DeleteRangeResponse> {
+    let pairs = delete_pairs(&request, &|key, end| listed_keys(&member, key, end));
+    let _reserved = call.account().reserve_result(pairs).await?;
+    member.delete_range(call.caller, request).await
+}
+
+/// The keys that a write would list. Single keys do not count, so that an ordinary compare-and-swap never waits.
+fn listed_keys(member: &Member, key: &Bytes, range_end: &Bytes) -> usize {
+    if range_end.is_empty() { 0 } else { member.store().keys_in(&KeyRange::new(key, range_end)) }
 }
 
 pub(super) async fn range(member: Arc<Member>, mut call: CallInfo, request: RangeRequest) -> Result<MaybeStreamed<RangeResponse>> {
     let mut answer = read(&member, &mut call, &request).await?;
-    let charge = answer.charge(call.limits())?;
     if answer.result.held {
-        let whole = if answer.held.is_some() || charge.is_some() { LONG_READ_UNCHUNKED_BYTES } else { UNCHUNKED_BYTES };
-        if answer.pair_bytes() <= whole {
+        if answer.pair_bytes() <= answer.chunk_bytes {
             return answer.collect().map(MaybeStreamed::Message);
         }
         // All pairs are already in memory, so release the pin: a slow client need not block compaction of the revision.
@@ -172,7 +132,7 @@ pub(super) async fn range(member: Arc<Member>, mut call: CallInfo, request: Rang
     let pairs: usize = answer.result.hits.iter().map(|hit| 1 + encoded_len_varint(hit.len as u64) + hit.len).sum();
     let len = head.len() + pairs + tail.encoded_len();
     let encode = |chunk: RangeResponse| Bytes::from(RangeResponse { header: None, ..chunk }.encode_to_vec());
-    let chunks = chunks(member, answer, charge, usize::MAX, RANGE_CHUNK_BYTES, encode).map_err(status);
+    let chunks = chunks(member, answer, usize::MAX, RANGE_CHUNK_BYTES, encode).map_err(status);
     let head = futures_util::stream::once(std::future::ready(Ok(Bytes::from(head))));
     Ok(MaybeStreamed::Streamed(Streamed { len, count: tail.count, chunks: head.chain(chunks).boxed() }))
 }
@@ -182,9 +142,8 @@ pub(super) async fn range_stream(member: Arc<Member>, mut call: CallInfo, reques
     if let Some(unsupported) = unsupported_in_stream(&request) {
         return Err(Error::Refused { code: Code::Unimplemented as i32, message: unsupported.into() });
     }
-    let mut answer = read(&member, &mut call, &request).await?;
-    let charge = answer.charge(call.limits())?;
-    Ok(chunks(member, answer, charge, CHUNK_KEYS, CHUNK_BYTES, |chunk| RangeStreamResponse { range_response: Some(chunk) }).boxed())
+    let answer = read(&member, &mut call, &request).await?;
+    Ok(chunks(member, answer, CHUNK_KEYS, usize::MAX, |chunk| RangeStreamResponse { range_response: Some(chunk) }).boxed())
 }
 
 /// Reads the pairs of an answer in chunks of up to `keys` keys (doubled each time) and `bytes` bytes. The last chunk carries the remaining
@@ -192,14 +151,13 @@ pub(super) async fn range_stream(member: Arc<Member>, mut call: CallInfo, reques
 fn chunks<T: Send + 'static>(
     member: Arc<Member>,
     answer: RangeAnswer,
-    charge: Option<Charge>,
     keys: usize,
     bytes: usize,
     convert: fn(RangeResponse) -> T,
 ) -> impl Stream<Item = Result<T>> + Send {
-    let RangeAnswer { result: RangeResult { hits, more, count, .. }, pin, keys_only, header, held } = answer;
-    let bytes = if charge.is_some() { LIMITED_CHUNK_BYTES } else { bytes };
-    let begin = (member, Some((hits.into_iter(), (pin, held, charge))), keys);
+    let RangeAnswer { result: RangeResult { hits, more, count, .. }, pin, keys_only, header, charge, chunk_bytes } = answer;
+    let bytes = bytes.min(chunk_bytes);
+    let begin = (member, Some((hits.into_iter(), (pin, charge))), keys);
     futures_util::stream::try_unfold(begin, move |(member, left, keys)| async move {
         // `left` is `None` once the last chunk has been read.
         let Some((mut hits, kept)) = left else { return Ok(None) };

@@ -8,26 +8,27 @@
 //! |---|---|---|
 //! | [`Place`] | a connection, or the pipe of a gateway call | it is closed, or the call is refused |
 //! | [`OpenStream`] | a request or stream | it is refused with REFUSED_STREAM |
-//! | | its complete message, until it is answered | the request fails with ResourceExhausted |
-//! | [`PartialBytes`] | the received part of an incomplete message | the same |
+//! | [`Charge`] | a request, until it is answered | a large one [waits](ConnectionUsage::admit_request); a small one is refused |
 //! | [`HeldBytes`] | a response that the peer has not read | further responses wait; then see [`unread`] |
-//! | [`HeaderBytes`] | large headers, until their request completes | the request is refused with 431, or the connection is closed |
+//! | [`Charge`] | large headers, until their request completes | the request is refused with 431, or the connection is closed |
 
 use std::collections::BTreeMap;
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::time::Duration;
 
-use tokio::sync::{Notify, Semaphore};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
+use super::status;
 use crate::config::{Budget, CONNECTIONS_MAX};
 use crate::net::tls::ClientCertificate;
 use crate::telemetry::metrics::{CloseReason, ClosedConnections};
 use crate::telemetry::sampler::ClientAddress;
 use crate::util::connection_slots::{ConnectionSlots, Port, Slot};
-use crate::util::memory::{CONNECTION_BYTES, Charge, ClientMemory, Part, STREAM_BYTES};
+use crate::util::memory::{Account, CONNECTION_BYTES, Charge, ClientMemory, Part, SMALL_BYTES, STREAM_BYTES};
+use crate::util::pressure::Refusal;
 use crate::util::sync::lock;
 
 mod arrival;
@@ -39,31 +40,29 @@ pub(super) use arrival::REQUEST_TIMEOUT;
 use unread::Unread;
 pub(super) use unread::{HeldBytes, Payload};
 
-/// With `memory-limit`, each port that is open to anyone gets the limit divided by this, besides the connections.
+/// Each port that is open to anyone gets `memory-limit` divided by this.
 const OPEN_PORT_SHARE: usize = 32;
 
 /// A gateway call runs both ends of a further connection.
 #[cfg(any(feature = "gateway", test))]
 const GATEWAY_CALL_BYTES: usize = 2 * CONNECTION_BYTES;
 
-/// With `memory-limit`, a connection may always have this many streams, because their limit may shrink below those that are open.
+/// The buffers in which the gateway receives a large response and converts it to JSON.
+const GATEWAY_READ_BYTES: usize = 1 << 20;
+
+/// A connection may always have this many streams, because their limit may shrink below those that are open.
 const STREAMS_FREE: usize = 3;
 
-/// A complete request up to this size counts as a part of its stream, so that small requests are neither slowed nor refused.
+/// A request up to this size counts as a part of its stream, so that small requests are neither slowed nor refused.
 const UNCOUNTED_REQUEST_BYTES: usize = 1 << 10;
 
-/// Maximum bytes of incomplete requests per connection. Beyond it, a request is refused with ResourceExhausted.
-pub(super) const PARTIAL_BYTES_MAX: usize = 64 << 20;
+/// The bounds of a stream's flow control window, which grows with the pool.
+const STREAM_WINDOW_MIN: usize = 64 << 10;
+pub(super) const STREAM_WINDOW_MAX: usize = 512 << 10;
+const POOL_PER_WINDOW: usize = 4096;
 
-/// Maximum memory for large headers, per connection and across all connections. A connection that uses at most [`HEADER_BYTES_FREE`] is
-/// exempt, whatever other connections use.
-pub(super) const HEADER_BYTES_MAX: usize = 256 << 20;
-const SERVER_HEADER_BYTES_MAX: usize = 512 << 20;
-const HEADER_BYTES_FREE: usize = 4 << 20;
-
-/// With `memory-limit`, the exempt size of a connection's headers. All others get as much as the shared memory divided by the share.
-const LIMITED_HEADER_BYTES_FREE: usize = 256 << 10;
-const LIMITED_HEADER_SHARE: usize = 4;
+/// A connection may send one large request at a time for each this many bytes of the pool, so that one slow link cannot take all of it.
+const POOL_PER_UPLOAD: usize = 8 << 20;
 
 /// The connection settings.
 #[derive(Clone, Debug)]
@@ -83,18 +82,11 @@ pub(crate) struct Limits {
     /// The pipes of gateway calls. They take no descriptor, and so no slot, but may be as many.
     #[cfg_attr(not(any(feature = "gateway", test)), expect(dead_code, reason = "for the gateway"))]
     gateway_calls: Arc<Semaphore>,
-    connections: AtomicUsize,
     /// The connections of clients by their ids, without the pipes of gateway calls.
     clients: Mutex<BTreeMap<u64, Weak<ConnectionUsage>>>,
-    next_id: AtomicU64,
     pub(super) closed: Arc<ClosedConnections>,
-    /// Notified when the unread responses reach their limit.
-    shortage: Notify,
     /// Locked by the task that [ends shortages](Self::end_shortages).
     shortage_task: tokio::sync::Mutex<()>,
-    /// The response that is too large for its part of `memory-limit`, and counts for less.
-    oversized: Mutex<Weak<unread::Oversized>>,
-    pub(super) headers: AtomicUsize,
     /// Large requests are decompressed one at a time, because blocking threads are scarce.
     pub(super) decompression: Arc<Semaphore>,
 }
@@ -107,10 +99,10 @@ impl Limits {
 
     /// The limits of a member's ports of one kind.
     pub fn of_port(port: Port, budget: &Budget, options: ServeOptions, closed: Arc<ClosedConnections>) -> Arc<Self> {
-        let memory = match (port, budget.memory_limit) {
-            (Port::Client, _) => budget.memory.clone(),
-            (Port::Peer, _) | (_, None) => Arc::default(),
-            (_, Some(limit)) => Arc::new(ClientMemory::shared(limit / OPEN_PORT_SHARE, 0)),
+        let memory = match port {
+            Port::Client => budget.memory.clone(),
+            Port::Peer => Arc::default(),
+            _ => Arc::new(ClientMemory::new(budget.memory_limit / OPEN_PORT_SHARE)),
         };
         Limits::with_counters(port, budget.slots.clone(), memory, options, closed)
     }
@@ -128,14 +120,9 @@ impl Limits {
             gateway_calls: Arc::new(Semaphore::new(slots.total().min(CONNECTIONS_MAX))),
             slots,
             memory,
-            connections: AtomicUsize::new(0),
             clients: Mutex::default(),
-            next_id: AtomicU64::new(0),
             closed,
-            shortage: Notify::new(),
             shortage_task: tokio::sync::Mutex::default(),
-            oversized: Mutex::default(),
-            headers: AtomicUsize::new(0),
             decompression: Arc::new(Semaphore::new(1)),
         })
     }
@@ -143,8 +130,7 @@ impl Limits {
     /// Finds a place for a new connection; `None` if there are too many.
     pub(super) fn admit(&self) -> Option<Place> {
         let slot = self.slots.take(self.port)?;
-        let bytes = if self.memory.is_limited() { CONNECTION_BYTES } else { 0 };
-        Some(Place::Socket { slot, _charge: Some(self.memory.try_charge(Part::Connections, bytes)?) })
+        Some(Place::Socket { slot, _charge: Some(self.memory.try_charge(Part::Connections, CONNECTION_BYTES, Refusal::Connections).ok()?) })
     }
 
     /// Finds a place for a connection to a full client port, in case it is a health check.
@@ -155,13 +141,17 @@ impl Limits {
 
     /// The number of further connections that would be admitted now.
     pub(super) fn free_places(&self) -> usize {
-        let free_bytes = self.memory.limit(Part::Connections).saturating_sub(self.memory.used(Part::Connections));
-        self.slots.free(self.port).min(free_bytes / CONNECTION_BYTES)
+        self.slots.free(self.port).min(self.memory.room(Part::Connections) / CONNECTION_BYTES)
+    }
+
+    /// The bytes that a client may send on a stream before the server reads them.
+    pub(super) fn stream_window(&self) -> usize {
+        (self.memory.bytes() / POOL_PER_WINDOW).clamp(STREAM_WINDOW_MIN, STREAM_WINDOW_MAX)
     }
 
     /// Open connections, without the pipes of gateway calls.
     pub fn connections(&self) -> usize {
-        self.connections.load(Ordering::Relaxed)
+        lock(&self.clients).len()
     }
 
     fn open_connections(&self) -> Vec<Arc<ConnectionUsage>> {
@@ -182,7 +172,7 @@ pub(super) enum Place {
     },
     #[cfg(any(feature = "gateway", test))]
     GatewayCall {
-        _permit: tokio::sync::OwnedSemaphorePermit,
+        _permit: OwnedSemaphorePermit,
         _charge: Charge,
     },
     /// The host's own connections are not limited.
@@ -193,7 +183,7 @@ pub(super) enum Place {
 pub(super) struct ConnectionUsage {
     pub limits: Arc<Limits>,
     pub address: ClientAddress,
-    id: u64,
+    pub account: Account,
     place: Place,
     /// The client's connection, if this is the pipe of a gateway call.
     parent: Option<Arc<ConnectionUsage>>,
@@ -207,7 +197,10 @@ pub(super) struct ConnectionUsage {
     received: AtomicUsize,
     unread: Unread,
     streams: AtomicUsize,
-    partial: AtomicUsize,
+    /// The bytes that waiting uploads may send, and whether an upload has begun since the connection last adapted its windows.
+    pub parked_bytes: AtomicUsize,
+    pub has_uploaded: AtomicBool,
+    arrivals: Arc<Semaphore>,
     certificate: OnceLock<Arc<ClientCertificate>>,
 }
 
@@ -215,8 +208,7 @@ impl ConnectionUsage {
     /// Counts a connection whose task ends when `closing` is cancelled.
     pub fn of_client(limits: Arc<Limits>, place: Place, address: ClientAddress, closing: CancellationToken) -> Arc<Self> {
         let usage = ConnectionUsage::new(limits, place, address, closing, None);
-        usage.limits.connections.fetch_add(1, Ordering::Relaxed);
-        lock(&usage.limits.clients).insert(usage.id, Arc::downgrade(&usage));
+        lock(&usage.limits.clients).insert(usage.account.id, Arc::downgrade(&usage));
         usage
     }
 
@@ -228,20 +220,23 @@ impl ConnectionUsage {
     /// Counts the pipe of a gateway call that this connection's client makes.
     ///
     /// # Errors
-    /// ResourceExhausted, if there are too many, or if the connection was admitted only for a health check.
+    /// Unavailable, if there are too many, or if the connection was admitted only for a health check.
     #[cfg(any(feature = "gateway", test))]
     pub fn for_call(self: &Arc<Self>) -> Result<Arc<Self>, Status> {
         let limits = &self.limits;
-        let permit = limits.gateway_calls.clone().try_acquire_owned().ok().filter(|_| !self.is_probe()).ok_or_else(too_many_requests)?;
-        let bytes = if limits.memory.is_limited() { GATEWAY_CALL_BYTES } else { 0 };
-        let charge = limits.memory.try_charge(Part::Connections, bytes).ok_or_else(too_many_requests)?;
+        let permit = limits.gateway_calls.clone().try_acquire_owned().ok().filter(|_| !self.is_probe());
+        let permit = permit.ok_or_else(|| status(limits.memory.pressure.refuse(Refusal::Connections)))?;
+        let charge = limits.memory.try_charge(Part::Connections, GATEWAY_CALL_BYTES, Refusal::Connections).map_err(status)?;
         let place = Place::GatewayCall { _permit: permit, _charge: charge };
         Ok(ConnectionUsage::new(limits.clone(), place, self.address, self.closing.clone(), Some(self.clone())))
     }
 
     fn new(limits: Arc<Limits>, place: Place, address: ClientAddress, closing: CancellationToken, parent: Option<Arc<Self>>) -> Arc<Self> {
+        let mut account = parent.as_ref().map_or_else(|| limits.memory.account(), |parent| parent.account.clone());
+        account.read_overhead = if parent.is_some() { GATEWAY_READ_BYTES } else { 0 };
         Arc::new(ConnectionUsage {
-            id: limits.next_id.fetch_add(1, Ordering::Relaxed),
+            account,
+            arrivals: Arc::new(Semaphore::new(limits.memory.bytes() / POOL_PER_UPLOAD + 1)),
             limits,
             address,
             place,
@@ -253,7 +248,8 @@ impl ConnectionUsage {
             received: AtomicUsize::new(0),
             unread: Unread::default(),
             streams: AtomicUsize::new(0),
-            partial: AtomicUsize::new(0),
+            parked_bytes: AtomicUsize::new(0),
+            has_uploaded: AtomicBool::new(false),
             certificate: OnceLock::new(),
         })
     }
@@ -323,6 +319,7 @@ impl ConnectionUsage {
     pub fn note_written(&self) {
         if self.is_blocked() {
             self.is_blocked.store(false, Ordering::Relaxed);
+            self.note_moved(unread::PROGRESS_BYTES);
             self.has_progress.store(true, Ordering::Relaxed);
         }
     }
@@ -334,29 +331,87 @@ impl ConnectionUsage {
 
     /// Counts a stream; `None` if there are too many.
     pub fn open_stream(self: &Arc<Self>) -> Option<OpenStream> {
-        let open = OpenStream { usage: self.clone(), request_bytes: 0 };
         let memory = &self.limits.memory;
-        let here = self.streams.fetch_add(1, Ordering::Relaxed);
-        let all = memory.add(Part::Streams, STREAM_BYTES);
-        (all <= memory.limit(Part::Streams) || (memory.is_limited() && here < STREAMS_FREE)).then_some(open)
+        if self.streams.load(Ordering::Relaxed) >= STREAMS_FREE && memory.room(Part::Streams) < STREAM_BYTES {
+            memory.pressure.refuse(Refusal::Streams);
+            return None;
+        }
+        self.streams.fetch_add(1, Ordering::Relaxed);
+        memory.add(Part::Streams, STREAM_BYTES);
+        Some(OpenStream { usage: self.clone(), charges: Vec::new() })
     }
 
-    /// Returns an empty counter for large headers.
-    pub fn headers(self: &Arc<Self>) -> HeaderBytes {
-        HeaderBytes { limits: self.limits.clone(), bytes: 0 }
+    /// Counts request bytes that cannot wait, because they are few or have arrived.
+    ///
+    /// # Errors
+    /// Unavailable, if they would take the reserve of short calls.
+    pub fn charge_request(&self, bytes: usize) -> Result<Charge, Status> {
+        let memory = &self.limits.memory;
+        if bytes <= UNCOUNTED_REQUEST_BYTES {
+            return Ok(memory.charge(Part::Requests, bytes));
+        }
+        memory.try_charge(Part::Requests, bytes, Refusal::Requests).map_err(status)
     }
 
-    /// Returns an empty counter for an incomplete message.
-    pub fn partial(self: &Arc<Self>) -> PartialBytes {
-        PartialBytes { usage: self.clone(), bytes: 0 }
+    /// Waits until a request may take `bytes`. Meanwhile it keeps the bytes that it has `received`, and flow control holds back most of
+    /// those that are `missing`.
+    ///
+    /// # Errors
+    /// Unavailable, if there is not even the memory to wait.
+    pub async fn admit_request(&self, bytes: usize, received: usize, missing: usize) -> Result<Upload, Status> {
+        if bytes <= SMALL_BYTES {
+            return Ok(Upload { charge: self.charge_request(bytes)?, arriving: None });
+        }
+        // The gateway has waited for this request, and holds its memory until it is here.
+        if self.is_gateway_call() {
+            return Ok(Upload { charge: self.account.charge(Part::Uploads, bytes), arriving: None });
+        }
+
+        let arriving = self.arrivals.clone().try_acquire_owned().ok();
+        let at_once =
+            arriving.and_then(|permit| Some(Upload { charge: self.account.try_admit(Part::Uploads, bytes)?, arriving: Some(permit) }));
+        let upload = match at_once {
+            Some(upload) => upload,
+            None => {
+                let window = missing.min(self.limits.stream_window());
+                let buffered = STREAM_BYTES + received + window;
+                let _buffered = self.limits.memory.try_charge(Part::Waiters, buffered, Refusal::Requests).map_err(status)?;
+                let _parked = Counted::new(&self.parked_bytes, window);
+                let arriving = self.arrivals.clone().acquire_owned().await.ok();
+                Upload { charge: self.account.admit(Part::Uploads, bytes).await.map_err(status)?, arriving }
+            }
+        };
+        self.has_uploaded.store(true, Ordering::Relaxed);
+        Ok(upload)
+    }
+}
+
+/// An admitted request: its memory until it is answered, and its place on the connection until it has arrived.
+pub(super) struct Upload {
+    pub charge: Charge,
+    pub arriving: Option<OwnedSemaphorePermit>,
+}
+
+/// Adds to a counter until it is dropped.
+pub(super) struct Counted<'a>(&'a AtomicUsize, usize);
+
+impl<'a> Counted<'a> {
+    fn new(counter: &'a AtomicUsize, amount: usize) -> Self {
+        counter.fetch_add(amount, Ordering::Relaxed);
+        Counted(counter, amount)
+    }
+}
+
+impl Drop for Counted<'_> {
+    fn drop(&mut self) {
+        self.0.fetch_sub(self.1, Ordering::Relaxed);
     }
 }
 
 impl Drop for ConnectionUsage {
     fn drop(&mut self) {
         if self.parent.is_none() {
-            lock(&self.limits.clients).remove(&self.id);
-            self.limits.connections.fetch_sub(1, Ordering::Relaxed);
+            lock(&self.limits.clients).remove(&self.account.id);
         }
     }
 }
@@ -364,108 +419,38 @@ impl Drop for ConnectionUsage {
 /// Counts an open stream until it is dropped, and its request until that is answered.
 pub(super) struct OpenStream {
     pub usage: Arc<ConnectionUsage>,
-    request_bytes: usize,
+    /// At most one each for its headers and its message, and two for idling.
+    pub charges: Vec<Charge>,
 }
 
 impl OpenStream {
-    /// Counts the headers or the complete message of the request, at their decompressed size.
+    /// Counts the headers or the small message of the request.
     ///
     /// # Errors
-    /// ResourceExhausted, if the server's limit would be exceeded.
+    /// As [`ConnectionUsage::charge_request`].
     pub fn count_request(&mut self, bytes: usize) -> Result<(), Status> {
         if bytes > UNCOUNTED_REQUEST_BYTES {
-            if !self.usage.limits.memory.try_add(Part::Requests, bytes) {
-                return Err(too_many_requests());
-            }
-            self.request_bytes += bytes;
+            self.charges.push(self.usage.charge_request(bytes)?);
         }
         Ok(())
     }
 
-    /// Checks that a stream that may idle for days leaves a quarter of `memory-limit`'s part for streams to the calls.
+    /// Counts a call that may idle for days, with the `bytes` that it takes beyond any stream. Its request becomes standing memory,
+    /// because no upload should wait for that.
     ///
     /// # Errors
-    /// ResourceExhausted.
-    pub fn check_may_idle(&self) -> Result<(), Status> {
-        let memory = &self.usage.limits.memory;
-        let is_crowded = memory.is_limited() && memory.used(Part::Streams) > memory.limit(Part::Streams) / 4 * 3;
-        if is_crowded { Err(too_many_requests()) } else { Ok(()) }
-    }
-
-    pub fn release_request(&mut self) {
-        if self.request_bytes > 0 {
-            self.usage.limits.memory.release(Part::Requests, std::mem::take(&mut self.request_bytes));
-        }
+    /// Unavailable, if the call would leave too little for those that end it.
+    pub fn count_idle(&mut self, bytes: usize, reason: Refusal) -> Result<(), Status> {
+        let request_bytes = self.charges.drain(..).map(|charge| charge.bytes()).sum();
+        let charge = |part, bytes| self.usage.limits.memory.try_charge(part, bytes, reason).map_err(status);
+        self.charges = vec![charge(Part::Idle, bytes)?, charge(Part::Keys, request_bytes)?];
+        Ok(())
     }
 }
 
 impl Drop for OpenStream {
     fn drop(&mut self) {
-        self.release_request();
         self.usage.streams.fetch_sub(1, Ordering::Relaxed);
         self.usage.limits.memory.release(Part::Streams, STREAM_BYTES);
-    }
-}
-
-fn too_many_requests() -> Status {
-    Status::resource_exhausted("etcdserver: too many requests")
-}
-
-/// Counts the memory of large headers until it is dropped.
-pub(super) struct HeaderBytes {
-    limits: Arc<Limits>,
-    bytes: usize,
-}
-
-impl HeaderBytes {
-    pub fn bytes(&self) -> usize {
-        self.bytes
-    }
-
-    /// Sets the count to `bytes`. Returns whether that is within the limits.
-    pub fn set(&mut self, bytes: usize) -> bool {
-        let all = self.limits.headers.fetch_add(bytes, Ordering::Relaxed) + bytes - self.bytes;
-        self.limits.headers.fetch_sub(self.bytes, Ordering::Relaxed);
-        self.bytes = bytes;
-
-        let (free, all_max) = match self.limits.memory.shared_bytes() {
-            Some(shared) => (LIMITED_HEADER_BYTES_FREE, (shared / LIMITED_HEADER_SHARE).min(SERVER_HEADER_BYTES_MAX)),
-            None => (HEADER_BYTES_FREE, SERVER_HEADER_BYTES_MAX),
-        };
-        bytes <= free || (bytes <= HEADER_BYTES_MAX && all <= all_max)
-    }
-}
-
-impl Drop for HeaderBytes {
-    fn drop(&mut self) {
-        self.set(0);
-    }
-}
-
-/// Counts the bytes of an incomplete message until it is dropped.
-pub(super) struct PartialBytes {
-    usage: Arc<ConnectionUsage>,
-    bytes: usize,
-}
-
-impl PartialBytes {
-    /// Adds `bytes` to the count.
-    ///
-    /// # Errors
-    /// ResourceExhausted, if the connection's limit is exceeded, or the server's by a message that is not small.
-    pub fn grow(&mut self, bytes: usize) -> Result<(), Status> {
-        self.bytes += bytes;
-        let here = self.usage.partial.fetch_add(bytes, Ordering::Relaxed) + bytes;
-        let memory = &self.usage.limits.memory;
-        let all = memory.add(Part::Requests, bytes);
-        let fits = here <= PARTIAL_BYTES_MAX && (self.bytes <= UNCOUNTED_REQUEST_BYTES || all <= memory.limit(Part::Requests));
-        if fits { Ok(()) } else { Err(too_many_requests()) }
-    }
-}
-
-impl Drop for PartialBytes {
-    fn drop(&mut self) {
-        self.usage.partial.fetch_sub(self.bytes, Ordering::Relaxed);
-        self.usage.limits.memory.release(Part::Requests, self.bytes);
     }
 }

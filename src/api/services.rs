@@ -77,7 +77,7 @@ pub(crate) fn router(api: &Api, slow: Duration, metrics: &Arc<Metrics>) -> Resul
         .sampler(api.member.sampler.clone())
         .unary(KV, "Range", api, |api, call, request| kv::range(api.member.clone(), call, request))
         .unary(KV, "Put", api, |api, call, request| async move { api.member.put(call.caller, request).await })
-        .unary(KV, "DeleteRange", api, |api, call, request| async move { api.member.delete_range(call.caller, request).await })
+        .unary(KV, "DeleteRange", api, |api, call, request| kv::delete_range(api.member.clone(), call, request))
         .unary_decoded_by(
             KV,
             "Txn",

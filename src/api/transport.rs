@@ -26,22 +26,20 @@
 //! - *Accountable*: whenever a limit closes a connection, that is counted and logged with its [`CloseReason`].
 //!
 //! # Memory bounds
-//! Per connection: [`CONNECTION_WINDOW`](http2) of unread data, [`SMALL_FRAMES_BYTES_MAX`](http2) for its frames,
-//! [`PARTIAL_BYTES_MAX`](super::limits) of incomplete requests, [`HELD_BYTES_MAX`](super::limits) of responses (plus the response that
-//! exceeded it), 64 KiB of buffered writes, one frame, [`HEADER_BYTES_MAX`](super::limits) of large headers, and h2's state and small
+//! Per connection: its [window](windows) of unread data, [`SMALL_FRAMES_BYTES_MAX`](http2) for its frames,
+//! [`HELD_BYTES_MAX`](super::limits) of responses (plus the response that
+//! exceeded it), 64 KiB of buffered writes, one frame, [`HEADER_BYTES_MAX`](crate::util::memory) of large headers, and h2's state and small
 //! headers for each open stream (up to [`STREAMS_MAX`](http2)). h2 also keeps state for up to the same number of streams that were reset in
 //! the last few seconds. A WebSocket of the [gateway](super::gateway) adds one message and its read buffer.
 //!
-//! Across all connections that share one [`Limits`]: the [parts](crate::util::memory) for connections, streams, requests and responses, and
-//! [`SERVER_HEADER_BYTES_MAX`](super::limits) of large headers (plus [`HEADER_BYTES_FREE`](super::limits) per connection). Without
-//! `memory-limit`, each connection may hold one further response and one message.
+//! Across all connections that share one [`Limits`]: the [pool](crate::util::memory) for connections, streams, headers, requests and
+//! responses. Each connection may hold one further response and one message.
 //!
 //! The limit on responses is checked twice: before a request is handled and, if the handler had to wait, before a large response is
 //! encoded. Streams check it before each message. [`unread`](super::limits::unread) has the details.
 //!
 //! # Caveats
-//! - Without `memory-limit`, results that a handler has not encoded yet are not limited here: a request that waited for the log or for a thread returns its pairs as
-//!   slices of data that the store holds or has read. The member limits the results of long reads, and the events queued for a watch stream.
+//! - The response to a write counts only once the write is applied. Reads [wait](crate::util::memory) for their memory beforehand.
 //! - A payload of a few KiB is counted only if the socket is already full, so each stream may have one that is not counted.
 //! - Idle streams stay open, because an idle Watch is normal. Dead peers are detected by pings, or by TCP keepalive on HTTP/1.
 //! - A panic in a handler closes only the connection that the request came from.
@@ -51,6 +49,7 @@ use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::panic::AssertUnwindSafe;
 use std::path::{Path, PathBuf};
+use std::pin::Pin;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -88,6 +87,7 @@ mod socket;
 #[cfg(test)]
 mod tests;
 mod threads;
+mod windows;
 
 use socket::{ConnectionIo, SocketStream};
 #[cfg(feature = "testing")]
@@ -386,7 +386,8 @@ impl Connections {
         serve: impl FnOnce(SocketStream) -> F + Send + 'static,
     ) -> io::Result<()> {
         let (runtime, counted) = self.threads.next();
-        let served = |connection: F| async move {
+        // Boxed, or the task would hold the connection's future twice.
+        let served = |connection: Pin<Box<F>>| async move {
             tokio::select! {
                 biased;
                 () = closing.cancelled() => {}
@@ -396,13 +397,13 @@ impl Connections {
         };
 
         let Some(runtime) = runtime else {
-            self.tasks.spawn(served(serve(stream)));
+            self.tasks.spawn(served(Box::pin(serve(stream))));
             return Ok(());
         };
         // The socket must be registered with the event loop of the thread that polls it.
         let socket = stream.detach()?;
         let _entered = runtime.enter();
-        self.tasks.spawn_on(served(serve(socket.attach()?)), runtime);
+        self.tasks.spawn_on(served(Box::pin(serve(socket.attach()?))), runtime);
         Ok(())
     }
 }
@@ -515,7 +516,7 @@ async fn admitted_connection(
         Some(Ok(true)) if usage.is_probe() => usage.close(CloseReason::TooManyConnections),
         Some(Ok(true)) if app.gate.as_ref().is_some_and(|member| member.is_starting()) => usage.close(CloseReason::Starting),
         Some(Ok(true)) => http2::serve(io, usage, app, stop).await,
-        Some(Ok(false)) => http1::serve(io, usage, app, stop).await,
+        Some(Ok(false)) => Box::pin(http1::serve(io, usage, app, stop)).await,
         Some(Err(err)) => tracing::debug!(error = %err, "a connection closed before its first request"),
         None => usage.close(CloseReason::NoRequest),
     }

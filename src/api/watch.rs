@@ -35,8 +35,8 @@ const BACKLOG_MAX: usize = 128;
 /// Maximum requests that one poll handles. Some have no response, and Raft shares this thread.
 const REQUESTS_PER_POLL: usize = 2 * BACKLOG_MAX;
 
-/// The events of a larger response are sent from the buffer that their watchers share. Copying them could delay Raft.
-const COPIED_MAX: usize = 2 << 20;
+/// The events of a larger response are sent from the buffer that their watchers share. A copy for each stream would multiply their memory.
+const COPIED_MAX: usize = 32 << 10;
 
 /// Maximum jitter added to the progress interval, in percent, so that many streams do not all send their progress responses at once.
 const PROGRESS_JITTER_PERCENT: u32 = 10;
@@ -157,7 +157,7 @@ impl WatchStream {
         WatchStream {
             end: api.stream_end(super::methods::WATCH.path, &opened.headers).fuse(),
             reports_rewinds: opened.headers.contains_key(REPORT_REWINDS),
-            session: api.member.network_watch(),
+            session: api.member.network_watch(opened.account),
             member: api.member.clone(),
             credentials: opened.credentials,
             requests: Some(opened.requests),
@@ -226,10 +226,6 @@ impl Frame {
 impl Replies for WatchStream {
     fn poll_encode(&mut self, cx: &mut Context<'_>, out: &mut BytesMut) -> Poll<Result<Vec<Bytes>, Status>> {
         self.poll_frame(cx).map(|frame| frame?.encode(out))
-    }
-
-    fn prepared_bytes(&mut self) -> usize {
-        self.session.catch_up_bytes()
     }
 }
 

@@ -32,13 +32,9 @@ const BASE_BYTES: usize = 32 << 20;
 const LOG_CACHE_BYTES_MAX: usize = 16 << 20;
 const UNWRITTEN_BYTES_MAX: usize = 32 << 20;
 const PROPOSAL_BYTES_MAX: usize = 32 << 20;
-const LONG_READS_MAX: usize = 32;
 
 /// With less, writers would be slowed before the background writer has begun to write.
 const UNWRITTEN_BYTES_MIN: usize = 8 << 20;
-
-/// One long read may buffer its values for each multiple of this in the limit.
-const LIMIT_PER_LONG_READ: usize = 128 << 20;
 
 /// Allowance for a request's envelope and credentials.
 const REQUEST_OVERHEAD: usize = 1 << 20;
@@ -56,14 +52,13 @@ const HOST_FILES_MAX: usize = 4096;
 /// The sizes of a member's caches and queues, and the counters of its clients.
 #[derive(Clone, Debug)]
 pub(crate) struct Budget {
-    pub memory_limit: Option<usize>,
+    /// `usize::MAX` if none is set.
+    pub memory_limit: usize,
     pub log_cache_bytes: usize,
     /// Writes wait while more changes than this are only in memory and in the log.
     pub unwritten_bytes: usize,
     /// Writes wait while the queued proposals, or the entries that wait for the log's disk, exceed this.
     pub proposal_bytes: usize,
-    /// The number of long reads that may buffer their values. Further ones read them twice.
-    pub long_reads: usize,
     pub memory: Arc<ClientMemory>,
     pub slots: Arc<ConnectionSlots>,
 }
@@ -100,19 +95,15 @@ impl Config {
         let unwritten_bytes = (limit / 32).clamp(UNWRITTEN_BYTES_MIN, UNWRITTEN_BYTES_MAX);
         let proposal_bytes = (limit / 32).max(request_bytes).min(PROPOSAL_BYTES_MAX);
 
-        let memory = self.memory_limit.map_or_else(ClientMemory::default, |limit| {
-            // The default cache takes half of this share. The rest is for freed memory that the allocator keeps.
-            let cache_share = self.value_cache().max(limit / 8);
-            let fixed = BASE_BYTES + cache_share + log_cache_bytes + 2 * unwritten_bytes + proposal_bytes;
-            ClientMemory::shared(limit.saturating_sub(fixed), request_bytes)
-        });
+        // The default cache takes half of this share. The rest is for freed memory that the allocator keeps.
+        let cache_share = self.value_cache_bytes.unwrap_or(0).clamp(limit / 8, limit / 4);
+        let fixed = BASE_BYTES + cache_share + log_cache_bytes + 2 * unwritten_bytes + proposal_bytes;
         Budget {
-            memory_limit: self.memory_limit,
+            memory_limit: limit,
             log_cache_bytes,
             unwritten_bytes,
             proposal_bytes,
-            long_reads: self.memory_limit.map_or(LONG_READS_MAX, |limit| (limit / LIMIT_PER_LONG_READ).clamp(1, LONG_READS_MAX)),
-            memory: Arc::new(memory),
+            memory: Arc::new(ClientMemory::new(limit.saturating_sub(fixed))),
             slots: ConnectionSlots::new(self.max_connections()),
         }
     }
@@ -169,7 +160,7 @@ mod tests {
         let budget = config.budget();
         let sizes = [config.value_cache(), budget.log_cache_bytes, budget.unwritten_bytes, budget.proposal_bytes];
         assert_eq!(sizes.map(|bytes| bytes / MIB), [16, 4, 8, 8]);
-        assert_eq!(budget.memory.shared_bytes(), Some(164 * MIB));
+        assert_eq!(budget.memory.bytes(), 164 * MIB);
     }
 
     #[test]
@@ -178,7 +169,7 @@ mod tests {
         config.max_request_bytes = MEMORY_LIMIT_MIN / REQUESTS_PER_LIMIT;
         config.value_cache_bytes = Some(MEMORY_LIMIT_MIN / 4);
         config.validate().unwrap();
-        assert!(config.budget().memory.shared_bytes() >= Some(MEMORY_LIMIT_MIN / 4));
+        assert!(config.budget().memory.bytes() >= MEMORY_LIMIT_MIN / 4);
     }
 
     #[test]

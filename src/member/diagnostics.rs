@@ -49,7 +49,10 @@ impl Member {
     /// # Errors
     /// `TooManyRequests` if too many samples are running; `Stopped`.
     pub async fn sample(&self, request: SampleRequest) -> Result<SampleResponse> {
-        let sample = self.sampler.start(request.depth).ok_or(ApplyError::TooManyRequests)?;
+        let sample = self.sampler.start(request.depth).ok_or_else(|| {
+            self.options.budget.memory.pressure.count(crate::util::pressure::Refusal::Maintenance);
+            ApplyError::TooManyRequests
+        })?;
         self.pause(Duration::from_millis(request.duration_ms).min(DURATION_MAX)).await?;
 
         let mut tables = sample.finish();

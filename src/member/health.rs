@@ -28,6 +28,7 @@ impl Member {
             is_inconsistent: self.machine.is_all_corrupt(),
             divergence: self.controls().divergence(),
             unfit: self.fitness.serving_problem(),
+            is_short_of_memory: self.ctx.options.budget.memory.pressure.is_recent(),
             low_memory: super::memory::low_memory(&self.ctx),
             is_damaged: self.fitness.is_damaged(),
             is_disk_full: self.is_disk_full(),

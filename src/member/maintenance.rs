@@ -23,7 +23,7 @@ use tokio::time::{Instant, sleep};
 
 use super::context::MemberContext;
 use super::fitness::Fitness;
-use super::proposer::{Proposer, costlier_branch};
+use super::proposer::Proposer;
 use super::read_index::ReadIndex;
 use crate::config::AutoCompaction;
 use crate::error::{ApplyError, Error, Result};
@@ -35,6 +35,7 @@ use crate::proto::internal::Command;
 use crate::proto::internal::command::Op;
 use crate::raft::Reply;
 use crate::raft::apply::BY_QUOTA;
+use crate::state::mvcc::response_size::costlier_branch;
 
 /// How often space usage and openraft are polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);

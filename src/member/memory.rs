@@ -26,6 +26,5 @@ pub(super) async fn count_state(ctx: Arc<MemberContext>) {
 /// The sizes to report, if the state leaves the clients no more than their least share.
 pub(super) fn low_memory(ctx: &MemberContext) -> Option<LowMemory> {
     let budget = &ctx.options.budget;
-    let limit = budget.memory_limit.filter(|_| budget.memory.is_full(Part::State))?;
-    Some(LowMemory { state_bytes: budget.memory.used(Part::State) as u64, limit: limit as u64 })
+    budget.memory.is_low().then(|| LowMemory { state_bytes: budget.memory.used(Part::State) as u64, limit: budget.memory_limit as u64 })
 }

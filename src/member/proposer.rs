@@ -27,14 +27,15 @@ use super::proposal_queue::{COMMANDS, ProposalQueue, command_queue, has_many_ops
 use super::request_size::request_bytes;
 use crate::error::{ApplyError, Error, Result};
 use crate::net::peer::{MESSAGE_BYTES_MAX, Request as _};
+use crate::proto::etcdserverpb::TxnRequest;
 use crate::proto::etcdserverpb::request_op::Request;
-use crate::proto::etcdserverpb::{RequestOp, TxnRequest};
 use crate::proto::internal::command::{Op, Users};
 use crate::proto::internal::{AuthChange, Command};
 use crate::proto::peer::{Nothing, ProposeRequest, Proposed};
 use crate::proto::stream::ProposeResponse;
 use crate::raft::{Outcome, Reply, log_id};
 use crate::state::auth::Caller;
+use crate::state::mvcc::response_size::costlier_branch;
 use crate::state::mvcc::txn;
 
 /// Maximum estimated bytes of responses to one message. A command whose response may be larger is sent alone.
@@ -333,18 +334,6 @@ fn response_bytes(command: &Command, value_bytes: usize) -> usize {
     }
 }
 
-/// The total cost of a transaction's costlier branch, including nested transactions.
-pub(super) fn costlier_branch(txn: &TxnRequest, cost: &dyn Fn(&Request) -> usize) -> usize {
-    let branch = |ops: &[RequestOp]| {
-        let costs = ops.iter().filter_map(|op| op.request.as_ref()).map(|op| match op {
-            Request::RequestTxn(txn) => costlier_branch(txn, cost),
-            op => cost(op),
-        });
-        costs.fold(0, usize::saturating_add)
-    };
-    branch(&txn.success).max(branch(&txn.failure))
-}
-
 /// The estimated size of one key-value pair, or of a range with an unknown number of pairs.
 fn pairs_bytes(range_end: &[u8], value_bytes: usize) -> usize {
     if range_end.is_empty() { value_bytes } else { RESPONSE_BYTES }
@@ -353,7 +342,7 @@ fn pairs_bytes(range_end: &[u8], value_bytes: usize) -> usize {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::proto::etcdserverpb::{PutRequest, RangeRequest};
+    use crate::proto::etcdserverpb::{PutRequest, RangeRequest, RequestOp};
 
     #[test]
     fn response_size_is_estimated_from_reads() {

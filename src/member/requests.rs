@@ -11,19 +11,19 @@
 //! - Reads and checks that exceed the inline limits of a Range run on the blocking pool, because the calling thread may be Raft's.
 //! - Local settings are resolved into a command before it is proposed, never during apply.
 //! - Every wait of a request is bounded by its deadline, except that a physical compaction waits until the compaction has finished.
+//!   A read waits for memory as long as its caller does.
 
 use std::sync::{Arc, RwLockReadGuard};
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use tokio::sync::OwnedSemaphorePermit;
+use prost::Message;
 
 use super::Member;
 use super::maintenance::{put_cost, txn_cost};
-use super::proposer::{Pending, costlier_branch};
+use super::proposer::Pending;
 use crate::error::{ApplyError, Error, Result};
 use crate::proto::etcdserverpb::alarm_request::AlarmAction;
-use crate::proto::etcdserverpb::request_op::Request;
 use crate::proto::etcdserverpb::response_op::Response;
 use crate::proto::etcdserverpb::{
     AlarmRequest, AlarmResponse, AlarmType, CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse,
@@ -40,16 +40,21 @@ use crate::state::auth::store::AuthStore;
 use crate::state::mvcc::allowance::Allowance;
 use crate::state::mvcc::budget::ANSWER_BYTES_MAX;
 use crate::state::mvcc::hash::KvHash;
-use crate::state::mvcc::range::{self, HOLD_BYTES, RangeResult, RangeScan};
+use crate::state::mvcc::range::{self, HOLD_BYTES, Hit, RangeResult, RangeScan};
 use crate::state::mvcc::read_txn::{self, Evaluated, Started};
+use crate::state::mvcc::response_size::{delete_pairs, txn_pairs};
 use crate::state::mvcc::watch::Session;
 use crate::state::mvcc::{Pin, txn};
 use crate::util::environment;
+use crate::util::memory::{Account, Charge, SMALL_BYTES, Ticket};
 use crate::util::sync::{lock, read};
 
-/// A few long reads may each buffer [`HOLD_BYTES`] until their clients consume them. Further reads buffer this much, and read the rest a
-/// second time.
-const HOLD_BYTES_MIN: usize = 64 << 10;
+/// The bytes of a Range that are encoded at a time, and the same while memory is scarce. The last pair of a chunk may exceed them.
+const CHUNK_BYTES: usize = 1 << 20;
+const SCARCE_CHUNK_BYTES: usize = 64 << 10;
+
+/// A scan for a single pair does not wait for this much memory. Locks find their predecessors that way, and it is freed at once.
+const QUEUE_SCAN_BYTES: usize = 1 << 20;
 
 /// The result of a Range. `pin` pins its revision, and is `None` if nothing remains to be fetched.
 pub(crate) struct RangeAnswer {
@@ -57,9 +62,49 @@ pub(crate) struct RangeAnswer {
     pub pin: Option<Pin>,
     pub keys_only: bool,
     pub header: ResponseHeader,
-    /// One of the budget's permits for long reads, if the result may use a large buffer.
-    pub held: Option<OwnedSemaphorePermit>,
+    /// Counts a large result, and the chunk that is being read.
+    pub charge: Option<Charge>,
+    pub chunk_bytes: usize,
 }
+
+impl RangeAnswer {
+    pub fn new(result: RangeResult, pin: Option<Pin>, keys_only: bool, header: ResponseHeader) -> RangeAnswer {
+        RangeAnswer { result, pin, keys_only, header, charge: None, chunk_bytes: CHUNK_BYTES }
+    }
+
+    pub fn pair_bytes(&self) -> usize {
+        self.result.hits.iter().map(|hit| hit.len).sum()
+    }
+
+    fn memory_bytes(&self) -> usize {
+        let hits = &self.result.hits;
+        let held: usize = hits.iter().filter(|hit| hit.kv.is_some()).map(|hit| hit.len).sum();
+        let chunk = self.chunk_bytes + hits.iter().map(|hit| hit.len).max().unwrap_or(0);
+        size_of_val::<[Hit]>(hits) + held + chunk.min(self.pair_bytes())
+    }
+
+    /// Charges the answer to the ticket; `None` if that is short.
+    fn charged_to(mut self, ticket: &mut Ticket) -> Option<RangeAnswer> {
+        self.result.hits.shrink_to_fit();
+        if self.pair_bytes() <= SMALL_BYTES {
+            return Some(self);
+        }
+
+        if !ticket.cover_spare(self.memory_bytes()) {
+            // The values are read a second time instead of being held.
+            self.chunk_bytes = SCARCE_CHUNK_BYTES;
+            if self.result.hits.len() > 1 && self.pair_bytes() > SCARCE_CHUNK_BYTES {
+                self.result.hits.iter_mut().for_each(|hit| hit.kv = None);
+                self.result.held = false;
+            }
+        }
+        let bytes = self.memory_bytes();
+        ticket.cover(bytes).then(|| RangeAnswer { charge: std::mem::take(ticket).settle(bytes), ..self })
+    }
+}
+
+/// A Range after the step that the calling thread takes: its answer, or the rest of its scan.
+type StartedRange = Result<RangeAnswer, Box<(RangeScan, Pin)>>;
 
 /// Extracts the response of the given kind from a reply, and sets this member's header.
 macro_rules! response {
@@ -97,7 +142,7 @@ impl Member {
 
     pub async fn txn(&self, caller: Caller, mut request: TxnRequest) -> Result<TxnResponse> {
         if txn::is_read_only(&request) {
-            return self.read_only_txn(&caller, &request).await;
+            return self.read_only_txn(&caller, &request, None).await;
         }
         request = self.proposer.checked_txn(request).await?;
         self.ctx.check_writable()?;
@@ -156,8 +201,8 @@ impl Member {
         }
     }
 
-    /// Like [`txn`](Self::txn), for a [read-only](txn::is_read_only) transaction.
-    pub async fn read_only_txn(&self, caller: &Caller, request: &TxnRequest) -> Result<TxnResponse> {
+    /// Like [`txn`](Self::txn), for a [read-only](txn::is_read_only) transaction. With an `account`, a large one waits for its memory.
+    pub async fn read_only_txn(&self, caller: &Caller, request: &TxnRequest, account: Option<&Account>) -> Result<TxnResponse> {
         txn::check_txn(request, self.options.max_txn_ops)?;
         self.ctx.check_not_quarantined()?;
         if !txn::is_serializable(request) {
@@ -167,12 +212,29 @@ impl Member {
 
         self.machine.check_access(|auth| auth.check_txn(caller, request, &lock(&self.machine.lessor)))?;
 
-        let long = match read_txn::start(&self.store(), request) {
-            Started::Done(evaluated) => return self.finish_read_only_txn(caller, request, evaluated),
-            Started::Long(long) => long,
-        };
-        let evaluated = self.long_reads.run(move |allowance| long.run(allowance)).await?;
-        self.finish_read_only_txn(caller, request, evaluated)
+        let mut ticket = Ticket::new(account);
+        loop {
+            let evaluated;
+            (evaluated, ticket) = match read_txn::start(&self.store(), request) {
+                Started::Done(evaluated) => (evaluated, ticket),
+                Started::Long(long) => {
+                    self.long_reads.run(move |allowance| Ok((long.run(allowance, &mut ticket)?, std::mem::take(&mut ticket)))).await?
+                }
+            };
+            if !ticket.is_short() && ticket.cover(evaluated.0.as_ref().map_or(0, Message::encoded_len)) {
+                return self.finish_read_only_txn(caller, request, evaluated);
+            }
+            drop(evaluated);
+            ticket = Box::pin(self.wait_to_read(ticket)).await?;
+        }
+    }
+
+    /// Waits for the memory that a read was short of. It then reads a newer state, which is as linearizable as the one that it found.
+    async fn wait_to_read(&self, ticket: Ticket) -> Result<Ticket> {
+        let ticket = ticket.wait_as_call().await?;
+        self.ctx.check_not_quarantined()?;
+        self.ctx.check_running()?;
+        Ok(ticket)
     }
 
     fn finish_read_only_txn(&self, caller: &Caller, request: &TxnRequest, (response, tally): Evaluated) -> Result<TxnResponse> {
@@ -233,7 +295,13 @@ impl Member {
 
     // ---- Reads
 
-    pub async fn range(&self, caller: &Caller, request: &RangeRequest) -> Result<RangeAnswer> {
+    /// A Range for the host, whose memory is not limited.
+    pub fn range(&self, caller: &Caller, request: &RangeRequest) -> impl Future<Output = Result<RangeAnswer>> {
+        self.range_for(caller, request, None)
+    }
+
+    /// A Range. With an `account`, a large one waits for its memory.
+    pub async fn range_for(&self, caller: &Caller, request: &RangeRequest, account: Option<&Account>) -> Result<RangeAnswer> {
         range::check(request)?;
         self.ctx.check_not_quarantined()?;
         if request.serializable {
@@ -247,7 +315,7 @@ impl Member {
         check()?;
 
         // The slow read is not awaited inside the match, or the future would also need space for a `RangeAnswer`.
-        let slow_read = match self.read_range(request)? {
+        let slow_read = match self.read_range(request, account)? {
             Ok(answer) => {
                 check()?;
                 return Ok(answer);
@@ -269,43 +337,83 @@ impl Member {
         }
 
         let request = RangeRequest { key: Bytes::from_static(b"health"), limit: 1, ..RangeRequest::default() };
-        match self.read_range(&request)? {
+        match self.read_range(&request, None)? {
             Ok(_) => Ok(()),
             Err(slow_read) => slow_read.await.map(drop),
         }
     }
 
-    /// Reads a validated Range: immediately if it is short, otherwise on the blocking pool through the returned future.
-    fn read_range(&self, request: &RangeRequest) -> Result<Result<RangeAnswer, BoxFuture<'_, Result<RangeAnswer>>>> {
+    /// Reads a validated Range: immediately if it is short and small, otherwise through the returned future.
+    fn read_range<'a>(
+        &'a self,
+        request: &'a RangeRequest,
+        account: Option<&Account>,
+    ) -> Result<Result<RangeAnswer, BoxFuture<'a, Result<RangeAnswer>>>> {
         self.counters().ranges.inc();
+        let mut started = match self.start_range(request)? {
+            Ok(answer) if answer.pair_bytes() <= SMALL_BYTES => return Ok(Ok(answer)),
+            started => started,
+        };
+
+        let mut ticket = Ticket::new(account);
+        Ok(Err(Box::pin(async move {
+            loop {
+                let answer = match started {
+                    Ok(answer) => Some(answer),
+                    Err(long) => self.resume_range(request, long.0, long.1, &mut ticket).await?,
+                };
+                if let Some(answer) = answer.and_then(|answer| answer.charged_to(&mut ticket)) {
+                    return Ok(answer);
+                }
+                // A waiting read holds neither memory nor a pin.
+                ticket = self.wait_to_read(ticket).await?;
+                started = self.start_range(request)?;
+            }
+        })))
+    }
+
+    fn start_range(&self, request: &RangeRequest) -> Result<StartedRange> {
         let store = self.store();
         if let Some((result, revision)) = RangeResult::of_one(&store, request) {
-            return Ok(Ok(RangeAnswer { result, pin: None, keys_only: false, header: self.header(revision), held: None }));
+            return Ok(Ok(RangeAnswer::new(result, None, false, self.header(revision))));
         }
 
         let pin = store.pin(request.revision)?;
-        let keys_only = request.keys_only;
+        Ok(match RangeScan::new(request, pin.at(), HOLD_BYTES).start(&store) {
+            Ok(result) => Ok(self.range_answer(request, result?, pin)),
+            Err(scan) => Err(Box::new((scan, pin))),
+        })
+    }
+
+    /// Finishes a scan on the blocking pool; `None` if the ticket is short.
+    async fn resume_range(
+        &self,
+        request: &RangeRequest,
+        mut scan: RangeScan,
+        pin: Pin,
+        ticket: &mut Ticket,
+    ) -> Result<Option<RangeAnswer>> {
+        let bytes = scan.working_bytes(pin.store());
+        if !ticket.cover_spare(bytes + HOLD_BYTES) {
+            // A few keys may well have a small result, which must not wait.
+            let free_bytes = if request.limit == 1 { QUEUE_SCAN_BYTES } else { SMALL_BYTES };
+            if bytes > free_bytes && !ticket.cover(bytes + 2 * SCARCE_CHUNK_BYTES) {
+                return Ok(None);
+            }
+            scan = scan.holding(SMALL_BYTES);
+        }
+
+        let pin = Arc::new(pin);
+        let read_pin = pin.clone();
+        let result = self.long_reads.run(move |allowance| scan.resume(&read_pin, allowance)).await?;
+        // The read has dropped its reference by now.
+        Ok(Some(self.range_answer(request, result, Arc::into_inner(pin).ok_or(Error::Stopped)?)))
+    }
+
+    fn range_answer(&self, request: &RangeRequest, result: RangeResult, pin: Pin) -> RangeAnswer {
         // For a read of the latest state, the header has the revision that was read, so a watch from the next revision misses nothing.
-        let newest = (request.revision > 0).then(|| store.revision());
-        let answer = move |result: RangeResult, pin: Pin, held: Option<OwnedSemaphorePermit>| {
-            let header = self.header(newest.unwrap_or(result.at));
-            RangeAnswer { result, pin: Some(pin.revocable()), keys_only, header, held }
-        };
-
-        let scan = match RangeScan::new(request, pin.at(), HOLD_BYTES).start(&store) {
-            Ok(result) => return Ok(Ok(answer(result?, pin, None))),
-            Err(scan) => scan,
-        };
-
-        Ok(Err(Box::pin(async move {
-            let held = self.held_answers.clone().try_acquire_owned().ok();
-            let mut scan = if held.is_some() { scan } else { scan.holding(HOLD_BYTES_MIN) };
-            let pin = Arc::new(pin);
-            let read_pin = pin.clone();
-            let result = self.long_reads.run(move |allowance| scan.resume(&read_pin, allowance)).await?;
-            // The read has dropped its reference by now.
-            Ok(answer(result, Arc::into_inner(pin).ok_or(Error::Stopped)?, held))
-        })))
+        let header = self.header(if request.revision > 0 { pin.store().revision() } else { result.at });
+        RangeAnswer::new(result, Some(pin.revocable()), request.keys_only, header)
     }
 
     pub async fn hash_kv(&self, revision: i64) -> Result<KvHash> {
@@ -362,11 +470,11 @@ impl Member {
     }
 
     /// Opens a watch stream for a connection, whose thread may be Raft's.
-    pub fn network_watch(&self) -> Session {
+    pub fn network_watch(&self, account: Account) -> Session {
         let reads = self.long_reads.clone();
         let ctx = self.ctx.clone();
         self.watch()
-            .counted()
+            .counted(account)
             .encoding_elsewhere(Box::new(move |batch, store| reads.run(move |allowance| batch.prepare(&store, allowance))))
             .closing_elsewhere(Box::new(move |task| ctx.spawn(task)))
     }
@@ -374,21 +482,13 @@ impl Member {
 
 /// Whether the response to a command may exceed [`ANSWER_BYTES_MAX`], assuming that no key-value pair is larger than `pair_bytes`.
 fn may_have_large_response(op: &Op, pair_bytes: usize) -> bool {
-    let bytes = |range_end: &[u8]| if range_end.is_empty() { pair_bytes } else { usize::MAX };
-    let bytes_max = match op {
-        Op::DeleteRange(delete) if delete.prev_kv => bytes(&delete.range_end),
-        Op::Txn(txn) => costlier_branch(txn, &|op| match op {
-            Request::RequestRange(range) if !range.count_only => {
-                let limit = usize::try_from(range.limit).ok().filter(|limit| *limit > 0).unwrap_or(usize::MAX);
-                bytes(&range.range_end).min(limit.saturating_mul(pair_bytes))
-            }
-            Request::RequestPut(put) if put.prev_kv => pair_bytes,
-            Request::RequestDeleteRange(delete) if delete.prev_kv => bytes(&delete.range_end),
-            _ => 0,
-        }),
+    let most = |_: &Bytes, range_end: &Bytes| if range_end.is_empty() { 1 } else { usize::MAX };
+    let pairs = match op {
+        Op::DeleteRange(delete) => delete_pairs(delete, &most),
+        Op::Txn(txn) => txn_pairs(txn, &most),
         _ => 0,
     };
-    bytes_max > ANSWER_BYTES_MAX
+    pairs.saturating_mul(pair_bytes) > ANSWER_BYTES_MAX
 }
 
 #[cfg(test)]

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures_util::{StreamExt, stream};
 use prost::Message;
 use tonic::metadata::MetadataMap;
@@ -30,8 +31,11 @@ use crate::proto::etcdserverpb::{
 use crate::proto::health::health_check_response::ServingStatus;
 use crate::proto::health::{HealthCheckRequest, HealthCheckResponse};
 use crate::server::concurrency::{Endpoint, add_waiting_methods};
+use crate::state::mvcc::response_size::{delete_pairs, range_pairs, txn_pairs};
 use crate::state::mvcc::txn;
 use crate::telemetry::metrics::Metrics;
+use crate::util::memory::{Charge, Part, guess_pair_bytes};
+use crate::util::pressure::Refusal;
 
 const KV: &str = "etcdserverpb.KV";
 const LEASE: &str = "etcdserverpb.Lease";
@@ -39,6 +43,9 @@ const CLUSTER: &str = "etcdserverpb.Cluster";
 const MAINTENANCE: &str = "etcdserverpb.Maintenance";
 const LOCK: &str = "v3lockpb.Lock";
 const ELECTION: &str = "v3electionpb.Election";
+
+/// The size of a list is unknown until the store has answered. Meanwhile it counts for the [guess](guess_pair_bytes) for this many pairs.
+const LIST_PAIRS: usize = 32;
 
 /// How long a read waits for the mirror to catch up with an earlier write through the same proxy. After that it is forwarded.
 const OWN_WRITE_TIMEOUT: Duration = Duration::from_millis(100);
@@ -48,6 +55,11 @@ const OWN_WRITE_TIMEOUT: Duration = Duration::from_millis(100);
 struct AnyResponse {
     #[prost(message, optional, tag = "1")]
     header: Option<ResponseHeader>,
+}
+
+/// The keys that a forwarded request is assumed to list. Single keys do not count, so that they never wait.
+fn listed_keys(_key: &Bytes, range_end: &Bytes) -> usize {
+    if range_end.is_empty() { 0 } else { LIST_PAIRS }
 }
 
 pub(super) fn router(proxy: &Arc<Proxy>, config: &Config, metrics: &Arc<Metrics>) -> Router {
@@ -68,14 +80,21 @@ pub(super) fn router(proxy: &Arc<Proxy>, config: &Config, metrics: &Arc<Metrics>
                 Error::Stopped
             })
         })
-        .unary(KV, "Range", proxy, |proxy, call, request| async move { proxy.range(proxy.caller(&call), request).await })
+        .unary(KV, "Range", proxy, |proxy, call, request| async move {
+            let _reserved = proxy.admit_range(&call, &request).await?;
+            proxy.range(proxy.caller(&call), request).await
+        })
         .unary(KV, "Put", proxy, |proxy, call, request| async move {
             proxy.caller(&call).put_with(request).await.inspect(|response| proxy.note_write(&response.header))
         })
         .unary(KV, "DeleteRange", proxy, |proxy, call, request| async move {
+            let _reserved = call.account().reserve_result(delete_pairs(&request, &listed_keys)).await?;
             proxy.caller(&call).delete_with(request).await.inspect(|response| proxy.note_write(&response.header))
         })
-        .unary(KV, "Txn", proxy, |proxy, call, request| async move { proxy.txn(proxy.caller(&call), request).await })
+        .unary(KV, "Txn", proxy, |proxy, call, request| async move {
+            let _reserved = call.account().reserve_result(txn_pairs(&request, &listed_keys)).await?;
+            proxy.txn(proxy.caller(&call), request).await
+        })
         .unary(KV, "Compact", proxy, |proxy, call, request| async move { proxy.caller(&call).compact_with(request).await })
         .server_stream(KV, "RangeStream", Some(STREAM_STALL), proxy, |proxy, call, request| async move {
             proxy.range_stream(proxy.caller(&call), request).await
@@ -192,6 +211,16 @@ impl Proxy {
             }
         }
         client.txn(request).await.inspect(|response| self.note_write(&response.header))
+    }
+
+    /// Waits for the memory of a list. One from the mirror does not wait for forwarded ones, whose store may be lost.
+    async fn admit_range(&self, call: &CallInfo, request: &RangeRequest) -> Result<Option<Charge>> {
+        let pairs = range_pairs(request, &listed_keys);
+        let bytes = guess_pair_bytes(pairs);
+        if bytes > 0 && request.serializable && self.mirror.as_ref().is_some_and(|mirror| self.caller(call).is_mirrored(mirror, request)) {
+            return call.account().admit_call(Part::of_read(bytes), bytes, Refusal::Reads).await.map(Some);
+        }
+        call.account().reserve_result(pairs).await
     }
 
     /// Serves a Range: from the mirror if it is serializable and the mirror is recent enough, and otherwise from the store.

@@ -55,7 +55,7 @@ pub(super) fn open(proxy: &Arc<Proxy>, opened: OpenedStream<WatchRequest>) -> Bo
     let stream = WatchStream {
         proxy: proxy.clone(),
         client: proxy.client_for(&opened.credentials),
-        memory: opened.memory,
+        memory: opened.account.memory,
         requires_leader: opened.headers.get("hasleader").is_some_and(|value| value == "true"),
         requests: Some(opened.requests),
         creations: FuturesOrdered::new(),
@@ -77,7 +77,7 @@ struct WatchState {
     watcher: Arc<Mutex<Watcher>>,
     abort: AbortHandle,
     is_local: bool,
-    _charge: Charge,
+    _charge: [Charge; 2],
 }
 
 /// The result of creating a watch: the watcher, the revision for the response, and whether the watch is local.
@@ -90,8 +90,8 @@ struct WatchStream {
     requires_leader: bool,
     /// `None` once the caller has closed its side.
     requests: Option<Requests<WatchRequest>>,
-    /// `None` is a watch for which there is no memory.
-    creations: FuturesOrdered<BoxFuture<'static, Option<(WatchCreateRequest, Charge, Created)>>>,
+    /// A watch for which there is no memory ends the stream, so that the caller creates its watches again.
+    creations: FuturesOrdered<BoxFuture<'static, Result<(WatchCreateRequest, [Charge; 2], Created)>>>,
     /// A request that waits for the creations.
     held: Option<RequestUnion>,
     /// The messages of all watches, each with its watch's id.
@@ -133,10 +133,10 @@ impl WatchStream {
                     Some(request) => self.held = request.request_union,
                     None => self.requests = None,
                 },
-                Some(creation) = self.creations.next() => match creation {
-                    Some((request, charge, created)) => self.finish_creation(request, charge, created)?,
-                    None => self.refuse(TOO_MANY_WATCHES.into()),
-                },
+                Some(creation) = self.creations.next() => {
+                    let (request, charge, created) = creation.map_err(status)?;
+                    self.finish_creation(request, charge, created)?;
+                }
                 Some((id, message)) = self.messages.next() => self.take_message(id, message)?,
                 () = sleep_until(self.retry_at.unwrap_or(self.notify_at)), if self.retry_at.is_some() => self.request_owed_progress(),
                 () = sleep_until(self.notify_at) => {
@@ -172,7 +172,7 @@ impl WatchStream {
                 let client = self.client.clone();
                 self.creations.push_back(Box::pin(async move {
                     let (request, charge) = charged?;
-                    Some((request.clone(), charge, create(&proxy, &client, request).await))
+                    Ok((request.clone(), charge, create(&proxy, &client, request).await))
                 }));
             }
             RequestUnion::CancelRequest(cancel) if self.states.contains_key(&cancel.watch_id) => {
@@ -206,7 +206,7 @@ impl WatchStream {
         });
     }
 
-    fn finish_creation(&mut self, request: WatchCreateRequest, charge: Charge, created: Created) -> Result<(), Status> {
+    fn finish_creation(&mut self, request: WatchCreateRequest, charge: [Charge; 2], created: Created) -> Result<(), Status> {
         let created = match created {
             Ok(_) if request.watch_id != 0 && self.states.contains_key(&request.watch_id) => {
                 Err(Error::Config("mvcc: duplicate watch ID provided on the WatchStream".into()))

@@ -11,7 +11,7 @@ use super::Server;
 use crate::api::Port;
 use crate::config::{Budget, Config, MEMORY_LIMIT_MIN, Url};
 use crate::proto::etcdserverpb::kv_client::KvClient;
-use crate::proto::etcdserverpb::{RangeRequest, RequestOp, TxnRequest, request_op};
+use crate::proto::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest, request_op};
 use crate::storage::{history, wal};
 use crate::util::memory::{ClientMemory, Part};
 
@@ -66,7 +66,7 @@ async fn ports_share_the_connections_and_peers_keep_theirs() {
 
 #[tokio::test]
 async fn health_warns_while_keys_leave_too_little_memory() {
-    let (_dir, server, budget) = start(|budget| budget.memory = Arc::new(ClientMemory::shared(1 << 20, 1 << 20))).await;
+    let (_dir, server, budget) = start(|budget| budget.memory = Arc::new(ClientMemory::new(1 << 20))).await;
     let client = server.client();
     client.lease_grant(0, 1000).await.unwrap();
     until("the lease is counted", async || budget.memory.used(Part::State) > 0).await;
@@ -92,16 +92,68 @@ async fn fill(server: &Server) -> KvClient<Channel> {
 }
 
 #[tokio::test]
-async fn large_reads_are_refused_while_their_memory_is_used_up() {
+async fn large_reads_wait_while_their_memory_is_used_up() {
     let (_dir, server, budget) = start(|_| {}).await;
     let mut kv = fill(&server).await;
-    let _others = budget.memory.charge(Part::Reads, MEMORY_LIMIT_MIN);
+    let others = budget.memory.charge(Part::Reads, MEMORY_LIMIT_MIN);
 
-    assert_eq!(kv.range(everything()).await.unwrap_err().message(), "etcdserver: too many requests");
     let read = RequestOp { request: Some(request_op::Request::RequestRange(everything())) };
     let txn = TxnRequest { success: vec![read], ..TxnRequest::default() };
-    assert_eq!(kv.txn(txn).await.unwrap_err().message(), "etcdserver: too many requests");
-    assert_eq!(kv.range(RangeRequest { limit: 1, ..everything() }).await.unwrap().into_inner().kvs.len(), 1);
+    let [mut lister, mut reader] = [kv.clone(), kv.clone()];
+    let meanwhile = async {
+        until("both wait", async || budget.memory.waiting(Part::Reads) == 2).await;
+        assert!(server.metrics().text().contains("quorate_memory_waiters{use=\"reads\"} 2\n"));
+        assert_eq!(kv.range(RangeRequest { limit: 2, ..everything() }).await.unwrap().into_inner().kvs.len(), 2);
+
+        let mut impatient = tonic::Request::new(everything());
+        impatient.set_timeout(std::time::Duration::from_millis(20));
+        kv.range(impatient).await.unwrap_err();
+        until("it has left the queue", async || budget.memory.waiting(Part::Reads) == 2).await;
+        drop(others);
+    };
+
+    let (list, txn, ()) = tokio::join!(lister.range(everything()), reader.txn(txn), meanwhile);
+    assert_eq!(list.unwrap().into_inner().kvs.len(), 20);
+    assert!(prost::Message::encoded_len(txn.unwrap().get_ref()) > 200_000);
+    server.shutdown().await.unwrap();
+}
+
+#[tokio::test]
+async fn write_that_lists_keys_waits_before_it_is_applied() {
+    let (_dir, server, budget) = start(|_| {}).await;
+    for part in [Part::Results, Part::Unencoded] {
+        let mut kv = fill(&server).await;
+        let others = budget.memory.charge(part, MEMORY_LIMIT_MIN);
+        let delete = DeleteRangeRequest { prev_kv: true, ..DeleteRangeRequest::prefix("key") };
+        let txn = TxnRequest::new().then(PutRequest::new("0", "")).then(everything());
+
+        let [mut deleter, mut writer] = [kv.clone(), kv.clone()];
+        let meanwhile = async {
+            until("both wait", async || budget.memory.waiting(Part::Results) == 2).await;
+            let one = DeleteRangeRequest { prev_kv: true, ..DeleteRangeRequest::key("key00") };
+            assert_eq!(kv.delete_range(one).await.unwrap().into_inner().deleted, 1);
+            drop(others);
+        };
+
+        let (deleted, written, ()) = tokio::join!(deleter.delete_range(delete), writer.txn(txn), meanwhile);
+        assert_eq!(deleted.unwrap().into_inner().prev_kvs.len(), 19);
+        assert!(written.unwrap().into_inner().succeeded);
+    }
+    server.shutdown().await.unwrap();
+}
+
+#[tokio::test]
+async fn read_without_room_to_wait_is_refused_and_reported() {
+    let (_dir, server, budget) = start(|_| {}).await;
+    let mut kv = fill(&server).await;
+    kv.range(everything()).await.unwrap();
+    assert!(!status_page(&server).await.contains("memory-pressure"));
+
+    let others = [Part::Reads, Part::Requests].map(|part| budget.memory.charge(part, MEMORY_LIMIT_MIN));
+    assert_eq!(kv.range(everything()).await.unwrap_err().code(), tonic::Code::Unavailable);
+    drop(others);
+    until("health warns", async || status_page(&server).await.contains("memory-pressure")).await;
+    assert!(server.metrics().text().contains("quorate_requests_refused_total{reason=\"reads\"} 1\n"));
     server.shutdown().await.unwrap();
 }
 
@@ -116,6 +168,6 @@ async fn large_reads_are_served_while_memory_is_scarce() {
         let _others = budget.memory.charge(Part::Reads, budget.memory.limit(Part::Reads) / 4 * 3);
         assert!(kv.range(request).await.unwrap().into_inner().kvs == all);
     }
-    until("no read is counted", async || budget.memory.used(Part::Reads) == 0).await;
+    until("no read is counted", async || budget.memory.total(&[Part::Reads, Part::HugeReads]) == 0).await;
     server.shutdown().await.unwrap();
 }

@@ -212,6 +212,7 @@ impl OpenMember {
         let options = ServeOptions { max_concurrent_streams: config.max_concurrent_streams, keepalive: config.grpc_keepalive() };
         let closed = self.metrics.closed_connections();
         let budget = &self.member.options.budget;
+        self.metrics.set_memory(&budget.memory);
         let limits_of = |port, options: &ServeOptions| Limits::of_port(port, budget, options.clone(), closed.clone());
 
         let client = match origin {

@@ -66,6 +66,7 @@ mod pin;
 pub(crate) mod range;
 pub(crate) mod read_txn;
 pub(crate) mod replica;
+pub(crate) mod response_size;
 pub(crate) mod tree;
 pub(crate) mod txn;
 pub(crate) mod usage;
@@ -346,6 +347,11 @@ impl Store {
     /// The number of live keys.
     pub fn keys(&self) -> usize {
         read(&self.state).index.live()
+    }
+
+    /// The number of live keys in a range of several keys.
+    pub fn keys_in(&self, range: &KeyRange) -> usize {
+        range.span().map_or(0, |(start, end)| self.state().index.count_live(start, end))
     }
 
     /// An estimate of the memory that grows with the store: the index, and the description of each block.

@@ -31,6 +31,7 @@ use prometheus_client::collector::Collector;
 use prometheus_client::encoding::DescriptorEncoder;
 use prometheus_client::registry::Registry;
 
+use crate::util::memory::ClientMemory;
 use crate::util::sync::lock;
 
 // The hidden items were public in earlier releases. Hosts need none of them.
@@ -40,6 +41,7 @@ mod connections;
 mod grpc;
 mod health;
 mod instruments;
+mod memory;
 #[doc(hidden)]
 pub mod node;
 #[doc(hidden)]
@@ -94,6 +96,7 @@ struct Catalogue {
     health_checks: HealthChecks,
     client_requests: ClientRequests,
     closed: Arc<ClosedConnections>,
+    memory: Mutex<Arc<ClientMemory>>,
     methods: Mutex<Vec<Arc<MethodMetrics>>>,
     source: Mutex<Option<GaugeSource>>,
     writes: Mutex<Option<WriteGaugeSource>>,
@@ -120,6 +123,7 @@ impl Metrics {
             health_checks: HealthChecks::default(),
             client_requests: ClientRequests::default(),
             closed: Arc::new(ClosedConnections::new(counters.shortage().clone())),
+            memory: Mutex::default(),
             methods: Mutex::default(),
             source: Mutex::default(),
             writes: Mutex::default(),
@@ -157,6 +161,11 @@ impl Metrics {
     /// The connections that this server has closed.
     pub(crate) fn closed_connections(&self) -> Arc<ClosedConnections> {
         self.catalogue.closed.clone()
+    }
+
+    /// Reports this pool of memory for clients.
+    pub(crate) fn set_memory(&self, memory: &Arc<ClientMemory>) {
+        *lock(&self.catalogue.memory) = memory.clone();
     }
 
     /// The checks of `/livez` and `/readyz`.
@@ -211,11 +220,12 @@ impl Collector for Shared {
     fn encode(&self, encoder: DescriptorEncoder) -> fmt::Result {
         let current = self.delegate.as_ref().and_then(|current| current());
         let catalogue = current.as_ref().map_or(&self.catalogue, |current| &current.catalogue);
-        let Catalogue { versions, counters, health_checks, client_requests, closed, methods, source, writes } = &**catalogue;
+        let Catalogue { versions, counters, health_checks, client_requests, closed, memory, methods, source, writes } = &**catalogue;
 
         let mut page = Page(encoder);
         page.info("quorate_build_info", "The running version of quorate", "version", env!("CARGO_PKG_VERSION"))?;
         server::encode_backups(&mut page, &counters.backups)?;
+        memory::encode(&mut page, &lock(memory))?;
         if let Some((etcd, cluster)) = versions {
             let source = lock(source).clone();
             let gauges = source.map(|source| source()).unwrap_or_default();

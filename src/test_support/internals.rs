@@ -135,7 +135,7 @@ impl Member {
     pub fn range(&self, request: &RangeRequest) -> Result<RangeResponse> {
         let store = self.store();
         if let Some((result, revision)) = RangeResult::of_one(&store, request) {
-            return RangeAnswer { result, pin: None, keys_only: false, header: header(revision), held: None }.collect();
+            return RangeAnswer::new(result, None, false, header(revision)).collect();
         }
         let pin = store.pin(request.revision)?;
         let header = header(store.revision());
@@ -143,7 +143,7 @@ impl Member {
             Ok(result) => result?,
             Err(scan) => scan.run(&pin)?,
         };
-        RangeAnswer { result, pin: Some(pin), keys_only: request.keys_only, header, held: None }.collect()
+        RangeAnswer::new(result, Some(pin), request.keys_only, header).collect()
     }
 
     /// Compacts at the newest revision and flushes everything, so that each round starts from the same state.

@@ -1,26 +1,49 @@
-//! Counts the memory that clients make a member hold, in [parts](Part) that each have a limit.
+//! The pool of memory for clients, and the policy that says who gets it, who waits, and who is refused. It does no I/O.
 //!
-//! Without `memory-limit`, each part has a fixed limit. With it, the parts share the memory that the caches and queues leave, in three
-//! steps. Each step gets the rest of the previous one, so a growing store or a crowd of idle clients shrinks the buffers:
+//! Without `memory-limit` the pool is only very large, so that just the ceiling of each [part](Part) applies. The state comes out of the
+//! pool first, and clients have two uses for the rest:
+//!
+//! - *Standing* memory lasts as long as its client likes, so waiting for it is pointless, and it is [refused](ClientMemory::try_charge).
+//!   All its parts count in one sum. Watches are refused first, and short calls last, which is their reserve.
+//! - *Buffers* are freed by progress, so large work [waits](Ticket) for them in a [fair queue](queue), before it begins. They get half of
+//!   the memory that is left, because they are copied on their way, and an allocator keeps the peak of each thread.
 //!
 //! ```text
-//! shared memory        228 MiB
-//! - State               36          never refused: every member has to apply the log
-//! = left for clients   192          Connections may take 4/8 of it, Streams 2/8, and Watches 1/8
-//! - those three         96
-//! - a third             32          buffers are copied on their way, and an allocator keeps the peak of each thread
-//! = left for buffers    64          Requests may take 3/8 of it, Responses 2/8, Events 2/8, and Reads 1/8
+//! pool 164 MiB, state 14, standing 10: buffers get 70
+//! lists of 20 MiB    a b c d run, since each found less than 70 in use; e and f wait
+//! a get of 20 kB     runs at once: it is small
+//! a put of 1 MB      runs at once: uploads always have a quarter of the 70
+//! a is sent          e runs
 //! ```
 //!
 //! # Invariants
-//! - A part never uses the limit of another. So requests that wait for a quorum cannot stop the watches, and idle watches no request.
-//! - Clients keep a quarter of the shared memory, however large the state is. The member then exceeds its limit, and health warns.
+//! - Each [kind](Part::kind) of buffer may use all free buffers, and always a quarter of them. So writes that wait for a quorum starve no
+//!   read, and the slow reader of a huge result starves no get.
+//! - Work is admitted whenever its kind is below that limit, whatever its size. So each kind exceeds its limit by one piece of work at
+//!   most, and work that is larger than the pool runs too.
+//! - A waiter holds no buffer of the kind that it waits for. The transport evicts holders that make no progress.
+//! - Clients keep a quarter of the pool, however large the state is. The member then exceeds its limit, and health warns.
 //!
 //! # Caveats
-//! - A limit that shrinks takes nothing back: it only refuses further charges.
+//! - A limit that shrinks takes nothing back.
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::Ordering::{Relaxed, SeqCst};
+use std::sync::atomic::{AtomicU64, AtomicUsize};
+use std::sync::{Arc, Mutex};
+
+use tokio::sync::{Notify, oneshot};
+
+use crate::error::Result;
+use crate::util::pressure::{Pressure, Refusal};
+use crate::util::sync::lock;
+
+mod queue;
+#[cfg(test)]
+mod tests;
+mod ticket;
+
+use queue::FairQueue;
+pub(crate) use ticket::{SMALL_BYTES, Ticket, guess_pair_bytes};
 
 /// The estimated memory of a connection with its buffers, and of a stream with a small request and response.
 pub(crate) const CONNECTION_BYTES: usize = 32 << 10;
@@ -29,175 +52,254 @@ pub(crate) const STREAM_BYTES: usize = 4 << 10;
 /// The memory of a watch besides its keys.
 const WATCH_BYTES: usize = 768;
 
-/// A use of memory. Each comment gives the behaviour beyond the limit.
+/// A use of memory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Part {
-    /// The index of keys, and the leases. Health warns.
+    /// The index of keys, and the leases. Never refused.
     State,
-    /// A further connection is closed, and a gateway call is refused.
+    /// The room that connections have promised to fast uploads. It shrinks the buffers, but causes no refusal.
+    Windows,
+    /// Watches, and the calls that may wait for days.
+    Idle,
+    /// The keys and requests of those.
+    Keys,
+    /// Calls that wait for their turn, with the data that they have sent.
+    Waiters,
     Connections,
-    /// A further stream is refused, and may be retried.
-    Streams,
-    /// A further watch is canceled.
-    Watches,
-    /// Requests from their first byte until they are answered. A further one fails with `too many requests`.
+    /// Small requests until they are answered.
     Requests,
-    /// Responses that clients have not read. Further ones wait.
-    Responses,
-    /// Published events in the queues of watches. These watches fall behind, and read the history instead.
-    Events,
-    /// The results of large reads until they are sent. A further one fails with `too many requests`.
+    Streams,
+    /// Large requests until they are answered. Further ones wait.
+    Uploads,
+    /// [Guesses](Account::reserve_result) for the results of writes and of forwarded reads. Further ones wait.
+    Results,
+    /// Large reads and catch-up steps until they are sent. Further ones wait while these and the responses reach the limit.
     Reads,
+    /// The same, beyond [`HUGE_BYTES`].
+    HugeReads,
+    /// Results that wait for their connection to take further responses.
+    Unencoded,
+    /// Encoded responses that clients have not read. Beyond the limit, each connection gets its responses one at a time.
+    Responses,
+    /// Published events, once for all their watches. Beyond the limit, watches read the history instead.
+    Events,
+    /// The worst decoded size of large headers. Real ones take far less, so it has only [its own limit](Charge::resize_headers).
+    Headers,
 }
 
-const PARTS: usize = Part::Reads as usize + 1;
+const STANDING: [Part; 6] = [Part::Idle, Part::Keys, Part::Waiters, Part::Connections, Part::Requests, Part::Streams];
+const BUFFERS: [Part; 7] = [Part::Uploads, Part::Results, Part::Reads, Part::HugeReads, Part::Unencoded, Part::Responses, Part::Events];
+
+/// The parts that work waits for.
+const QUEUED: [Part; 4] = [Part::Uploads, Part::Reads, Part::Results, Part::HugeReads];
+
+/// More than any single value or ordinary page takes.
+const HUGE_BYTES: usize = 4 << 20;
 
 impl Part {
-    /// The limit without `memory-limit`. The number of connections has its own limit.
-    fn fixed_limit(self) -> usize {
+    /// The part for a read of this size.
+    pub fn of_read(bytes: usize) -> Part {
+        if bytes > HUGE_BYTES { Part::HugeReads } else { Part::Reads }
+    }
+
+    /// The parts that count towards this buffer's limit. Results turn into responses, so unread responses hold further results back.
+    fn kind(&self) -> &[Part] {
         match self {
-            Part::State | Part::Connections | Part::Reads => usize::MAX,
-            Part::Streams => 262_144 * STREAM_BYTES,
-            Part::Watches => 256 << 20,
-            Part::Requests | Part::Responses | Part::Events => 512 << 20,
+            Part::Results => &[Part::Results, Part::Unencoded, Part::Responses],
+            Part::Reads | Part::Responses => &[Part::Reads, Part::Unencoded, Part::Responses],
+            Part::HugeReads => &[Part::HugeReads, Part::Unencoded, Part::Responses],
+            other => std::slice::from_ref(other),
         }
     }
 }
 
-#[derive(Clone, Copy, Debug)]
-enum Limits {
-    Fixed([usize; PARTS]),
-    /// `request_bytes` is the least limit of [`Part::Requests`].
-    Shared {
-        bytes: usize,
-        request_bytes: usize,
-    },
-}
+/// The limit of each kind of buffer, however large the pool is. Guesses get a multiple, because most are far too high.
+const BUFFER_BYTES_MAX: usize = 512 << 20;
+const RESULT_BYTES_MAX: usize = BUFFER_BYTES_MAX.saturating_mul(32);
 
-/// The counters of all parts.
+/// Maximum memory for the large headers of one connection or call.
+pub(crate) const HEADER_BYTES_MAX: usize = 256 << 20;
+
+/// The pool.
 #[derive(Debug)]
 pub(crate) struct ClientMemory {
-    limits: Limits,
-    used: [AtomicUsize; PARTS],
-    /// Whether a [read](Self::charge_read) counts for less than its size.
-    has_reduced_read: AtomicBool,
+    bytes: usize,
+    used: [AtomicUsize; Part::Headers as usize + 1],
+    lines: [Line; QUEUED.len()],
+    accounts: AtomicU64,
+    /// Notified when work begins to wait, or finds its buffers used up.
+    pub shortage: Notify,
+    pub pressure: Pressure,
+}
+
+/// The work that waits for one part.
+#[derive(Debug, Default)]
+struct Line {
+    queue: Mutex<FairQueue<(Account, oneshot::Sender<Charge>)>>,
+    /// The queue's length, so that a release usually needs no lock.
+    len: AtomicUsize,
 }
 
 impl Default for ClientMemory {
     fn default() -> Self {
-        use Part::{Connections, Events, Reads, Requests, Responses, State, Streams, Watches};
-        let limits = [State, Connections, Streams, Watches, Requests, Responses, Events, Reads].map(Part::fixed_limit);
-        ClientMemory { limits: Limits::Fixed(limits), used: Default::default(), has_reduced_read: AtomicBool::new(false) }
+        ClientMemory::new(usize::MAX)
     }
 }
 
 impl ClientMemory {
-    /// Parts that share `bytes`. Requests may always take `request_bytes`, so that the largest one can be served.
-    pub fn shared(bytes: usize, request_bytes: usize) -> ClientMemory {
-        ClientMemory { limits: Limits::Shared { bytes, request_bytes }, used: Default::default(), has_reduced_read: AtomicBool::new(false) }
+    pub fn new(bytes: usize) -> ClientMemory {
+        let (used, lines, accounts, shortage, pressure) = Default::default();
+        ClientMemory { bytes, used, lines, accounts, shortage, pressure }
     }
 
-    /// The fixed limits, except for one part.
-    #[cfg(test)]
-    pub fn with_limit(part: Part, bytes: usize) -> Arc<ClientMemory> {
-        let mut memory = ClientMemory::default();
-        if let Limits::Fixed(limits) = &mut memory.limits {
-            limits[part as usize] = bytes;
-        }
-        Arc::new(memory)
-    }
-
-    /// The memory that all parts share; `None` without `memory-limit`.
-    pub fn shared_bytes(&self) -> Option<usize> {
-        match self.limits {
-            Limits::Fixed(_) => None,
-            Limits::Shared { bytes, .. } => Some(bytes),
-        }
-    }
-
-    /// Whether `memory-limit` is set.
-    pub fn is_limited(&self) -> bool {
-        self.shared_bytes().is_some()
+    /// The size of the pool.
+    pub fn bytes(&self) -> usize {
+        self.bytes
     }
 
     pub fn used(&self, part: Part) -> usize {
-        self.used[part as usize].load(Ordering::Relaxed)
+        self.used[part as usize].load(SeqCst)
     }
 
+    /// Whether the state leaves the clients only their least share.
+    pub fn is_low(&self) -> bool {
+        self.for_clients() == self.bytes / 4
+    }
+
+    fn for_clients(&self) -> usize {
+        self.bytes.saturating_sub(self.used(Part::State)).max(self.bytes / 4)
+    }
+
+    pub fn total(&self, parts: &[Part]) -> usize {
+        parts.iter().map(|part| self.used(*part)).sum()
+    }
+
+    /// The further bytes that a standing part may take.
+    pub fn room(&self, part: Part) -> usize {
+        // The level of all standing memory at which the part is refused, and the ceiling of the part itself.
+        let (sixteenths, ceiling) = match part {
+            Part::Windows => (12, self.for_clients() / 4),
+            Part::Idle => (12, usize::MAX),
+            Part::Keys => (12, 256 << 20),
+            Part::Waiters => (13, BUFFER_BYTES_MAX.min(self.for_clients() / 2)),
+            Part::Connections => (14, usize::MAX),
+            Part::Requests => (15, BUFFER_BYTES_MAX),
+            _ => (16, 262_144 * STREAM_BYTES),
+        };
+        (self.for_clients() / 16 * sixteenths).saturating_sub(self.total(&STANDING)).min(ceiling.saturating_sub(self.used(part)))
+    }
+
+    /// The memory for all buffers together.
+    fn for_buffers(&self) -> usize {
+        let for_clients = self.for_clients();
+        for_clients.saturating_sub(self.total(&STANDING) + self.used(Part::Windows)).max(for_clients / 8) / 2
+    }
+
+    /// The current limit of a kind of buffer.
     pub fn limit(&self, part: Part) -> usize {
-        let (bytes, request_bytes) = match &self.limits {
-            Limits::Fixed(limits) => return limits[part as usize],
-            Limits::Shared { bytes, request_bytes } => (*bytes, *request_bytes),
-        };
-
-        let for_clients = bytes.saturating_sub(self.used(Part::State)).max(bytes / 4);
-        let for_buffers = || {
-            let idle = self.used(Part::Connections) + self.used(Part::Streams) + self.used(Part::Watches);
-            for_clients.saturating_sub(idle).max(for_clients / 8) / 3 * 2
-        };
-        match part {
-            Part::State => bytes - bytes / 4,
-            Part::Connections => for_clients / 2,
-            Part::Streams => for_clients / 4,
-            Part::Watches => for_clients / 8,
-            Part::Requests => (for_buffers() / 8 * 3).max(request_bytes),
-            Part::Responses | Part::Events => for_buffers() / 4,
-            Part::Reads => for_buffers() / 8,
-        }
+        let buffers = self.for_buffers();
+        let left_by_others = (buffers + self.total(part.kind())).saturating_sub(self.total(&BUFFERS));
+        left_by_others.max(buffers / 4).clamp(1, if part == Part::Results { RESULT_BYTES_MAX } else { BUFFER_BYTES_MAX })
     }
 
-    /// Whether a part has reached its limit.
+    /// Whether a buffer has reached its limit. Reads make no response wait, because small calls have those too.
     pub fn is_full(&self, part: Part) -> bool {
-        self.used(part) >= self.limit(part)
+        (if part == Part::Responses { self.used(part) } else { self.total(part.kind()) }) >= self.limit(part)
     }
 
-    /// Counts `bytes` until they are [released](Self::release), whatever the limit. Returns the part's new total.
-    pub fn add(&self, part: Part, bytes: usize) -> usize {
-        self.used[part as usize].fetch_add(bytes, Ordering::Relaxed).saturating_add(bytes)
+    fn line(&self, part: Part) -> &Line {
+        &self.lines[QUEUED.iter().position(|queued| *queued == part).unwrap_or(0)]
     }
 
-    /// Like [`add`](Self::add), but counts nothing and returns `false` if that would exceed the limit.
-    pub fn try_add(&self, part: Part, bytes: usize) -> bool {
-        let fits = self.add(part, bytes) <= self.limit(part);
-        if !fits {
-            self.release(part, bytes);
+    /// The number of waiters for a [queued](QUEUED) part.
+    pub fn waiting(&self, part: Part) -> usize {
+        self.line(part).len.load(SeqCst)
+    }
+
+    /// The lowest limit that holds up any work; `None` if there is no shortage.
+    pub fn scarcest_limit(&self) -> Option<usize> {
+        let queued = QUEUED.into_iter().filter(|part| self.waiting(*part) > 0);
+        queued.chain([Part::Responses, Part::Events].into_iter().filter(|part| self.is_full(*part))).map(|part| self.limit(part)).min()
+    }
+
+    /// Admits the waiters for which there is room.
+    fn dispatch(&self) {
+        for part in QUEUED {
+            let line = self.line(part);
+            while self.waiting(part) > 0 && !self.is_full(part) {
+                let mut queue = lock(&line.queue);
+                let next = if self.is_full(part) { None } else { queue.pop() };
+                let Some((bytes, (account, waiter))) = next else { break };
+                let charge = account.charge(part, bytes);
+                line.len.store(queue.len(), SeqCst);
+
+                // If the waiter has just gone, the charge is dropped here, which takes the lock.
+                drop(queue);
+                let _ = waiter.send(charge);
+            }
         }
-        fits
+    }
+
+    /// Counts `bytes` until they are [released](Self::release), whatever the limit.
+    pub fn add(&self, part: Part, bytes: usize) {
+        self.used[part as usize].fetch_add(bytes, SeqCst);
     }
 
     pub fn release(&self, part: Part, bytes: usize) {
-        self.used[part as usize].fetch_sub(bytes, Ordering::Relaxed);
+        self.used[part as usize].fetch_sub(bytes, SeqCst);
+        self.dispatch();
     }
 
-    /// Sets the size of the state.
     pub fn set_state(&self, bytes: usize) {
-        self.used[Part::State as usize].store(bytes, Ordering::Relaxed);
+        self.used[Part::State as usize].store(bytes, SeqCst);
+        self.dispatch();
     }
 
     /// Counts `bytes` until the result is dropped, whatever the limit.
     pub fn charge(self: &Arc<Self>, part: Part, bytes: usize) -> Charge {
         self.add(part, bytes);
-        Charge { memory: self.clone(), part, bytes: AtomicUsize::new(bytes), is_reduced: false }
+        Charge { memory: self.clone(), held: None, part, bytes: bytes.into() }
     }
 
-    /// Like [`charge`](Self::charge); `None` if that would exceed the limit.
-    pub fn try_charge(self: &Arc<Self>, part: Part, bytes: usize) -> Option<Charge> {
-        self.try_add(part, bytes).then(|| Charge { memory: self.clone(), part, bytes: AtomicUsize::new(bytes), is_reduced: false })
+    /// Charges a standing part.
+    ///
+    /// # Errors
+    /// The [refusal](Pressure::refuse), if the part has no room.
+    pub fn try_charge(self: &Arc<Self>, part: Part, bytes: usize, reason: Refusal) -> Result<Charge> {
+        if bytes <= self.room(part) { Ok(self.charge(part, bytes)) } else { Err(self.pressure.refuse(reason)) }
     }
 
-    /// Charges the result of a read. One at a time that would nearly fill the part counts as three quarters of it, so that other reads go
-    /// on.
-    pub fn charge_read(self: &Arc<Self>, bytes: usize) -> Charge {
-        let most = self.limit(Part::Reads) / 4 * 3;
-        let is_reduced = bytes > most && !self.has_reduced_read.swap(true, Ordering::Relaxed);
-        let mut charge = self.charge(Part::Reads, if is_reduced { most } else { bytes });
-        charge.is_reduced = is_reduced;
+    /// Like [`try_charge`](Self::try_charge), for a watch whose keys have `key_bytes`.
+    pub fn try_charge_watch(self: &Arc<Self>, key_bytes: usize) -> Result<[Charge; 2]> {
+        Ok([self.try_charge(Part::Idle, WATCH_BYTES, Refusal::Watches)?, self.try_charge(Part::Keys, key_bytes, Refusal::Watches)?])
+    }
+
+    /// Opens the account of a connection.
+    pub fn account(self: &Arc<Self>) -> Account {
+        Account { memory: self.clone(), id: self.accounts.fetch_add(1, Relaxed), held: Arc::default(), read_overhead: 0 }
+    }
+}
+
+/// The buffers of one connection, which is the unit of fairness and of eviction.
+#[derive(Clone, Debug)]
+pub(crate) struct Account {
+    pub memory: Arc<ClientMemory>,
+    pub id: u64,
+    held: Arc<AtomicUsize>,
+    /// The memory that each large read takes further along its way, as in the JSON gateway.
+    pub read_overhead: usize,
+}
+
+impl Account {
+    pub fn held(&self) -> usize {
+        self.held.load(Relaxed)
+    }
+
+    /// Like [`ClientMemory::charge`], for this connection.
+    pub fn charge(&self, part: Part, bytes: usize) -> Charge {
+        let charge = Charge { memory: self.memory.clone(), held: Some(self.held.clone()), part, bytes: 0.into() };
+        charge.grow(bytes);
         charge
-    }
-
-    /// Charges a watch whose keys have `key_bytes`. Without `memory-limit` only they count, because the number of watches has its own limit.
-    pub fn try_charge_watch(self: &Arc<Self>, key_bytes: usize) -> Option<Charge> {
-        self.try_charge(Part::Watches, if self.is_limited() { key_bytes + WATCH_BYTES } else { key_bytes })
     }
 }
 
@@ -205,79 +307,67 @@ impl ClientMemory {
 #[derive(Debug)]
 pub(crate) struct Charge {
     memory: Arc<ClientMemory>,
+    held: Option<Arc<AtomicUsize>>,
     part: Part,
     bytes: AtomicUsize,
-    is_reduced: bool,
 }
 
 impl Charge {
     pub fn bytes(&self) -> usize {
-        self.bytes.load(Ordering::Relaxed)
+        self.bytes.load(Relaxed)
     }
 
     /// Counts further bytes, whatever the limit.
     pub fn grow(&self, bytes: usize) {
         self.memory.add(self.part, bytes);
-        self.bytes.fetch_add(bytes, Ordering::Relaxed);
+        self.bytes.fetch_add(bytes, Relaxed);
+        if let Some(held) = &self.held {
+            held.fetch_add(bytes, Relaxed);
+        }
+    }
+
+    /// Counts `bytes` from now on, whatever the limit.
+    pub fn resize(&mut self, bytes: usize) {
+        let Some(freed) = self.bytes().checked_sub(bytes) else { return self.grow(bytes - self.bytes()) };
+        *self.bytes.get_mut() = bytes;
+        if let Some(held) = &self.held {
+            held.fetch_sub(freed, Relaxed);
+        }
+        self.memory.release(self.part, freed);
+    }
+
+    /// Resizes a charge for [headers](Part::Headers). Returns whether it is small, or all of them fit into a quarter of the pool.
+    pub fn resize_headers(&mut self, bytes: usize) -> bool {
+        self.resize(bytes);
+        let pool = self.memory.bytes;
+        let is_small = bytes <= (pool / 4096).clamp(256 << 10, 4 << 20);
+        is_small || (bytes <= HEADER_BYTES_MAX && self.memory.used(Part::Headers) <= BUFFER_BYTES_MAX.min(pool / 4))
+    }
+
+    /// A further charge to the same part, for no connection.
+    pub fn another(&self, bytes: usize) -> Charge {
+        self.memory.charge(self.part, bytes)
     }
 }
 
 impl Drop for Charge {
     fn drop(&mut self) {
-        self.memory.release(self.part, self.bytes());
-        if self.is_reduced {
-            self.memory.has_reduced_read.store(false, Ordering::Relaxed);
-        }
+        self.resize(0);
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    const MIB: usize = 1 << 20;
-    const BUFFERS: [Part; 4] = [Part::Requests, Part::Responses, Part::Events, Part::Reads];
-
-    #[test]
-    fn one_huge_read_leaves_room_for_others() {
-        let memory = ClientMemory::with_limit(Part::Reads, 1000);
-        let first = memory.charge_read(5000);
-        assert!(!memory.is_full(Part::Reads));
-        let second = memory.charge_read(5000);
-        assert!(memory.is_full(Part::Reads));
-
-        drop((first, second));
-        assert_eq!(memory.charge_read(5000).bytes(), 750);
+/// Returns the same bytes, which keep `guard` until their last slice is dropped, even if that is in a buffer of h2 or hyper.
+pub(crate) fn guarded(bytes: bytes::Bytes, guard: impl Send + 'static) -> bytes::Bytes {
+    struct Guarded<G> {
+        bytes: bytes::Bytes,
+        _guard: G,
     }
 
-    #[test]
-    fn state_and_idle_clients_shrink_the_buffers() {
-        let memory = Arc::new(ClientMemory::shared(228 * MIB, MIB));
-        memory.set_state(36 * MIB);
-        let connections = memory.try_charge(Part::Connections, 96 * MIB).unwrap();
-        assert!(memory.try_charge(Part::Connections, 1).is_none());
-        assert_eq!(BUFFERS.map(|part| memory.limit(part) / MIB), [24, 16, 16, 8]);
-
-        drop(connections);
-        assert_eq!(BUFFERS.map(|part| memory.limit(part) / MIB), [48, 32, 32, 16]);
-    }
-
-    #[test]
-    fn full_parts_stay_within_the_shared_memory() {
-        let memory = ClientMemory::shared(224 * MIB, MIB);
-        memory.set_state(32 * MIB);
-        for part in [Part::Connections, Part::Streams, Part::Watches].into_iter().chain(BUFFERS) {
-            assert!(memory.try_add(part, memory.limit(part)));
+    impl<G> AsRef<[u8]> for Guarded<G> {
+        fn as_ref(&self) -> &[u8] {
+            &self.bytes
         }
-        assert_eq!(memory.used.iter().map(|used| used.load(Ordering::Relaxed)).sum::<usize>(), 216 * MIB);
     }
 
-    #[test]
-    fn clients_keep_a_share_beside_an_oversized_state() {
-        let memory = ClientMemory::shared(160 * MIB, 20 * MIB);
-        memory.set_state(1000 * MIB);
-        assert!(memory.is_full(Part::State));
-        assert_eq!(memory.limit(Part::Connections), 20 * MIB);
-        assert_eq!(memory.limit(Part::Requests), 20 * MIB);
-    }
+    bytes::Bytes::from_owner(Guarded { bytes, _guard: guard })
 }

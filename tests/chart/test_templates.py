@@ -69,6 +69,19 @@ class Objects(unittest.TestCase):
             for version in VERSIONS:
                 self.assertEqual(validate(item, version, strict=True), version)
 
+    def test_the_memory_limit_follows_that_of_the_container(self):
+        def limits(memory, **values):
+            objects = render(values={"resources": {"limits": {"memory": memory}}, **values})
+            return [value for name, value in variables(objects) if name == "ETCD_MEMORY_LIMIT"]
+
+        for memory, expected in [("320Mi", 256 << 20), ("1.5G", 1_200_000_000), (10**9, 800_000_000)]:
+            self.assertEqual(limits(memory), [str(expected)])
+        self.assertEqual(limits("128Mi"), [])
+        self.assertEqual(limits("1Gi", extraEnvVarsCM="more"), [])
+        self.assertEqual(limits("1Gi", extraEnvVars=[{"name": "ETCD_MAX_REQUEST_BYTES", "value": "30Mi"}]), [])
+        self.assertEqual(limits("1Gi", extraEnvVars=[{"name": "ETCD_MEMORY_LIMIT", "value": "0"}]), ["0"])
+        self.assertNotIn("ETCD_MEMORY_LIMIT", dict(variables(render())))
+
     def test_the_version_is_the_crates(self):
         version = tomllib.loads((ROOT / "Cargo.toml").read_text())["package"]["version"]
         chart = yaml.safe_load((CHART / "Chart.yaml").read_text())

@@ -3,15 +3,17 @@
 //! The tests print their figures. `QUORATE_FLOOD_CLIENTS` (default 400) and `QUORATE_FLOOD_MIB` (default 128) set the size of the flood, and
 //! `QUORATE_FLOOD_SECONDS` (default 20) the length of each of its two phases.
 
-use std::sync::Arc;
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
-use harness::build::{blob, range, watch};
+use harness::build::{blob, delete, put, range, txn, watch};
 use harness::pb::kv_client::KvClient;
-use harness::pb::{PutRequest, RangeRequest};
+use harness::pb::request_op::Request;
+use harness::pb::{PutRequest, RangeRequest, RequestOp};
 use harness::watch::Watch;
 use harness::{Cluster, Member, TIMEOUT, binary, eventually};
 use tokio::task::JoinSet;
@@ -66,6 +68,8 @@ struct Served {
     puts: AtomicUsize,
     lists: AtomicUsize,
     events: AtomicUsize,
+    /// The small calls that have not, by their error.
+    failed: Mutex<BTreeMap<String, usize>>,
 }
 
 /// Writes, lists and watches one group of keys. Every tenth client writes large values.
@@ -88,7 +92,13 @@ async fn busy_client(channel: Channel, number: usize, large: Bytes, served: Arc<
         let value = if number % 10 == 1 { large.clone() } else { large.slice(..VALUE_BYTES) };
         loop {
             let put = PutRequest { key: format!("{prefix}client{number}").into(), value: value.clone(), ..PutRequest::default() };
-            served.puts.fetch_add(kv.put(put).await.is_ok().into(), Ordering::Relaxed);
+            let outcome = kv.put(put).await;
+            served.puts.fetch_add(outcome.is_ok().into(), Ordering::Relaxed);
+            if let Err(status) = outcome
+                && value.len() == VALUE_BYTES
+            {
+                *served.failed.lock().unwrap().entry(status.message().into()).or_default() += 1;
+            }
             let list = RangeRequest { limit: 50, ..range(&prefix, &end) };
             served.lists.fetch_add(kv.range(list).await.is_ok().into(), Ordering::Relaxed);
             sleep(Duration::from_secs(1)).await;
@@ -143,11 +153,47 @@ async fn flood_stays_within_the_memory_limit() {
     eventually("puts, lists and events", 3 * TIMEOUT, serves_all).await;
     let status = eventually("a status", TIMEOUT, async || cluster[followers[0]].client().status().await).await;
     assert_eq!(status.raft_term, term);
+    assert_eq!(*served.failed.lock().unwrap(), BTreeMap::new(), "small calls have failed");
 
     followers.iter().for_each(|follower| cluster[*follower].kill());
     let without_quorum = peaks(&[&cluster[leader]], phase).await;
     println!("flood without a quorum: {without_quorum:?}");
     assert!(with_quorum[0].max(without_quorum[0]) < LIMIT_MIB * 5 / 4);
+}
+
+/// Each client lists many keys, uploads a large value, and then gets the deletion of those keys in one response.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
+async fn crowd_is_served_within_the_memory_limit() {
+    const CLIENTS: usize = 40;
+    const KEYS: usize = 100_000;
+    const BATCH: usize = 125;
+    let cluster = Cluster::builder(binary()).size(1).flag(format!("--memory-limit={LIMIT_MIB}Mi")).start().await;
+    let mut kv = KvClient::new(connect(&cluster[0]));
+    for first in (0..KEYS).step_by(BATCH) {
+        let puts = (first..first + BATCH).map(|number| Request::RequestPut(put(&format!("/{number}"), "value")));
+        kv.txn(txn(puts.map(|put| RequestOp { request: Some(put) }))).await.unwrap();
+    }
+
+    // The windows hold a whole response, so that no client stalls while this task decodes those of the others.
+    let client = async |_| {
+        let channel = Endpoint::from_shared(cluster[0].url()).unwrap().initial_stream_window_size(16 << 20);
+        let channel = channel.initial_connection_window_size(16 << 20).connect_lazy();
+        let mut kv = KvClient::new(channel.clone()).max_decoding_message_size(usize::MAX);
+        assert_eq!(kv.range(range("/", "0")).await.unwrap().into_inner().kvs.len(), KEYS);
+        kv.put(PutRequest { value: blob(MIB), ..put("large", "") }).await.unwrap();
+        Watch::confirmed(channel, watch("/", "0", 0), false).await
+    };
+
+    let watches = futures_util::future::join_all((0..CLIENTS).map(client)).await;
+    kv.delete_range(delete("/", "0")).await.unwrap();
+    for mut watch in watches {
+        assert_eq!(watch.answers.message().await.unwrap().unwrap().events.len(), KEYS);
+    }
+
+    let peak = (status_field(&cluster[0], "VmHWM:") - status_field(&cluster[0], "RssFile:")) >> 10;
+    println!("{CLIENTS} clients: {peak} MiB");
+    assert!(peak < LIMIT_MIB * 5 / 4);
 }
 
 #[tokio::test]

@@ -130,6 +130,7 @@ impl Run {
     /// Starts a new cluster with random settings. Returns those of its backups.
     fn start_members(&self) -> BackupConfig {
         let mut config = Config::default().without_listeners();
+        config.memory_limit = self.pick(&[None, Some(128 << 20)]);
         config.snapshot_catchup_entries = self.pick(&[5, 5000]);
         config.compact_hash_check_time = Duration::from_millis(self.pick(&[300, 2000]));
         config.corrupt_check_time = Duration::from_millis(self.pick(&[500, 3000]));

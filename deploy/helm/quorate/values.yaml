@@ -95,7 +95,7 @@ volumePermissions:
     pullPolicy: IfNotPresent
     pullSecrets: []
 
-# Bytes of live data until writes are refused. Empty: 2 GiB.
+# Live data until writes are refused, in bytes or as a size such as 8Gi. Empty: 2 GiB.
 quotaBackendBytes: ""
 # History to keep: `periodic` with a duration such as 1h, or `revision` with a number. Empty: all, until a client compacts it.
 autoCompactionMode: ""
@@ -199,7 +199,7 @@ terminationGracePeriodSeconds: 30
 # A rolling upgrade is refused while a pod is down. OnDelete overrides that: only the pods that you delete get the new values.
 updateStrategy: {type: RollingUpdate}
 
-# Avoid a limit on the CPU: a throttled leader misses its heartbeats.
+# Avoid a limit on the CPU: a throttled leader misses its heartbeats. Four fifths of a limit on memory become ETCD_MEMORY_LIMIT.
 resources:
   requests: {cpu: 100m, memory: 256Mi}
 

@@ -15,8 +15,7 @@
 //! # Invariants
 //! - No task is spawned. A caller that does not poll for the next response applies backpressure to the handler, like a client that does not
 //!   read.
-//! - At most [`RESPONSE_MAX`] bytes of a response are in memory, and they count against the memory limits until they are serialized
-//!   ([`PartialBytes`](super::super::limits::PartialBytes)).
+//! - At most [`RESPONSE_MAX`] bytes of a response are in memory, and they count against the memory limits until they are serialized.
 
 use std::convert::Infallible;
 use std::future::{Future, poll_fn};
@@ -32,12 +31,14 @@ use http::header::{CONTENT_TYPE, TE};
 use http::{HeaderMap, HeaderValue, Request, Uri};
 use tonic::{Code, Status};
 
-use super::super::PipeServer;
 use super::super::grpc::PREFIX;
-use super::super::limits::{ConnectionUsage, PartialBytes};
+use super::super::limits::ConnectionUsage;
+use super::super::{PipeServer, status};
+use super::printer::PIECE_BYTES;
+use crate::util::memory::{Charge, Part};
 
 /// Maximum size of a response that is read whole. Serializing a response takes several times as much memory, especially with many short
-/// keys. A larger response is read in [chunks](Call::next_large).
+/// keys, so all but those for a WebSocket are read in [chunks](Call::next_large) from [`PIECE_BYTES`] on.
 pub(super) const RESPONSE_MAX: usize = 16 << 20;
 
 /// Bytes in flight in each direction of a pipe.
@@ -54,7 +55,7 @@ pub(super) struct Call {
     driver: Driver,
     state: State,
     usage: Arc<ConnectionUsage>,
-    /// Whether a message of more than [`RESPONSE_MAX`] bytes may be read in chunks. Otherwise it fails the call.
+    /// Whether a large message may be read in chunks.
     allows_large: bool,
 }
 
@@ -69,33 +70,34 @@ struct Replies {
     body: RecvStream,
     /// The part of a message received so far, and its memory accounting.
     buf: BytesMut,
-    partial: PartialBytes,
+    partial: Charge,
 }
 
 /// A response message. It counts against the memory limits until it is dropped, because it may have to wait to be serialized.
 pub(super) struct Reply {
     pub message: Bytes,
-    _counted: PartialBytes,
+    _counted: Charge,
 }
 
 impl Call {
     /// Calls a method. `send` sends the request, and runs concurrently with the call.
     ///
     /// # Errors
-    /// ResourceExhausted, if the server has too many gateway calls.
+    /// Unavailable, if the server has too many gateway calls.
     pub async fn start<F>(
         server: &PipeServer,
         usage: &Arc<ConnectionUsage>,
         path: &str,
         headers: HeaderMap,
-        send: impl FnOnce(SendStream<Bytes>) -> F,
+        send: impl FnOnce(SendStream<Bytes>, Arc<ConnectionUsage>) -> F,
     ) -> Result<Call, Status>
     where
         F: Future<Output = ()> + Send + 'static,
     {
         let broken = |err: &dyn std::fmt::Display| Status::internal(format!("failed to call {path}: {err}"));
         let (near, far) = tokio::io::duplex(PIPE_BYTES);
-        let served = server.serve(far, usage.for_call()?);
+        let pipe = usage.for_call()?;
+        let served = server.serve(far, pipe.clone());
         let mut builder = h2::client::Builder::new();
         builder.initial_window_size(WINDOW).initial_connection_window_size(WINDOW).enable_push(false);
         // The peer is this server, which may fill the window with the smallest messages.
@@ -110,7 +112,7 @@ impl Call {
         request.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
         request.headers_mut().insert(TE, HeaderValue::from_static("trailers"));
         let (response, stream) = client.send_request(request, false).map_err(|err| broken(&err))?;
-        let send = send(stream);
+        let send = send(stream, pipe);
 
         // The driver runs both ends of the pipe. It never finishes: the response shows how the call has ended.
         let driver: Driver = Box::pin(async move {
@@ -120,7 +122,7 @@ impl Call {
         Ok(Call { driver, state: State::Head(response), usage: usage.clone(), allows_large: true })
     }
 
-    /// Sets whether [`next_large`](Self::next_large) reports large messages. If it does not, [`next`](Self::next) rejects them.
+    /// Sets whether [`next_large`](Self::next_large) reports large messages. If it does not, [`next`](Self::next) reads them whole.
     pub fn with_large_messages(self, allows_large: bool) -> Call {
         Call { allows_large, ..self }
     }
@@ -135,18 +137,26 @@ impl Call {
             self.state = State::Done;
             return Err(Status::resource_exhausted(format!("grpc: received message larger than max ({len} vs. {RESPONSE_MAX})")));
         }
+
+        // A large message waits for the memory of its JSON. It queues like an upload, because the handler holds the memory of a read.
+        let mut admitted = None;
+        if len > PIECE_BYTES {
+            let admission = self.usage.account.admit(Part::Uploads, len * super::JSON_EXPANSION);
+            admitted = Some(drive(&mut self.driver, admission).await.map_err(status)?);
+        }
         let mut reply = self.read(PREFIX + len).await?;
+        reply._counted = admitted.unwrap_or(reply._counted);
         reply.message.advance(PREFIX);
         Ok(Some(reply))
     }
 
-    /// Waits for the next message. If it is too large for [`next`](Self::next), returns its size; the caller must then [`read`](Self::read)
+    /// Waits for the next message. If it is large, returns its size; the caller must then [`read`](Self::read)
     /// that many bytes.
     ///
     /// # Errors
     /// The status of a call that has failed.
     pub async fn next_large(&mut self) -> Result<Option<usize>, Status> {
-        let Some(len) = self.next_len().await?.filter(|len| self.allows_large && *len > RESPONSE_MAX) else { return Ok(None) };
+        let Some(len) = self.next_len().await?.filter(|len| self.allows_large && *len > PIECE_BYTES) else { return Ok(None) };
         self.read(PREFIX).await.map(|_| Some(len))
     }
 
@@ -158,8 +168,8 @@ impl Call {
         let usage = self.usage.clone();
         let replies = self.fill(len).await?.ok_or_else(|| interrupted("the response is incomplete"))?;
         let message = replies.buf.split_to(len).freeze();
-        let counted = std::mem::replace(&mut replies.partial, usage.partial());
-        replies.partial.grow(replies.buf.len())?;
+        let counted = usage.account.charge(Part::Reads, len);
+        replies.partial.resize(replies.buf.len());
         Ok(Reply { message, _counted: counted })
     }
 
@@ -185,7 +195,7 @@ impl State {
             if let Some(status) = Status::from_header_map(&head.headers) {
                 return finished(status);
             }
-            *self = State::Body(Replies { body, buf: BytesMut::new(), partial: usage.partial() });
+            *self = State::Body(Replies { body, buf: BytesMut::new(), partial: usage.account.charge(Part::Reads, 0) });
         }
         let State::Body(Replies { body, buf, partial }) = self else { return Ok(false) };
         while buf.len() < len {
@@ -195,7 +205,7 @@ impl State {
             };
             let data = data.map_err(interrupted)?;
             let _ = body.flow_control().release_capacity(data.len());
-            partial.grow(data.len())?;
+            partial.grow(data.len());
             buf.extend_from_slice(&data);
         }
         Ok(true)

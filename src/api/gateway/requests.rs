@@ -3,12 +3,17 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use http_body::Body;
 use http_body_util::BodyExt;
 use tonic::Status;
 
-use super::super::limits::{ArrivalTimeout, ConnectionUsage, PartialBytes};
+use super::super::limits::{ArrivalTimeout, ConnectionUsage};
 use super::RequestBody;
 use super::values::Values;
+use crate::util::memory::{Charge, SMALL_BYTES, guarded};
+
+/// A large value is in memory as JSON, and as the message that it is converted to.
+const COPIES: usize = 2;
 
 /// Yields the values of a body as they arrive.
 pub(super) struct Requests {
@@ -24,17 +29,24 @@ impl Requests {
         Requests { body, values: Values::default(), limit, usage: usage.clone() }
     }
 
-    /// The next value; `None` at the end of the body. With `may_idle`, the timeout starts only at the value's first byte.
+    /// The next value, which counts until it is dropped; `None` at the end of the body. A large one waits for its memory.
+    /// With `may_idle`, the timeout starts only at the value's first byte.
     ///
     /// # Errors
     /// InvalidArgument for invalid JSON, ResourceExhausted for an oversized value, DeadlineExceeded on timeout.
     pub async fn next(&mut self, may_idle: bool) -> Result<Option<Bytes>, Status> {
-        // Memory accounting of a partially received value.
-        let mut begun: Option<PartialBytes> = (!may_idle).then(|| self.usage.partial());
+        let mut charge: Option<Charge> = None;
+        let mut is_admitted = false;
+        let mut _arriving = None;
         let mut timeout = ArrivalTimeout::default();
         loop {
             if let Some(value) = self.values.next().map_err(Status::invalid_argument)? {
-                return Ok(Some(value));
+                let mut charge = match charge {
+                    Some(charge) if is_admitted => charge,
+                    _ => self.usage.charge_request(value.len())?,
+                };
+                charge.resize(COPIES * value.len());
+                return Ok(Some(guarded(value, charge)));
             }
 
             let incomplete = self.values.incomplete();
@@ -42,26 +54,32 @@ impl Requests {
                 let text = format!("grpc: received message larger than max ({incomplete} vs. {})", self.limit);
                 return Err(Status::resource_exhausted(text));
             }
-            if begun.is_none() && incomplete > 0 {
-                let mut partial = self.usage.partial();
-                partial.grow(incomplete)?;
-                begun = Some(partial);
+            if incomplete <= SMALL_BYTES {
+                charge = Some(self.usage.charge_request(incomplete)?);
+            } else if !is_admitted {
+                let most = self.limit - incomplete;
+                let missing = self.body.size_hint().upper().map_or(most, |left| left.min(most as u64) as usize);
+                drop(charge);
+                let upload = self.usage.admit_request(COPIES * (incomplete + missing), incomplete, missing).await?;
+                charge = Some(upload.charge);
+                _arriving = upload.arriving;
+                is_admitted = true;
+                // The time in the queue is not the client's fault.
+                timeout = ArrivalTimeout::default();
             }
 
-            let frame = match &begun {
-                None => self.body.frame().await,
-                Some(_) => {
-                    let frame = timeout.next(incomplete, self.body.frame()).await;
-                    frame.ok_or_else(|| Status::deadline_exceeded("context deadline exceeded"))?
-                }
+            let _awaited = is_admitted.then(|| self.usage.await_client());
+            let frame = if may_idle && incomplete == 0 {
+                self.body.frame().await
+            } else {
+                let frame = timeout.next(incomplete, self.body.frame()).await;
+                frame.ok_or_else(|| Status::deadline_exceeded("context deadline exceeded"))?
             };
             let Some(frame) = frame else { return self.values.last().map_err(Status::invalid_argument) };
             let frame = frame.map_err(|err| Status::invalid_argument(err.to_string()))?;
             // Any other frame holds trailers, which are ignored.
             if let Ok(data) = frame.into_data() {
-                if let Some(partial) = &mut begun {
-                    partial.grow(data.len())?;
-                }
+                self.usage.note_moved(if is_admitted { data.len() } else { 0 });
                 self.values.push(&data);
             }
         }

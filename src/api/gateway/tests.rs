@@ -235,7 +235,20 @@ async fn large_messages() {
     let (code, body) = call(&server, "/v3/kv/put", &format!(r#"{{"key":"aw==","value":"{largest}AAAAAAAA{}"}}"#, "A".repeat(400))).await;
     assert!(code == 429 && body.contains("received message larger than max"), "{code} {body}");
     server.until(|server| server.limits.connections() == 0).await;
-    assert_eq!((server.limits.memory.used(Part::Requests), server.limits.memory.used(Part::Responses)), (0, 0));
+    assert_eq!([Part::Requests, Part::Uploads, Part::Reads, Part::Responses].map(|part| server.limits.memory.used(part)), [0; 4]);
+}
+
+#[tokio::test]
+async fn large_request_waits_for_memory() {
+    let server = start(Access::default()).await;
+    let others = server.limits.memory.charge(Part::Uploads, 1 << 30);
+    let large = format!(r#"{{"key":"aw==","value":"{}"}}"#, "A".repeat(200_000));
+    let meanwhile = async {
+        server.until(|server| server.limits.memory.waiting(Part::Uploads) == 1).await;
+        assert_eq!(call(&server, "/v3/kv/put", r#"{"key":"aw=="}"#).await.0, 200);
+        drop(others);
+    };
+    assert_eq!(tokio::join!(call(&server, "/v3/kv/put", &large), meanwhile).0.0, 200);
 }
 
 #[tokio::test]

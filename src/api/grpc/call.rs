@@ -16,14 +16,16 @@ use tonic::{Code, Status};
 
 use super::super::fields;
 use super::super::intercept::{Interceptor, Interference};
-use super::super::limits::{ArrivalTimeout, ConnectionUsage, OpenStream, PartialBytes, Payload};
+use super::super::limits::{ArrivalTimeout, ConnectionUsage, OpenStream, Payload, Upload};
 use super::super::status;
-use super::format::{PREFIX, add_status, refuse, trailers_ok};
+use super::format::{PREFIX, add_status, gunzip_large, gunzip_small, refuse, trailers_ok};
 use super::request_body::RequestBody;
 use super::{Admitted, CallInfo};
-use crate::error::Error;
+use crate::error::{ApplyError, Error};
 use crate::telemetry::metrics::{CloseReason, InFlight};
 use crate::util::environment;
+use crate::util::memory::Charge;
+use crate::util::pressure::Refusal;
 use crate::util::silence::unless_silent;
 
 /// A response that pins the history is abandoned if the peer reads none of it for this long. It would otherwise delay compactions for ever,
@@ -32,6 +34,12 @@ pub(crate) const STREAM_STALL: Duration = Duration::from_secs(60);
 
 /// The requests of these services count twice. Decoding copies their strings, while keys and values remain slices of the message.
 const SERVICES_WITH_STRINGS: [&str; 2] = ["etcdserverpb.Auth", "etcdserverpb.Cluster"];
+
+/// The methods with a single request that may idle for days. `Watch` is that of the health service.
+const IDLE_METHODS: [&str; 4] = ["Lock", "Campaign", "Observe", "Watch"];
+
+/// The measured memory of a waiting lock, with its watches.
+const IDLE_CALL_BYTES: usize = 24 << 10;
 
 /// The first byte of a message's prefix: how the message is encoded.
 const PLAIN: u8 = 0;
@@ -83,8 +91,9 @@ impl ServerCall {
     /// Receives the single message of a request and runs the handler on it.
     pub async fn handle<T: 'static>(&mut self, in_flight: &InFlight, handler: &Arc<RequestHandler<T>>) -> Result<T, Failure> {
         let message = self.receive(in_flight).await?;
-        let copies = if SERVICES_WITH_STRINGS.contains(&in_flight.service()) { 2 } else { 1 };
-        self.open.count_request(copies * message.len())?;
+        if IDLE_METHODS.contains(&in_flight.method()) {
+            self.open.count_idle(IDLE_CALL_BYTES, Refusal::Locks)?;
+        }
         let after = if self.intercepted.is_some() { self.intercept(&message).await? } else { None };
         self.message = message.clone();
 
@@ -122,8 +131,6 @@ impl ServerCall {
     ) -> BoxFuture<'_, Result<T, Failure>> {
         let usage = self.open.usage.clone();
         let decoding = async move {
-            let mut waiting = usage.partial();
-            waiting.grow(message.len())?;
             let turn = usage.limits.decompression.clone().acquire_owned().await;
             // The thread keeps the turn, even if the call is canceled.
             let decoded = environment::blocking(move || (decode(message), turn)).await;
@@ -155,80 +162,116 @@ impl ServerCall {
 
     async fn receive(&mut self, in_flight: &InFlight) -> Result<Bytes, Failure> {
         self.check_encoding()?;
+        let copies = if SERVICES_WITH_STRINGS.contains(&in_flight.service()) { 2 } else { 1 };
         // Fast path: the message has almost always arrived by now, uncompressed and in one frame.
         let first = poll_fn(|cx| Poll::Ready(self.body.poll_data(cx))).await;
         let message = match first {
             Poll::Ready(Some(Ok(mut frame))) => match self.message_len(&frame)? {
                 Some(len) if frame.len() >= PREFIX + len && frame.first() == Some(&PLAIN) => {
+                    self.open.count_request(copies * len)?;
                     frame.truncate(PREFIX + len);
                     frame.advance(PREFIX);
                     frame
                 }
-                _ => Box::pin(self.gather(frame)).await?,
+                _ => Box::pin(self.gather(frame, copies)).await?,
             },
             Poll::Ready(Some(Err(_))) => return Err(Failure::Reset),
             Poll::Ready(None) => return Err(Status::unknown("EOF").into()),
-            Poll::Pending => Box::pin(self.gather(Bytes::new())).await?,
+            Poll::Pending => Box::pin(self.gather(Bytes::new(), copies)).await?,
         };
         in_flight.received(message.len());
         Ok(message)
     }
 
     /// Receives a message that is compressed or spans several frames. `first` is the data received so far.
-    async fn gather(&mut self, first: Bytes) -> Result<Bytes, Failure> {
+    async fn gather(&mut self, first: Bytes, copies: usize) -> Result<Bytes, Failure> {
         self.is_late = true;
         let mut buf = BytesMut::from(first);
-        match by(self.deadline, self.next_message(&mut buf, false)).await? {
-            Some(message) => Ok(message),
+        match by(self.deadline, self.next_charged(&mut buf, false, copies)).await? {
+            Some((message, charge)) => {
+                self.open.charges.extend(charge);
+                Ok(message)
+            }
             None if buf.len() < PREFIX => Err(Status::unknown("EOF").into()),
             None => Err(Status::unknown("unexpected EOF").into()),
         }
     }
 
-    /// The next request message, decompressed and without its prefix; `None` at the end of the request. `buf` holds data that has been
-    /// received but not yet returned. With `may_idle`, the timeout starts only at the message's first byte.
-    pub async fn next_message(&mut self, buf: &mut BytesMut, may_idle: bool) -> Result<Option<Bytes>, Failure> {
-        // Memory accounting of a partially received message.
-        let mut begun: Option<PartialBytes> = None;
+    /// The next message of a request stream, decompressed and without its prefix; `None` at its end. `buf` holds data that has been
+    /// received but not yet returned.
+    pub async fn next_message(&mut self, buf: &mut BytesMut) -> Result<Option<Bytes>, Failure> {
+        Ok(self.next_charged(buf, true, 1).await?.map(|(message, _)| message))
+    }
+
+    /// The next message, with the charge for `copies` of it. In a stream, the timeout starts only at the message's first byte, and a
+    /// message that is already there is not charged.
+    async fn next_charged(
+        &mut self,
+        buf: &mut BytesMut,
+        is_stream: bool,
+        copies: usize,
+    ) -> Result<Option<(Bytes, Option<Charge>)>, Failure> {
+        let mut charge = None;
+        let mut arriving = None;
         let mut timeout = ArrivalTimeout::default();
         loop {
-            if let Some(len) = self.message_len(buf)?
-                && buf.len() >= PREFIX + len
-            {
-                let mut message = buf.split_to(PREFIX + len).freeze();
-                let is_compressed = message.first() == Some(&COMPRESSED);
-                message.advance(PREFIX);
-                if is_compressed {
-                    message = Box::pin(super::format::gunzip(message, self.limit, &self.open.usage)).await?;
+            match self.message_len(buf)? {
+                Some(len) if buf.len() >= PREFIX + len => {
+                    let mut message = buf.split_to(PREFIX + len).freeze();
+                    let is_compressed = message.first() == Some(&COMPRESSED);
+                    message.advance(PREFIX);
+                    if is_compressed {
+                        drop((charge, arriving));
+                        return Box::pin(self.decompress(message, is_stream, copies)).await.map(Some);
+                    }
+                    if charge.is_none() && !is_stream {
+                        self.open.count_request(copies * len)?;
+                    }
+                    return Ok(Some((message, charge)));
                 }
-                return Ok(Some(message));
-            }
-
-            if begun.is_none() {
+                Some(len) if charge.is_none() => {
+                    let missing = PREFIX + len - buf.len();
+                    let upload = Box::pin(self.admit(copies * len, buf.len(), missing, is_stream)).await?;
+                    charge = Some(upload.charge);
+                    arriving = upload.arriving;
+                    // The time in the queue is not the client's fault.
+                    timeout = ArrivalTimeout::default();
+                    buf.reserve(missing);
+                }
+                Some(_) => {}
                 // A stream would otherwise keep the allocation of its largest request.
-                *buf = BytesMut::from(&buf[..]);
-            }
-            if begun.is_none() && !buf.is_empty() {
-                let mut partial = self.open.usage.partial();
-                partial.grow(buf.len())?;
-                begun = Some(partial);
+                None => *buf = BytesMut::from(&buf[..]),
             }
 
+            let awaited = charge.is_some().then(|| self.open.usage.await_client());
             let data = poll_fn(|cx| self.body.poll_data(cx));
-            let frame = match &begun {
-                None if may_idle => data.await,
-                _ => timeout.next(buf.len(), data).await.ok_or_else(deadline_exceeded)?,
-            };
-            let frame = match frame {
-                Some(Ok(frame)) => frame,
-                Some(Err(_)) => return Err(Failure::Reset),
-                None => return Ok(None),
-            };
-            if let Some(partial) = &mut begun {
-                partial.grow(frame.len())?;
+            let frame =
+                if is_stream && buf.is_empty() { data.await } else { timeout.next(buf.len(), data).await.ok_or_else(deadline_exceeded)? };
+            let Some(frame) = frame.transpose().map_err(|_| Failure::Reset)? else { return Ok(None) };
+            if awaited.is_some() {
+                self.open.usage.note_moved(frame.len());
             }
             buf.extend_from_slice(&frame);
         }
+    }
+
+    /// Waits for [the memory of a request](ConnectionUsage::admit_request). In a stream, only the sending side can notice a reset.
+    async fn admit(&mut self, bytes: usize, received: usize, missing: usize, is_stream: bool) -> Result<Upload, Failure> {
+        let admission = pin!(self.open.usage.admit_request(bytes, received, missing));
+        Ok(unless_reset(admission, |cx| if is_stream { Poll::Pending } else { self.respond.poll_reset(cx) }).await??)
+    }
+
+    /// Decompresses a message. The size of a large one is known only afterwards, so it waits for the memory of the largest.
+    async fn decompress(&mut self, compressed: Bytes, is_stream: bool, copies: usize) -> Result<(Bytes, Option<Charge>), Failure> {
+        if let Some(message) = gunzip_small(compressed.clone(), self.limit)? {
+            let charge = self.open.usage.charge_request(copies * message.len())?;
+            return Ok((message, Some(charge)));
+        }
+
+        let mut charge = self.admit(compressed.len() + copies * self.limit, compressed.len(), 0, is_stream).await?.charge;
+        let message = gunzip_large(compressed, self.limit, &self.open.usage).await?;
+        charge.resize(copies * message.len());
+        Ok((message, Some(charge)))
     }
 
     /// The message length from the prefix; `None` while the prefix is incomplete.
@@ -274,6 +317,15 @@ impl ServerCall {
 
     /// Responds with a status only.
     pub fn fail(self, status: &Status, in_flight: &InFlight) {
+        // etcd's protocol identifies this error by its text.
+        if status.code() == Code::Unknown && status.message() == ApplyError::TooManyRequests.to_string() {
+            self.open.usage.limits.memory.pressure.count(match in_flight.method() {
+                "Authenticate" | "UserAdd" | "UserChangePassword" => Refusal::Logins,
+                "Snapshot" => Refusal::Maintenance,
+                "Range" | "RangeStream" => Refusal::Reads,
+                _ => Refusal::Writes,
+            });
+        }
         refuse(self.respond, StatusCode::OK, status);
         in_flight.finish(status.code());
     }
@@ -312,9 +364,9 @@ pub(super) fn unless_reset<T>(
 const CLAIM_BYTES: usize = 64 << 10;
 
 /// Sends bytes as the peer opens its window, however long that takes.
-pub(in crate::api) async fn send_all(send: &mut SendStream<Bytes>, mut bytes: Bytes) -> Result<(), Failure> {
+pub(in crate::api) async fn send_all(send: &mut SendStream<Bytes>, mut bytes: Bytes, usage: &ConnectionUsage) -> Result<(), Failure> {
     while !bytes.is_empty() {
-        send_chunk(send, &mut bytes).await?;
+        send_chunk(send, &mut bytes, usage).await?;
     }
     Ok(())
 }
@@ -327,9 +379,9 @@ pub(in crate::api) async fn send_unless_stalled(
     usage: &ConnectionUsage,
 ) -> Result<(), Failure> {
     // A gateway call is read in bursts, so only its client's own connection shows whether the client has stalled.
-    let Some(stall) = stall.filter(|_| !usage.is_gateway_call()) else { return send_all(send, bytes).await };
+    let Some(stall) = stall.filter(|_| !usage.is_gateway_call()) else { return send_all(send, bytes, usage).await };
     while !bytes.is_empty() {
-        let sent = unless_silent(stall, send_chunk(send, &mut bytes)).await;
+        let sent = unless_silent(stall, send_chunk(send, &mut bytes, usage)).await;
         sent.ok_or_else(|| abandon(send, usage))??;
     }
     Ok(())
@@ -361,11 +413,15 @@ fn abandon(send: &mut SendStream<Bytes>, usage: &ConnectionUsage) -> Failure {
 }
 
 /// Waits for the peer's window, and sends as many of the bytes as fit.
-async fn send_chunk(send: &mut SendStream<Bytes>, bytes: &mut Bytes) -> Result<(), Failure> {
+async fn send_chunk(send: &mut SendStream<Bytes>, bytes: &mut Bytes, usage: &ConnectionUsage) -> Result<(), Failure> {
     send.reserve_capacity(bytes.len().min(CLAIM_BYTES));
-    if send.capacity() == 0 && !matches!(poll_fn(|cx| send.poll_capacity(cx)).await, Some(Ok(_))) {
-        send.send_reset(Reason::CANCEL);
-        return Err(Failure::Reset);
+    if send.capacity() == 0 {
+        let _awaited = usage.await_client();
+        if !matches!(poll_fn(|cx| send.poll_capacity(cx)).await, Some(Ok(_))) {
+            send.send_reset(Reason::CANCEL);
+            return Err(Failure::Reset);
+        }
+        usage.note_moved(send.capacity());
     }
     let chunk = bytes.split_to(send.capacity().min(bytes.len()));
     if chunk.is_empty() { Ok(()) } else { send.send_data(chunk, false).map_err(|_| Failure::Reset) }

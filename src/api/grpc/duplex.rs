@@ -22,14 +22,18 @@ use tonic::Status;
 use super::call::{Failure, ServerCall, by, finish, send_all, unless_reset};
 use super::format::{PREFIX, head, prefix, undecodable};
 use super::{CallFuture, Credentials};
-use crate::api::limits::{ConnectionUsage, HeldBytes, Payload};
+use crate::api::limits::{ConnectionUsage, Payload};
 use crate::state::auth::Caller;
 use crate::telemetry::metrics::InFlight;
-use crate::util::memory::ClientMemory;
+use crate::util::memory::Account;
+use crate::util::pressure::Refusal;
 use crate::util::tasks::yield_to_io;
 
 /// Responses that are ready together are sent together, up to about this size.
 const BATCH_BYTES: usize = 32 << 10;
+
+/// The measured memory of an idle stream, beyond that of any call.
+const IDLE_STREAM_BYTES: usize = 4 << 10;
 
 /// The requests of a stream. They end when the client has closed its side.
 pub(crate) type Requests<M> = BoxStream<'static, Result<M, Status>>;
@@ -38,20 +42,15 @@ pub(crate) type Requests<M> = BoxStream<'static, Result<M, Status>>;
 pub(crate) struct OpenedStream<M> {
     pub headers: HeaderMap,
     pub credentials: Credentials,
-    pub memory: Arc<ClientMemory>,
+    pub account: Account,
     pub requests: Requests<M>,
 }
 
 /// The responses of a stream.
 pub(crate) trait Replies: Send + 'static {
-    /// Appends the next response to `out`, after [`begin_message`]. Returns the rest of the response, if that is too large to copy. The
-    /// status that ends the stream is returned as an error, even if it is OK.
+    /// Appends the next response to `out`, after [`begin_message`]. Returns the rest of the response, if that is too large to copy; its
+    /// memory must stay counted until the next call. The status that ends the stream is returned as an error, even if it is OK.
     fn poll_encode(&mut self, cx: &mut Context<'_>, out: &mut BytesMut) -> Poll<Result<Vec<Bytes>, Status>>;
-
-    /// The memory of the responses that are being prepared. Called after each poll, if the memory is limited.
-    fn prepared_bytes(&mut self) -> usize {
-        0
-    }
 }
 
 impl<M: prost::Message + 'static> Replies for BoxStream<'static, Result<M, Status>> {
@@ -81,7 +80,7 @@ pub(super) fn serve<M: prost::Message + Default + 'static, R: Replies>(
     in_flight: InFlight,
     open: impl FnOnce(OpenedStream<M>) -> R,
 ) -> CallFuture {
-    if let Err(status) = call.check_encoding().and_then(|()| call.open.check_may_idle()) {
+    if let Err(status) = call.check_encoding().and_then(|()| call.open.count_idle(IDLE_STREAM_BYTES, Refusal::Watches)) {
         call.fail(&status, &in_flight);
         return super::done();
     }
@@ -97,7 +96,7 @@ pub(super) fn serve<M: prost::Message + Default + 'static, R: Replies>(
     // Shared, because the stream stays open and counted after the client has closed its side.
     let call = Arc::new(tokio::sync::Mutex::new(call));
     let requests = requests(call.clone(), in_flight.clone());
-    let mut replies = open(OpenedStream { headers, credentials, memory: usage.limits.memory.clone(), requests });
+    let mut replies = open(OpenedStream { headers, credentials, account: usage.account.clone(), requests });
     Box::pin(async move {
         let _call = call;
         let sent = by(deadline, send_replies(&mut send, &mut replies, &usage, &in_flight)).await;
@@ -108,7 +107,7 @@ pub(super) fn serve<M: prost::Message + Default + 'static, R: Replies>(
 fn requests<M: prost::Message + Default + 'static>(call: Arc<tokio::sync::Mutex<ServerCall>>, in_flight: Arc<InFlight>) -> Requests<M> {
     let requests = stream::try_unfold((call, in_flight, BytesMut::new()), |(call, in_flight, mut buf)| async move {
         // The lock is never contended, and must not yield: that would split the responses into small batches.
-        let message = tokio::task::coop::unconstrained(call.lock()).await.next_message(&mut buf, true).await;
+        let message = tokio::task::coop::unconstrained(call.lock()).await.next_message(&mut buf).await;
         match message {
             Ok(Some(message)) => {
                 in_flight.received(message.len());
@@ -130,40 +129,43 @@ async fn send_replies(
     usage: &Arc<ConnectionUsage>,
     in_flight: &InFlight,
 ) -> Result<(), Failure> {
-    let mut prepared: Option<HeldBytes> = None;
     loop {
-        let batch = poll_fn(|cx| {
-            // Checked at each poll, because a stream may have been idle since long before a shortage.
-            if !usage.has_room_for_message(prepared.is_some()) {
-                return Poll::Ready(None);
-            }
-            let batch = poll_batch(replies, cx, in_flight);
-            if usage.limits.memory.is_limited() {
-                prepared = Some(replies.prepared_bytes()).filter(|bytes| *bytes > 0).map(|bytes| usage.hold(Payload::Prepared, bytes));
-            }
-            batch.map(Some)
-        });
+        let (bytes, outcome) = {
+            let batch = pin!(usage.with_room(poll_fn(|cx| poll_batch(replies, cx, in_flight))));
+            unless_reset(batch, |cx| send.poll_reset(cx)).await?
+        };
+        let shared_bytes: usize = outcome.iter().flatten().map(Bytes::len).sum();
+        let _shared = (shared_bytes > 0).then(|| usage.send_shared());
+        let is_full = bytes.len() + shared_bytes >= BATCH_BYTES;
 
-        let batch = unless_reset(pin!(batch), |cx| send.poll_reset(cx)).await?;
-        match batch {
-            Some((bytes, outcome)) => {
-                let is_full = bytes.len() >= BATCH_BYTES || outcome.as_ref().is_ok_and(|rest| !rest.is_empty());
-                let rest = outcome.map(|rest| Vec::from_iter(rest.into_iter().map(|part| usage.counted(Payload::Message, part))));
-                send_all(send, usage.counted_unless_small(Payload::Message, bytes.freeze())).await?;
-                for part in rest? {
-                    send_all(send, part).await?;
-                }
-                // One flow control window holds tens of thousands of requests, and Raft shares this thread.
-                if is_full {
-                    yield_to_io().await;
-                }
-            }
-            None => {
-                let mut room = Box::pin(usage.room_for_message(prepared.is_some()));
-                unless_reset(room.as_mut(), |cx| send.poll_reset(cx)).await?;
-            }
+        send_all(send, usage.counted_unless_small(Payload::Message, bytes.freeze()), usage).await?;
+        let mut rest = outcome?.into_iter();
+        while let Some(part) = next_part(&mut rest, usage) {
+            send_all(send, part, usage).await?;
+        }
+
+        // One flow control window holds tens of thousands of requests, and Raft shares this thread.
+        if is_full {
+            yield_to_io().await;
         }
     }
+}
+
+/// The next of a response's shared parts. Small ones are joined, because each would take a frame of its own.
+fn next_part(parts: &mut std::vec::IntoIter<Bytes>, usage: &Arc<ConnectionUsage>) -> Option<Bytes> {
+    let mut bytes = 0;
+    let fits = |part: &&Bytes| {
+        bytes += part.len();
+        bytes <= BATCH_BYTES
+    };
+    let count = parts.as_slice().iter().take_while(fits).count();
+    if count < 2 {
+        return parts.next();
+    }
+
+    let joined = parts.as_slice()[..count].concat();
+    parts.nth(count - 1);
+    Some(usage.counted(Payload::Message, joined.into()))
 }
 
 /// Encodes the responses that are ready. Returns them, and the rest of the last one or the error that follows them.

@@ -3,7 +3,6 @@
 
 use std::fmt::Write as _;
 use std::io::{self, Read as _};
-use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::buf::Reader;
@@ -47,33 +46,38 @@ pub(super) fn prefix(len: usize) -> Result<[u8; PREFIX], Status> {
     Ok([0, a, b, c, d])
 }
 
-/// Decompresses a message. Produces at most `limit` bytes, plus one to detect an oversized message.
+/// Decompresses a message on the calling thread; `None` if it is too large for that.
 ///
 /// # Errors
-/// ResourceExhausted if the message exceeds `limit` or too many messages are waiting for decompression; Internal if the message is corrupt.
-pub(super) async fn gunzip(compressed: Bytes, limit: usize, usage: &Arc<ConnectionUsage>) -> Result<Bytes, Status> {
+/// ResourceExhausted if the message exceeds `limit`; Internal if it is corrupt.
+pub(super) fn gunzip_small(compressed: Bytes, limit: usize) -> Result<Option<Bytes>, Status> {
     let mut message = Vec::new();
-    if !Gunzip::new(compressed.clone()).read(&mut message, INLINE_BYTES.min(limit + 1))? {
-        // Discard the partial output and restart later, so that a waiting call holds only the bytes it received.
-        message = Vec::new();
-        let mut waiting = usage.partial();
-        waiting.grow(compressed.len())?;
-        let decompress = move || {
-            Gunzip::new(compressed).read(&mut message, limit + 1)?;
-            waiting.grow(message.len())?;
-            Ok::<_, Status>((message, waiting))
-        };
+    let is_complete = Gunzip::new(compressed).read(&mut message, INLINE_BYTES.min(limit + 1))?;
+    is_complete.then(|| within_limit(message, limit)).transpose()
+}
 
-        // Wait in a task, because a stream is not polled while its client does not read, and would then keep the permit from all others.
-        let permit = usage.limits.decompression.clone().acquire_owned();
-        let task = AbortOnDropHandle::new(tokio::spawn(async move {
-            let permit = permit.await;
-            // The thread holds the permit until it finishes, even if the call is cancelled.
-            tokio::task::spawn_blocking(move || (decompress(), permit).0).await
-        }));
-        let done = task.await.flatten().map_err(|err| Status::internal(format!("grpc: failed to decompress the message: {err}")))?;
-        message = done?.0;
-    }
+/// Decompresses a message on a blocking thread. Produces at most `limit` bytes, plus one to detect an oversized message.
+///
+/// # Errors
+/// As [`gunzip_small`].
+pub(super) async fn gunzip_large(compressed: Bytes, limit: usize, usage: &ConnectionUsage) -> Result<Bytes, Status> {
+    let decompress = move || {
+        let mut message = Vec::new();
+        Gunzip::new(compressed).read(&mut message, limit + 1)?;
+        within_limit(message, limit)
+    };
+
+    // Wait in a task, because a stream is not polled while its client does not read, and would then keep the permit from all others.
+    let permit = usage.limits.decompression.clone().acquire_owned();
+    let task = AbortOnDropHandle::new(tokio::spawn(async move {
+        let permit = permit.await;
+        // The thread holds the permit until it finishes, even if the call is cancelled.
+        tokio::task::spawn_blocking(move || (decompress(), permit).0).await
+    }));
+    task.await.flatten().map_err(|err| Status::internal(format!("grpc: failed to decompress the message: {err}")))?
+}
+
+fn within_limit(message: Vec<u8>, limit: usize) -> Result<Bytes, Status> {
     if message.len() > limit {
         return Err(Status::resource_exhausted(format!("grpc: received message after decompression larger than max {limit}")));
     }
@@ -228,7 +232,10 @@ mod tests {
 
     async fn gunzip(compressed: Bytes, limit: usize) -> Result<Bytes, Status> {
         let usage = ConnectionUsage::of_host(limits());
-        super::gunzip(compressed, limit, &usage).await
+        match gunzip_small(compressed.clone(), limit)? {
+            Some(message) => Ok(message),
+            None => gunzip_large(compressed, limit, &usage).await,
+        }
     }
 
     fn compressed(bytes: &[u8]) -> Vec<u8> {

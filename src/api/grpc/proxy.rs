@@ -37,6 +37,7 @@ use super::call::{Failure, by, finish, send_all, unless_reset};
 use super::format::{PREFIX, refuse, status_code};
 use super::request_body::RequestBody;
 use crate::telemetry::metrics::InFlight;
+use crate::util::memory::Charge;
 
 /// Serves a call with one of the tonic services.
 pub(super) fn serve(
@@ -108,7 +109,7 @@ async fn send_body(
         match frame.into_data() {
             Ok(data) => {
                 counter.count(&data, |len| in_flight.sent(len));
-                send_all(send, usage.counted_unless_small(Payload::Message, data)).await?;
+                send_all(send, usage.counted_unless_small(Payload::Message, data), usage).await?;
             }
             Err(frame) => {
                 if let Ok(trailers) = frame.into_trailers() {
@@ -123,7 +124,7 @@ async fn send_body(
 fn incoming(mut body: RequestBody, in_flight: Arc<InFlight>, usage: &Arc<ConnectionUsage>) -> Body {
     let mut counter = MessageCounter::default();
     let usage = usage.clone();
-    let mut partial = usage.partial();
+    let mut partial: Option<Charge> = None;
     Body::new(StreamBody::new(stream::poll_fn(move |cx| {
         body.poll_data(cx).map(|data| {
             let data = data?.map_err(|err| Status::cancelled(err.to_string())).and_then(|data| {
@@ -134,10 +135,11 @@ fn incoming(mut body: RequestBody, in_flight: Arc<InFlight>, usage: &Arc<Connect
                 });
                 // The count starts again with each message, and ends with it.
                 if has_begun || counter.left == 0 {
-                    partial = usage.partial();
+                    partial = None;
                 }
                 if counter.left > 0 {
-                    partial.grow(data.len())?;
+                    let before = partial.take().map_or(0, |charge| charge.bytes());
+                    partial = Some(usage.charge_request(before + data.len())?);
                 }
                 Ok(data)
             });

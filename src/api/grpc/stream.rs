@@ -12,7 +12,7 @@
 //! # Invariants
 //! - The next response is produced, or the next request handled, only after the previous response has been handed to h2. If a client stops
 //!   reading responses, the server therefore stops reading its requests.
-//! - An incomplete message is counted ([`PartialBytes`](super::super::limits::PartialBytes)) and subject to a timeout.
+//! - An incomplete message is counted and subject to a timeout.
 
 use std::future::Future;
 use std::pin::pin;
@@ -121,7 +121,7 @@ where
         let served = async {
             let mut buf = BytesMut::new();
             loop {
-                let next = call.next_message(&mut buf, true);
+                let next = call.next_message(&mut buf);
                 let message = match &tap {
                     Some(tap) => match unless_ended(Box::pin(tapped(next, &**tap)), &mut end).await? {
                         Either::Left(message) => message,

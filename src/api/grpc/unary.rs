@@ -18,6 +18,7 @@ use super::format::{PREFIX, frame, head, prefix};
 use super::stats::{CallStats, ResponseStats};
 use crate::telemetry::metrics::InFlight;
 use crate::util::environment;
+use crate::util::memory::Part;
 
 /// Responses up to this size are handed to h2 at once if the peer's window allows; larger ones are sent in chunks as the peer reads.
 const DIRECT_MAX: usize = 64 << 10;
@@ -116,7 +117,7 @@ pub(super) fn serve(mut call: ServerCall, in_flight: InFlight, stats: Arc<CallSt
         let inline_max = if call.message.len() > DIRECT_MAX { DIRECT_MAX } else { ENCODE_INLINE_MAX };
         // Free the request, because the client may be slow to read the response.
         call.message = Bytes::new();
-        call.open.release_request();
+        call.open.charges.clear();
 
         let len = outcome.as_ref().map_or(0, |response| response.held_len());
         let encoded = match outcome {
@@ -141,7 +142,7 @@ pub(super) fn serve(mut call: ServerCall, in_flight: InFlight, stats: Arc<CallSt
 async fn encode_large(call: &mut ServerCall, response: Box<dyn IntoEncoded>, len: usize, inline_max: usize) -> Result<Encoded, Failure> {
     let usage = call.open.usage.clone();
     if !usage.has_room(Payload::Response) {
-        let _waiting = usage.limits.memory.charge_read(len);
+        let _waiting = usage.account.charge(Part::Unencoded, len);
         call.until_reset(pin!(usage.room(Payload::Response))).await?;
     }
     if len <= inline_max {
@@ -179,7 +180,7 @@ fn has_window(send: &mut SendStream<Bytes>, len: usize) -> bool {
 async fn respond_slowly(call: ServerCall, mut send: SendStream<Bytes>, encoded: Encoded, in_flight: InFlight) {
     let usage = &call.open.usage;
     let (len, sent) = match encoded {
-        Encoded::Whole(bytes) => (bytes.len() - PREFIX, send_all(&mut send, usage.counted(Payload::Response, bytes)).await),
+        Encoded::Whole(bytes) => (bytes.len() - PREFIX, send_all(&mut send, usage.counted(Payload::Response, bytes), usage).await),
         Encoded::Streamed(streamed) => (streamed.len, send_streamed(&mut send, streamed, usage).await),
     };
     if sent.is_ok() {

@@ -1,61 +1,54 @@
-//! The memory of responses that clients have not read yet.
+//! Responses that clients have not read yet, and the eviction of clients that hold memory without making progress.
 //!
-//! A client may read as slowly as it likes, or pause. Its responses are counted from when they are encoded until they have left for the
-//! socket, and two measures bound their sum:
+//! A client may read as slowly as it likes, or pause. Its responses count from when they are encoded until they have left for the socket.
+//! Beyond their limit, a connection gets its responses one at a time, and so do its streams together.
 //!
-//! 1. *Back-pressure.* Beyond the limit, a connection gets its responses one at a time, and so do its streams together.
-//!    This alone absorbs a burst, such as one large event for a thousand watchers.
-//! 2. *Closing.* If that many bytes stay unread for [`SHORTAGE_TIMEOUT`], the connections with most of them are closed, until the rest fit.
+//! While work waits for memory, a connection is *stalled* if the server has waited [`SHORTAGE_TIMEOUT`] for it to read a response or to
+//! send an upload. Stalled connections are closed, the largest first, until they hold less than half of the scarce limit. Events
+//! that many streams share count against a stalled connection only while events are that scarce.
 //!
 //! ```text
-//! limit 512 MiB    unread at first    the same bytes 10 s later
-//! a                300                  0     reads fast: it stays, although it had the most
-//! b                290                290     closed
-//! c                250                250     stays: without b, the rest fit
-//! d                  1                  1     stays
+//! limit 64 MiB    holds
+//! a               40       reads slowly: it stays, although it has the most
+//! b               30       stalled: closed
+//! c               10       stalled: stays, since the waiters can do without its memory
 //! ```
 //!
-//! With `memory-limit`, one response for each connection may be too many. So these measures begin at half of the memory for responses. Once
-//! all of it is used, [no stream](Limits::is_exhausted) produces a message and large reads are refused, and the closing begins sooner.
-//! One response may be larger than that memory, and cannot be split. So one [oversized](ConnectionUsage::charge_for) payload at a time
-//! counts for only a quarter of it.
-//!
 //! # Invariants
-//! - Until then, a connection waits only while it has unread bytes of the same [`Payload`]. So no connection waits for another one's client,
-//!   and no unary call waits for a watch that its client does not read.
+//! - A connection waits here only while it has unread bytes of the same [`Payload`]. So no connection waits for another one's client, and
+//!   no unary call waits for a watch that its client does not read.
 //! - The bytes of a gateway call count for its client's connection, and that is the one that is closed.
+//!
+//! # Caveats
+//! - Streams share their connection's window and socket, so a large transfer on one stream counts as progress for all.
 
 use std::cmp::Reverse;
 use std::convert::Infallible;
 use std::future::poll_fn;
 use std::pin::pin;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, Weak};
 use std::task::Poll;
 use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::sync::Notify;
-use tokio::time::Instant;
 
-use super::{ConnectionUsage, Limits};
+use super::{ConnectionUsage, Counted, Limits};
 use crate::telemetry::metrics::CloseReason;
-use crate::util::memory::Part;
+use crate::util::memory::{Charge, Part, guarded};
 use crate::util::silence::silence;
-use crate::util::sync::lock;
 
 /// Maximum bytes of unread unary responses per connection. Beyond it, the connection's further requests are not read and large responses
 /// are not encoded.
 pub(in crate::api) const HELD_BYTES_MAX: usize = 8 << 20;
 
-/// How long bytes must stay unread before they count against their connection in a shortage.
-pub(in crate::api) const SHORTAGE_TIMEOUT: Duration = Duration::from_secs(10);
+/// A client that keeps the server waiting is stalled if it moves fewer than these bytes in this time.
+pub(super) const PROGRESS_BYTES: usize = 1 << 10;
+pub(in crate::api) const SHORTAGE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The same while the memory is [exhausted](Limits::is_exhausted), because all other streams then wait.
-const EXHAUSTION_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// How long an oversized payload keeps its reduced charge although another connection is closed for lack of memory.
-const OVERSIZED_TIMEOUT: Duration = Duration::from_secs(60);
+/// The number of checks in that time. Counting them, instead of the time, blames no client for a pause of this process.
+const STALL_CHECKS: usize = 6;
 
 /// How often a stream or connection that waits because of a shortage checks whether other connections have ended it.
 pub(in crate::api) const SHORTAGE_RECHECK: Duration = Duration::from_millis(250);
@@ -73,8 +66,6 @@ pub(in crate::api) enum Payload {
     Response,
     /// The messages of a stream.
     Message,
-    /// The memory in which a stream prepares its next messages.
-    Prepared,
 }
 
 impl Payload {
@@ -89,9 +80,13 @@ impl Payload {
 pub(super) struct Unread {
     responses: Backlog,
     messages: Backlog,
-    prepared: Backlog,
-    /// All kinds, including those of the connection's gateway calls.
-    total: Mutex<Total>,
+    /// The transfers that wait for the client, and the bytes that such transfers have moved since the last progress.
+    awaited: AtomicUsize,
+    moved: AtomicUsize,
+    /// The checks in a row that have found the connection without progress.
+    idle_checks: AtomicUsize,
+    /// The streams that send from a buffer of shared events.
+    shared_sends: AtomicUsize,
 }
 
 #[derive(Default)]
@@ -102,20 +97,11 @@ struct Backlog {
     releases: AtomicUsize,
 }
 
-#[derive(Default)]
-struct Total {
-    bytes: usize,
-    /// The part of `bytes` that was already unread when the current round began. Each look at a shortage begins a round.
-    overdue: usize,
-    round: u64,
-}
-
 impl Unread {
     fn backlog(&self, payload: Payload) -> &Backlog {
         match payload {
             Payload::Response => &self.responses,
             Payload::Message => &self.messages,
-            Payload::Prepared => &self.prepared,
         }
     }
 }
@@ -123,20 +109,8 @@ impl Unread {
 impl ConnectionUsage {
     /// Whether another payload may be produced.
     pub fn has_room(&self, payload: Payload) -> bool {
-        self.fits(payload, matches!(payload, Payload::Response))
-    }
-
-    /// Like [`has_room`](Self::has_room). A message that is [prepared](Payload::Prepared) has its memory already, and frees it by leaving.
-    pub fn has_room_for_message(&self, is_prepared: bool) -> bool {
-        self.fits(Payload::Message, is_prepared)
-    }
-
-    /// With `is_exempt`, a connection that holds no payload of this kind may always hold one.
-    fn fits(&self, payload: Payload, is_exempt: bool) -> bool {
-        match self.unread.backlog(payload).bytes.load(Ordering::Relaxed) {
-            0 => is_exempt || !self.limits.is_exhausted(),
-            bytes => !(payload.fills_connection(bytes) || self.limits.is_short()),
-        }
+        let bytes = self.unread.backlog(payload).bytes.load(Ordering::Relaxed);
+        bytes == 0 || !(payload.fills_connection(bytes) || self.limits.memory.is_full(Part::Responses))
     }
 
     /// Whether only a shortage keeps another payload from being produced. Its end wakes no task.
@@ -146,23 +120,14 @@ impl ConnectionUsage {
 
     /// Waits until another payload may be produced. The caller must [`hold`](Self::hold) it, or finish, within the same poll, because the
     /// next waiter has already been woken.
-    pub fn room(&self, payload: Payload) -> impl Future<Output = ()> {
-        self.until_fits(payload, matches!(payload, Payload::Response))
-    }
-
-    /// Like [`room`](Self::room), for [`has_room_for_message`](Self::has_room_for_message).
-    pub fn room_for_message(&self, is_prepared: bool) -> impl Future<Output = ()> {
-        self.until_fits(Payload::Message, is_prepared)
-    }
-
-    async fn until_fits(&self, payload: Payload, is_exempt: bool) {
+    pub async fn room(&self, payload: Payload) {
         let Backlog { bytes, released, .. } = self.unread.backlog(payload);
-        while !self.fits(payload, is_exempt) {
+        while !self.has_room(payload) {
             if payload.fills_connection(bytes.load(Ordering::Relaxed)) {
                 released.notified().await;
             } else {
                 // A shortage may also begin because the limit shrinks.
-                self.limits.shortage.notify_one();
+                self.limits.memory.shortage.notify_waiters();
                 // The connection's own bytes may stay unread for long after the shortage.
                 let _ = tokio::time::timeout(SHORTAGE_RECHECK, released.notified()).await;
             }
@@ -190,150 +155,114 @@ impl ConnectionUsage {
 
     /// Counts `bytes` as unread until the guard is dropped.
     pub fn hold(self: &Arc<Self>, payload: Payload, bytes: usize) -> HeldBytes {
-        let (bytes, oversized) = self.charge_for(payload, bytes);
         self.unread.backlog(payload).bytes.fetch_add(bytes, Ordering::Relaxed);
-        if self.limits.memory.add(Part::Responses, bytes) >= self.limits.shortage_bytes() {
-            self.limits.shortage.notify_one();
+        let charge = self.account.charge(Part::Responses, bytes);
+        if self.limits.memory.is_full(Part::Responses) {
+            self.limits.memory.shortage.notify_waiters();
         }
-        let mut total = lock(&self.client().unread.total);
-        total.bytes += bytes;
-        HeldBytes { usage: self.clone(), payload, bytes, round: total.round, _oversized: oversized }
+        HeldBytes { usage: self.clone(), payload, charge }
     }
 
-    /// The bytes that a payload counts for. That is less than its size for one oversized payload at a time, for as long as the returned
-    /// record lives. Otherwise a single large response would be a shortage, and its reader would be closed at every attempt.
-    fn charge_for(self: &Arc<Self>, payload: Payload, bytes: usize) -> (usize, Option<Arc<Oversized>>) {
-        let limits = &self.limits;
-        if !limits.memory.is_limited() || matches!(payload, Payload::Prepared) || bytes < limits.shortage_bytes() {
-            return (bytes, None);
-        }
-
-        let mut current = lock(&limits.oversized);
-        if current.strong_count() > 0 {
-            return (bytes, None);
-        }
-        let oversized = Arc::new(Oversized { holder: Arc::downgrade(self), since: Instant::now() });
-        *current = Arc::downgrade(&oversized);
-        (limits.shortage_bytes() / 2, Some(oversized))
-    }
-
-    /// Returns the same bytes, which count as unread until their last slice is dropped, even if that is in a buffer of h2 or hyper.
+    /// Returns the same bytes, which count as unread until their last slice is dropped.
     pub fn counted(self: &Arc<Self>, payload: Payload, bytes: Bytes) -> Bytes {
         let held = self.hold(payload, bytes.len() + PAYLOAD_OVERHEAD);
-        Bytes::from_owner(CountedBytes { bytes, _held: held })
+        guarded(bytes, held)
     }
 
     /// Like [`counted`](Self::counted), except for a few bytes on a writable socket.
     pub fn counted_unless_small(self: &Arc<Self>, payload: Payload, bytes: Bytes) -> Bytes {
         if bytes.len() <= UNCOUNTED_BYTES_MAX && !self.is_blocked() { bytes } else { self.counted(payload, bytes) }
     }
-}
 
-/// The payload that counts for less than its size.
-pub(super) struct Oversized {
-    holder: Weak<ConnectionUsage>,
-    since: Instant,
+    /// Records that a transfer waits for the client, until the guard is dropped.
+    pub fn await_client(&self) -> Counted<'_> {
+        Counted::new(&self.unread.awaited, 1)
+    }
+
+    /// Records the progress of a transfer that has waited for the client.
+    pub fn note_moved(&self, bytes: usize) {
+        self.unread.moved.fetch_add(bytes, Ordering::Relaxed);
+    }
+
+    /// Records that a stream sends from a buffer of shared events, until the guard is dropped.
+    pub fn send_shared(&self) -> Counted<'_> {
+        Counted::new(&self.client().unread.shared_sends, 1)
+    }
+
+    /// Checks for progress. Returns whether the connection has made none in the last [`STALL_CHECKS`] intervals.
+    fn check_stalled(&self) -> bool {
+        let Unread { awaited, moved, idle_checks, .. } = &self.unread;
+        let is_awaited = self.is_blocked() || awaited.load(Ordering::Relaxed) > 0;
+        if !is_awaited || moved.load(Ordering::Relaxed) >= PROGRESS_BYTES {
+            moved.store(0, Ordering::Relaxed);
+            idle_checks.store(0, Ordering::Relaxed);
+        }
+        is_awaited && idle_checks.fetch_add(1, Ordering::Relaxed) >= STALL_CHECKS
+    }
 }
 
 /// Counts unread bytes until it is dropped.
 pub(in crate::api) struct HeldBytes {
     usage: Arc<ConnectionUsage>,
     payload: Payload,
-    bytes: usize,
-    round: u64,
-    _oversized: Option<Arc<Oversized>>,
+    charge: Charge,
 }
 
 impl Drop for HeldBytes {
     fn drop(&mut self) {
-        let mut total = lock(&self.usage.client().unread.total);
-        total.bytes -= self.bytes;
-        if self.round < total.round {
-            total.overdue -= self.bytes;
-        }
-        drop(total);
-
         let backlog = self.usage.unread.backlog(self.payload);
-        backlog.bytes.fetch_sub(self.bytes, Ordering::Relaxed);
-        self.usage.limits.memory.release(Part::Responses, self.bytes);
+        backlog.bytes.fetch_sub(self.charge.bytes(), Ordering::Relaxed);
         backlog.releases.fetch_add(1, Ordering::Relaxed);
         backlog.released.notify_one();
     }
 }
 
-struct CountedBytes {
-    bytes: Bytes,
-    _held: HeldBytes,
-}
-
-impl AsRef<[u8]> for CountedBytes {
-    fn as_ref(&self) -> &[u8] {
-        &self.bytes
-    }
-}
-
 impl Limits {
-    /// The unread bytes at which a shortage begins.
-    fn shortage_bytes(&self) -> usize {
-        let limit = self.memory.limit(Part::Responses);
-        if self.memory.is_limited() { limit / 2 } else { limit }
-    }
-
-    fn is_short(&self) -> bool {
-        self.memory.used(Part::Responses) >= self.shortage_bytes()
-    }
-
-    /// Whether `memory-limit` leaves no room even for one message on each connection.
-    pub(in crate::api) fn is_exhausted(&self) -> bool {
-        self.memory.is_limited() && self.memory.is_full(Part::Responses)
-    }
-
-    /// Ends each lasting shortage by closing connections. Runs until the future is dropped.
+    /// Reports each lasting shortage, and closes the stalled connections that cause it. Runs until the future is dropped.
     pub(in crate::api) async fn end_shortages(&self) -> Infallible {
         // Listeners share their limits, and the task of one of them is enough.
         let _only_one = self.shortage_task.lock().await;
+        let memory = &self.memory;
+        // The checks in a row that have found a shortage, and one of events.
+        let mut checks = 0;
+        let mut event_checks = 0;
         loop {
-            while !self.is_short() {
-                self.shortage.notified().await;
-            }
+            let shortage = memory.shortage.notified();
+            let Some(limit) = memory.scarcest_limit() else {
+                checks = 0;
+                event_checks = 0;
+                shortage.await;
+                continue;
+            };
+            checks += 1;
+            event_checks = if memory.is_full(Part::Events) { event_checks + 1 } else { 0 };
 
-            for connection in self.open_connections() {
-                let mut total = lock(&connection.unread.total);
-                total.overdue = total.bytes;
-                total.round += 1;
+            let mut stalled = self.open_connections();
+            stalled.retain(|connection| connection.check_stalled() && !connection.closing.is_cancelled());
+            if checks > STALL_CHECKS {
+                memory.pressure.record_wait();
+                let event_bytes = if event_checks > STALL_CHECKS { memory.used(Part::Events) } else { 0 };
+                close_largest(&stalled, event_bytes, limit / 2);
             }
-            for _ in 0..SHORTAGE_TIMEOUT.as_secs() / EXHAUSTION_TIMEOUT.as_secs() {
-                silence(EXHAUSTION_TIMEOUT).await;
-                if self.is_exhausted() {
-                    break;
-                }
-            }
-            self.close_largest_holders();
+            drop(stalled);
+            silence(SHORTAGE_TIMEOUT / STALL_CHECKS as u32).await;
         }
     }
+}
 
-    fn close_largest_holders(&self) {
-        let overdue = |connection: &ConnectionUsage| lock(&connection.unread.total).overdue;
-        let mut holders: Vec<_> = self.open_connections().into_iter().map(|connection| (overdue(&connection), connection)).collect();
-        holders.sort_by_key(|(bytes, _)| Reverse(*bytes));
+/// Closes stalled connections, until they hold less than `tolerated` bytes. Any that sends shared events may hold all `event_bytes`.
+fn close_largest(stalled: &[Arc<ConnectionUsage>], event_bytes: usize, tolerated: usize) {
+    let held = |it: &ConnectionUsage| it.account.held() + if it.unread.shared_sends.load(Ordering::Relaxed) > 0 { event_bytes } else { 0 };
+    let mut holders: Vec<_> = stalled.iter().map(|connection| (held(connection), connection)).collect();
+    holders.sort_by_key(|(bytes, _)| Reverse(*bytes));
 
-        let mut left: usize = holders.iter().map(|(bytes, _)| bytes).sum();
-
-        // A paused client must not keep the reduced charge from the readers that are closed for lack of it.
-        let oversized = lock(&self.oversized).upgrade();
-        if left >= self.shortage_bytes()
-            && let Some(holder) = oversized.filter(|it| it.since.elapsed() >= OVERSIZED_TIMEOUT).and_then(|it| it.holder.upgrade())
-        {
-            holder.client().close(CloseReason::UnreadResponses);
+    let mut left: usize = holders.iter().map(|(bytes, _)| bytes).sum();
+    for (bytes, connection) in holders {
+        if left < tolerated {
+            return;
         }
-
-        for (bytes, connection) in holders {
-            if left < self.shortage_bytes() {
-                return;
-            }
-            connection.close(CloseReason::UnreadResponses);
-            left -= bytes;
-        }
+        connection.close(CloseReason::UnreadResponses);
+        left -= bytes;
     }
 }
 
@@ -343,7 +272,7 @@ mod tests {
     use tokio::time::sleep;
 
     use super::*;
-    use crate::api::testing::{ClientMemory, MIB, limits};
+    use crate::api::testing::{MIB, limits};
 
     fn connections<const N: usize>() -> (Arc<Limits>, [Arc<ConnectionUsage>; N]) {
         let limits = limits();
@@ -354,76 +283,67 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn shortage_closes_the_largest_holder_of_overdue_bytes() {
+    async fn shortage_closes_the_largest_stalled_holder() {
         let (limits, connections) = connections::<4>();
-        let [fast, largest, large, small] = &connections;
-        let mut read_soon = fast.hold(Payload::Message, 300 * MIB);
+        let [reading, largest, large, small] = &connections;
+        let _awaited = connections.each_ref().map(|connection| connection.await_client());
         let _unread = [
+            reading.hold(Payload::Message, 300 * MIB),
             largest.hold(Payload::Message, 90 * MIB),
             largest.for_call().unwrap().hold(Payload::Message, 200 * MIB),
             large.hold(Payload::Response, 250 * MIB),
             small.hold(Payload::Message, MIB),
         ];
 
-        // Progress with other responses does not protect the largest holder.
+        // Neither a trickle nor other responses protect the largest holder.
         for _ in 0..=SHORTAGE_TIMEOUT.as_secs() {
             sleep(Duration::from_secs(1)).await;
-            drop(std::mem::replace(&mut read_soon, fast.hold(Payload::Message, 300 * MIB)));
+            reading.note_moved(PROGRESS_BYTES);
+            largest.note_moved(1);
             drop(largest.hold(Payload::Response, MIB));
         }
         assert_eq!(connections.each_ref().map(|connection| connection.closing.is_cancelled()), [false, true, false, false]);
         assert_eq!(limits.closed.counts(), [(CloseReason::UnreadResponses, 1)]);
     }
 
-    /// Whether a connection that holds payloads of these sizes in MiB, of a limit of 16 MiB, is closed within `timeout`.
-    async fn is_closed(sizes: &[usize], timeout: Duration) -> bool {
-        let mut limits = limits();
-        Arc::get_mut(&mut limits).unwrap().memory = Arc::new(ClientMemory::shared(96 * MIB, 0));
-        assert_eq!(limits.memory.limit(Part::Responses), 16 * MIB);
-        let connection = ConnectionUsage::of_host(limits.clone());
-        let _unread: Vec<_> = sizes.iter().map(|size| connection.hold(Payload::Message, size * MIB)).collect();
-        let _ = tokio::time::timeout(timeout, limits.end_shortages()).await;
-        connection.closing.is_cancelled()
+    #[tokio::test(start_paused = true)]
+    async fn holder_is_evicted_only_if_it_stalls_while_others_wait() {
+        let (limits, [holder, other]) = connections();
+        let _held = holder.account.charge(Part::Reads, 1000 * MIB);
+        let wait = async || tokio::time::timeout(3 * SHORTAGE_TIMEOUT, other.account.admit(Part::Reads, MIB)).await.is_err();
+
+        // The server is still at work for the holder.
+        assert!(wait().await);
+        assert!(limits.memory.pressure.is_recent());
+
+        let _awaited = holder.await_client();
+        sleep(100 * SHORTAGE_TIMEOUT).await;
+        assert_eq!(limits.closed.counts(), []);
+
+        assert!(wait().await);
+        assert!(holder.closing.is_cancelled());
     }
 
     #[tokio::test(start_paused = true)]
-    async fn holder_that_makes_all_streams_wait_is_closed_early() {
-        assert!(is_closed(&[1; 16], SHORTAGE_TIMEOUT / 2).await);
-    }
+    async fn paused_watcher_is_evicted_only_for_a_shortage_of_events() {
+        let (limits, [paused, other]) = connections();
+        let _sending = (paused.send_shared(), paused.await_client());
+        let events = limits.memory.charge(Part::Events, 300 * MIB);
+        let _burst = other.hold(Payload::Response, 1000 * MIB);
+        sleep(10 * SHORTAGE_TIMEOUT).await;
+        assert_eq!(limits.closed.counts(), []);
 
-    #[tokio::test(start_paused = true)]
-    async fn holder_that_leaves_room_is_not_closed_early() {
-        assert!(!is_closed(&[1; 15], SHORTAGE_TIMEOUT / 2).await);
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn one_oversized_response_is_no_shortage_but_two_are() {
-        assert!(!is_closed(&[40], 3 * SHORTAGE_TIMEOUT).await);
-        assert!(is_closed(&[40, 40], SHORTAGE_TIMEOUT / 2).await);
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn paused_holder_of_an_oversized_response_gives_way_after_a_while() {
-        let mut limits = limits();
-        Arc::get_mut(&mut limits).unwrap().memory = Arc::new(ClientMemory::shared(96 * MIB, 0));
-        let paused = ConnectionUsage::of_host(limits.clone());
-        let _unread = paused.hold(Payload::Message, 40 * MIB);
-
-        for is_overdue in [false, true] {
-            let reader = ConnectionUsage::of_host(limits.clone());
-            let unread = reader.hold(Payload::Message, 40 * MIB);
-            let _ = tokio::time::timeout(SHORTAGE_TIMEOUT / 2, limits.end_shortages()).await;
-            assert_eq!(paused.closing.is_cancelled(), is_overdue);
-
-            drop(unread);
-            sleep(OVERSIZED_TIMEOUT).await;
-        }
+        events.grow(300 * MIB);
+        sleep(2 * SHORTAGE_TIMEOUT).await;
+        assert!(paused.closing.is_cancelled());
+        assert!(!other.closing.is_cancelled());
     }
 
     #[tokio::test(start_paused = true)]
     async fn bursts_beyond_the_limit_close_no_connection() {
         let (limits, [paused, fast]) = connections();
         let _unread = paused.hold(Payload::Message, 100 * MIB);
+        let _awaited = paused.await_client();
         for _ in 0..100 {
             let _burst = fast.hold(Payload::Message, 1000 * MIB);
             sleep(SHORTAGE_TIMEOUT / 2).await;

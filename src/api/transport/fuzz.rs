@@ -1,6 +1,5 @@
 //! The fuzz target of a connection: HTTP/2 frames, and the gRPC messages in them.
 
-use std::sync::atomic::Ordering;
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
@@ -48,6 +47,10 @@ pub fn grpc_frames(mut input: &[u8]) {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().expect("failed to build the runtime");
     runtime.block_on(async { tokio::join!(send, pipe_server(ROUTER.clone()).serve_host(server, limits.clone())) });
     drop(runtime);
-    let bytes = [limits.memory.used(Part::Requests), limits.memory.used(Part::Responses), limits.headers.load(Ordering::Relaxed)];
+    let bytes = [
+        limits.memory.used(Part::Requests) + limits.memory.used(Part::Uploads),
+        limits.memory.used(Part::Responses),
+        limits.memory.used(Part::Headers),
+    ];
     assert_eq!((limits.connections(), limits.streams(), bytes), (0, 0, [0; 3]));
 }

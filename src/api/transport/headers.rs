@@ -18,7 +18,7 @@
 //!
 //! # Invariants
 //! - The estimate is released once all received requests have become calls, which count their headers exactly.
-//! - A connection whose headers exceed the limits of [`HeaderBytes`] is closed.
+//! - A connection whose headers exceed [their limits](Charge::resize_headers) is closed.
 //!
 //! # Caveats
 //! - The estimate assumes the worst case. A client that sends about 700 requests with 5 KiB of headers each, without reading its responses,
@@ -28,9 +28,9 @@ use std::io;
 
 use bytes::Buf;
 
-use super::super::limits::HeaderBytes;
 use super::drain::DrainFilter;
 use super::frame::{FRAME_HEAD, HEADER_LIST_MAX, HEADERS, PREFACE, payload_len, stream_id};
+use crate::util::memory::Charge;
 
 /// Header blocks up to this size are not counted. Each stream may use this much memory in addition to its other state.
 const BLOCK_FREE: usize = 1 << 10;
@@ -63,7 +63,7 @@ pub(super) struct HeaderMeter {
     waiting: usize,
     /// The number of frames read since reading was last resumed, and the estimated memory of their header blocks.
     batch: (usize, usize),
-    held: HeaderBytes,
+    held: Charge,
     /// Whether the header of any frame has arrived.
     pub has_frames: bool,
     last_stream: u32,
@@ -72,7 +72,7 @@ pub(super) struct HeaderMeter {
 }
 
 impl HeaderMeter {
-    pub fn new(held: HeaderBytes) -> Self {
+    pub fn new(held: Charge) -> Self {
         // A connection starts with the preface, which is not a frame.
         let left = PREFACE.len();
         HeaderMeter {
@@ -138,7 +138,7 @@ impl HeaderMeter {
 
     fn count(&mut self) -> io::Result<()> {
         let estimate = self.waiting + estimate(self.block);
-        if estimate == self.held.bytes() || self.held.set(estimate) {
+        if estimate == self.held.bytes() || self.held.resize_headers(estimate) {
             Ok(())
         } else {
             Err(io::Error::other("request headers exceed the memory limit"))
@@ -172,7 +172,7 @@ impl HeaderMeter {
             self.block = 0;
         }
         // The count only decreases here, so the result can be ignored.
-        self.held.set(estimate(self.block));
+        self.held.resize_headers(estimate(self.block));
     }
 }
 
@@ -184,16 +184,14 @@ fn estimate(block: usize) -> usize {
 #[cfg(test)]
 mod tests {
     use std::sync::Arc;
-    use std::sync::atomic::Ordering::Relaxed;
 
-    use super::super::super::limits::{ConnectionUsage, HEADER_BYTES_MAX, Limits};
-    use super::super::super::testing::limits;
     use super::super::super::testing::raw::{DATA, frame, hello};
     use super::*;
+    use crate::util::memory::{ClientMemory, HEADER_BYTES_MAX, Part};
 
-    fn meter() -> (HeaderMeter, Arc<Limits>) {
-        let limits = limits();
-        (HeaderMeter::new(ConnectionUsage::of_host(limits.clone()).headers()), limits)
+    fn meter() -> (HeaderMeter, Arc<ClientMemory>) {
+        let memory = Arc::new(ClientMemory::default());
+        (HeaderMeter::new(memory.charge(Part::Headers, 0)), memory)
     }
 
     #[test]
@@ -208,13 +206,13 @@ mod tests {
         ];
         let bytes = bytes.concat();
         for size in [1, 2, 7, 9, 1000, bytes.len()] {
-            let (mut meter, limits) = meter();
+            let (mut meter, memory) = meter();
             assert!(!meter.is_counting());
             bytes.chunks(size).for_each(|chunk| meter.read(chunk).unwrap());
-            assert_eq!(limits.headers.load(Relaxed), 3500 * EXPANSION, "in chunks of {size}");
+            assert_eq!(memory.used(Part::Headers), 3500 * EXPANSION, "in chunks of {size}");
             // The last block is incomplete.
             meter.accepted();
-            assert_eq!(limits.headers.load(Relaxed), 1500 * EXPANSION);
+            assert_eq!(memory.used(Part::Headers), 1500 * EXPANSION);
             meter.read(&frame(CONTINUATION, END_HEADERS, 5, &[9; 500])).unwrap();
             meter.accepted();
             assert!(!meter.is_counting());
@@ -223,12 +221,12 @@ mod tests {
 
     #[test]
     fn excess_headers_close_the_connection() {
-        let (mut meter, limits) = meter();
+        let (mut meter, memory) = meter();
         meter.read(&hello(&[])).unwrap();
         let block = frame(HEADERS, END_HEADERS, 1, &[1; 16 << 10]);
         let read = (0..).take_while(|_| meter.read(&block).is_ok()).count();
         assert_eq!(read, HEADER_BYTES_MAX / ((16 << 10) * EXPANSION));
         drop(meter);
-        assert_eq!(limits.headers.load(Relaxed), 0);
+        assert_eq!(memory.used(Part::Headers), 0);
     }
 }

@@ -33,10 +33,12 @@ use super::super::limits::{ConnectionUsage, OpenStream, Payload};
 use super::frame::{FRAME_MAX, HEADER_LIST_MAX};
 use super::keepalive::Keepalive;
 use super::socket::{ConnectionIo, SharedMeter, WriteBuffer};
+use super::windows::{STREAMS_PER_WINDOW, WIDE_CONNECTION_WINDOW, Windows};
 use super::{App, PREFACE_TIMEOUT};
 use crate::telemetry::metrics::CloseReason;
 use crate::util::environment::is_simulated;
 use crate::util::memory::{Charge, Part};
+use crate::util::pressure::Refusal;
 use crate::util::silence::{silence, unless_silent};
 use crate::util::sync::lock;
 
@@ -66,15 +68,6 @@ const RESET_MEMORY: Duration = Duration::from_secs(5);
 /// [batch](super::headers) of reads, and the limit is enough for several batches. Exceeding the limit closes the connection with
 /// ENHANCE_YOUR_CALM.
 const SMALL_FRAMES_BYTES_MAX: usize = 4 << 20;
-
-/// Flow control window per stream. A larger request is read as it arrives.
-const STREAM_WINDOW: u32 = 512 << 10;
-
-/// Flow control window per connection: enough for a few concurrent large requests at full speed.
-const CONNECTION_WINDOW: u32 = 2 << 20;
-
-/// With `memory-limit`, both windows are divided by this, because a stream that does not read its requests keeps a full window.
-const LIMITED_WINDOW_DIVISOR: u32 = 8;
 
 /// The bytes that a connection may always receive while it accepts no requests.
 const WAITING_BYTES_FREE: usize = 16 << 10;
@@ -106,6 +99,7 @@ struct Http2Connection {
     incoming: VecDeque<(Request<RecvStream>, SendResponse<Bytes>)>,
     /// Counts the bytes that have arrived since the connection stopped accepting requests.
     waiting: Option<Charge>,
+    windows: Windows,
     app: App,
     usage: Arc<ConnectionUsage>,
     /// Estimates the memory of the headers that h2 has buffered, and pauses reading after each batch of frames until it is resumed.
@@ -131,7 +125,7 @@ struct Http2Connection {
 /// Serves an HTTP/2 connection until it closes.
 pub(super) async fn serve(mut io: ConnectionIo, usage: Arc<ConnectionUsage>, app: App, stop: CancellationToken) {
     let options = &usage.limits.options;
-    let divisor = if usage.limits.memory.is_limited() { LIMITED_WINDOW_DIVISOR } else { 1 };
+    let stream_window = usage.limits.stream_window();
     let mut builder = h2::server::Builder::new();
     builder
         .max_concurrent_streams(options.max_concurrent_streams.clamp(1, STREAMS_MAX))
@@ -141,8 +135,8 @@ pub(super) async fn serve(mut io: ConnectionIo, usage: Arc<ConnectionUsage>, app
         .max_concurrent_reset_streams(RESETS_REMEMBERED)
         .reset_stream_duration(RESET_MEMORY)
         .data_frame_budget(SMALL_FRAMES_BYTES_MAX)
-        .initial_window_size(STREAM_WINDOW / divisor)
-        .initial_connection_window_size(CONNECTION_WINDOW / divisor)
+        .initial_window_size(stream_window as u32)
+        .initial_connection_window_size((STREAMS_PER_WINDOW * stream_window) as u32)
         .max_frame_size(FRAME_MAX)
         .max_send_buffer_size(SEND_BUFFER);
 
@@ -150,7 +144,7 @@ pub(super) async fn serve(mut io: ConnectionIo, usage: Arc<ConnectionUsage>, app
     // A peer in this process cannot vanish silently, and the external connection that it serves has its own timeouts. In a
     // simulation, pipes stand for sockets.
     let is_remote = !io.is_pipe() || is_simulated();
-    let meter = io.meter(usage.headers());
+    let meter = io.meter(usage.limits.memory.charge(Part::Headers, 0));
     let out = io.gather();
     let mut handshake = pin!(builder.handshake(io));
     let handshake = poll_fn(|cx| {
@@ -172,6 +166,7 @@ pub(super) async fn serve(mut io: ConnectionIo, usage: Arc<ConnectionUsage>, app
         calls: FuturesUnordered::new(),
         incoming: VecDeque::new(),
         waiting: None,
+        windows: Windows::default(),
         app,
         keepalive,
         preface_timer: is_remote.then(|| silence(PREFACE_TIMEOUT).boxed()),
@@ -267,6 +262,7 @@ impl Http2Connection {
         let ended = self.take_turns(cx);
         if ended.is_pending() {
             self.count_waiting_requests(cx)?;
+            self.windows.adapt(&mut self.conn, &self.usage, cx);
         }
         self.flush(cx)?;
 
@@ -281,8 +277,8 @@ impl Http2Connection {
         if ended.is_ready() { ended } else { self.poll_time(cx) }
     }
 
-    /// Counts the requests that h2 buffers while the peer does not read its responses. Such peers may keep them for ever, so they get only
-    /// half of the memory for requests. Beyond it their requests are refused, which is safe to retry.
+    /// Counts the requests that h2 buffers while the peer does not read its responses. Such peers may keep them for ever, so they count like
+    /// those of idle calls. Beyond that limit their requests are refused, which is safe to retry.
     fn count_waiting_requests(&mut self, cx: &mut Context<'_>) -> Ended {
         let received = self.usage.take_received();
         if self.usage.may_accept() {
@@ -292,15 +288,16 @@ impl Http2Connection {
 
         // The count includes other frames, but h2 buffers no more data than the window allows.
         let memory = &self.usage.limits.memory;
-        let waiting = self.waiting.get_or_insert_with(|| memory.charge(Part::Requests, 0));
-        waiting.grow(received.min(CONNECTION_WINDOW as usize - waiting.bytes()));
-        if waiting.bytes() <= WAITING_BYTES_FREE || memory.used(Part::Requests) <= memory.limit(Part::Requests) / 2 {
+        let waiting = self.waiting.get_or_insert_with(|| memory.charge(Part::Keys, 0));
+        waiting.grow(received.min(WIDE_CONNECTION_WINDOW - waiting.bytes()));
+        if waiting.bytes() <= WAITING_BYTES_FREE || memory.room(Part::Keys) > 0 {
             return Ok(());
         }
 
         self.waiting = None;
         loop {
             for (_, mut respond) in self.incoming.drain(..) {
+                memory.pressure.refuse(Refusal::Streams);
                 respond.send_reset(Reason::REFUSED_STREAM);
             }
             match self.conn.poll_accept(cx) {
@@ -455,8 +452,8 @@ impl Http2Connection {
             return done();
         }
 
-        let mut held = self.usage.headers();
-        if !held.set(bytes) {
+        let mut held = self.usage.limits.memory.charge(Part::Headers, 0);
+        if !held.resize_headers(bytes) {
             let mut response = Response::new(());
             *response.status_mut() = StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE;
             // An error means that the client has disconnected.

@@ -24,22 +24,20 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, DuplexStream, ReadBuf};
 use tokio::net::{TcpStream, UnixStream, tcp, unix};
 use tokio::time::{Sleep, sleep};
 
-use super::super::limits::{ConnectionUsage, HeaderBytes};
+use super::super::limits::ConnectionUsage;
 use super::authority::AuthorityFilter;
 use super::frame::PREFACE;
 use super::headers::HeaderMeter;
 use crate::net::tls::{self, ServerStream};
 use crate::telemetry::metrics::CloseReason;
+use crate::util::memory::Charge;
 use crate::util::sync::lock;
 
 /// Maximum bytes buffered for a single write at the end of a connection's turn. Beyond it, they are sent earlier or wait in h2. The
-/// allocation may be twice as large.
+/// allocation may be twice as large. A connection whose socket is full keeps it, so it is at most a quarter of a stream's window.
 const GATHER_MAX: usize = 64 << 10;
 
-/// The same with `memory-limit`, because each connection whose socket is full keeps its buffer.
-const LIMITED_GATHER_MAX: usize = 16 << 10;
-
-/// Buffer capacity that is retained between turns.
+/// Buffer capacity that is retained between turns. A small pool, which has narrow windows, retains less.
 const GATHER_KEPT: usize = 8 << 10;
 
 /// How long a drained connection waits for the peer to close it. Bytes that reach a closed socket reset the connection, and the peer may
@@ -165,14 +163,14 @@ impl WriteBuffer {
         }
 
         self.gathered.clear();
-        self.gathered.shrink_to(GATHER_KEPT);
+        self.gathered.shrink_to(GATHER_KEPT.min(self.usage.limits.stream_window() / 64));
         self.sent = 0;
         Poll::Ready(Ok(()))
     }
 
     /// Buffers at least one byte of `bufs`, flushing first if the buffer is full.
     fn poll_gather(&mut self, cx: &mut Context<'_>, bufs: &[IoSlice<'_>]) -> Poll<io::Result<usize>> {
-        let gather_max = if self.usage.limits.memory.is_limited() { LIMITED_GATHER_MAX } else { GATHER_MAX };
+        let gather_max = GATHER_MAX.min(self.usage.limits.stream_window() / 4);
         if self.gathered.len() >= gather_max {
             ready!(self.poll_flush(cx))?;
         }
@@ -276,7 +274,7 @@ impl ConnectionIo {
     }
 
     /// Starts filtering and measuring the HTTP/2 frames in all subsequent reads.
-    pub fn meter(&mut self, held: HeaderBytes) -> SharedMeter {
+    pub fn meter(&mut self, held: Charge) -> SharedMeter {
         self.filter = (!self.is_pipe()).then(AuthorityFilter::new);
         self.meter.insert(Arc::new(Mutex::new(HeaderMeter::new(held)))).clone()
     }

@@ -7,8 +7,8 @@ use tokio::net::TcpStream;
 use tokio::time::Instant;
 
 use super::super::grpc::STREAM_STALL;
+use super::super::limits::ServeOptions;
 use super::super::limits::unread::HELD_BYTES_MAX;
-use super::super::limits::{PARTIAL_BYTES_MAX, ServeOptions};
 use super::super::testing::raw::{
     CONTINUATION, DATA, END_HEADERS, END_STREAM, HEADERS, PING, RST_STREAM, WINDOW_UPDATE, frame, frames, headers, hello,
 };
@@ -196,7 +196,7 @@ async fn large_headers() {
         let answer = post(&client, request(PUT).header("token", "x".repeat(size)), vec![put("k")]).await.unwrap();
         assert_eq!(answer.status(), (0, ""), "{size}");
     }
-    server.until(|server| server.limits.headers.load(Relaxed) == 0).await;
+    server.until(|server| server.limits.memory.used(Part::Headers) == 0).await;
     let answer = post(&client, request(PUT).header("token", "x".repeat(16 << 20)), vec![put("k")]).await.unwrap();
     assert_eq!(answer.code, 431);
     serves(&server).await;
@@ -214,10 +214,10 @@ async fn large_headers_are_counted_until_the_call_finishes() {
     };
     let one = tokio::spawn(hang(1 << 20));
     server.until(|server| server.limits.streams() == 1).await;
-    let held = server.limits.headers.load(Relaxed);
+    let held = server.limits.memory.used(Part::Headers);
     assert!((1 << 20..(1 << 20) + 1000).contains(&held), "{held} bytes are counted");
     one.abort();
-    server.until(|server| server.limits.headers.load(Relaxed) == 0).await;
+    server.until(|server| server.limits.memory.used(Part::Headers) == 0).await;
 }
 
 /// A client sends requests and reads nothing. The responses produced for it are bounded, and are eventually abandoned, because
@@ -352,7 +352,7 @@ async fn several_threads_serve() {
 
 #[tokio::test]
 async fn held_responses_are_bounded_across_connections() {
-    let server = TestServer::start_adjusted(|limits| limits.memory = ClientMemory::with_limit(Part::Responses, 2 << 20)).await;
+    let server = TestServer::start_adjusted(|limits| limits.memory = ClientMemory::with_buffers(2 << 20)).await;
     let mut peers = Vec::new();
     for key in ["mib", "mib later", "mib", "mib later"] {
         peers.push(ask_for_mibs(&server, key, 10).await);
@@ -590,25 +590,4 @@ async fn plain_http_on_the_same_port() {
     assert!(answer.body.len() > 20_000);
     let answer = post(&client, get("/nothing"), vec![Bytes::new()]).await.unwrap();
     assert_eq!((answer.code, &answer.body[..]), (404, &b"404 page not found\n"[..]));
-}
-
-#[tokio::test]
-async fn unfinished_requests_are_counted() {
-    let limits = limits();
-    let usage = ConnectionUsage::of_host(limits.clone());
-    let mut one = usage.partial();
-    let mut other = usage.partial();
-    assert!(one.grow(PARTIAL_BYTES_MAX - 10).is_ok());
-    assert!(other.grow(10).is_ok());
-    assert!(other.grow(1).is_err());
-    drop(one);
-    assert!(usage.partial().grow(PARTIAL_BYTES_MAX - 11).is_ok());
-    assert!(other.grow(1).is_ok());
-    drop(other);
-    let usages: Vec<_> = (0..9).map(|_| ConnectionUsage::of_host(limits.clone())).collect();
-    let mut partials: Vec<_> = usages.iter().map(ConnectionUsage::partial).collect();
-    let refused = partials.iter_mut().filter_map(|partial| partial.grow(PARTIAL_BYTES_MAX).err()).count();
-    assert_eq!(refused, 1, "the server-wide limit must apply");
-    drop((partials, usages, usage));
-    assert_eq!((limits.memory.used(Part::Requests), limits.connections()), (0, 0));
 }

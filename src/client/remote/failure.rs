@@ -6,6 +6,7 @@ use tonic::{Code, ConnectError, Status};
 use crate::api::services::OTHER_CLUSTER;
 use crate::client::READ_ONLY;
 use crate::error::{ApplyError, BEHIND, Error};
+use crate::util::pressure::{NOT_RECEIVED, SHORT_OF_MEMORY};
 
 #[derive(Debug)]
 pub(super) enum CallFailure {
@@ -84,6 +85,9 @@ pub(super) fn classify(status: &Status) -> CallFailure {
     if status.code() == Code::Unavailable && text == BEHIND {
         return CallFailure::NotExecuted(Error::behind());
     }
+    if status.code() == Code::Unavailable && [NOT_RECEIVED, SHORT_OF_MEMORY].contains(&text) {
+        return CallFailure::NotExecuted(Error::Unavailable(SHORT_OF_MEMORY.into()));
+    }
     // A read-only node rejects the request without forwarding it.
     if matches!(status.code(), Code::Unavailable | Code::FailedPrecondition)
         && let Some(start) = text.find(READ_ONLY)
@@ -157,6 +161,8 @@ mod tests {
             (Code::Unavailable, "etcdserver: request timed out, possibly due to previous leader failure", "unknown OutcomeUnknown"),
             (Code::Unavailable, "etcdserver: leader changed", "unknown OutcomeUnknown"),
             (Code::Unavailable, "etcdserver: server stopped", "unknown OutcomeUnknown"),
+            (Code::Unavailable, NOT_RECEIVED, "not executed Unavailable"),
+            (Code::Unavailable, SHORT_OF_MEMORY, "not executed Unavailable"),
             (Code::Unavailable, BEHIND, "not executed Unavailable"),
             (Code::Unavailable, "the member has failed", "unknown OutcomeUnknown"),
             (Code::Unknown, "etcdserver: too many requests", "final Overloaded"),

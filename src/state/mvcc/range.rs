@@ -277,6 +277,16 @@ impl RangeScan {
         RangeScan { hold_bytes, ..self }
     }
 
+    /// An estimate of the memory that the scan needs besides the values that it holds.
+    pub fn working_bytes(&self, store: &Store) -> usize {
+        let keys = if self.walking { store.keys_in(&self.range).min(self.wanted()) } else { 0 };
+        let keys = keys.max(self.hits.len());
+        let by_value = matches!(self.sort, Some((SortTarget::Value, _)));
+        let sort_bytes = if by_value { keys.saturating_mul(INLINE_BYTES).min(SORT_HOLD_BYTES) } else { 0 };
+        // Without values, the walk builds the pairs, which take about as much as their hits.
+        keys * size_of::<Hit>() * if self.keys_only { 2 } else { 1 } + sort_bytes
+    }
+
     /// Makes the scan charge its work to `allowance`.
     pub(super) fn within(self, allowance: &Allowance) -> Self {
         RangeScan { allowance: allowance.clone(), ..self }

@@ -16,6 +16,7 @@ use crate::proto::etcdserverpb::compare::CompareTarget;
 use crate::proto::etcdserverpb::request_op::Request;
 use crate::proto::etcdserverpb::response_op::Response;
 use crate::proto::etcdserverpb::{Compare, RangeRequest, RangeResponse, RequestOp, ResponseOp, TxnRequest, TxnResponse};
+use crate::util::memory::Ticket;
 
 use super::allowance::{Allowance, WALK_WORK, record_work};
 use super::budget::{ANSWER_BYTES_MAX, Budget, PAIR_OVERHEAD_BYTES, PAIRS_UNMEASURED};
@@ -91,18 +92,18 @@ impl LongTxn {
     /// Evaluates the Txn. This may take seconds.
     ///
     /// # Errors
-    /// `allowance` has ended. Another call starts over.
-    pub fn run(&self, allowance: &Allowance) -> Result<Evaluated> {
+    /// `allowance` has ended. Another call starts over, as it must if `ticket` is short afterwards.
+    pub fn run(&self, allowance: &Allowance, ticket: &mut Ticket) -> Result<Evaluated> {
         allowance.lift_in_turn();
         let mut tally = Tally::default();
-        let response = self.evaluate(&mut tally, allowance);
+        let response = self.evaluate(&mut tally, allowance, ticket);
         // An interruption is not the Txn's outcome.
         allowance.charge(0)?;
         tally.end_txn();
         Ok((response, tally))
     }
 
-    fn evaluate(&self, tally: &mut Tally, allowance: &Allowance) -> Result<TxnResponse> {
+    fn evaluate(&self, tally: &mut Tally, allowance: &Allowance, ticket: &mut Ticket) -> Result<TxnResponse> {
         let store = self.pin.store();
         if !txn::has_short_walks(&self.request, store) {
             allowance.require_turn()?;
@@ -127,7 +128,9 @@ impl LongTxn {
         let mut responses = Vec::with_capacity(ops.len());
         for range in ranges(ops) {
             tally.ranges += 1;
-            let result = scan(range, self.revision).within(allowance).select(store, &mut budget)?;
+            let scan = scan(range, self.revision);
+            ticket.grow_to(bytes + scan.working_bytes(store))?;
+            let result = scan.within(allowance).select(store, &mut budget)?;
             let mut kvs = Vec::new();
             for hit in result.hits {
                 let kv = hit.fetch(Some(&self.pin), range.keys_only)?;
@@ -137,6 +140,7 @@ impl LongTxn {
                 if pairs > PAIRS_UNMEASURED && bytes > ANSWER_BYTES_MAX {
                     return Err(ApplyError::ResponseTooLarge.into());
                 }
+                ticket.grow_to(bytes)?;
                 kvs.push(kv);
             }
             let response = RangeResponse { header, kvs, more: result.more, count: result.count };

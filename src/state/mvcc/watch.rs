@@ -51,6 +51,11 @@
 //! events published in the meantime. A watch that is canceled during the step receives none of the step's events. Serial numbers
 //! distinguish it from a new watch with the same id.
 //!
+//! # Memory
+//! A published batch and its encoding count once, however many streams send them. A client's step counts as a
+//! [read](crate::util::memory::Ticket) until its events are sent. If it outgrows the free memory, it is dropped, and repeated in its turn.
+//! Synced watches do not wait for those. They fall behind if there is no memory for their events, or for many previous pairs.
+//!
 //! # Invariants
 //! A watch receives each matching event exactly once, in revision order. The events of one revision arrive in one response, unless the
 //! watch requested fragments. A progress response for revision *r* follows all events up to *r*.
@@ -127,7 +132,7 @@ pub(crate) const LIMITS: WatchLimits = WatchLimits {
 /// Maximum number of watches per server. Beyond this limit a new watch is canceled at once, with a reason.
 const WATCHES_MAX: usize = 1_000_000;
 
-/// The reason for refusing a watch beyond that number, or beyond the memory for watches.
+/// The reason for refusing a watch beyond that number.
 pub(crate) const TOO_MANY_WATCHES: &str = "etcdserver: too many watches";
 
 /// The watch id in responses that are for the whole stream.

@@ -43,7 +43,7 @@ macro_rules! reasons {
 
 reasons! {
     TooManyConnections = "too_many_connections", "too many connections for max-connections or memory-limit";
-    UnreadResponses = "unread_responses", "unread responses exceed the memory limit, and this client has the most";
+    UnreadResponses = "unread_responses", "the client holds memory that others wait for, and neither reads its responses nor sends its requests";
     StalledRead = "stalled_read", "the client has stopped reading a snapshot or a large range";
     LargeHeaders = "large_headers", "request headers exceed the memory limit";
     PingTimeout = "ping_timeout", "no sign of life since a keepalive ping";

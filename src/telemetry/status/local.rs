@@ -45,6 +45,8 @@ pub(crate) struct LocalHealth {
     /// The most serious reason why the member cannot serve, even if the cluster is healthy.
     pub unfit: Option<Cause>,
     pub low_memory: Option<LowMemory>,
+    /// Whether clients have lately kept waiting for memory, or were refused for lack of it.
+    pub is_short_of_memory: bool,
     pub is_damaged: bool,
     pub is_disk_full: bool,
     /// Whether the connected voters are a quorum only with one whose disk is full.

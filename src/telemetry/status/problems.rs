@@ -222,6 +222,7 @@ impl Status {
         problems.extend([self.corruption(), self.space_problem(), self.backup_problem(), self.foreign_cluster()].into_iter().flatten());
         problems.extend([self.shipping_problem(), self.stranded_problem(), self.store_problem()].into_iter().flatten());
         problems.extend(self.memory_problem());
+        problems.extend(self.pressure_problem());
         let is_effect = |found: &NodeWarning| match found {
             NodeWarning::NotRedundant(_) => has_server_problem,
             // The server of an abandoned restore must never start.
@@ -494,6 +495,20 @@ impl Status {
         (percent(used, quota) >= SPACE_WARNING_PERCENT).then(|| warning("low-space", "The quota is nearly used up", detail, action))
     }
 
+    fn memory_setting(&self) -> &'static str {
+        if self.role == NodeRole::Member { "--memory-limit" } else { "KV_MEMORY_LIMIT" }
+    }
+
+    fn pressure_problem(&self) -> Option<Problem> {
+        let detail = "Large requests wait for their turn, or new watches and calls are refused until others have ended.".to_owned();
+        let action = format!(
+            "If this lasts, raise `{}`, or reduce the load: `quorate top {}` shows the clients.",
+            self.memory_setting(),
+            self.endpoints()
+        );
+        self.health.is_short_of_memory.then(|| warning("memory-pressure", "Clients are waiting for memory", detail, action))
+    }
+
     fn memory_problem(&self) -> Option<Problem> {
         let low = self.health.low_memory?;
         let detail = format!(
@@ -502,7 +517,7 @@ impl Status {
             bytes(low.state_bytes),
             bytes(low.limit)
         );
-        let setting = if self.role == NodeRole::Member { "--memory-limit" } else { "KV_MEMORY_LIMIT" };
+        let setting = self.memory_setting();
         let action = format!(
             "Raise `{setting}`, and restart the servers one at a time. Or revoke leases, delete keys, and compact the history: \
              `quorate usage {}` shows the keys.",

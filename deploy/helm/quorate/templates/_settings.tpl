@@ -14,6 +14,7 @@ ETCD_INITIAL_CLUSTER_STATE: auto
 ETCD_INITIAL_CLUSTER_TOKEN: {{ toJson .Values.initialClusterToken }}
 ETCD_LOG_LEVEL: {{ .Values.logLevel }}
 ETCD_QUOTA_BACKEND_BYTES: {{ toJson .Values.quotaBackendBytes }}
+ETCD_MEMORY_LIMIT: {{ include "quorate.memoryLimit" . | quote }}
 ETCD_AUTO_COMPACTION_MODE: {{ toJson .Values.autoCompactionMode }}
 ETCD_AUTO_COMPACTION_RETENTION: {{ toJson .Values.autoCompactionRetention }}
 {{- if include "quorate.passwordSecret" . }}
@@ -25,6 +26,21 @@ ETCD_ROOT_PASSWORD_RESET: true
 {{ include "quorate.clientTlsSettings" . }}
 {{ include "quorate.peerTlsSettings" . }}
 {{ include "quorate.backupSettings" .Values.backup }}
+{{- end }}
+
+{{/*
+Four fifths of the container's memory limit. Empty if a member could refuse to start with it: below 128 MiB, or beside settings that have
+to fit it. A ConfigMap or a Secret may hold those, or a limit that this one would override.
+*/}}
+{{- define "quorate.memoryLimit" -}}
+{{- $limit := dig "limits" "memory" "" (.Values.resources | default dict) | toString }}
+{{- $unit := regexFind "[A-Za-z]*$" $limit }}
+{{- $factors := dict "" 1 "k" 1e3 "M" 1e6 "G" 1e9 "T" 1e12 "Ki" 1024 "Mi" 1048576 "Gi" 1073741824 "Ti" 1099511627776 }}
+{{- $bytes := mulf (trimSuffix $unit $limit | float64) (get $factors $unit | default 0) 0.8 | int64 }}
+{{- $hasSizes := regexMatch "ETCD_(MAX_REQUEST|VALUE_CACHE)_BYTES" (toJson .Values.extraEnvVars) }}
+{{- if and (ge $bytes 134217728) (not (or $hasSizes .Values.extraEnvVarsCM .Values.extraEnvVarsSecret)) }}
+{{- $bytes }}
+{{- end }}
 {{- end }}
 
 {{- define "quorate.clientTlsSettings" -}}

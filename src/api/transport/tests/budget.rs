@@ -4,15 +4,14 @@ use std::io::Write;
 
 use flate2::Compression;
 use flate2::write::GzEncoder;
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
 use super::*;
 use crate::api::Port;
-use crate::api::limits::Payload;
-use crate::api::limits::unread::SHORTAGE_RECHECK;
 use crate::proto::etcdserverpb::{AuthenticateRequest, WatchRequest};
+use crate::util::pressure::{NOT_RECEIVED, SHORT_OF_MEMORY};
 
-const TOO_MANY: (i32, &str) = (8, "etcdserver: too many requests");
+const WATCH: &str = "/etcdserverpb.Watch/Watch";
 
 fn large_put(key: &'static str) -> Bytes {
     message(&PutRequest { key: key.into(), value: vec![0; MIB].into(), ..Default::default() })
@@ -25,32 +24,97 @@ fn compressed(message: &[u8]) -> Bytes {
     [&[1][..], &(bytes.len() as u32).to_be_bytes(), &bytes].concat().into()
 }
 
-async fn with_request_bytes(bytes: usize) -> TestServer {
-    TestServer::start_adjusted(|limits| limits.memory = ClientMemory::with_limit(Part::Requests, bytes)).await
+async fn with_buffers(bytes: usize) -> TestServer {
+    TestServer::start_adjusted(|limits| limits.memory = ClientMemory::with_buffers(bytes)).await
 }
 
 #[tokio::test]
 async fn waiting_requests_count_at_their_decompressed_size() {
-    let server = with_request_bytes(5 * MIB / 2).await;
+    let server = with_buffers(2 * MIB).await;
     let client = server.connect().await;
     let send = |key| {
         let client = client.clone();
         async move { post(&client, request(PUT).header("grpc-encoding", "gzip"), vec![compressed(&large_put(key))]).await.unwrap() }
     };
     let waiting = [tokio::spawn(send("hang")), tokio::spawn(send("hang"))];
-    server.until(|server| server.limits.memory.used(Part::Requests) >= 2 * MIB).await;
+    server.until(|server| (2 * MIB..2 * MIB + 100).contains(&server.limits.memory.used(Part::Uploads))).await;
 
-    assert_eq!(send("k").await.status(), TOO_MANY);
-    assert_eq!(post(&client, request(PUT), vec![large_put("k")]).await.unwrap().status(), TOO_MANY);
+    let third = tokio::spawn(send("k"));
+    server.until(|server| server.limits.memory.waiting(Part::Uploads) == 1).await;
     serves(&server).await;
 
     waiting.iter().for_each(tokio::task::JoinHandle::abort);
-    server.until(|server| server.limits.memory.used(Part::Requests) == 0).await;
+    assert_eq!(third.await.unwrap().status(), (0, ""));
+    server.until(|server| server.limits.memory.used(Part::Uploads) == 0).await;
+}
+
+#[tokio::test]
+async fn waiting_uploads_do_not_block_their_connection() {
+    // Together they fill more than any window of a connection.
+    const UPLOADS: usize = 50;
+    let server = with_buffers(8 * MIB).await;
+    let client = server.connect().await;
+    let upload = message(&PutRequest { key: "token".into(), value: vec![0; MIB / 4].into(), ..Default::default() });
+    let send = async |body: Bytes| assert_eq!(post(&client, request(PUT), vec![body]).await.unwrap().status(), (0, ""));
+    send(upload.clone()).await;
+    assert!(server.limits.memory.used(Part::Windows) > 0);
+
+    let others = server.limits.memory.charge(Part::Uploads, 8 * MIB);
+    let meanwhile = async {
+        server.until(|server| server.limits.memory.used(Part::Waiters) >= UPLOADS * server.limits.stream_window()).await;
+        send(put("k")).await;
+        drop(others);
+    };
+    tokio::join!(futures_util::future::join_all((0..UPLOADS).map(|_| send(upload.clone()))), meanwhile);
+    server.until_later(|server| server.limits.memory.used(Part::Windows) == 0).await;
+}
+
+#[tokio::test]
+async fn slow_uploads_of_one_connection_leave_room_for_others() {
+    let server = with_buffers(8 * MIB).await;
+    let client = server.connect().await;
+    let mut slow = Vec::new();
+    for _ in 0..20 {
+        let (response, mut stream) = client.clone().ready().await.unwrap().send_request(request(PUT).body(()).unwrap(), false).unwrap();
+        stream.send_data(large_put("k").slice(..100), false).unwrap();
+        slow.push((response, stream));
+    }
+    server.until(|server| server.limits.memory.used(Part::Waiters) > 0).await;
+
+    assert_eq!(post(&server.connect().await, request(PUT), vec![large_put("k")]).await.unwrap().status(), (0, ""));
+    assert_eq!(server.closed(), []);
+}
+
+#[tokio::test]
+async fn upload_without_room_to_wait_is_refused() {
+    let server = with_buffers(MIB).await;
+    let client = server.connect().await;
+    server.until(|server| server.limits.connections() == 1).await;
+    let _others = [Part::Uploads, Part::Requests].map(|part| server.limits.memory.charge(part, 2 * MIB));
+    assert_eq!(post(&client, request(PUT), vec![large_put("k")]).await.unwrap().status(), (14, NOT_RECEIVED));
+    assert_eq!(post(&client, request(PUT), vec![put("k")]).await.unwrap().status(), (0, ""));
+}
+
+#[tokio::test]
+async fn stalled_upload_gives_way_to_a_waiting_one() {
+    let server = with_buffers(MIB).await;
+    let (_response, mut stalled) = server.connect().await.send_request(request(PUT).body(()).unwrap(), false).unwrap();
+    stalled.send_data(large_put("k").slice(..100), false).unwrap();
+    server.until(|server| server.limits.memory.used(Part::Uploads) > 0).await;
+
+    let client = server.connect().await;
+    let evicted = async {
+        server.until(|server| server.limits.memory.waiting(Part::Uploads) == 1).await;
+        server.until_later(|server| !server.closed().is_empty()).await;
+    };
+    let (answer, ()) = tokio::join!(post(&client, request(PUT), vec![large_put("k")]), evicted);
+    assert_eq!(answer.unwrap().status(), (0, ""));
+    assert_eq!(server.closed(), [(CloseReason::UnreadResponses, 1)]);
 }
 
 #[tokio::test]
 async fn answered_requests_no_longer_count() {
-    let server = with_request_bytes(3 * MIB / 2).await;
+    let server = with_buffers(8 * MIB).await;
     let client = server.connect().await;
     let mut unread = Vec::new();
     for _ in 0..3 {
@@ -60,7 +124,7 @@ async fn answered_requests_no_longer_count() {
         assert!(!response.headers().contains_key("grpc-status"));
         unread.push(response);
     }
-    assert_eq!(server.limits.memory.used(Part::Requests), 0);
+    assert_eq!(server.limits.memory.used(Part::Uploads), 0);
 }
 
 /// Fills a connection with unread responses, and then sends a request of 32 KiB, with the stream id 101.
@@ -74,7 +138,8 @@ async fn send_without_reading(server: &TestServer) -> TcpStream {
 
 #[tokio::test]
 async fn requests_of_a_client_that_does_not_read_are_refused_when_memory_is_scarce() {
-    let server = with_request_bytes(40 << 10).await;
+    let server = TestServer::start().await;
+    let _others = server.limits.memory.charge(Part::Keys, server.limits.memory.room(Part::Keys));
     let mut stream = send_without_reading(&server).await;
     while next_frame(&mut stream).await.0 != RST_STREAM {}
     assert_eq!(server.closed(), []);
@@ -84,39 +149,39 @@ async fn requests_of_a_client_that_does_not_read_are_refused_when_memory_is_scar
 async fn requests_of_a_client_that_does_not_read_wait_and_count() {
     let server = TestServer::start().await;
     let stream = send_without_reading(&server).await;
-    server.until(|server| server.limits.memory.used(Part::Requests) >= 32 << 10).await;
+    server.until(|server| server.limits.memory.used(Part::Keys) >= 32 << 10).await;
     drop(stream);
-    server.until(|server| server.limits.memory.used(Part::Requests) == 0).await;
+    server.until(|server| server.limits.memory.used(Part::Keys) == 0).await;
 }
 
 #[tokio::test]
-async fn streams_wait_while_the_memory_for_responses_is_used_up() {
-    let server = TestServer::start_adjusted(|limits| limits.memory = Arc::new(ClientMemory::shared(64 * MIB, 0))).await;
-    let client = server.connect().await;
-    let stalled = ConnectionUsage::of_host(server.limits.clone());
-    let unread = [16 * MIB; 2].map(|bytes| stalled.hold(Payload::Message, bytes));
-
-    let mut watch = Box::pin(post(&client, request("/etcdserverpb.Watch/Watch"), vec![message(&WatchRequest::default())]));
-    assert!(timeout(2 * SHORTAGE_RECHECK, &mut watch).await.is_err());
+async fn watches_and_small_calls_go_on_while_all_buffers_are_used_up() {
+    let server = with_buffers(MIB).await;
+    let _others = [Part::Uploads, Part::Reads, Part::Responses].map(|part| server.limits.memory.charge(part, 10 * MIB));
+    let watch = post(&server.connect().await, request(WATCH), vec![message(&WatchRequest::default())]).await.unwrap();
+    assert_eq!(watch.status(), (0, ""));
     serves(&server).await;
-
-    drop(unread);
-    assert_eq!(watch.await.unwrap().status(), (0, ""));
 }
 
 #[tokio::test]
-async fn watch_streams_leave_room_for_calls() {
-    let server = TestServer::start_adjusted(|limits| limits.memory = Arc::new(ClientMemory::shared(64 * MIB, 0))).await;
+async fn waiting_locks_and_watch_streams_leave_room_for_calls() {
+    let server = with_buffers(MIB / 4).await;
     let client = server.connect().await;
-    let memory = &server.limits.memory;
-    let idle = memory.charge(Part::Streams, memory.limit(Part::Streams) / 4 * 3);
-    let watch = post(&client, request("/etcdserverpb.Watch/Watch"), vec![message(&WatchRequest::default())]).await.unwrap();
-    assert_eq!(watch.status(), TOO_MANY);
-    serves(&server).await;
+    let mut locks = Vec::new();
+    loop {
+        let idle_bytes = server.limits.memory.used(Part::Idle);
+        let mut lock = Box::pin(post(&client, request("/v3lockpb.Lock/Lock"), vec![message(&())]));
+        tokio::select! {
+            refused = &mut lock => break assert_eq!(refused.unwrap().status(), (14, NOT_RECEIVED)),
+            () = server.until(|server| server.limits.memory.used(Part::Idle) > idle_bytes) => locks.push(lock),
+        }
+    }
+    assert!(locks.len() > 10);
 
-    // The limit may shrink below the streams that are open.
-    idle.grow(64 * MIB);
-    serves(&server).await;
+    let _rest = server.limits.memory.charge(Part::Idle, server.limits.memory.room(Part::Idle));
+    let watch = post(&client, request(WATCH), vec![message(&WatchRequest::default())]).await.unwrap();
+    assert_eq!(watch.status(), (14, SHORT_OF_MEMORY));
+    assert_eq!(post(&client, request(PUT), vec![put("k")]).await.unwrap().status(), (0, ""));
 }
 
 #[tokio::test]
@@ -131,15 +196,15 @@ async fn login_counts_with_its_decoded_copy() {
     let login = message(&AuthenticateRequest { name: "root".into(), password: "x".repeat(MIB) });
     tokio::select! {
         answer = post(&client, request("/etcdserverpb.Auth/Authenticate"), vec![login]) => panic!("{answer:?}"),
-        () = server.until(|server| server.limits.memory.used(Part::Requests) >= 2 * MIB) => {}
+        () = server.until(|server| server.limits.memory.used(Part::Uploads) >= 2 * MIB) => {}
     }
 }
 
 #[tokio::test]
 async fn connections_are_limited_by_their_memory() {
-    let server = TestServer::start_adjusted(|limits| limits.memory = Arc::new(ClientMemory::shared(MIB, 0))).await;
+    let server = TestServer::start_adjusted(|limits| limits.memory = Arc::new(ClientMemory::new(MIB))).await;
     let places: Vec<_> = std::iter::from_fn(|| server.limits.admit()).collect();
-    assert_eq!(places.len(), 16);
+    assert_eq!(places.len(), 28);
     assert_eq!(server.limits.free_places(), 0);
     drop(places);
     serves(&server).await;

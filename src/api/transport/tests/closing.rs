@@ -82,7 +82,7 @@ async fn unread_watch_responses_are_counted() {
 
 #[tokio::test]
 async fn shortage_of_memory_closes_only_the_largest_holder() {
-    let server = TestServer::start_adjusted(|limits| limits.memory = ClientMemory::with_limit(Part::Responses, 4 * MIB)).await;
+    let server = TestServer::start_adjusted(|limits| limits.memory = ClientMemory::with_buffers(4 * MIB)).await;
     let mut small = ask_for_mibs(&server, "mib", 1).await;
     server.until(|server| server.limits.memory.used(Part::Responses) >= MIB).await;
     let mut large = ask_for_mibs(&server, "mib", 3).await;
@@ -100,7 +100,7 @@ async fn shortage_of_memory_closes_only_the_largest_holder() {
 
 #[tokio::test]
 async fn request_is_served_when_another_connection_ends_a_shortage() {
-    let server = TestServer::start_adjusted(|limits| limits.memory = ClientMemory::with_limit(Part::Responses, 4 * MIB)).await;
+    let server = TestServer::start_adjusted(|limits| limits.memory = ClientMemory::with_buffers(4 * MIB)).await;
     let mut stream = ask_for_mibs(&server, "mib", 1).await;
     server.until(|server| server.limits.memory.used(Part::Responses) >= MIB).await;
     let held = ConnectionUsage::of_host(server.limits.clone()).hold(Payload::Response, 4 * MIB);

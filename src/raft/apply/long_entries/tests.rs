@@ -87,7 +87,7 @@ fn assert_reads_find(store: &Arc<Store>, expected: usize) {
 
     let (response, _) = match read_txn::start(store, &TxnRequest::new().when(Compare::exists(key(0))).then(page.clone()).otherwise(page)) {
         Started::Done(evaluated) => evaluated,
-        Started::Long(long) => long.run(&Allowance::default()).unwrap(),
+        Started::Long(long) => long.run(&Allowance::default(), &mut Default::default()).unwrap(),
     };
     let response = response.unwrap();
     assert_eq!(response.succeeded, expected > 0);

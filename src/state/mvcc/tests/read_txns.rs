@@ -70,7 +70,7 @@ fn long_txns_are_bounded() {
     change(&store, "large".into(), Some(vec![0; 1 << 20].into()));
     let run = |range: RangeRequest, times| {
         let Started::Long(long) = read_txn::start(&store, &reading(vec![range; times])) else { panic!("the Txn ran inline") };
-        long.run(&Allowance::default()).unwrap().0.map(drop).map_err(|err| err.to_string())
+        long.run(&Allowance::default(), &mut Default::default()).unwrap().0.map(drop).map_err(|err| err.to_string())
     };
     assert_eq!(run(get("large"), 47), Ok(()));
     assert_eq!(run(get("large"), 48), Err(ApplyError::ResponseTooLarge.to_string()));
@@ -138,7 +138,7 @@ proptest! {
 
         after.into_iter().for_each(|(key, value)| change(&store, key, value));
         compact(&store, store.revision());
-        let (response, tally) = long.run(&Allowance::default()).unwrap();
+        let (response, tally) = long.run(&Allowance::default(), &mut Default::default()).unwrap();
         prop_assert_eq!(response.map_err(|err| err.to_string()), expected);
         prop_assert_eq!((tally.ranges, tally.txns), operations);
     }

@@ -67,8 +67,8 @@ fn canceled_reads_stop_even_in_a_turn() {
     assert!(RangeScan::new(&sorted_by_value(all_keys()), pin.at(), 0).resume(&pin, &canceled()).is_err());
 
     let Started::Long(long) = read_txn::start(&store, &TxnRequest::new().then(all_keys())) else { panic!("the Txn is short") };
-    assert!(long.run(&canceled()).is_err());
-    let ((response, _), steps) = in_steps(|allowance| long.run(allowance));
+    assert!(long.run(&canceled(), &mut Default::default()).is_err());
+    let ((response, _), steps) = in_steps(|allowance| long.run(allowance, &mut Default::default()));
     assert_eq!(response.unwrap().range(0).unwrap().kvs.len(), KEYS);
     assert_eq!(steps, 2, "a Txn starts over only once");
 }

@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex};
 use bytes::Bytes;
 use prost::Message;
 
-use super::events::Batch;
+use super::events::{Batch, EVENT_BYTES};
 use super::lookup::Credit;
 use super::queue::EventQueue;
 use super::{EventFilter, WatchLimits};
@@ -18,6 +18,7 @@ use crate::state::mvcc::intervals::Intervals;
 use crate::state::mvcc::{Event, KeyRange, Store, deleted};
 use crate::storage::Revision;
 use crate::storage::history::LazyRecord;
+use crate::util::memory::Ticket;
 use crate::util::sync::lock;
 
 /// The watches that a catch-up step serves, indexed by key range.
@@ -91,6 +92,9 @@ pub(super) struct CatchUpResult {
     pub(super) histories: Vec<GroupHistory<Arc<Batch>>>,
     /// The number of those events.
     pub(super) events: usize,
+    /// Their memory, and the most that the step has asked for.
+    pub(super) bytes: usize,
+    pub(super) peak_bytes: usize,
     /// The revision up to which the history was read, and whether that was the newest revision.
     pub(super) position: i64,
     pub(super) whole: bool,
@@ -116,7 +120,9 @@ impl GroupHistory<(i64, Vec<Event>)> {
 }
 
 impl CatchUpStep {
-    pub(super) fn read(self) -> Result<CatchUpResult> {
+    /// # Errors
+    /// The history cannot be read, or `ticket` is short.
+    pub(super) fn read(self, ticket: &mut Ticket) -> Result<CatchUpResult> {
         let CatchUpStep { store, limits, watches, ranges, watches_behind, nexts, from, upto, mut credit, allowance } = self;
         let watches_behind = watches_behind.unwrap_or_else(|| Arc::new(BehindWatches::new(watches, ranges)));
 
@@ -212,6 +218,7 @@ impl CatchUpStep {
 
                 matched += event.kv.encoded_len();
                 events += 1;
+                ticket.grow_to(matched + events * EVENT_BYTES)?;
                 match group_history.batches.last_mut() {
                     Some((begun, events)) if *begun == main => events.push(event.clone()),
                     _ => {
@@ -242,6 +249,8 @@ impl CatchUpStep {
         // Encode here, not on the sending thread, because that thread serves other requests, and previous key-values need random disk reads.
         let mut done = Vec::with_capacity(histories.len());
         let mut step_bytes = 0;
+        let mut bytes = 0;
+        let mut peak_bytes = 0;
         for (GroupHistory { from, batches, cut }, &(_, prev_kv)) in histories.into_iter().zip(&watches_behind.options) {
             let mut encoded = GroupHistory { from, batches: Vec::with_capacity(batches.len()), cut };
             let mut group_bytes = 0;
@@ -252,10 +261,16 @@ impl CatchUpStep {
                     break;
                 }
                 let batch = Batch::new(main, events);
+                bytes += batch.memory_bytes();
+                peak_bytes = peak_bytes.max(bytes + batch.cost + if prev_kv { batch.prev_reservation() } else { 0 });
+                ticket.grow_to(peak_bytes)?;
+
                 if prev_kv {
                     batch.prepare(&store, &allowance)?;
                 }
-                group_bytes += batch.body(prev_kv, &store)?.bytes.len();
+                let body_bytes = batch.body(prev_kv, &store)?.bytes.len();
+                group_bytes += body_bytes;
+                bytes += body_bytes;
                 encoded.batches.push(batch);
             }
 
@@ -264,12 +279,23 @@ impl CatchUpStep {
             }
             done.push(encoded);
         }
-        Ok(CatchUpResult { watches_behind, nexts, histories: done, events, position, whole, credit })
+        ticket.grow_to(bytes)?;
+        Ok(CatchUpResult {
+            watches_behind,
+            nexts,
+            histories: done,
+            events,
+            bytes,
+            peak_bytes: peak_bytes.max(bytes),
+            position,
+            whole,
+            credit,
+        })
     }
 }
 
 /// The slot for the result of a step that runs on another thread.
-pub(super) type PendingResult = Arc<Mutex<Option<Result<CatchUpResult>>>>;
+pub(super) type PendingResult = Arc<Mutex<Option<(Result<CatchUpResult>, Ticket)>>>;
 
 /// A step that a session hands to another thread.
 ///
@@ -277,6 +303,7 @@ pub(super) type PendingResult = Arc<Mutex<Option<Result<CatchUpResult>>>>;
 /// so that the session never waits forever.
 pub(crate) struct PendingStep {
     pub(super) step: Option<CatchUpStep>,
+    pub(super) ticket: Ticket,
     pub(super) result: PendingResult,
     pub(super) queue: Arc<EventQueue>,
     /// The step is overdue once the store reaches this revision. If the step waited longer, its watches would fall further behind.
@@ -292,8 +319,8 @@ impl PendingStep {
         self.delivered_events.clear();
         let Some(mut step) = self.step.take() else { return };
         step.upto = step.store.revision();
-        let found = step.read();
-        *lock(&self.result) = Some(found);
+        let found = step.read(&mut self.ticket);
+        *lock(&self.result) = Some((found, std::mem::take(&mut self.ticket)));
     }
 
     /// Whether the store has reached [`due_revision`](Self::due_revision).
@@ -309,7 +336,7 @@ impl PendingStep {
 
 impl Drop for PendingStep {
     fn drop(&mut self) {
-        lock(&self.result).get_or_insert_with(|| Err(Error::Stopped));
+        lock(&self.result).get_or_insert_with(|| (Err(Error::Stopped), Ticket::default()));
         self.queue.waker.wake();
     }
 }

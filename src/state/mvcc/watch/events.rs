@@ -1,7 +1,8 @@
 //! A [`Batch`] holds the events of one revision, shared by all their watchers. The first stream that sends a batch encodes it; a batch from
 //! the history is encoded by the step that reads it.
 
-use std::sync::{Arc, OnceLock};
+use std::sync::atomic::AtomicBool;
+use std::sync::{Arc, Mutex, OnceLock};
 
 use bytes::{Bytes, BytesMut};
 use prost::Message;
@@ -12,7 +13,8 @@ use crate::proto::EncodedKv;
 use crate::state::mvcc::allowance::{Allowance, record_work};
 use crate::state::mvcc::range::InlineBudget;
 use crate::state::mvcc::{Event, KeyRange, Store};
-use crate::util::memory::Charge;
+use crate::util::memory::{Charge, guarded, guess_pair_bytes};
+use crate::util::sync::lock;
 
 /// Bytes charged for each queued batch, in addition to its events.
 pub(super) const BATCH_OVERHEAD: usize = 64;
@@ -25,11 +27,17 @@ const PREV_INLINE: usize = 256;
 /// store into memory.
 const PREV_BYTES_MAX: usize = 256 << 20;
 
+/// The memory of a batch, and of each of its events, besides their pairs.
+const BATCH_BYTES: usize = 320;
+pub(super) const EVENT_BYTES: usize = size_of::<Event>() + 48;
+
 /// Field numbers for the hand-written encoding of `WatchResponse.events` and `Event`.
 const EVENTS_FIELD: u32 = 11;
 const EVENT_TYPE_FIELD: u32 = 1;
 const EVENT_KV_FIELD: u32 = 2;
 const EVENT_PREV_FIELD: u32 = 3;
+/// The tags, lengths and type of an event below 2 MiB.
+const EVENT_FRAMING_BYTES: usize = 10;
 /// `Event.EventType.DELETE`; PUT is 0 and thus not written.
 const EVENT_DELETE: u64 = 1;
 
@@ -44,6 +52,10 @@ pub(crate) struct Batch {
     with_prev: OnceLock<EncodedEvents>,
     /// Counts a published batch once, however many queues hold it.
     pub(super) charge: OnceLock<Charge>,
+    /// Whether a session has reserved the memory for the previous pairs.
+    pub(super) is_reserved: AtomicBool,
+    /// Held while they are read, so that several streams do not each make a copy.
+    preparing: Mutex<()>,
 }
 
 /// Encoded events, each with the tag of `WatchResponse.events` before it.
@@ -57,7 +69,18 @@ pub(crate) struct EncodedEvents {
 impl Batch {
     pub(super) fn new(revision: i64, events: Vec<Event>) -> Arc<Self> {
         let cost = BATCH_OVERHEAD + events.iter().map(|event| event.kv.encoded_len()).sum::<usize>();
-        Arc::new(Batch { revision, events, cost, plain: OnceLock::new(), with_prev: OnceLock::new(), charge: OnceLock::new() })
+        let (plain, with_prev, charge, is_reserved, preparing) = Default::default();
+        Arc::new(Batch { revision, events, cost, plain, with_prev, charge, is_reserved, preparing })
+    }
+
+    /// The memory of the batch without its encoding.
+    pub(super) fn memory_bytes(&self) -> usize {
+        BATCH_BYTES + self.cost + self.events.len() * EVENT_BYTES
+    }
+
+    /// The memory to reserve before the previous pairs are read.
+    pub(super) fn prev_reservation(&self) -> usize {
+        guess_pair_bytes(self.events.len())
     }
 
     /// The key-value pair that an event replaced; `None` if the event created the key, or if the pair has been compacted.
@@ -85,6 +108,12 @@ impl Batch {
     /// # Errors
     /// A record cannot be read, or `allowance` has ended. Another call starts over.
     pub fn prepare(&self, store: &Store, allowance: &Allowance) -> Result<()> {
+        let _only_one = match self.preparing.try_lock() {
+            Ok(guard) => Some(guard),
+            Err(_) if self.prev_reservation() == 0 => None,
+            // A first step must not keep its thread for long.
+            Err(_) => Some(allowance.require_turn().map(|()| lock(&self.preparing))?),
+        };
         if self.with_prev.get().is_none() {
             allowance.lift_in_turn();
             let body = self.encode(PREV_BYTES_MAX, store, allowance)?;
@@ -110,7 +139,7 @@ impl Batch {
 
     /// Encodes the events, including previous pairs while the output is smaller than `prev_bytes`.
     pub(super) fn encode(&self, prev_bytes: usize, store: &Store, allowance: &Allowance) -> Result<EncodedEvents> {
-        let mut bytes = BytesMut::with_capacity(self.cost);
+        let mut bytes = BytesMut::with_capacity(self.cost + self.events.len() * EVENT_FRAMING_BYTES);
         let mut ends = Vec::with_capacity(self.events.len());
         for event in &self.events {
             let prev = if bytes.len() < prev_bytes { Batch::prev(event, store)? } else { None };
@@ -118,7 +147,13 @@ impl Batch {
             encode_event(event, prev.as_ref(), &mut bytes);
             ends.push(bytes.len());
         }
-        Ok(EncodedEvents { bytes: bytes.freeze(), ends })
+
+        // The encoding has its own charge, because it outlives the batch while it is sent.
+        let bytes = match self.charge.get().map(|charge| charge.another(bytes.len())) {
+            Some(charge) => guarded(bytes.freeze(), charge),
+            None => bytes.freeze(),
+        };
+        Ok(EncodedEvents { bytes, ends })
     }
 }
 

@@ -32,8 +32,7 @@ pub(crate) use fan_out::FanOut;
 /// limit, groups that match further events fall behind.
 pub(super) const COMMIT_QUEUES: usize = 8;
 
-/// The memory of a queued batch besides its events and their encoding, and that of each queue's reference to it.
-const QUEUED_BATCH_BYTES: usize = 384;
+/// The memory of each queue's reference to a batch.
 const QUEUED_REFERENCE_BYTES: usize = 16;
 
 /// The watchers that have the same range and filters, identified by session and watch id.
@@ -205,6 +204,7 @@ impl WatchHub {
     fn enforce_memory_limit(&self) {
         if let Some(memory) = self.memory.get().filter(|memory| memory.is_full(Part::Events)) {
             self.drop_queues(memory).into_iter().for_each(Waker::wake);
+            memory.shortage.notify_waiters();
         }
     }
 
@@ -396,8 +396,7 @@ impl WatchHub {
 
 /// Charges a batch that is about to be queued for this many further watches.
 fn charge_queued(memory: &Arc<ClientMemory>, batch: &Batch, watches: usize) {
-    // The encoding is a second copy of the events.
-    let charge = batch.charge.get_or_init(|| memory.charge(Part::Events, 2 * batch.cost + QUEUED_BATCH_BYTES));
+    let charge = batch.charge.get_or_init(|| memory.charge(Part::Events, batch.memory_bytes()));
     charge.grow(watches * QUEUED_REFERENCE_BYTES);
 }
 

@@ -102,6 +102,12 @@ impl SessionQueueState {
         self.behind.insert(id, from);
     }
 
+    /// Makes a watch read from the history from `revision` on, whose events have already left its queue.
+    pub fn rewind(&mut self, id: i64, revision: i64) {
+        self.mark_behind(id, revision);
+        self.behind.entry(id).and_modify(|next| *next = revision.min(*next));
+    }
+
     /// Marks the watches that have queued events as behind, and drops those events.
     pub fn drop_queued(&mut self) {
         while let Some((_, id)) = self.ready.by_ticket.pop_first() {

@@ -19,7 +19,7 @@ use super::hub::WatchHub;
 use super::lookup::Credit;
 use super::queue::EventQueue;
 use super::{EventFilter, NO_WATCH, TOO_MANY_WATCHES, WATCHES_MAX, sampling};
-use crate::error::{ApplyError, Result};
+use crate::error::{ApplyError, Error, Result};
 use crate::proto::diagnostics::Load;
 use crate::proto::etcdserverpb::WatchCreateRequest;
 use crate::proto::etcdserverpb::watch_create_request::FilterType;
@@ -27,7 +27,7 @@ use crate::state::mvcc::allowance::Allowance;
 use crate::state::mvcc::{INLINE_OPS, KeyRange, STEP_KEYS, Store};
 use crate::telemetry::sampler::{ClientId, Sampler};
 use crate::util::environment;
-use crate::util::memory::Charge;
+use crate::util::memory::{Account, Charge, Part, Ticket};
 use crate::util::sync::lock;
 
 /// Maximum number of batch references that one catch-up step adds to the responses of all watches together. Beyond this limit, watches wait
@@ -52,7 +52,7 @@ struct OpenWatch {
     /// Whether the watch was canceled because its next revision was compacted. As in etcd, the id stays in use until the client also
     /// cancels the watch.
     compacted: bool,
-    _charge: Option<Charge>,
+    _charge: Option<[Charge; 2]>,
 }
 
 /// The watches of one client stream. Dropping it cancels them.
@@ -98,7 +98,15 @@ pub(crate) struct Session {
     /// Alternates between queued events and catching up; flips with each poll.
     turn: bool,
     /// See [`counted`](Self::counted).
-    is_counted: bool,
+    account: Option<Account>,
+    /// Set once there was no memory for a new watch.
+    refusal: Option<Error>,
+    /// The wait for the memory of the next step, which is expected to need as much as the last. The lock only keeps the session `Sync`.
+    admission: Option<Mutex<BoxFuture<'static, Result<Ticket>>>>,
+    step_bytes: usize,
+    /// Counts the events of the last step until they are sent, and the previous pairs that are about to be read.
+    step_charge: Option<Charge>,
+    prev_charge: Option<Charge>,
     sampler: Option<Arc<Sampler>>,
     /// When the last catch-up step and the last long encoding began, if a sample was running then.
     step_began: Option<Instant>,
@@ -194,7 +202,12 @@ impl Session {
             encoder: None,
             encoding: None,
             closer: None,
-            is_counted: false,
+            account: None,
+            refusal: None,
+            admission: None,
+            step_bytes: 0,
+            step_charge: None,
+            prev_charge: None,
         }
     }
 
@@ -216,9 +229,9 @@ impl Session {
         self
     }
 
-    /// Counts the session's watches in the hub's memory, and refuses those beyond its limit. The host's own watches are never refused.
-    pub fn counted(mut self) -> Self {
-        self.is_counted = true;
+    /// Counts the session's watches and steps in a connection's memory. The host's own sessions never wait, and are never refused.
+    pub fn counted(mut self, account: Account) -> Self {
+        self.account = Some(account);
         self
     }
 
@@ -233,15 +246,6 @@ impl Session {
         self.answers.len()
     }
 
-    /// An estimate of the memory for events that are being read or wait to be polled. Frees those that were sent.
-    pub fn catch_up_bytes(&mut self) -> usize {
-        self.free_delivered();
-        let has_events = |answer: &WatchAnswer| !answer.batches.is_empty() || answer.part.is_some();
-        let is_busy = self.step.is_some() || [self.answers.front(), self.answers.back()].into_iter().flatten().any(has_events);
-        // A step holds its events, and their encoding.
-        if is_busy { 2 * self.hub.limits.catch_up_bytes } else { 0 }
-    }
-
     /// Frees the events of the last step. Many are freed on another thread, once no response refers to them.
     fn free_delivered(&mut self) {
         match self.closer.as_ref().filter(|_| self.delivered_count > INLINE_OPS && !self.delivered_events.is_empty()) {
@@ -249,7 +253,9 @@ impl Session {
             Some(_) if !self.answers.is_empty() => {}
             Some(spawn) => {
                 let events = std::mem::take(&mut self.delivered_events);
-                spawn(Box::pin(async { drop(environment::blocking(move || drop(events)).await) }));
+                // They count until they are freed, because that may queue behind the steps of many other streams.
+                let charge = self.step_charge.take();
+                spawn(Box::pin(async { drop(environment::blocking(move || drop((events, charge))).await) }));
             }
         }
     }
@@ -273,7 +279,17 @@ impl Session {
         let load = || Load { requests: 1, received_bytes: request.encoded_len() as u64, ..Load::default() };
         sampling::record(self.sampler.as_deref(), &self.queue, &request.key, load);
 
-        match self.add(request) {
+        // Clients take a canceled watch as final, but create all their watches again if the stream fails.
+        let key_bytes = request.key.len() + request.range_end.len();
+        let charge = match self.account.as_ref().map(|account| account.memory.try_charge_watch(key_bytes)).transpose() {
+            Ok(charge) => charge,
+            Err(refusal) => {
+                self.refusal = Some(refusal);
+                return self.queue.waker.wake();
+            }
+        };
+
+        match self.add(request, charge) {
             Ok((watch_id, revision)) => {
                 // A pending progress response now follows this confirmation, so it must not lie before the new watch's start.
                 self.progress = if request.start_revision > revision + 1 { None } else { self.progress.and(Some(revision)) };
@@ -285,13 +301,10 @@ impl Session {
     }
 
     /// Adds a watch. Returns its id and the newest revision, or the reason for refusing it.
-    fn add(&mut self, request: &WatchCreateRequest) -> std::result::Result<(i64, i64), String> {
+    fn add(&mut self, request: &WatchCreateRequest, charge: Option<[Charge; 2]>) -> std::result::Result<(i64, i64), String> {
         if request.start_revision < 0 {
             return Err(ApplyError::Compacted.to_string());
         }
-        let key_bytes = request.key.len() + request.range_end.len();
-        let memory = self.hub.memory.get().filter(|_| self.is_counted);
-        let charge = memory.map(|memory| memory.try_charge_watch(key_bytes).ok_or(TOO_MANY_WATCHES)).transpose()?;
 
         // An empty key means the smallest possible key. The keys are copied, because a slice would keep the whole request in memory.
         let key = if request.key.is_empty() { Bytes::from_static(&[0]) } else { Bytes::copy_from_slice(&request.key) };
@@ -445,19 +458,33 @@ impl Session {
     /// The next response.
     ///
     /// # Errors
-    /// Fails if the history cannot be read. This is a fault of the member, and closes the stream.
+    /// Fails if the history cannot be read, or if there was no memory for a new watch. Either closes the stream.
     pub fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Result<WatchAnswer>> {
         self.queue.waker.register(cx.waker());
         self.hub.check_error()?;
+        self.refusal.clone().map_or(Ok(()), Err)?;
         self.refresh();
         if let Some(answer) = ready!(self.poll_answer(cx))? {
             return Poll::Ready(Ok(answer));
         }
 
+        // All earlier responses have been sent.
+        self.prev_charge = None;
+        if self.step_charge.is_some() {
+            self.free_delivered();
+            self.step_charge = None;
+        }
+        if let Some(Poll::Ready(ticket)) = self.admission.as_ref().map(|admission| lock(admission).as_mut().poll(cx)) {
+            self.admission = None;
+            self.start_step(ticket?)?;
+            cx.waker().wake_by_ref();
+            return Poll::Pending;
+        }
+
         // Watches that are behind take turns with synced watches, so that neither kind starves the other.
         let behind = match &self.step {
             Some(step) => lock(step).is_some(),
-            None => !lock(&self.queue.state).behind.is_empty(),
+            None => self.admission.is_none() && !lock(&self.queue.state).behind.is_empty(),
         };
         if !behind {
             // No further step will free these events.
@@ -466,7 +493,12 @@ impl Session {
         self.turn = !self.turn;
         let queued = if behind && self.turn { None } else { self.queue.pop() };
         if let Some((id, batches)) = queued {
-            self.answer(id, batches, 0);
+            if self.reserve_previous_pairs(id, &batches) {
+                self.answer(id, batches, 0);
+            } else if let Some(first) = batches.first() {
+                lock(&self.queue.state).rewind(id, first.revision);
+                cx.waker().wake_by_ref();
+            }
         } else if behind {
             self.catch_up()?;
             // There may be more to read; yield to other tasks first.
@@ -489,11 +521,27 @@ impl Session {
         ready!(self.poll_answer(cx)).transpose().map_or(Poll::Pending, Poll::Ready)
     }
 
+    /// Returns whether there is memory for the previous pairs of these published events. The first session reserves it for all.
+    fn reserve_previous_pairs(&mut self, id: i64, batches: &[Arc<Batch>]) -> bool {
+        let Some(account) = &self.account else { return true };
+        let wants_pairs = || self.watchers.get(&id).is_some_and(|watcher| watcher.prev_kv);
+        let large = batches.iter().filter(|batch| batch.prev_reservation() > 0 && wants_pairs());
+        let unreserved: Vec<_> = large.filter(|batch| !batch.is_reserved.load(Ordering::Relaxed) && batch.is_long(&self.store)).collect();
+        let Some(bytes) = unreserved.iter().map(|batch| batch.prev_reservation()).max() else { return true };
+
+        self.prev_charge = if account.memory.is_full(Part::Events) { None } else { account.try_admit(Part::Results, bytes) };
+        if self.prev_charge.is_some() {
+            unreserved.iter().for_each(|batch| batch.is_reserved.store(true, Ordering::Relaxed));
+        }
+        self.prev_charge.is_some()
+    }
+
     /// Takes the first queued response. If it is too large, its remainder stays first in the queue.
     fn poll_answer(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<WatchAnswer>>> {
         if let Some(encoding) = &self.encoding {
             let encoded = ready!(lock(encoding).as_mut().poll(cx));
             self.encoding = None;
+            self.prev_charge = None;
             encoded?;
             self.sample_encoding();
         }
@@ -578,12 +626,36 @@ impl Session {
     /// Starts a bounded step of reading the history for the watches that are behind, or takes the result of the previous step.
     fn catch_up(&mut self) -> Result<()> {
         if let Some(step) = &self.step {
-            let Some(found) = lock(step).take() else { return Ok(()) };
+            let Some((found, ticket)) = lock(step).take() else { return Ok(()) };
             self.step = None;
-            self.deliver(found?);
+            return self.finish_step(found, ticket);
+        }
+
+        // While there is memory, a step takes it only as it reads, so a queued step costs nothing.
+        let mut ticket = Ticket::for_step(self.account.as_ref());
+        let is_scarce = self.account.as_ref().is_some_and(|account| account.memory.is_full(Part::of_read(self.step_bytes)));
+        if is_scarce && !ticket.cover(self.step_bytes) {
+            self.admission = Some(Mutex::new(Box::pin(ticket.wait())));
+            return Ok(());
+        }
+        self.start_step(ticket)
+    }
+
+    /// Delivers the result of a step, or waits for the memory to repeat it.
+    fn finish_step(&mut self, found: Result<CatchUpResult>, ticket: Ticket) -> Result<()> {
+        if ticket.is_short() {
+            self.admission = Some(Mutex::new(Box::pin(ticket.wait())));
             return Ok(());
         }
 
+        let found = found?;
+        self.step_bytes = if found.whole { 0 } else { found.peak_bytes };
+        self.step_charge = ticket.settle(found.bytes);
+        self.deliver(found);
+        Ok(())
+    }
+
+    fn start_step(&mut self, mut ticket: Ticket) -> Result<()> {
         let missed_sync_at = self.missed_sync_at.take();
         if self.sync_caught_up(self.hub.limits.step_watches) {
             return Ok(());
@@ -596,8 +668,8 @@ impl Session {
         self.step_began = sampling::start_timer(self.sampler.as_deref());
         let Some(executor) = executor else {
             self.free_delivered();
-            self.deliver(step.read()?);
-            return Ok(());
+            let found = step.read(&mut ticket);
+            return self.finish_step(found, ticket);
         };
 
         let result = PendingResult::default();
@@ -607,7 +679,7 @@ impl Session {
         let revisions = self.last_step_revisions.unwrap_or(self.hub.limits.catch_up_records as i64);
         let due_revision = if step.upto - step.from < revisions / 4 { step.upto } else { step.upto + revisions / 2 };
         let delivered_events = std::mem::take(&mut self.delivered_events);
-        executor(PendingStep { step: Some(step), result, queue: self.queue.clone(), due_revision, delivered_events });
+        executor(PendingStep { step: Some(step), ticket, result, queue: self.queue.clone(), due_revision, delivered_events });
         Ok(())
     }
 
@@ -654,7 +726,7 @@ impl Session {
 
     /// Delivers the result of a step.
     fn deliver(&mut self, found: CatchUpResult) {
-        let CatchUpResult { watches_behind, nexts, histories, events, position, whole, credit } = found;
+        let CatchUpResult { watches_behind, nexts, histories, events, position, whole, credit, .. } = found;
         self.credit = credit;
         // A compaction may have run during the step, in which case the result may lack events.
         let compacted = self.store.revisions().1;

@@ -16,7 +16,7 @@ use crate::state::mvcc::model::both::poll;
 use crate::state::mvcc::{INLINE_OPS, Store};
 use crate::storage::history::HistoryOptions;
 use crate::storage::mem::Mem;
-use crate::util::memory::{ClientMemory, Part};
+use crate::util::memory::{ClientMemory, Part, Ticket};
 use crate::util::sync::lock;
 
 pub(crate) fn furnished(limits: WatchLimits) -> (Arc<Mem>, Arc<Store>, Arc<WatchHub>) {
@@ -121,7 +121,7 @@ fn step_reads_few_previous_pairs() {
         session.create(&WatchCreateRequest { prev_kv: true, ..from(first, watch("k".to_owned(), &format!("l{number}"))) });
     }
 
-    let found = session.next_step().unwrap().read().unwrap();
+    let found = session.next_step().unwrap().read(&mut Ticket::default()).unwrap();
     assert_eq!(found.histories.iter().map(|history| history.batches.len()).collect::<Vec<_>>(), [5, 5, 5, 0, 0, 0, 0, 0, 0, 0]);
     assert_eq!(drain(&mut session), (0..RANGES).map(|id| (id as i64, 100)).collect());
 }
@@ -276,7 +276,7 @@ fn step_is_bounded_with_overlapping_ranges() {
         // A duplicate watch costs nothing extra.
         session.create(&from(2, watch(format!("k{number:04}"), "l")));
     }
-    let found = session.next_step().unwrap().read().unwrap();
+    let found = session.next_step().unwrap().read(&mut Ticket::default()).unwrap();
     let events: usize = found.histories.iter().flat_map(|history| &history.batches).map(|batch| batch.events.len()).sum();
     assert!((KEYS..=500 + KEYS).contains(&events), "{events} events in one step");
     assert_eq!((found.histories.len(), found.nexts.len()), (RANGES, 2 * RANGES));
@@ -293,7 +293,7 @@ fn full_step_serves_as_many_overlapping_ranges_as_fit() {
     let mut session = Session::new(hub.clone(), store.clone());
     (0..RANGES).for_each(|number| session.create(&from(2, watch("k".to_owned(), &format!("l{number}")))));
 
-    let found = session.next_step().unwrap().read().unwrap();
+    let found = session.next_step().unwrap().read(&mut Ticket::default()).unwrap();
     let served = found.histories.iter().filter(|history| history.cut.is_none()).count();
     assert!((20..=40).contains(&served) && found.events == served * KEYS, "{served} ranges have {} events", found.events);
     assert_eq!(drain(&mut session), (0..RANGES).map(|id| (id as i64, KEYS)).collect());
@@ -302,9 +302,9 @@ fn full_step_serves_as_many_overlapping_ranges_as_fit() {
 /// A session with memory for two watches of [`create_long`].
 fn session_for_two_long_watches() -> (Session, Arc<ClientMemory>) {
     let (_, store, hub) = furnished(LIMITS);
-    let memory = ClientMemory::with_limit(Part::Watches, 2500);
+    let memory = Arc::new(ClientMemory::new(5000));
     hub.count_in(memory.clone());
-    (Session::new(hub, store).counted(), memory)
+    (Session::new(hub, store).counted(memory.account()), memory)
 }
 
 /// Creates a watch with 1000 bytes of keys. Returns the reason why it was refused, if any.
@@ -314,15 +314,107 @@ fn create_long(session: &mut Session) -> String {
 }
 
 #[test]
-fn watch_beyond_the_memory_for_watches_is_refused() {
+fn watch_beyond_the_memory_fails_its_stream_instead_of_being_canceled() {
     let (mut session, _) = session_for_two_long_watches();
-    assert_eq!([(); 3].map(|()| create_long(&mut session)), ["", "", "etcdserver: too many watches"]);
+    assert_eq!([(); 2].map(|()| create_long(&mut session)), ["", ""]);
+    session.create(&watch("k".into(), ""));
+    let next = session.poll_next(&mut Context::from_waker(Waker::noop()));
+    assert!(matches!(next, Poll::Ready(Err(Error::Refused { code: 14, .. }))));
+}
+
+/// The number of events that a session delivers without waiting.
+fn ready_events(session: &mut Session) -> usize {
+    (0..20).filter_map(|_| poll(session)).flat_map(|answer| answer.batches).map(|batch| batch.events.len()).sum()
+}
+
+fn large_revision(store: &Store, hub: &WatchHub) {
+    put(store, hub, (0..300).map(|number| format!("k{number}")), &Bytes::from(vec![0; 1000]));
+}
+
+#[test]
+fn large_step_waits_at_no_cost_while_synced_watches_go_on() {
+    let (_, store, hub) = furnished(LIMITS);
+    let memory = ClientMemory::with_buffers(100_000);
+    large_revision(&store, &hub);
+    let others = memory.charge(Part::Reads, 100_000);
+
+    let mut session = Session::new(hub.clone(), store.clone()).counted(memory.account());
+    session.create(&from(1, watch("k".into(), "l")));
+    session.create(&watch("tick".into(), ""));
+    assert_eq!(ready_events(&mut session), 0);
+    assert_eq!(memory.waiting(Part::Reads), 1);
+    assert_eq!(memory.used(Part::Reads), others.bytes());
+
+    put(&store, &hub, ["tick".to_owned()], &Bytes::new());
+    assert_eq!(ready_events(&mut session), 1);
+
+    // The step is larger than the whole pool.
+    drop(others);
+    assert_eq!(ready_events(&mut session), 300);
+    assert_eq!(memory.used(Part::Reads), 0);
+}
+
+#[test]
+fn events_of_a_step_count_until_they_are_freed() {
+    let (_, store, hub) = furnished(LIMITS);
+    let memory = Arc::new(ClientMemory::default());
+    put(&store, &hub, (0..=INLINE_OPS).map(|number| format!("k{number}")), &Bytes::new());
+    let (queue, tasks) = std::sync::mpsc::channel();
+    let mut session = Session::new(hub, store).counted(memory.account()).closing_elsewhere(Box::new(move |task| drop(queue.send(task))));
+
+    session.create(&from(1, watch("k".into(), "l")));
+    assert_eq!(ready_events(&mut session), INLINE_OPS + 1);
+    assert!(memory.total(&[Part::Reads, Part::HugeReads]) > 0);
+    drop(tasks);
+    assert_eq!(memory.total(&[Part::Reads, Part::HugeReads]), 0);
+}
+
+#[test]
+fn watch_falls_behind_without_memory_for_previous_pairs() {
+    let (_, store, hub) = furnished(LIMITS);
+    let memory = ClientMemory::with_buffers(100_000);
+    large_revision(&store, &hub);
+    let mut session = Session::new(hub.clone(), store.clone()).counted(memory.account());
+    session.create(&WatchCreateRequest { prev_kv: true, ..watch("k".into(), "l") });
+
+    // Reads that use up their memory do not hold the watch up.
+    let reads = [Part::Reads, Part::HugeReads].map(|part| memory.charge(part, 100_000));
+    large_revision(&store, &hub);
+    assert_eq!(ready_events(&mut session), 300);
+
+    let results = memory.charge(Part::Results, 100_000);
+    let first = store.revision() + 1;
+    (0..5).for_each(|_| large_revision(&store, &hub));
+    assert_eq!(ready_events(&mut session), 0);
+
+    drop((reads, results));
+    let batches = (0..100).filter_map(|_| poll(&mut session)).flat_map(|answer| answer.batches);
+    let delivered = Vec::from_iter(batches.map(|batch| (batch.revision, batch.events.len())));
+    assert_eq!(delivered, Vec::from_iter((first..first + 5).map(|revision| (revision, 300))));
+}
+
+#[test]
+fn shared_encoding_counts_once_until_it_is_sent() {
+    let (_, store, hub) = furnished(LIMITS);
+    let memory = Arc::new(ClientMemory::default());
+    hub.count_in(memory.clone());
+    let mut sessions = [(); 5].map(|()| Session::new(hub.clone(), store.clone()).counted(memory.account()));
+    for session in &mut sessions {
+        session.create(&watch("k".into(), "l"));
+        assert!(poll(session).unwrap().created);
+    }
+
+    large_revision(&store, &hub);
+    let unsent = sessions.each_mut().map(|session| poll(session).unwrap().bodies(&store).unwrap());
+    assert_eq!(memory.used(Part::Events), unsent[0][0].len());
+    drop(unsent);
+    assert_eq!(memory.used(Part::Events), 0);
 }
 
 #[test]
 fn watches_of_the_host_are_not_refused() {
     let (_, store, hub) = furnished(LIMITS);
-    hub.count_in(ClientMemory::with_limit(Part::Watches, 0));
+    hub.count_in(ClientMemory::with_buffers(0));
     assert_eq!(create_long(&mut Session::new(hub, store)), "");
 }
 
@@ -334,7 +426,7 @@ fn ended_watches_no_longer_count() {
         session.cancel(id - 1);
     }
     drop(session);
-    assert_eq!(memory.used(Part::Watches), 0);
+    assert_eq!(memory.used(Part::Idle) + memory.used(Part::Keys), 0);
 }
 
 #[test]
@@ -342,7 +434,7 @@ fn queues_of_stalled_streams_are_dropped_when_their_memory_is_used_up() {
     const LIMIT: usize = 100_000;
     const KEYS: usize = 20;
     let (_, store, hub) = furnished(LIMITS);
-    let memory = ClientMemory::with_limit(Part::Events, LIMIT);
+    let memory = ClientMemory::with_buffers(LIMIT);
     hub.count_in(memory.clone());
     let open = |key: usize| {
         let mut session = Session::new(hub.clone(), store.clone());
@@ -365,7 +457,7 @@ fn queues_of_stalled_streams_are_dropped_when_their_memory_is_used_up() {
 #[test]
 fn event_for_many_streams_counts_once() {
     let (_, store, hub) = furnished(LIMITS);
-    hub.count_in(ClientMemory::with_limit(Part::Events, 100_000));
+    hub.count_in(ClientMemory::with_buffers(100_000));
     let mut sessions: Vec<_> = (0..100).map(|_| Session::new(hub.clone(), store.clone())).collect();
     sessions.iter_mut().for_each(|session| session.create(&watch("k".into(), "")));
     put(&store, &hub, ["k".to_owned()], &Bytes::from(vec![0; 10_000]));
@@ -382,7 +474,7 @@ fn step_holds_large_value_for_few_ranges() {
     for number in 0..RANGES {
         session.create(&from(2, watch(format!("k{number:04}"), "l")));
     }
-    let found = session.next_step().unwrap().read().unwrap();
+    let found = session.next_step().unwrap().read(&mut Ticket::default()).unwrap();
     assert_eq!(found.histories.iter().map(|history| history.batches.len()).sum::<usize>(), 3);
     assert_eq!(drain(&mut session), (0..RANGES).map(|id| (id as i64, 1)).collect());
 }
@@ -544,11 +636,11 @@ fn step_of_a_dropped_session_ends() {
     put(&store, &hub, ["key".to_owned()], &Bytes::new());
     let mut session = Session::new(hub, store);
     session.create(&from(1, watch("key".to_owned(), "")));
-    assert!(session.next_step().unwrap().read().is_ok());
+    assert!(session.next_step().unwrap().read(&mut Ticket::default()).is_ok());
 
     let step = session.next_step().unwrap();
     drop(session);
-    assert!(matches!(step.read(), Err(Error::Stopped)));
+    assert!(matches!(step.read(&mut Ticket::default()), Err(Error::Stopped)));
 }
 
 #[test]
@@ -558,7 +650,7 @@ fn load_of_a_replay_includes_its_previous_pairs() {
     let mut session = Session::new(hub, store);
     session.create(&WatchCreateRequest { prev_kv: true, ..from(first, watch("k".to_owned(), "l")) });
 
-    let found = session.next_step().unwrap().read().unwrap();
+    let found = session.next_step().unwrap().read(&mut Ticket::default()).unwrap();
     let sent_bytes = |prev_kv| sampling::load_of(&found.histories[0].batches, prev_kv).sent_bytes;
     assert!(sent_bytes(true) > 1000 && sent_bytes(false) < 100);
 }

@@ -1,0 +1,85 @@
+//! The flow control windows of an HTTP/2 connection, which make uploads wait.
+//!
+//! A window is a promise of memory, so in a small pool the windows are narrow. That would slow a distant client. A connection that uploads
+//! therefore gets wide windows, which count in the pool, until it has stopped or any upload has to wait.
+//!
+//! # Invariants
+//! - The connection's window grows by the bytes that its waiting uploads may fill, so they block neither admitted uploads nor small calls.
+
+use std::pin::Pin;
+use std::sync::atomic::Ordering::Relaxed;
+use std::task::Context;
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::time::{Sleep, sleep};
+
+use super::super::limits::{ConnectionUsage, STREAM_WINDOW_MAX};
+use super::socket::ConnectionIo;
+use crate::util::memory::{Charge, Part};
+
+/// The narrow window of a connection, as a multiple of that of a stream.
+pub(super) const STREAMS_PER_WINDOW: usize = 4;
+
+const WIDE_STREAM_WINDOW: usize = 1 << 20;
+pub(super) const WIDE_CONNECTION_WINDOW: usize = 2 << 20;
+
+/// How long the windows stay wide after an upload has begun.
+const WIDE_PERIOD: Duration = Duration::from_secs(10);
+
+#[derive(Default)]
+pub(super) struct Windows {
+    /// Runs while the windows are wide.
+    wide: Option<Pin<Box<Sleep>>>,
+    /// Counts the wide windows, and afterwards the uploads that may have filled them and still wait.
+    charge: Option<Charge>,
+    /// The bytes of waiting uploads that the connection's window allows for.
+    parked: usize,
+}
+
+impl Windows {
+    /// Adapts the windows to the connection's uploads, and wakes the task if there is a change to send.
+    pub fn adapt(&mut self, conn: &mut h2::server::Connection<ConnectionIo, Bytes>, usage: &ConnectionUsage, cx: &mut Context<'_>) {
+        let parked = usage.parked_bytes.load(Relaxed);
+        let has_uploaded = usage.has_uploaded.load(Relaxed);
+        if !has_uploaded && self.wide.is_none() && parked == self.parked {
+            return;
+        }
+
+        let memory = &usage.limits.memory;
+        let narrow = usage.limits.stream_window();
+        let is_wanted = match &mut self.wide {
+            Some(timer) => {
+                if has_uploaded {
+                    timer.set(sleep(WIDE_PERIOD));
+                }
+                timer.as_mut().poll(cx).is_pending()
+            }
+            None => has_uploaded && narrow < STREAM_WINDOW_MAX && memory.room(Part::Windows) >= WIDE_CONNECTION_WINDOW,
+        };
+        let is_wide = is_wanted && parked == 0 && memory.waiting(Part::Uploads) == 0;
+        let changes_width = is_wide != self.wide.is_some();
+
+        if changes_width {
+            // This fails until the peer has acknowledged the previous settings, which wakes the task.
+            if conn.set_initial_window_size(if is_wide { WIDE_STREAM_WINDOW } else { narrow } as u32).is_err() {
+                return;
+            }
+            self.wide = is_wide.then(|| Box::pin(sleep(WIDE_PERIOD)));
+        }
+        if is_wide {
+            self.charge.get_or_insert_with(|| memory.charge(Part::Windows, WIDE_CONNECTION_WINDOW));
+        } else if parked == 0 {
+            self.charge = None;
+        }
+        usage.has_uploaded.store(false, Relaxed);
+
+        if changes_width || parked != self.parked {
+            // Waiting uploads may also have filled a wide window, before it was narrowed.
+            let for_parked = if parked > 0 { parked + WIDE_CONNECTION_WINDOW } else { 0 };
+            conn.set_target_window_size(if is_wide { WIDE_CONNECTION_WINDOW } else { STREAMS_PER_WINDOW * narrow + for_parked } as u32);
+            self.parked = parked;
+            cx.waker().wake_by_ref();
+        }
+    }
+}

@@ -1,0 +1,65 @@
+//! A queue that gives each connection an equal share of bytes.
+//!
+//! A clock counts the bytes that each waiting connection has been due so far. A waiter's place is the time at which its connection's
+//! share would have paid for it. So a connection with many waiters delays only its own, and small work passes large work.
+//!
+//! ```text
+//! a asks for 10, 10 and 10; b for 15; c for 1      places 10, 20, 30; 15; 1      order c a b a a
+//! ```
+//!
+//! # Invariants
+//! - Each waiter that is served advances the clock, and newcomers are placed after the clock. So no waiter is passed for ever.
+//! - The callers bound its length: each waiter holds standing memory.
+
+use std::collections::BTreeMap;
+
+/// The time of a waiter, and its number of arrival.
+pub(super) type Place = (u64, u64);
+
+#[derive(Debug)]
+pub(super) struct FairQueue<T> {
+    /// Each waiter with its connection and its bytes.
+    waiters: BTreeMap<Place, (u64, usize, T)>,
+    /// The bytes that each connection waits for.
+    backlogs: BTreeMap<u64, usize>,
+    clock: u64,
+    arrivals: u64,
+}
+
+impl<T> Default for FairQueue<T> {
+    fn default() -> Self {
+        FairQueue { waiters: BTreeMap::new(), backlogs: BTreeMap::new(), clock: 0, arrivals: 0 }
+    }
+}
+
+impl<T> FairQueue<T> {
+    pub fn len(&self) -> usize {
+        self.waiters.len()
+    }
+
+    pub fn push(&mut self, connection: u64, bytes: usize, waiter: T) -> Place {
+        let backlog = self.backlogs.entry(connection).or_default();
+        *backlog += bytes;
+        self.arrivals += 1;
+
+        let place = (self.clock + *backlog as u64, self.arrivals);
+        self.waiters.insert(place, (connection, bytes, waiter));
+        place
+    }
+
+    /// Takes the first waiter, with its bytes.
+    pub fn pop(&mut self) -> Option<(usize, T)> {
+        let (place, (_, bytes, _)) = self.waiters.first_key_value()?;
+        self.clock += bytes.div_ceil(self.backlogs.len().max(1)) as u64;
+        self.remove(*place)
+    }
+
+    pub fn remove(&mut self, place: Place) -> Option<(usize, T)> {
+        let (connection, bytes, waiter) = self.waiters.remove(&place)?;
+        match self.backlogs.get_mut(&connection) {
+            Some(backlog) if *backlog > bytes => *backlog -= bytes,
+            _ => _ = self.backlogs.remove(&connection),
+        }
+        Some((bytes, waiter))
+    }
+}

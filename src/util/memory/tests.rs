@@ -1,0 +1,175 @@
+use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
+use proptest::collection::vec;
+use proptest::prelude::*;
+
+use super::*;
+
+const MIB: usize = 1 << 20;
+
+impl ClientMemory {
+    /// A pool whose buffers may take `bytes`, less half of the standing memory.
+    pub(crate) fn with_buffers(bytes: usize) -> Arc<ClientMemory> {
+        Arc::new(ClientMemory::new(2 * bytes))
+    }
+}
+
+#[test]
+fn state_and_standing_memory_shrink_the_buffers() {
+    let memory = Arc::new(ClientMemory::new(164 * MIB));
+    memory.set_state(14 * MIB);
+    let _connections = memory.charge(Part::Connections, 10 * MIB);
+    assert_eq!([Part::Uploads, Part::Reads, Part::Events].map(|part| memory.limit(part)), [70 * MIB; 3]);
+    assert!(!memory.is_low());
+
+    memory.set_state(1000 * MIB);
+    assert!(memory.is_low());
+    assert_eq!(memory.room(Part::Streams), 31 * MIB);
+}
+
+#[test]
+fn each_level_of_standing_memory_leaves_room_for_the_next() {
+    let memory = Arc::new(ClientMemory::new(80 * MIB));
+    let _buffers = memory.charge(Part::Reads, 1000 * MIB);
+    for (part, mib) in
+        [(Part::Windows, 20), (Part::Idle, 60), (Part::Waiters, 5), (Part::Connections, 5), (Part::Requests, 5), (Part::Streams, 5)]
+    {
+        assert_eq!(memory.room(part), mib * MIB);
+        memory.add(part, mib * MIB);
+        assert!(memory.try_charge(part, 1, Refusal::Streams).is_err());
+    }
+}
+
+#[test]
+fn uploads_that_never_end_starve_no_read() {
+    let account = ClientMemory::with_buffers(MIB).account();
+    let _upload = account.try_admit(Part::Uploads, 100 * MIB).unwrap();
+    assert!(account.try_admit(Part::Uploads, 1).is_none());
+    assert!(account.try_admit(Part::Reads, 100 * MIB).is_some());
+}
+
+#[test]
+fn waiters_leave_room_for_watches() {
+    let memory = Arc::new(ClientMemory::new(80 * MIB));
+    let _waiters = memory.charge(Part::Waiters, memory.room(Part::Waiters));
+    assert_eq!(memory.room(Part::Idle), 20 * MIB);
+}
+
+#[test]
+fn slow_huge_reads_starve_no_get() {
+    let account = ClientMemory::with_buffers(70 * MIB).account();
+    let ticket = || Ticket::new(Some(&account));
+    let _slow = [(); 2].map(|()| ticket().settle(50 * MIB));
+    assert!(!ticket().cover(50 * MIB));
+    assert!(ticket().cover(2 * MIB));
+}
+
+#[test]
+fn admitted_read_grows_while_others_wait() {
+    let account = ClientMemory::with_buffers(10 * MIB).account();
+    let mut first = Ticket::new(Some(&account));
+    assert!(first.cover(20 * MIB));
+    let mut second = account.admit(Part::HugeReads, 20 * MIB).boxed();
+    assert!((&mut second).now_or_never().is_none());
+
+    assert!(first.cover(100 * MIB));
+    drop(first);
+    assert!(second.now_or_never().is_some());
+}
+
+#[test]
+fn connections_share_the_queue_by_bytes() {
+    let mut queue = FairQueue::default();
+    for (name, bytes) in [('a', 10), ('a', 10), ('a', 10), ('b', 15), ('c', 1)] {
+        queue.push(name.into(), bytes, name);
+    }
+    assert_eq!(String::from_iter(std::iter::from_fn(|| Some(queue.pop()?.1))), "cabaa");
+}
+
+#[test]
+fn stream_of_small_work_does_not_starve_large_work() {
+    let mut queue = FairQueue::default();
+    queue.push(0, 1000, true);
+    assert!((1..=201).any(|connection| {
+        queue.push(connection, 10, false);
+        queue.pop().unwrap().1
+    }));
+}
+
+#[test]
+fn read_that_outgrows_the_pool_finishes() {
+    let memory = ClientMemory::with_buffers(MIB);
+    let mut ticket = Ticket::new(Some(&memory.account()));
+    while (1..=100).try_for_each(|mib| ticket.grow_to(mib * MIB)).is_err() {
+        ticket = ticket.wait().now_or_never().unwrap().unwrap();
+    }
+    let _result = ticket.settle(MIB);
+    assert_eq!([Part::Reads, Part::HugeReads].map(|part| memory.used(part)), [0, MIB]);
+}
+
+#[derive(Clone, Debug)]
+enum Action {
+    Ask { connection: usize, line: usize, bytes: usize },
+    Finish(usize),
+    Cancel(usize),
+    Poll,
+    SetState(usize),
+}
+
+const LIMIT: usize = 1000;
+
+fn action() -> impl Strategy<Value = Action> {
+    let bytes = prop_oneof![20 => 1..LIMIT / 3, 1 => LIMIT..5 * LIMIT];
+    prop_oneof![
+        5 => (0..4_usize, 0..QUEUED.len(), bytes).prop_map(|(connection, line, bytes)| Action::Ask { connection, line, bytes }),
+        2 => any::<usize>().prop_map(Action::Finish),
+        1 => any::<usize>().prop_map(Action::Cancel),
+        2 => Just(Action::Poll),
+        1 => (0..3 * LIMIT).prop_map(Action::SetState),
+    ]
+}
+
+/// Moves the waiters that have been admitted to the holders.
+fn poll(waiters: &mut Vec<BoxFuture<'_, Result<Charge>>>, holders: &mut Vec<Charge>) {
+    waiters.retain_mut(|waiter| waiter.now_or_never().map(|charge| holders.push(charge.unwrap())).is_none());
+}
+
+proptest! {
+    #[test]
+    fn use_is_bounded_and_every_waiter_is_served_or_cancelled(actions in vec(action(), 0..100)) {
+        let memory = ClientMemory::with_buffers(LIMIT);
+        let accounts = [(); 4].map(|()| memory.account());
+        let mut waiters = Vec::new();
+        let mut holders = Vec::new();
+        let mut largest = 0;
+
+        for action in actions {
+            match action {
+                Action::Ask { connection, line, bytes } => {
+                    largest = largest.max(bytes);
+                    waiters.push(accounts[connection].admit(QUEUED[line], bytes).boxed());
+                }
+                Action::Finish(at) if !holders.is_empty() => drop(holders.remove(at % holders.len())),
+                Action::Cancel(at) if !waiters.is_empty() => drop(waiters.remove(at % waiters.len())),
+                Action::SetState(bytes) => memory.set_state(bytes),
+                _ => poll(&mut waiters, &mut holders),
+            }
+
+            let used = memory.total(&QUEUED);
+            assert!(used < LIMIT + (QUEUED.len() - 1) * LIMIT / 4 + QUEUED.len() * largest);
+            assert_eq!(accounts.iter().map(Account::held).sum::<usize>(), used);
+            for part in QUEUED {
+                assert!(memory.used(part) < LIMIT + largest);
+                assert!(memory.waiting(part) == 0 || memory.is_full(part), "work waits although there is room");
+            }
+        }
+
+        while !waiters.is_empty() {
+            holders.clear();
+            poll(&mut waiters, &mut holders);
+            assert!(!holders.is_empty(), "deadlock");
+        }
+        holders.clear();
+        assert_eq!(QUEUED.map(|part| memory.used(part) + memory.waiting(part)), [0; QUEUED.len()]);
+    }
+}
