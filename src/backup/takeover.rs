@@ -1,14 +1,4 @@
 //! The claims of a restored cluster on the clusters before it, which depend on who has asked for the restore.
-//!
-//! | restore | claim, and the writes that it may leave behind |
-//! |---|---|
-//! | by hand, without `--rejoin`, and no rollback | none: it makes a copy |
-//! | a self-restore | the backup's cluster; no writes |
-//! | by hand, with `--rejoin` | the same; the lost suffix of the backup's timeline |
-//! | the same, over a directory of a cluster | also that cluster, and its claims; all of its writes: this is a rollback |
-//! | without `--rejoin`, over a member with its own list | the same, but none on a backup's cluster of another family |
-//! | either with `--latest`, over a client or from a shipped log | only the lost suffix, because nothing is meant to be undone |
-//! | a recovery | all sides; the lost suffix of its source's timeline, and the sides that the operator has chosen against |
 
 use std::path::Path;
 use std::sync::Arc;
@@ -22,27 +12,45 @@ use crate::proto::internal::{Fork, Timeline, TimelinePoint};
 use crate::proto::recovery::VerdictFile;
 use crate::proto::recovery::confirmation::Cause;
 use crate::proto::recovery::{Confirmation, Resolution};
-use crate::raft::timeline::forks;
+use crate::raft::timeline::forks::{self, ForkKind};
 use crate::storage::{dir, verdict_file};
 use crate::util::shortage::if_usable;
 
+/// The kinds of restore, each with its claim and the writes that it may leave behind.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Kind {
+    /// By hand, without `--rejoin`, and no rollback. It claims nothing.
+    Copy,
+    /// Claims the backup's cluster, and may lose no write.
+    SelfRestore,
+    /// By hand, with `--rejoin`, into a directory of no cluster. Claims the backup's cluster, and may lose the suffix of its timeline.
+    Rejoin,
+    /// By hand, over a directory of a cluster. Also claims that cluster and its claims, and gives up all of its writes.
+    Rollback(Directory),
+    /// The same, but for the latest state of the cluster `source`. Nothing of that is meant to be undone, so it may lose only a suffix.
+    Latest { directory: Directory, source: u64 },
+    /// Claims all sides. It may lose the suffix of its source's timeline, and the sides that the operator has chosen against.
+    RecoveryFromBackup,
+    /// The same, from a survivor. That had followed its cluster's leaders until the disaster, so the suffix includes no later term.
+    RecoveryFromServer,
+}
+
+/// The directory over which an operator restores.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Directory {
+    Client,
+    Server,
+    /// That of a member, with its own list and without `--rejoin`. The claim covers only this member's family, so that a repeated trial of
+    /// a backup stays a copy.
+    ListedMember,
+}
+
 /// The circumstances of a restore.
-#[derive(Clone, Default)]
+#[derive(Clone)]
 pub(crate) struct Takeover {
-    cause: Cause,
-    /// Whether the servers of the earlier clusters are to join the new one.
-    claims: bool,
-    /// Whether the claim follows only from the directory. It then covers only that directory's family, so that a repeated trial of a
-    /// backup stays a copy.
-    is_implied: bool,
-    /// Whether the source is a surviving server, which had followed the leaders of its cluster until the disaster.
-    is_from_server: bool,
-    /// Whether an operator restores over a server's data.
-    replaces_server: bool,
+    kind: Kind,
     /// The clusters over whose directories an operator restores, as after an empty start. A standalone one may have the source's id.
     pub(super) given_up: Vec<u64>,
-    /// The cluster whose latest state is restored, and which is therefore not chosen against.
-    continued: Option<u64>,
     resolution: Resolution,
     /// The backup store as a recovery's survey has read it. It is not read again, because it may hang.
     pub(super) store: Option<Arc<StoreContent>>,
@@ -64,31 +72,36 @@ impl Previous {
 }
 
 impl Takeover {
+    fn new(kind: Kind) -> Takeover {
+        Takeover { kind, given_up: Vec::new(), resolution: Resolution::default(), store: None }
+    }
+
     pub fn copy() -> Takeover {
-        Takeover { cause: Cause::ManualRestore, ..Takeover::default() }
+        Takeover::new(Kind::Copy)
     }
 
     pub fn self_restore() -> Takeover {
-        Takeover { cause: Cause::SelfRestore, claims: true, ..Takeover::default() }
+        Takeover::new(Kind::SelfRestore)
     }
 
     pub fn recovery(resolution: Resolution, store: Option<Arc<StoreContent>>, is_from_backup: bool) -> Takeover {
-        Takeover { cause: Cause::Recovery, claims: true, is_from_server: !is_from_backup, resolution, store, ..Takeover::default() }
+        Takeover { resolution, store, ..Takeover::new(if is_from_backup { Kind::RecoveryFromBackup } else { Kind::RecoveryFromServer }) }
     }
 
     /// An operator's restore that makes a claim.
     pub fn rejoin(previous: Option<Previous>) -> Takeover {
-        let mut takeover = Takeover { claims: true, ..Takeover::copy() };
-        if let Some(Previous { cluster_id, forks, has_server }) = previous {
-            // The operator may be trying another revision, before all servers have heard of the first rollback.
-            let inherited = forks.iter().filter(|fork| fork.is_claim()).map(Fork::inherited);
-            let forks: Vec<Fork> = [Fork::replacing(cluster_id, 0, Consent::All)].into_iter().chain(inherited).collect();
-
-            takeover.given_up = forks.iter().filter(|fork| fork.consent() == Consent::All).map(|fork| fork.cluster_id).collect();
-            takeover.resolution.forks = forks;
-            takeover.replaces_server = has_server;
+        match previous {
+            Some(previous) => Takeover::rollback(&previous, if previous.has_server { Directory::Server } else { Directory::Client }),
+            None => Takeover::new(Kind::Rejoin),
         }
-        takeover
+    }
+
+    fn rollback(previous: &Previous, directory: Directory) -> Takeover {
+        // The operator may be trying another revision, before all servers have heard of the first rollback.
+        let inherited = previous.forks.iter().filter(|fork| fork.is_claim()).map(Fork::inherited);
+        let forks: Vec<Fork> = [Fork::replacing(previous.cluster_id, 0, Consent::All)].into_iter().chain(inherited).collect();
+        let given_up = forks.iter().filter(|fork| fork.consent() == Consent::All).map(|fork| fork.cluster_id).collect();
+        Takeover { given_up, resolution: Resolution { forks, ..Resolution::default() }, ..Takeover::new(Kind::Rollback(directory)) }
     }
 
     /// An operator's restore of a standalone member into the directory `member`.
@@ -105,26 +118,39 @@ impl Takeover {
             return Ok(Takeover::copy());
         }
         let previous = identity.map(|identity| Previous::read(member, identity.cluster_id, &[])).transpose()?;
-        Ok(Takeover { is_implied: !options.rejoin, ..Takeover::rejoin(previous) })
+        Ok(match previous {
+            Some(previous) if !options.rejoin => Takeover::rollback(&previous, Directory::ListedMember),
+            previous => Takeover::rejoin(previous),
+        })
     }
 
     /// These circumstances for a restore of the latest state of the cluster `source`. That rolls the cluster back only if a server's data
     /// is exchanged for the last of its scheduled backups.
     pub(super) fn of_latest(&self, source: u64, has_log: bool) -> Takeover {
         let mut adjusted = self.clone();
-        if self.is_manual() && (has_log || !self.replaces_server) {
+        if let Kind::Rollback(directory) = self.kind
+            && (has_log || directory == Directory::Client)
+        {
             adjusted.resolution.forks.retain(|fork| fork.cluster_id != source);
-            adjusted.continued = Some(source);
+            adjusted.kind = Kind::Latest { directory, source };
         }
         adjusted
     }
 
+    fn cause(&self) -> Cause {
+        match self.kind {
+            Kind::Copy | Kind::Rejoin | Kind::Rollback(_) | Kind::Latest { .. } => Cause::ManualRestore,
+            Kind::SelfRestore => Cause::SelfRestore,
+            Kind::RecoveryFromBackup | Kind::RecoveryFromServer => Cause::Recovery,
+        }
+    }
+
     pub fn is_manual(&self) -> bool {
-        self.cause == Cause::ManualRestore
+        self.cause() == Cause::ManualRestore
     }
 
     pub(super) fn is_recovery(&self) -> bool {
-        self.cause == Cause::Recovery
+        self.cause() == Cause::Recovery
     }
 
     /// The forks that an operator has decided on.
@@ -134,8 +160,8 @@ impl Takeover {
 
     /// The new forks of a timeline that continues `parent` after an entry of `term`, and is put in the place of the `replaced` backups.
     pub(crate) fn forks(&self, parent: TimelinePoint, term: u64, replaced: &[TimelinePoint]) -> Vec<Fork> {
-        let consent = if self.cause == Cause::SelfRestore { Consent::None } else { Consent::LostSuffix };
-        let parent = Fork { covers_later_terms: !self.is_from_server, ..Fork::at(parent, term, consent) };
+        let consent = if self.kind == Kind::SelfRestore { Consent::None } else { Consent::LostSuffix };
+        let parent = Fork { covers_later_terms: self.kind != Kind::RecoveryFromServer, ..Fork::at(parent, term, consent) };
         let replaced = replaced.iter().map(|point| Fork::replacing(point.cluster_id, point.timeline, Consent::None));
         [parent].into_iter().chain(self.resolution.forks.iter().copied()).chain(replaced).collect()
     }
@@ -143,7 +169,8 @@ impl Takeover {
     /// Adds the claims of the clusters that the operator gives up, from their `stored` forks. A directory may not know them yet.
     pub(super) fn inherit<'a>(&mut self, stored: impl Iterator<Item = (u64, &'a [Fork])>) {
         let of_given_up = stored.filter(|(cluster_id, _)| self.given_up.contains(cluster_id)).flat_map(|(_, forks)| forks);
-        let claims = of_given_up.filter(|fork| fork.is_claim() && self.continued != Some(fork.cluster_id));
+        let claims =
+            of_given_up.filter(|fork| fork.is_claim() && !matches!(self.kind, Kind::Latest { source, .. } if source == fork.cluster_id));
         let inherited: Vec<Fork> = claims.map(Fork::inherited).collect();
         self.resolution.forks = forks::merged(&[&self.resolution.forks, &inherited]);
     }
@@ -152,9 +179,11 @@ impl Takeover {
     /// makes none on `strangers` whose backups it merely replaces.
     pub(crate) fn limit_claims(&self, forks: &mut [Fork], source: u64, strangers: &[u64]) {
         let is_previous = |id: u64| self.given_up.contains(&id) || self.resolution.forks.iter().any(|fork| fork.cluster_id == id);
-        let is_foreign = self.is_implied && !is_previous(source);
-        let is_unintended = |fork: &Fork| strangers.contains(&fork.cluster_id) && fork.consent() == Consent::None && fork.decision == 0;
-        forks::disclaim(forks, |fork| !self.claims || is_unintended(fork) || (is_foreign && !is_previous(fork.cluster_id)));
+        let is_implied =
+            matches!(self.kind, Kind::Rollback(Directory::ListedMember) | Kind::Latest { directory: Directory::ListedMember, .. });
+        let is_foreign = is_implied && !is_previous(source);
+        let is_unintended = |fork: &Fork| strangers.contains(&fork.cluster_id) && fork.kind() == ForkKind::Automatic;
+        forks::disclaim(forks, |fork| self.kind == Kind::Copy || is_unintended(fork) || (is_foreign && !is_previous(fork.cluster_id)));
     }
 
     /// The conditions for the first start of the cluster with this timeline, given the stores that the restore has read.
@@ -168,7 +197,7 @@ impl Takeover {
         } else {
             stores.iter().flat_map(Catalog::watermarks).filter(|watermark| must_have_stopped(watermark.cluster_id)).collect()
         };
-        Confirmation { cause: self.cause.into(), watermarks }
+        Confirmation { cause: self.cause().into(), watermarks }
     }
 }
 

@@ -39,6 +39,29 @@ const PREDECESSORS_MAX: usize = 64;
 /// Maximum URLs of former voters. Beyond it the oldest are forgotten.
 const FORMER_URLS_MAX: usize = 64;
 
+/// The reason why a running cluster begins a new timeline. The log has one command for all three, and its forks tell them apart.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Branching {
+    /// `--force-new-cluster`. The command names the last entry that is shared with the old cluster, because further ones follow that.
+    Forced,
+    /// The backup store has other writes of this timeline. The command has a fork from the timeline itself.
+    Contradicted,
+    /// An operator has kept this cluster, or an earlier release has sent no forks.
+    Kept,
+}
+
+impl Branching {
+    fn of(forks: &[Fork], own: TimelinePoint) -> Branching {
+        if forks.iter().any(|fork| fork.is_ancestor) {
+            Branching::Forced
+        } else if forks.iter().any(|fork| fork.kind() == forks::ForkKind::Automatic && (fork.cluster_id, fork.timeline) == own.key()) {
+            Branching::Contradicted
+        } else {
+            Branching::Kept
+        }
+    }
+}
+
 impl TimelinePoint {
     /// The point at a log entry. It includes every backup of that state, whenever it was made.
     pub(crate) fn at_entry(cluster_id: u64, timeline: u64, revision: i64, index: u64) -> TimelinePoint {
@@ -100,27 +123,34 @@ impl Timeline {
             }
             Change::Name(_) => return None,
             Change::ForcedFrom(cluster_id) => {
-                let point = TimelinePoint::at_entry(*cluster_id, self.id, revision, index);
-                let complete = |fork: &Fork| if fork.is_ancestor { Fork { timeline: self.id, revision, ..*fork } } else { *fork };
-                let mut forks: Vec<Fork> = change.forks.iter().map(complete).collect();
-
-                // A forced cluster names the last entry that it shares with the old one, because it has appended its own after that. A
-                // timeline without an id has no backups, and cannot be told from its continuation.
-                let is_forced = forks.iter().any(|fork| fork.is_ancestor);
-                if !is_forced && self.id != 0 {
-                    forks.insert(0, Fork::at(point, term, Consent::None));
-                }
-
-                let first_revision = if is_forced { revision } else { self.first_revision };
-                let mut forked = Timeline { first_revision, ..self.fork(point, &[]) }.with_forks(&forks);
-                let is_own = |fork: &Fork| !fork.is_ancestor && fork.decision == 0 && (fork.cluster_id, fork.timeline) == point.key();
-                if change.forks.iter().any(is_own) {
-                    forked.contradict_parent();
-                }
-                forked
+                self.branch(TimelinePoint::at_entry(*cluster_id, self.id, revision, index), term, &change.forks)
             }
         };
         Some(self.stored())
+    }
+
+    /// The timeline that a running cluster begins at `point`, by a command with these forks.
+    fn branch(&self, point: TimelinePoint, term: u64, forks: &[Fork]) -> Timeline {
+        let branching = Branching::of(forks, point);
+        let mut forks = forks.to_vec();
+        let mut first_revision = self.first_revision;
+        match branching {
+            Branching::Forced => {
+                first_revision = point.revision;
+                for parent in forks.iter_mut().filter(|fork| fork.is_ancestor) {
+                    *parent = Fork { timeline: self.id, revision: point.revision, ..*parent };
+                }
+            }
+            // A timeline without an id has no backups, and cannot be told from its continuation.
+            _ if self.id == 0 => {}
+            Branching::Contradicted | Branching::Kept => forks.insert(0, Fork::at(point, term, Consent::None)),
+        }
+
+        let mut branched = Timeline { first_revision, ..self.fork(point, &[]) }.with_forks(&forks);
+        if branching == Branching::Contradicted {
+            branched.contradict_parent();
+        }
+        branched
     }
 
     /// Follows a change of the voters, so that a backup tells on which machines its cluster runs. Returns the metadata to store, if any.

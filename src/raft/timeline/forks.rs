@@ -16,7 +16,32 @@ use super::PREDECESSORS_MAX;
 use crate::proto::internal::fork::Consent;
 use crate::proto::internal::{Fork, Timeline, TimelinePoint};
 
+/// The intent behind a fork. It is stored as a consent and the number of a decision.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum ForkKind {
+    /// The later timeline claims nothing.
+    Copy,
+    /// No operator has agreed to lose a write, as in a self-restore.
+    Automatic,
+    /// An operator has restored a backup or forced a new cluster, and accepts the loss of the last writes.
+    Restore,
+    /// An operator has restored over a directory of the earlier cluster, and gives up all its later writes unseen.
+    Rollback,
+    /// A recovery has compared the two timelines.
+    Decision,
+}
+
 impl Fork {
+    pub(crate) fn kind(&self) -> ForkKind {
+        match self.consent() {
+            Consent::Unclaimed => ForkKind::Copy,
+            _ if self.decision > 0 => ForkKind::Decision,
+            Consent::None => ForkKind::Automatic,
+            Consent::LostSuffix => ForkKind::Restore,
+            Consent::All => ForkKind::Rollback,
+        }
+    }
+
     /// A fork from a timeline of which nothing is kept. A `timeline` of 0 stands for all timelines of the cluster.
     pub(crate) fn replacing(cluster_id: u64, timeline: u64, consent: Consent) -> Fork {
         Fork { cluster_id, timeline, consent: consent.into(), ..Fork::default() }
