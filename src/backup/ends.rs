@@ -3,6 +3,8 @@
 //! `restore --latest` and a self-restore [choose](super::choice) among the same ends, and refuse if there are several. A recovery compares
 //! them with the servers that are left.
 
+use std::collections::BTreeSet;
+
 use tokio::runtime::Handle;
 
 use super::catalog::{Catalog, Chain};
@@ -116,6 +118,14 @@ impl StoreReader<StoreContent> {
     /// [Polls](Self::poll) for the store's content, without the backups that are named in `damaged`.
     pub async fn content(&mut self, runtime: &Handle, config: &BackupConfig, damaged: Vec<String>) -> Result<Option<StoreContent>> {
         self.poll(runtime, || OpenStore::new(config), move |store| StoreContent::read(store, &damaged)).await
+    }
+}
+
+impl StoreReader<BTreeSet<u64>> {
+    /// [Polls](Self::poll) for the clusters that have backups.
+    pub async fn clusters(&mut self, runtime: &Handle, config: &BackupConfig) -> Result<Option<BTreeSet<u64>>> {
+        self.poll(runtime, || OpenStore::new(config), |store| Ok(store.list()?.iter().filter_map(|backup| backup.cluster_id).collect()))
+            .await
     }
 }
 

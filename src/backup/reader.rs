@@ -85,6 +85,7 @@ impl<T: Send + 'static> StoreReader<T> {
             }
         };
 
+        read.polled_at = Instant::now();
         let deadline = Instant::now() + CALL_TIMEOUT;
         while Instant::now() < deadline {
             let wake_at = Instant::now() + POLL_INTERVAL;

@@ -25,7 +25,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::blocking;
 use super::confirm::{Activity, StoreCheck};
-use super::lifecycle::{self, Check, Facts, Fate, Peers, Step};
+use super::lifecycle::{self, Check, Facts, Fate, Peers, Step, Subject};
 use super::rule::{self, Loss, Meeting, Verdict};
 use super::server_dir::ServerDir;
 use super::verdicts::Verdicts;
@@ -90,6 +90,8 @@ struct State {
     /// The meeting that has told the server to leave, and whether its final log has confirmed one.
     leaving: Option<(ServerProfile, Meeting)>,
     has_left: bool,
+    /// Whether its cluster had a leader at such a meeting.
+    was_serving: bool,
 }
 
 /// The last message of a voter.
@@ -232,6 +234,7 @@ impl Arbiter {
             let verdict = state.verdicts.judge(other, meeting);
             if matches!(verdict, Verdict::Join(_)) || (verdict == Verdict::Abandon && !state.verdicts.stays_abandoned()) {
                 state.leaving = Some((other.clone(), meeting));
+                state.was_serving |= state.has_leader;
                 self.told_to_leave.notify_one();
             }
             verdict
@@ -312,9 +315,10 @@ impl Arbiter {
         match verdict {
             Verdict::Join(loss) => {
                 let lost_writes = self.give_up(&other.log_summary.unwrap_or_default(), loss).await;
+                let is_reported = lost_writes.is_some();
                 self.set_yielded(true, lost_writes);
                 // Without the file, health would not report the lost suffix. The server stays, and tries again at the next meeting.
-                let is_recorded = self.store().await || loss != Loss::Suffix;
+                let is_recorded = self.store().await || !is_reported;
                 if !is_recorded {
                     self.set_yielded(false, None);
                 }
@@ -348,12 +352,16 @@ impl Arbiter {
         }
 
         let kept = rule::forks_from(successor, &own).map(|fork| fork.revision).max().unwrap_or(0);
+
+        // A rollback that has started while it was cut off wins against a cluster that serves. That may be a mistake, so it is reported.
+        let is_overruled = self.state().was_serving && rule::is_rollback_of(successor, &own);
         let dir = self.dir.clone();
         let data_dir = self.data_dir.clone();
         let saved = blocking(move || Ok(dir.save_given_up(&own, &data_dir))).await.ok().flatten();
 
         let cluster = self.cluster_id;
-        (loss == Loss::Suffix).then(|| match saved {
+        self.state().verdicts.file.has_recent_write |= is_overruled;
+        (loss == Loss::Suffix || is_overruled).then(|| match saved {
             Some((file, last)) => {
                 format!("the writes of cluster {cluster:x} after revision {kept}, up to {last} (saved as {})", file.display())
             }
@@ -369,6 +377,18 @@ impl Arbiter {
         self.refresh().await;
         let file = &self.state().verdicts.file;
         file.confirmation.is_some() && file.abandoned.is_empty()
+    }
+
+    /// See [`Verdicts::check_rollback`]. Call this only before the server starts.
+    pub async fn check_rollback(&self, others: &[ServerProfile], subject: Subject) -> Option<String> {
+        if !self.is_unconfirmed().await {
+            return None;
+        }
+        // A restored member's timeline has the URLs of its list. A restored node is always alone.
+        let has_peers = self.state().verdicts.file.timeline.as_ref().is_some_and(|timeline| timeline.peer_urls.len() > 1);
+        let evidence = self.state().verdicts.check_rollback(others, subject == Subject::Node || !has_peers);
+        self.store().await;
+        evidence
     }
 
     /// Checks the backup store before the first start of a restored cluster, and abandons that if its predecessor has gone on.

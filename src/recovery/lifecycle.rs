@@ -28,6 +28,9 @@ use super::confirm::Activity;
 #[cfg(test)]
 mod tests;
 
+/// How often a rollback asks whether the former cluster has been stopped.
+const ROLLBACK_POLL: Duration = Duration::from_secs(1);
+
 /// The owner of the directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Subject {
@@ -55,7 +58,7 @@ pub(crate) struct Peers {
     pub is_removed: bool,
     /// A peer of this cluster has a leader.
     pub has_leader: bool,
-    /// For a staged cluster: the evidence that a cluster which was taken for lost has a quorum.
+    /// For a staged cluster or a rollback: the evidence that the cluster which it replaces still runs.
     pub running_predecessor: Option<String>,
 }
 
@@ -146,9 +149,17 @@ pub(crate) fn next_step(facts: &Facts) -> Step {
         Some(Fate::Abandoned { reason, .. }) => {
             return Step::Fail(format!(
                 "{reason}. This machine has the restored data, and the former cluster is still in use. To join that, move this member's \
-                 directory away. If it is lost by now, run `quorate cluster recover`"
+                 directory away. To roll it back, stop all members, and restore again. If it is lost by now, run `quorate cluster recover`"
             ));
         }
+    }
+
+    if let Some(evidence) = &peers.running_predecessor {
+        let reason = format!(
+            "this member was restored, but {evidence}. To join that, move this member's directory away. To roll it back, stop and restore \
+             the other members too"
+        );
+        return Step::Wait(ROLLBACK_POLL, reason);
     }
 
     match (&facts.obstacle, predecessor) {

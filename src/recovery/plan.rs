@@ -141,6 +141,11 @@ impl Candidate {
             return false;
         }
 
+        // One restored server of several may be a mistake.
+        if other.has_quorum && !self.has_quorum && !own.has_served() {
+            return false;
+        }
+
         // Only a running successor replaces a cluster that serves.
         if other.is_serving && !is_running_successor {
             return false;

@@ -1,7 +1,7 @@
 //! The rule for two clusters that meet. It is pure, and asks three questions.
 //!
 //! 1. **Do both belong to one deployment?** They do if they are of one [family](crate::raft::timeline::forks), or list each other. Any
-//!    other cluster is a stranger, and has no effect.
+//!    other cluster is a stranger, and has no effect. So is a [self-restored one](rests_on_self_restore) with its own list and backup store.
 //! 2. **Does one claim the other's place?** Only then does a server ever join another cluster by itself.
 //! 3. **What would be lost, and who has a quorum?** A cluster has one if a majority of its voters runs, with or without a leader.
 //!
@@ -36,7 +36,7 @@
 use crate::proto::internal::Fork;
 use crate::proto::internal::fork::Consent;
 use crate::proto::recovery::{LogEnd, LogSummary, ServerProfile};
-use crate::raft::timeline::forks::are_related;
+use crate::raft::timeline::forks::{ForkKind, are_related, stated_family};
 
 #[cfg(test)]
 mod tests;
@@ -180,6 +180,28 @@ pub(crate) fn running_predecessor(staged: &LogSummary, others: &[ServerProfile])
     Some(format!("cluster {cluster_id:x} has a quorum at {name}"))
 }
 
+/// Whether `other` is related to the family `own` only by the claim of a self-restore. No operator has stated that claim, and a staging
+/// cluster makes it too, from a copy of the backup store. So it counts only if the two list each other, or the own store shows `other`.
+pub(crate) fn rests_on_self_restore(own: &[u64], other: &LogSummary) -> bool {
+    let own = || own.iter().copied();
+    are_related(own(), other.family()) && !are_related(own(), stated_family(other.cluster_id, &other.forks))
+}
+
+/// Whether `keeper` was restored over a directory of `other`, and no recovery has compared the two since.
+pub(crate) fn is_rollback_of(keeper: &LogSummary, other: &LogSummary) -> bool {
+    let has = |kind| forks_from(keeper, other).any(|fork| fork.kind() == kind);
+    succeeds(keeper, other) && has(ForkKind::Rollback) && !has(ForkKind::Decision)
+}
+
+/// Whether `own` is a rollback that has never served, and the cluster of `other` still does. The operator has then not stopped that
+/// cluster, and may have meant to repair one server. A majority that has only just started, together with the rollback, does not count.
+pub(crate) fn is_premature_rollback(own: &LogSummary, other: &ServerProfile) -> bool {
+    other.log_summary.as_ref().is_some_and(|theirs| {
+        let serves = other.has_quorum || (theirs.has_majority && theirs.has_recent_write);
+        serves && !own.has_served() && is_rollback_of(own, theirs)
+    })
+}
+
 /// Whether `later` takes the place of `earlier`. If each has a fork from the other, the operator's last decision counts.
 pub(crate) fn succeeds(later: &LogSummary, earlier: &LogSummary) -> bool {
     let decision = |of: &LogSummary, about: &LogSummary| {
@@ -202,7 +224,9 @@ pub(crate) fn is_chosen_over(keeper: &LogSummary, other: &LogSummary) -> bool {
 pub(crate) fn is_suffix_unacknowledged(keeper: &LogSummary, suffix: &LogSummary) -> bool {
     // The readable part of a damaged suffix may show no loss.
     let is_left_behind = forks_from(keeper, suffix).any(|fork| fork.consent() == Consent::LostSuffix) || loss(keeper, suffix) != Loss::None;
-    succeeds(keeper, suffix) && !is_chosen_over(keeper, suffix) && is_left_behind
+    // A rollback does not acknowledge the writes of a cluster that was still serving.
+    let is_acknowledged = is_chosen_over(keeper, suffix) && !(suffix.has_recent_write && is_rollback_of(keeper, suffix));
+    succeeds(keeper, suffix) && !is_acknowledged && is_left_behind
 }
 
 /// The forks of `keeper` from the timeline of `other`.

@@ -70,7 +70,8 @@ impl ServerDir {
 
         let Some((log, _)) = if_usable(self.readable_log())? else { return Ok(None) };
         let log_summary = LogSummary::of_log(file.cluster_id, &timeline.unwrap_or_default(), &log, 0, None);
-        Ok(log_summary.end.is_some().then_some(log_summary))
+        let has_recent_write = file.has_recent_write && !file.lost_writes.is_empty();
+        Ok(log_summary.end.is_some().then_some(LogSummary { has_recent_write, ..log_summary }))
     }
 
     pub(super) fn timeline_in_state(&self) -> Result<Option<Timeline>> {

@@ -4,10 +4,12 @@
 //! - An order can name only a source of the last survey, and never a path.
 //! - A source that has turned out to be damaged counts only up to its readable end.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, OnceLock};
+use std::time::Duration;
 
 use tokio::runtime::Handle;
+use tokio::time::{Instant, timeout};
 
 use super::arbiter::Arbiter;
 use super::server_dir::ServerDir;
@@ -16,8 +18,13 @@ use crate::backup::{RestorePoint, StoreContent, StoreReader, is_missing};
 use crate::config::BackupConfig;
 use crate::error::Result;
 use crate::proto::recovery::source::Kind;
-use crate::proto::recovery::{Inventory, LogEnd, LogSummary, Source, SurveyRequest, VerdictFile};
+use crate::proto::recovery::{Inventory, LogEnd, LogSummary, ServerProfile, Source, SurveyRequest, VerdictFile};
 use crate::util::sync::lock;
+
+/// How long a meeting waits for the list of clusters in the backup store, and how long that list is reused. A slower read goes on, and
+/// serves a later meeting.
+const CLUSTERS_TIMEOUT: Duration = Duration::from_secs(1);
+const CLUSTERS_AGE_MAX: Duration = Duration::from_secs(5);
 
 /// Lists the servers that were set aside in a data directory. Blocks on the disk.
 pub(crate) type ListCopies = Arc<dyn Fn() -> Result<Vec<ServerDir>> + Send + Sync>;
@@ -58,7 +65,15 @@ pub(crate) struct Sources {
     /// The runtime that reads the store. A survey may arrive on that of the server, which a hung store must not keep from stopping.
     runtime: OnceLock<Handle>,
     reader: tokio::sync::Mutex<StoreReader<StoreContent>>,
+    stored_clusters: tokio::sync::Mutex<StoredClusters>,
     state: Mutex<State>,
+}
+
+#[derive(Default)]
+struct StoredClusters {
+    reader: StoreReader<BTreeSet<u64>>,
+    ids: BTreeSet<u64>,
+    read_at: Option<Instant>,
 }
 
 #[derive(Default)]
@@ -74,13 +89,40 @@ struct State {
 
 impl Sources {
     pub fn new(store: Option<BackupConfig>, list_copies: ListCopies) -> Sources {
-        Sources { store, list_copies, runtime: OnceLock::new(), reader: Default::default(), state: Mutex::default() }
+        Sources {
+            store,
+            list_copies,
+            runtime: OnceLock::new(),
+            reader: Default::default(),
+            stored_clusters: Default::default(),
+            state: Mutex::default(),
+        }
     }
 
     /// Prepares for surveys. Call this on the runtime of the node or the process, before its ports open.
     pub async fn open(&self) {
         self.runtime.get_or_init(Handle::current);
         self.find_lost_suffixes().await;
+    }
+
+    /// Whether the relation to `other` [rests on a self-restore](rule::rests_on_self_restore) that this node's backup store does not show.
+    /// An unreadable store shows nothing.
+    pub async fn is_foreign_self_restore(&self, own: &ServerProfile, other: &ServerProfile) -> bool {
+        let family: Vec<u64> = own.log_summary.iter().flat_map(LogSummary::family).chain([own.cluster_id]).collect();
+        if !other.log_summary.as_ref().is_some_and(|theirs| rule::rests_on_self_restore(&family, theirs)) {
+            return false;
+        }
+        let (Some(store), Some(runtime)) = (&self.store, self.runtime.get()) else { return true };
+
+        let is_shown = async {
+            let stored = &mut *self.stored_clusters.lock().await;
+            if !stored.ids.contains(&other.cluster_id) && stored.read_at.is_none_or(|at| at.elapsed() >= CLUSTERS_AGE_MAX) {
+                stored.ids = stored.reader.clusters(runtime, store).await.ok().flatten().unwrap_or_default();
+                stored.read_at = Some(Instant::now());
+            }
+            stored.ids.contains(&other.cluster_id)
+        };
+        !timeout(CLUSTERS_TIMEOUT, is_shown).await.unwrap_or(false)
     }
 
     /// Lists the sources. `server` is the node's own, if it has one that counts.

@@ -177,7 +177,7 @@ impl Verdicts {
         let Some(own) = self.log_summary() else { return };
         let VerdictFile { rivals, voters, .. } = &mut self.file;
         rivals.retain(|rival| !rival.is_settled(&own, voters));
-        if rivals.is_empty() {
+        if rivals.is_empty() && !self.file.has_yielded {
             self.file.has_recent_write = false;
             self.file.had_majority = false;
         }
@@ -188,6 +188,22 @@ impl Verdicts {
             self.file.confirmation = None;
             self.file.abandoned.clear();
         }
+    }
+
+    /// Looks for a cluster that this server would [roll back while it serves](rule::is_premature_rollback), and returns the evidence. A
+    /// sole voter is abandoned, or it would win at that cluster's next restart. One of several may wait until the others are restored too.
+    pub fn check_rollback(&mut self, others: &[ServerProfile], is_sole_voter: bool) -> Option<String> {
+        let own = self.log_summary().filter(|_| self.is_manual_restore())?;
+        let ServerProfile { cluster_id, name, .. } = others.iter().find(|other| rule::is_premature_rollback(&own, other))?;
+        let evidence = format!("cluster {cluster_id:x} still serves at {name}");
+        if is_sole_voter {
+            self.abandon(&evidence);
+        }
+        Some(evidence)
+    }
+
+    fn is_manual_restore(&self) -> bool {
+        self.file.confirmation.as_ref().is_some_and(|confirmation| confirmation.cause() == Cause::ManualRestore)
     }
 
     pub fn abandon(&mut self, evidence: &str) {
@@ -210,8 +226,7 @@ impl Verdicts {
     /// Whether this server was restored by hand, and the restore was abandoned. It does not join the running cluster, because it may be a
     /// spare machine for trial restores. Once it was a member, the next restore in its directory would roll that cluster back.
     pub fn stays_abandoned(&self) -> bool {
-        let is_manual = self.file.confirmation.as_ref().is_some_and(|confirmation| confirmation.cause() == Cause::ManualRestore);
-        is_manual && !self.file.abandoned.is_empty()
+        self.is_manual_restore() && !self.file.abandoned.is_empty()
     }
 }
 

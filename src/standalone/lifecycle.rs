@@ -240,8 +240,12 @@ impl<M: Machine> Lifecycle<'_, M> {
         let peers = async {
             let answers =
                 Visitor { arbiter: &arbiter, connector: &caller.connector, member_id, port: self.port }.meet(&self.others()).await;
-            let has_leader = answers.iter().filter_map(Answer::profile).any(|peer| peer.cluster_id == cluster_id && peer.has_quorum);
-            Peers { is_removed: decision::is_removed(cluster_id, &answers), has_leader, ..Peers::default() }
+            let profiles: Vec<ServerProfile> = answers.iter().filter_map(Answer::profile).collect();
+            Peers {
+                is_removed: decision::is_removed(cluster_id, &answers),
+                has_leader: profiles.iter().any(|peer| peer.cluster_id == cluster_id && peer.has_quorum),
+                running_predecessor: arbiter.check_rollback(&profiles, peer_urls.is_empty()).await,
+            }
         };
         let step = arbiter.decide(Facts { obstacle, ..Facts::new(Subject::Member) }, peers).await;
 

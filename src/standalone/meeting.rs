@@ -47,7 +47,9 @@ impl Visitor<'_> {
         let mut met: Vec<_> = answers.iter().filter_map(|answer| Some((answer.profile()?, answer.lists(&self.port.peer_urls)))).collect();
         met.sort_by_key(|(profile, _)| profile.cluster_id != cluster_id);
         for (profile, lists_this_member) in met {
-            self.arbiter.meet(&profile, lists_this_member).await;
+            if lists_this_member || !self.port.rebuilder.sources.is_foreign_self_restore(&self.arbiter.profile(), &profile).await {
+                self.arbiter.meet(&profile, lists_this_member).await;
+            }
         }
         answers
     }

@@ -703,9 +703,11 @@ async fn rollback_on_a_client_remembers_the_earlier_one() {
     let mut old_server = start(OLD_SERVER);
     let user = anonymous(&mut old_server).await;
     harness::eventually("a put", WAIT_TIMEOUT, async || put(&user, "given up").await).await;
+    drop(old_server);
 
     let mut restored = start(CLIENT);
     let user = anonymous(&mut restored).await;
+    let _old_server = start(OLD_SERVER);
     harness::until_within("the old server has set its data aside", WAIT_TIMEOUT, async || {
         let mut files = std::fs::read_dir(dir.path().join(OLD_SERVER.0)).unwrap();
         files.any(|file| file.unwrap().file_name().to_string_lossy().starts_with("removed-"))

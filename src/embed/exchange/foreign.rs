@@ -14,17 +14,22 @@ use crate::proto::recovery::{LogSummary, ServerProfile};
 use crate::recovery::rule::{self, Meeting, Verdict};
 
 /// Applies the [rule](crate::recovery::rule) to a node of the cluster `cluster`, and records a departure if this node is to join that.
-pub(super) async fn apply_rule(node: &NodeContext, ours: &ClusterView, cluster: u128, theirs: &ServerProfile, is_server: bool) -> Verdict {
+pub(super) async fn apply_rule(node: &NodeContext, ours: &ClusterView, cluster: u128, theirs: &ServerProfile, report: &Report) -> Verdict {
     // A client relays a log summary that may be outdated. It counts only as the news of a successor.
     let own = node.profile();
     let is_successor = theirs.log_summary.iter().flat_map(LogSummary::family).any(|id| id == own.cluster_id);
-    if !is_server && !is_successor {
+    if report.member == 0 && !is_successor {
+        return Verdict::Apart;
+    }
+
+    let are_listed = are_listed_together(&node.report(), report);
+    if !are_listed && node.recovery.rebuilder.sources.is_foreign_self_restore(&own, theirs).await {
         return Verdict::Apart;
     }
 
     let (verdict, leaves) = match node.recovery.arbiter() {
         Some(arbiter) => {
-            let verdict = arbiter.meet(theirs, false).await;
+            let verdict = arbiter.meet(theirs, are_listed).await;
             (verdict, matches!(verdict, Verdict::Join(_) | Verdict::Abandon) && arbiter.must_leave())
         }
         None => {
@@ -37,6 +42,12 @@ pub(super) async fn apply_rule(node: &NodeContext, ours: &ClusterView, cluster: 
         node.depart(Departure::Superseded(cluster));
     }
     verdict
+}
+
+/// Whether two nodes count as listing each other. Two clusters that have both started empty do not: the younger gives way, see
+/// [`meet_foreign`].
+fn are_listed_together(own: &Report, theirs: &Report) -> bool {
+    own.join_digest == theirs.join_digest && own.origin.iter().chain(&theirs.origin).any(|origin| origin.is_restored)
 }
 
 fn verdict_of(own: Option<&LogSummary>, theirs: &ServerProfile) -> Verdict {
@@ -73,7 +84,7 @@ pub(super) async fn meet_foreign(
     theirs: &Report,
 ) {
     let profile = compat::profile(who, view, theirs);
-    let verdict = apply_rule(node, ours, cluster, &profile, theirs.member != 0).await;
+    let verdict = apply_rule(node, ours, cluster, &profile, theirs).await;
     if node.profile().rivals.iter().any(|rival| rival.cluster_id() == profile.cluster_id) {
         node.rivals.note(who.clone(), theirs.clone());
     }

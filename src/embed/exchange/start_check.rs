@@ -127,8 +127,14 @@ async fn meet_others(node: &NodeContext, known: &ClusterView) -> Peers {
         if is_ours(found) {
             adopt_verdicts(node, report).await;
         } else {
-            apply_rule(node, known, found.view.decision.cluster, &profile, report.member != 0).await;
+            apply_rule(node, known, found.view.decision.cluster, &profile, report).await;
         }
+    }
+
+    if let Some(arbiter) = node.recovery.arbiter() {
+        let servers = answers.iter().filter(|found| found.report.as_ref().is_some_and(|report| report.member != 0));
+        let profiles: Vec<ServerProfile> = servers.filter_map(Identified::profile).collect();
+        arbiter.check_rollback(&profiles, Subject::Node).await;
     }
     Peers { has_leader: has_quorum, ..Peers::default() }
 }

@@ -96,6 +96,19 @@ pub(crate) fn family(cluster_id: u64, forks: &[Fork]) -> impl Iterator<Item = u6
     forks.iter().filter(|fork| fork.is_claim()).map(|fork| fork.cluster_id).chain([cluster_id])
 }
 
+/// The [family](family) without the claim of the last self-restore, and without those that are inherited through it.
+pub(crate) fn stated_family(cluster_id: u64, forks: &[Fork]) -> Vec<u64> {
+    let mut stated = vec![cluster_id];
+    // The newest forks come first. An automatic one from a cluster that is already in the family is only a change of its timeline.
+    for fork in forks.iter().filter(|fork| fork.is_claim()) {
+        if fork.is_ancestor && fork.kind() == ForkKind::Automatic && !stated.contains(&fork.cluster_id) {
+            break;
+        }
+        stated.push(fork.cluster_id);
+    }
+    stated
+}
+
 /// Whether two [families](family) are one: either cluster claims the other, or both claim a third.
 pub(crate) fn are_related(first: impl IntoIterator<Item = u64>, second: impl IntoIterator<Item = u64>) -> bool {
     let second = Vec::from_iter(second);

@@ -556,6 +556,12 @@ impl World {
                 Step::Check(Check::Predecessor) => facts.predecessor = Some(self.check_predecessor(at)),
                 Step::Check(Check::Peers) => {
                     let (peers, told) = self.poll(at);
+                    // Every restore by hand makes a sole voter here.
+                    if self.server(at).unwrap().file.0.confirmation.is_some() {
+                        let others = self.reached_from(at).filter(|other| *other != at && self.server(*other).is_some());
+                        let profiles: Vec<_> = others.map(|other| self.profile(other)).collect();
+                        self.update(at, |verdicts| verdicts.check_rollback(&profiles, true));
+                    }
                     facts.peers = Some(peers);
                     leaving = told;
                 }

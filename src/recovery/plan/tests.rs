@@ -150,3 +150,14 @@ fn backups_of_another_cluster_are_ignored() {
     let found = [participant(0, &Replica::bootstrap(3).append(2, true), FORMS[2])];
     assert_eq!(plan(&found, None).unwrap_err(), Refusal::NoSource);
 }
+
+#[test]
+fn one_restored_member_does_not_replace_the_majority_without_a_choice() {
+    let backup = Replica::bootstrap(1);
+    let mut restored = backup.restore(2, Consent::LostSuffix, &[crate::proto::internal::Fork::replacing(1, 0, Consent::All)]);
+    restored.log_summary.end = Some(LogEnd { term: 1, index: 1 });
+    let found = [participant(0, &backup.append(2, true), (Kind::Server, true)), participant(1, &restored, (Kind::Server, false))];
+
+    assert!(plan(&found, None).unwrap().choice.is_none());
+    assert_eq!(plan(&found, Some("n0")).unwrap().choice.unwrap().action, Action::Keep);
+}

@@ -1,6 +1,7 @@
 use super::*;
 use crate::proto::internal::Fork;
 use crate::proto::internal::fork::Consent;
+use crate::proto::recovery::Confirmation;
 use crate::recovery::model::Replica;
 
 const LISTED: Meeting = Meeting { other_is_running: false, are_listed_together: true, peer_may_have_writes: false };
@@ -120,4 +121,58 @@ fn copy_is_a_stranger_to_release_0_1_5_and_from_it() {
 
     let received = LogSummary { separate: vec![1], ..original.restore(2, Consent::None, &[]).log_summary }.without_separate();
     assert_eq!(rule::meet(&original.log_summary, &received, Meeting::default()), Verdict::Apart);
+}
+
+/// A server that was restored by hand over a directory of cluster 1, before that cluster's write, and has not started.
+fn rollback() -> Verdicts {
+    let mut restored = Replica::bootstrap(1).restore(2, Consent::LostSuffix, &[Fork::replacing(1, 0, Consent::All)]);
+    restored.log_summary.end = Some(LogEnd { term: 1, index: 1 });
+    let mut verdicts = server(&restored, "c", 20, false);
+    verdicts.file.confirmation = Some(Confirmation { cause: Cause::ManualRestore.into(), ..Confirmation::default() });
+    verdicts
+}
+
+#[test]
+fn rollback_gives_way_only_to_a_cluster_that_still_serves() {
+    let started = server(&with_write(1), "a", 10, true);
+    let written = Verdicts { index_at_start: Some(0), ..started.clone() };
+    let cases = [
+        ("an idle quorum", ServerProfile { has_quorum: true, ..started.profile() }, true),
+        ("an election between two writes", written.profile(), true),
+        ("a joint start", started.profile(), false),
+        ("a forgotten server", Verdicts { has_majority: false, ..written }.profile(), false),
+        ("a stranger", ServerProfile { has_quorum: true, ..server(&with_write(3), "a", 30, true).profile() }, false),
+    ];
+
+    for (name, other, gives_way) in cases {
+        for is_sole_voter in [false, true] {
+            let mut own = rollback();
+            assert_eq!(own.check_rollback(std::slice::from_ref(&other), is_sole_voter).is_some(), gives_way, "{name}");
+            assert_eq!(own.stays_abandoned(), gives_way && is_sole_voter, "{name}");
+        }
+    }
+}
+
+#[test]
+fn rollback_that_has_served_wins_against_a_majority_with_a_recent_write() {
+    let mut restored = rollback();
+    restored.log.as_mut().unwrap().end = Some(LogEnd { term: 2, index: 2 });
+    let mut old = Verdicts { index_at_start: Some(0), ..server(&with_write(1), "a", 10, true) };
+
+    assert_eq!(restored.check_rollback(&[old.profile()], true), None);
+    assert_eq!(restored.judge(&old.profile(), LISTED), Verdict::Prevail);
+    assert_eq!(old.judge(&restored.profile(), LISTED), Verdict::Join(Loss::Chosen));
+}
+
+#[test]
+fn only_claims_through_a_self_restore_need_further_evidence() {
+    let recovered = with_write(1).restore(2, Consent::LostSuffix, &[]);
+    let staging = recovered.restore(3, Consent::None, &[]);
+    let recovered_staging = staging.restore(4, Consent::LostSuffix, &[]);
+    let in_doubt = |other: &Replica| Vec::from_iter((1..=5).filter(|id| rule::rests_on_self_restore(&[*id], &other.log_summary)));
+
+    assert!(in_doubt(&recovered).is_empty());
+    assert!(in_doubt(&recovered.restore(2, Consent::None, &[])).is_empty(), "a new timeline of the same cluster");
+    assert_eq!(in_doubt(&staging), [1, 2]);
+    assert_eq!(in_doubt(&recovered_staging), [1, 2]);
 }

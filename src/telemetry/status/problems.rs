@@ -101,8 +101,9 @@ fn node_problem(node: &str, role: NodeRole, found: &NodeWarning) -> Problem {
         }
         NodeWarning::RestoreAbandoned(_) => {
             let action = format!(
-                "If the former cluster serves, move this node's directory away to join it. If it is lost by now, run `{recover}`. For a \
-                 rehearsal, restore without `--rejoin`, with a `JOIN` of its own and no backup store (docs/recovery.md)."
+                "If the former cluster serves, move this node's directory away to join it. To roll it back, stop all nodes, and restore \
+                 again. If it is lost by now, run `{recover}`. For a rehearsal, restore without `--rejoin`, with a `JOIN` of its own and no \
+                 backup store (docs/recovery.md)."
             );
             critical(id, "This node's restored cluster does not start", detail, action)
         }

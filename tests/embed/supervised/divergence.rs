@@ -8,6 +8,7 @@ use harness::{Fleet, binary, eventually, outcome, run};
 use quorate::Error;
 use quorate::embed::EmbedConfig;
 use quorate::embed::admin::Admin;
+use rustix::process::Signal;
 
 use crate::supervised::directories::mount;
 use crate::supervised::fleet::{has_warning, until_health, until_role, until_settled, until_warned, until_writable};
@@ -287,7 +288,7 @@ async fn gap_needs_consent_and_the_returning_tail_is_reported_until_acknowledged
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow"]
-async fn restore_replaces_a_running_cluster_only_from_one_of_its_directories() {
+async fn restore_replaces_a_cluster_only_once_that_is_stopped() {
     let store = tempfile::tempdir().unwrap();
     let mut fleet = loopback_fleet(binary(), 3, 1);
     let [server, client, spare] = [0, 1, 2];
@@ -306,9 +307,16 @@ async fn restore_replaces_a_running_cluster_only_from_one_of_its_directories() {
     client_of(&fleet, spare).put("key", "rehearsed").await.unwrap_err();
     assert_eq!(assert_united(&fleet, &[server, client], "later").await, production);
 
-    // The same command in the client's directory is a deliberate rollback.
+    // The same command in the client's directory is a rollback, but the cluster still serves.
     fleet.kill(&[client, spare]);
     restore_at(&mut fleet, client);
+    until_warned(&fleet, &[client], "restore-abandoned").await;
+    assert_eq!(assert_united(&fleet, &[server], "later").await, production);
+
+    fleet.kill(&[server, client]);
+    restore_at(&mut fleet, client);
+    until_writable(&fleet, &[client]).await;
+    fleet.start(&[server]);
     until_role(&fleet, &[server], "client").await;
     assert_united(&fleet, &[server, client], "in the backup").await;
     assert!(!has_warning(&fleet.health(server).await, "writes-set-aside"));
@@ -423,4 +431,116 @@ async fn cut_off_server_is_not_recovered_while_the_store_shows_its_majority() {
     let value = eventually("a read", TIMEOUT, async || fleet.local_endpoint(2).get("key").await).await;
     assert_eq!(value.unwrap(), "after the command");
     assert!(!has_copy(&fleet, 2, "old-"));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
+async fn rollback_that_started_out_of_reach_is_reported_until_it_is_chosen() {
+    let store = tempfile::tempdir().unwrap();
+    let mut fleet = loopback_fleet(binary(), 2, 1);
+    let [server, client] = [0, 1];
+    fleet.start(&[server, client]);
+    until_writable(&fleet, &[server, client]).await;
+    put(&fleet, "in the backup").await;
+    let backup = back_up(&fleet, store.path());
+    put(&fleet, "later").await;
+
+    fleet.kill(&[client]);
+    let printed = run(fleet.node_command(client).arg("restore").arg(&backup).args(["--node", "--rejoin"]));
+    assert!(printed.contains("still serves"), "{printed}");
+    fleet.process(server).unwrap().signal(Signal::STOP);
+    fleet.start(&[client]);
+    until_writable(&fleet, &[client]).await;
+    fleet.process(server).unwrap().signal(Signal::CONT);
+
+    // The former server is a client now, so the new server reports for it too.
+    until_warned(&fleet, &[server, client], "writes-set-aside").await;
+    assert!(fleet.health(client).await.to_string().contains("given-up-"));
+    recover(&fleet, client, &["--keep", "n1"]).unwrap();
+    until_health(&fleet, &[server, client], "the loss is accepted", |all| !all.iter().any(|it| has_warning(it, "writes-set-aside"))).await;
+    assert_given_up(&fleet, server, "later").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
+async fn copy_with_the_same_list_does_not_take_writes_beside_the_cluster() {
+    let store = tempfile::tempdir().unwrap();
+    let mut fleet = loopback_fleet(binary(), 3, 3);
+    fleet.start(&SERVERS);
+    until_settled(&fleet, &SERVERS).await;
+    put(&fleet, "in the backup").await;
+    let backup = back_up(&fleet, store.path());
+
+    fleet.kill(&SERVERS);
+    run(fleet.node_command(0).arg("restore").arg(&backup).arg("--node"));
+    fleet.start(&[0]);
+    put(&fleet, "in the copy").await;
+    fleet.start(&[1, 2]);
+    until_warned(&fleet, &[1, 2], "diverged").await;
+    client_of(&fleet, 1).put("key", "in the original").await.unwrap_err();
+
+    recover(&fleet, 0, &["--keep", "n0"]).unwrap();
+    assert_united(&fleet, &SERVERS, "in the copy").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
+async fn self_restore_with_another_list_is_followed_only_if_it_shares_the_store() {
+    let [store, copy] = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let mut fleet = plain_fleet(binary(), 4, 3, store.path());
+    let others = [1, 2, 3];
+    fleet.start(&fleet.all());
+    until_settled(&fleet, &fleet.all()).await;
+    save(&fleet, "saved").await;
+    let production = until_writable(&fleet, &others).await;
+    fleet.kill(&fleet.all());
+    run(std::process::Command::new("cp").arg("-aT").arg(store.path()).arg(copy.path()));
+
+    let restore_alone = async |fleet: &mut Fleet, store: &Path| {
+        fleet.wipe(&[0]);
+        fleet.set(0, "JOIN", &fleet.address(0).to_string());
+        fleet.set(0, "KV_BACKUP_STORE", store.to_str().unwrap());
+        fleet.start(&[0]);
+        until_writable(fleet, &[0]).await
+    };
+
+    // The client starts first, so that no server of its own holds it back.
+    restore_alone(&mut fleet, copy.path()).await;
+    for nodes in [&[3][..], &[1, 2]] {
+        fleet.start(nodes);
+        until_health(&fleet, nodes, "staging is seen", |all| all.iter().all(|it| it["foreign_clusters"].get(0).is_some())).await;
+    }
+    assert_eq!(until_writable(&fleet, &others).await, production);
+
+    fleet.kill(&fleet.all());
+    let successor = restore_alone(&mut fleet, store.path()).await;
+    fleet.start(&[1, 3]);
+    until_health(&fleet, &[1, 3], "they have joined", |all| all.iter().all(|it| it["cluster"] == successor)).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
+async fn recoveries_on_single_clients_lead_to_one_cluster_of_the_former_size() {
+    let store = tempfile::tempdir().unwrap();
+    let mut fleet = plain_fleet(binary(), 5, 3, store.path());
+    fleet.start(&fleet.all());
+    until_settled(&fleet, &fleet.all()).await;
+    save(&fleet, "saved").await;
+    let recover_at = async |fleet: &Fleet, node: usize| {
+        until_read_only(fleet, &[node]).await;
+        run(fleet.node_command(node).env("JOIN", fleet.address(node).to_string()).args(["node", "recover", "--yes"]))
+    };
+
+    // The two clients do not know each other, so the second finds the first in the backup store.
+    fleet.wipe(&SERVERS);
+    assert!(recover_at(&fleet, 3).await.contains("JOIN"));
+    let recovered = until_writable(&fleet, &[3]).await;
+    until_saved(&fleet, client_of(&fleet, 3).put("key", "recovered").await.unwrap()).await;
+    recover_at(&fleet, 4).await;
+    assert_eq!(until_writable(&fleet, &[3, 4]).await, recovered);
+
+    until_warned(&fleet, &[4], "not-redundant").await;
+    fleet.wipe(&[3]);
+    recover_at(&fleet, 4).await;
+    until_warned(&fleet, &[4], "not-redundant").await;
 }

@@ -67,8 +67,9 @@ pub async fn strike(site: &Rc<Site>) -> usize {
             return 0;
         }
         Rollback => {
+            // Old servers that start together with the restored one may serve for a moment, and then report their writes.
             operator::roll_back(site).await;
-            return 0;
+            return 1;
         }
         PlainLoss => return lose_for_good(site, &hosts),
     }

@@ -135,17 +135,24 @@ pub async fn roll_back(site: &Site) {
     let saved = site.ledger.borrow().saved.get(&server.cluster).map(|saved| Vec::from_iter(saved.keys().copied()));
     let Some(saved) = saved else { return };
 
-    if site.one_in(2) {
-        site.hosts().for_each(|host| site.stop(host));
-    }
+    // A careless operator leaves the cluster running, or starts all machines together. If the restore is then abandoned, the remedy is to
+    // stop all, and to restore again.
     let revision = site.pick(&saved);
-    if let Some(restored) = restore(site, host, &site.cluster.store_dir(), Some(revision), Intent::Rejoin).await {
-        site.ledger.borrow_mut().rollbacks.push(Rollback {
-            from: server.cluster,
-            to: restored.cluster_id,
-            at: site.cluster.now(),
-            revision,
-        });
+    for is_careless in [true, false] {
+        if !is_careless || site.one_in(2) {
+            site.hosts().for_each(|host| site.stop(host));
+        }
+        let Some(restored) = restore(site, host, &site.cluster.store_dir(), Some(revision), Intent::Rejoin).await else { return };
+        let rollback = Rollback { from: server.cluster, to: restored.cluster_id, at: site.cluster.now(), revision };
+        site.ledger.borrow_mut().rollbacks.push(rollback);
+
+        site.hosts().filter(|other| is_careless || *other == host).for_each(|host| site.start(host));
+        let runs = async || site.cluster.position(host).is_some_and(|server| server.cluster == restored.cluster_id);
+        if site.until("the restored server runs", runs).await.is_ok() || !is_careless {
+            return;
+        }
+        site.count("abandoned rollbacks");
+        site.ledger.borrow_mut().rollbacks.pop();
     }
 }
 
