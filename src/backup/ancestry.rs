@@ -7,7 +7,7 @@
 
 use crate::proto::internal::fork::Consent;
 use crate::proto::internal::{Fork, TimelinePoint};
-use crate::raft::timeline::forks;
+use crate::raft::timeline::forks::{self, ForkKind};
 
 /// A backup's place among the timelines.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -48,13 +48,25 @@ impl Lineage {
                 return other.order() <= own.order() && other.created_ms <= own.created_ms;
             }
         }
-        self.points().any(|point| point.reaches(other)) || is_decided_over(&self.forks, other)
+        self.points().any(|point| point.reaches(other)) || is_decided_over(&self.forks, other) || self.rolls_back(earlier)
+    }
+
+    /// Whether this backup's cluster is a rollback of the other's, unless that was kept after all. Such a restore need not have seen the
+    /// store. A cluster id alone is no proof, because an empty start with the same flags repeats it. A later sign of life of the
+    /// other raises doubt, because the rollback may have been discarded.
+    fn rolls_back(&self, other: &Lineage) -> bool {
+        let is_given_up = self.forks.iter().any(|fork| fork.cluster_id == other.point.cluster_id && fork.kind() == ForkKind::Rollback);
+        let has_gone_on = other.point.created_ms > self.point.created_ms || other.family().any(|id| id == self.point.cluster_id);
+        is_given_up && self.shares_past(other) && !has_gone_on
     }
 
     /// Whether both backups stem from one bootstrap, as far as they show.
     pub fn is_related(&self, other: &Lineage) -> bool {
-        let is_shared = |point: &TimelinePoint| point.timeline != 0 && other.points().any(|theirs| theirs.key() == point.key());
-        self.points().any(is_shared) || self.supersedes(other) || other.supersedes(self)
+        self.shares_past(other) || self.supersedes(other) || other.supersedes(self)
+    }
+
+    fn shares_past(&self, other: &Lineage) -> bool {
+        self.points().any(|point| point.timeline != 0 && other.points().any(|theirs| theirs.key() == point.key()))
     }
 
     /// The ids of this backup's cluster and of those that it claims.

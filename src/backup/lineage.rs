@@ -120,7 +120,13 @@ pub(super) fn open_ends(backups: &[BackupInfo]) -> Vec<&BackupInfo> {
 /// The backup that supersedes all readable ones, unless there are none. The error has the candidates.
 fn superseding(backups: &[BackupInfo]) -> Result<Option<&BackupInfo>, Vec<&BackupInfo>> {
     let ends = ends(readable(backups));
-    match ends.iter().find(|(_, end)| readable(backups).all(|(_, other)| end.supersedes(other))) {
+    let is_latest = |end: &Lineage| {
+        // A choice against a timeline is also one against the states that this had replaced, which a recovery does not show.
+        let rejected = ends.iter().map(|(_, other)| *other).filter(|other| is_decided_over(&end.forks, &other.point));
+        let later: Vec<&Lineage> = rejected.chain([end]).collect();
+        readable(backups).all(|(_, other)| later.iter().any(|it| it.supersedes(other)))
+    };
+    match ends.iter().find(|(_, end)| is_latest(end)) {
         None if !ends.is_empty() => Err(candidates(backups, &ends)),
         found => Ok(found.map(|(backup, _)| *backup)),
     }

@@ -365,3 +365,45 @@ fn copy_on_the_same_machines_is_not_passed_over() {
     assert!(matches!(latest(&world.store), Err(Doubt::Diverged(_))));
     assert!(bystanders(&world.store, &["a".into()]).is_empty());
 }
+
+/// Cluster 0 has two backups. Cluster 1 is its rollback to the first, by a restore that has not seen the second.
+fn rolled_back_to_a_file() -> World {
+    let mut world = World::default();
+    world.run(&Event::Bootstrap { is_upgraded: true, has_peers: true });
+    world.back_up(0, 1, 10);
+    world.restore(0, 20);
+    world.clusters[1].timeline.forks = vec![Fork::replacing(CLUSTER_OF_FLAGS, 0, Consent::All)];
+    world.clusters[0].revision = 9;
+    world.back_up(0, 2, 11);
+    world.back_up(1, 3, 21);
+    world
+}
+
+#[test]
+fn rollback_to_a_file_is_the_latest_unless_the_machines_have_started_empty_since() {
+    let mut world = rolled_back_to_a_file();
+    assert_eq!(latest(&world.store), Ok(&world.store[2]));
+
+    world.run(&Event::Bootstrap { is_upgraded: true, has_peers: true });
+    world.back_up(2, 2, 30);
+    assert!(matches!(latest(&world.store), Err(Doubt::Diverged(_))));
+}
+
+#[test]
+fn discarded_rollback_does_not_hide_later_backups() {
+    let mut world = rolled_back_to_a_file();
+    world.clusters[0].revision = 10;
+    world.back_up(0, 4, 12);
+    assert!(matches!(latest(&world.store), Err(Doubt::Diverged(_))));
+}
+
+#[test]
+fn reverted_machine_that_is_kept_over_a_rollback_is_the_latest() {
+    let mut world = rolled_back_to_a_file();
+    let choice = Fork { decision: 1, ..Fork::replacing(20, 21, Consent::All) };
+    let reverted = &mut world.clusters[0];
+    reverted.revision = 2;
+    reverted.timeline = reverted.timeline.fork(TimelinePoint::at_entry(CLUSTER_OF_FLAGS, 10, 2, 2), &[]).with_forks(&[choice]);
+    world.back_up(0, 4, 12);
+    assert_eq!(latest(&world.store), Ok(&world.store[3]));
+}
