@@ -30,6 +30,7 @@
 //! # Invariants
 //! - Hashes are compared only if they have the same kind, revision and compaction revision. A hash depends only on these three values and
 //!   on the history, not on the progress of a member's compaction.
+//! - A member that lacks the revision differs only if it has applied the entries that led to it.
 //! - No member is accused on a single comparison: a mismatch counts only if [other hashes](evidence) show it again.
 //! - If the majority depends on voters whose hashes are unavailable, the alarm is delayed for at most [`UNDECIDED_TIMEOUT`].
 //! - A member that could not be compared is counted and logged, so that the operator can see which members a successful check covered.
@@ -371,12 +372,15 @@ impl CorruptionChecker {
     async fn compare(&self, own: KvHash, source: Source, limit: Duration) -> Comparison {
         let membership = self.ctx.machine.applied().membership;
         let others = membership.nodes().filter(|(id, _)| **id != self.ctx.id() && !self.ctx.machine.is_corrupt(**id));
+        let index = self.ctx.machine.exposed().map_or(0, |id| id.index);
         let asked = others.map(|(&id, member)| async move {
             let client = self.ctx.network.client(id, member);
-            let request = HashRequest { revision: own.hashed, of_compaction: source != Source::Recomputed };
+            let request = HashRequest { revision: own.hashed, of_compaction: source != Source::Recomputed, index };
             let answer = client.call(request, limit).await;
             let hash = match answer {
                 Err(status) => Err(status.message().to_owned()),
+                // This stands for a hash that differs from the own, and on which all such members agree.
+                Ok(answer) if answer.lacks_revision => Ok(!own.hash),
                 Ok(answer) if !answer.skipped.is_empty() => Err(answer.skipped),
                 Ok(answer) if answer.compacted != own.compacted => {
                     Err(format!("its compaction revision is {}, but this member's is {}", answer.compacted, own.compacted))
@@ -419,10 +423,15 @@ impl CorruptionChecker {
 
         let revision = request.revision;
         let began = Instant::now();
+        let machine = &self.ctx.machine;
+        let mut has_entry = false;
         while self.ctx.store().revision() < revision {
             if began.elapsed() > REVISION_WAIT {
-                return skipped(format!("it has applied only revision {}", self.ctx.store().revision()));
+                let skipped = format!("it has applied only revision {}", self.ctx.store().revision());
+                return Ok(HashResponse { skipped, lacks_revision: has_entry && !machine.is_halted(), ..HashResponse::default() });
             }
+            // The same entries lead to the same revision. Without them, this member only lags. The revision is read again afterwards.
+            has_entry = request.index > 0 && machine.applied_log_id().is_some_and(|id| id.index >= request.index) && !machine.is_halted();
             self.ctx.pause(REVISION_POLL_INTERVAL).await?;
         }
         if self.ctx.machine.is_halted() {
@@ -441,6 +450,6 @@ impl CorruptionChecker {
                 Err(err) => return Err(err),
             }
         };
-        Ok(HashResponse { hash: hash.hash, compacted: hash.compacted, skipped: String::new() })
+        Ok(HashResponse { hash: hash.hash, compacted: hash.compacted, ..HashResponse::default() })
     }
 }

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use harness::in_process::{insist, ports, single_member_config, start_all, stop_all};
 use harness::ports::{free_port, url};
-use harness::{build, in_process, until};
+use harness::{build, etcd_tools, in_process, until};
 use quorate::config::ClusterState;
 use quorate::proto::etcdserverpb::cluster_client::ClusterClient;
 use quorate::proto::etcdserverpb::maintenance_client::MaintenanceClient;
@@ -478,4 +478,29 @@ async fn member_that_lost_its_data_is_refused_by_peers() {
     assert!(insist("a get", || client.get("k0009")).await.is_some());
     assert_consistent(&[&others[0], &others[1]]).await;
     stop_all(others.into()).await;
+}
+
+#[tokio::test]
+#[ignore = "needs etcd: set QUORATE_REFERENCE_DIR"]
+async fn member_from_an_older_snapshot_is_accused() {
+    let mut cluster = harness::Cluster::builder(harness::binary()).flag("--corrupt-check-time=200ms").start().await;
+    let dir = tempfile::tempdir().unwrap();
+    let [older, newer] = ["older", "newer"].map(|name| dir.path().join(name).display().to_string());
+    for file in [&older, &newer] {
+        harness::eventually("a put", harness::TIMEOUT, async || cluster[0].client().put("key", "").await).await;
+        harness::run(etcd_tools::etcdctl(cluster[0].url()).args(["snapshot", "save", file]));
+    }
+
+    for (at, file) in [&newer, &newer, &older].into_iter().enumerate() {
+        cluster[at].kill();
+        etcd_tools::restore(&cluster[at], file, &[]);
+    }
+    (0..2).for_each(|at| cluster[at].spawn());
+    cluster[0].until_serving().await;
+    cluster[1].until_serving().await;
+    cluster[2].spawn();
+
+    until("it refuses reads", async || cluster[2].client().get("key").await.is_err_and(|status| status.message().contains("corrupt")))
+        .await;
+    cluster[0].client().put("key", "").await.unwrap();
 }
