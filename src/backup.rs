@@ -405,6 +405,14 @@ impl Backups {
         self.close().await;
     }
 
+    /// Has the member's last writes shipped when its server stops. Returns whether the backups must therefore be closed only after that.
+    pub(crate) async fn prepare_stop(&self) -> bool {
+        let Some(shipper) = self.supervisor.as_ref().and_then(|supervisor| supervisor.shipper.clone()) else { return false };
+        let Some(upload) = shipper.last_upload().await else { return false };
+        self.maker.tasks.spawn_on(environment::owned(upload), &self.executor.handle);
+        true
+    }
+
     /// Like [`shutdown`](Self::shutdown), but takes `self` by reference. If the future is dropped, threads blocked on disk I/O keep
     /// running.
     #[inline(never)]

@@ -95,6 +95,9 @@ const BLOCKING_THREADS: usize = 4;
 /// How often a started member polls for a leader, to announce that it is ready.
 const LEADER_POLL: Duration = Duration::from_millis(20);
 
+/// How long a server that stops waits for continuous backups to ship its last writes.
+const LAST_UPLOAD_TIMEOUT: Duration = Duration::from_secs(2);
+
 /// How long connections may take to finish their calls when the server stops; then they are closed.
 pub(crate) const DRAIN: Duration = Duration::from_secs(2);
 
@@ -499,6 +502,10 @@ async fn run(
     let threads = listeners.threads.clone();
     if listeners.drain(left(DRAIN)).await && deadline.is_some() {
         cut.push("connections");
+    }
+    let for_upload = LAST_UPLOAD_TIMEOUT.min(left(Duration::MAX) / 2);
+    if tokio::time::timeout(for_upload, opened.member.controls().grant_last_read()).await.is_err() {
+        tracing::warn!("the backup store has not taken the last writes before the shutdown");
     }
     if left(Duration::MAX).is_zero() {
         opened.skip_final_write();

@@ -59,6 +59,10 @@ const BASE_SPACING: Duration = Duration::from_secs(60);
 /// Shutdown waits this long for the last entries to be shipped.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// How long a leader that stops right after its election waits to resume, and how often it checks.
+const RESUME_TIMEOUT: Duration = Duration::from_secs(2);
+const RESUME_POLL: Duration = Duration::from_millis(20);
+
 /// The last entry that the store has. Its index is 0 until there is a base.
 #[derive(Clone, Copy, Debug, Default)]
 struct Cursor {
@@ -148,6 +152,38 @@ impl Shipper {
         {
             tracing::warn!(%error, "failed to ship the last entries of the log before the shutdown");
         }
+    }
+
+    /// Prepares for the server's stop. Returns a task that ships the writes which the server acknowledges until its ports are closed, or
+    /// `None` if this member does not ship. The task has its own cursor, because the member hands over its leadership first.
+    pub async fn last_upload(self: Arc<Self>) -> Option<impl Future<Output = ()>> {
+        let position = || self.cursor().filter(|cursor| cursor.index > 0 && self.is_resumed());
+        let deadline = Instant::now() + RESUME_TIMEOUT;
+        while position().is_none() && self.maker.is_on_duty() && Instant::now() < deadline {
+            sleep(RESUME_POLL).await;
+        }
+
+        let mut cursor = position()?;
+        let turn = self.member.controls().request_last_read();
+        Some(async move {
+            // The share may have been unmounted. This is checked while the member still knows its chain.
+            if !BackupLocation::is_object_store(&self.maker.config.dir) && !matches!(self.check_chain().await, Ok(true)) {
+                return;
+            }
+
+            let Some(Ok(_turn)) = self.maker.stop.run_until_cancelled(turn).await else { return };
+            let _uploading = self.uploading.lock().await;
+            cursor = self.cursor().unwrap_or(cursor);
+            let (end, revision) = self.committed();
+            while cursor.index < end && cursor.timeline == self.timeline() && self.is_log_current() && !self.member.controls().is_fenced() {
+                match self.upload_segment(cursor, end, revision).await {
+                    Ok(Some(next)) => cursor = next,
+                    Ok(None) => break,
+                    Err(error) => return tracing::warn!(%error, "failed to ship the last entries of the log before the shutdown"),
+                }
+            }
+            self.start_over();
+        })
     }
 
     async fn ship(&self) {

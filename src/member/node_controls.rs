@@ -3,12 +3,16 @@
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
+use tokio::sync::oneshot;
 use tonic::Code;
 
 use crate::error::{Error, Result};
 use crate::proto::Divergence;
 use crate::telemetry::status::NodeWarning;
 use crate::util::sync::lock;
+
+/// Keeps the log of a stopping server open until it is dropped, within the server's timeout.
+pub(crate) type LastRead = oneshot::Sender<()>;
 
 /// All controls are off by default.
 #[derive(Default)]
@@ -26,6 +30,7 @@ pub(crate) struct NodeControls {
     writes_set_aside: Mutex<Option<String>>,
     login_warning: Mutex<Option<NodeWarning>>,
     listed_members: AtomicUsize,
+    last_reader: Mutex<Option<oneshot::Sender<LastRead>>>,
 }
 
 impl NodeControls {
@@ -120,6 +125,22 @@ impl NodeControls {
 
     pub fn listed_members(&self) -> usize {
         self.listed_members.load(Ordering::Relaxed)
+    }
+
+    /// Asks to read the log once the stopping server has answered its last call.
+    pub fn request_last_read(&self) -> oneshot::Receiver<LastRead> {
+        let (sender, turn) = oneshot::channel();
+        *lock(&self.last_reader) = Some(sender);
+        turn
+    }
+
+    /// Grants that request, if there is one, and waits until the reader is done.
+    pub async fn grant_last_read(&self) {
+        let Some(reader) = lock(&self.last_reader).take() else { return };
+        let (turn, done) = oneshot::channel();
+        if reader.send(turn).is_ok() {
+            let _ = done.await;
+        }
     }
 
     pub(super) fn check_not_diverged(&self) -> Result<()> {

@@ -5,6 +5,7 @@ use std::future::{pending, ready};
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::OptionFuture;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
@@ -95,6 +96,14 @@ enum End {
     /// The rule tells the member to join another cluster.
     Superseded,
     Recovery(Box<rebuild::Order>),
+}
+
+async fn close_backups(backups: Option<Backups>) {
+    if let Some(backups) = backups
+        && timeout(BACKUP_STOP_TIMEOUT, backups.shutdown()).await.is_err()
+    {
+        tracing::warn!("the backup store does not answer; stopping without waiting for it");
+    }
 }
 
 impl<M: Machine> Lifecycle<'_, M> {
@@ -244,7 +253,7 @@ impl<M: Machine> Lifecycle<'_, M> {
             Peers {
                 is_removed: decision::is_removed(cluster_id, &answers),
                 has_leader: profiles.iter().any(|peer| peer.cluster_id == cluster_id && peer.has_quorum),
-                running_predecessor: arbiter.check_rollback(&profiles, peer_urls.is_empty()).await,
+                running_predecessor: arbiter.check_rollback(&profiles, Subject::Member).await,
             }
         };
         let step = arbiter.decide(Facts { obstacle, ..Facts::new(Subject::Member) }, peers).await;
@@ -388,12 +397,12 @@ impl<M: Machine> Lifecycle<'_, M> {
         };
 
         self.port.enter(Phase::Starting);
-        if let Some(backups) = backups
-            && timeout(BACKUP_STOP_TIMEOUT, backups.shutdown()).await.is_err()
-        {
-            tracing::warn!("the backup store does not answer; stopping the server without waiting for it");
-        }
-        match self.machine.stop_server(server).await {
+        let ships_last =
+            matches!(end, End::Shutdown) && OptionFuture::from(backups.as_ref().map(Backups::prepare_stop)).await == Some(true);
+        close_backups(backups.take_if(|_| !ships_last)).await;
+        let stopped = self.machine.stop_server(server).await;
+        close_backups(backups).await;
+        match stopped {
             Ok(()) | Err(Error::Removed) => {}
             Err(error) => return Err(error),
         }

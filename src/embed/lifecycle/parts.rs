@@ -1,7 +1,7 @@
 //! The parts of a node in one role: its directory, the bootstrap driver, the peer port, and a server.
 //!
 //! # Invariants
-//! - The parts are closed in order: first the backups and the server, concurrently so that neither delays the other; then the port; then
+//! - The parts are closed in order: first the backups and the server, concurrently unless the last writes are shipped; then the port; then
 //!   the driver. The directory is unlocked last.
 //! - The peer port is never shared. While the node runs no server, the port serves only other nodes' messages, and that listener is closed
 //!   before the server opens the port.
@@ -447,14 +447,20 @@ impl NodeParts {
     }
 
     /// Closes everything in order, even if a step fails.
-    pub async fn close(self, limit: &mut ShutdownLimit) -> Result<()> {
-        let backups = close_backups(self.backups, limit.left(backups::CANCEL_TIMEOUT));
+    pub async fn close(mut self, limit: &mut ShutdownLimit) -> Result<()> {
+        // Continuous backups outlast the server, for its last writes.
+        let has_departed = self.node.departure.borrow().is_some();
+        let ships_last = match self.backups.as_ref().filter(|_| !has_departed) {
+            Some(backups) => tokio::time::timeout(limit.left(Duration::MAX) / 2, backups.prepare_stop()).await == Ok(true),
+            None => false,
+        };
+        let backups = close_backups(self.backups.take_if(|_| !ships_last), limit.left(backups::CANCEL_TIMEOUT));
         let server = async {
             let Some(server) = self.server else { return Ok(()) };
             stop_server(server, limit).await
         };
         let (in_time, result) = tokio::join!(backups, server);
-        if !in_time {
+        if !(in_time && close_backups(self.backups, limit.left(backups::CANCEL_TIMEOUT)).await) {
             limit.cut("a backup");
         }
 

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::process::Command;
 
 use harness::etcd_tools::{Background, etcdctl};
-use harness::{Client, Kind, Member, TIMEOUT, binary, eventually, run, try_run, until};
+use harness::{Client, Kind, Member, Process, TIMEOUT, binary, eventually, run, try_run, until};
 
 use crate::supervised::fleet::{until_settled, until_writable};
 use crate::supervised::self_restore::{assert_value, client_of, plain_fleet, save, until_waiting};
@@ -100,4 +100,46 @@ async fn deleted_prefix_is_brought_back_without_downtime_in_both_modes() {
     let member =
         Member::start(Kind::subject(), &[&format!("--backup-store={}", store.path().display()), "--backup-continuous=100ms"]).await;
     undo_a_deletion(member.client(), store.path()).await;
+}
+
+/// Writes from several tasks, sends SIGTERM meanwhile, and returns the last acknowledged revision.
+async fn write_until_stopped(client: &Client, process: &Process, store: &Path) -> i64 {
+    eventually("a base", TIMEOUT, async || try_run(Command::new(binary()).args(["backup", "check"]).arg(store))).await;
+    let first = eventually("a put", TIMEOUT, async || client.put("key", "").await).await;
+    let write = async |_| {
+        let mut last = first;
+        while let Ok(revision) = client.put("key", "").await {
+            last = revision;
+            if revision == first + 100 {
+                process.terminate();
+            }
+        }
+        last
+    };
+    futures_util::future::join_all((0..8).map(write)).await.into_iter().max().unwrap()
+}
+
+#[track_caller]
+fn assert_saved(store: &Path, revision: i64) {
+    let checked = run(Command::new(binary()).args(["backup", "check"]).arg(store));
+    assert!(checked.split_whitespace().last().unwrap().parse::<i64>().unwrap() >= revision, "{revision}: {checked}");
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn clean_stop_saves_every_acknowledged_write_in_both_modes() {
+    let store = tempfile::tempdir().unwrap();
+    let mut fleet = plain_fleet(binary(), 1, 1, store.path());
+    fleet.set_all("KV_BACKUP_CONTINUOUS", "1m");
+    fleet.start(&[0]);
+    let revision = write_until_stopped(&client_of(&fleet, 0), fleet.process(0).unwrap(), store.path()).await;
+    assert!(fleet.wait_for_exit(0).await.success());
+    assert_saved(store.path(), revision);
+
+    let store = tempfile::tempdir().unwrap();
+    let mut member =
+        Member::start(Kind::subject(), &[&format!("--backup-store={}", store.path().display()), "--backup-continuous=1m"]).await;
+    let revision = write_until_stopped(member.client(), member.process(), store.path()).await;
+    member.wait().await;
+    assert_saved(store.path(), revision);
 }
