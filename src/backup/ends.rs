@@ -42,6 +42,13 @@ impl StoreContent {
         Catalog::read_ends(store)?.conclude(store, |catalog| StoreContent::of(catalog, store, damaged), is_fault)
     }
 
+    /// The peer URLs of the open timelines that claim the place of this cluster.
+    pub fn successor_urls(&self, cluster_id: u64) -> Vec<String> {
+        let bases = lineage::readable(&self.catalog.backups).filter(|(base, _)| self.ends.iter().any(|(_, end)| end.name == base.name));
+        let successors = bases.filter(|(_, it)| it.point.cluster_id != cluster_id && it.family().any(|id| id == cluster_id));
+        successors.flat_map(|(_, successor)| successor.peer_urls.clone()).collect()
+    }
+
     fn of(mut catalog: Catalog, store: &dyn BackupStore, damaged: &[String]) -> Result<StoreContent> {
         catalog.list_open_chains(store)?;
         let has_key = store.keys().encrypts();

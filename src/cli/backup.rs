@@ -365,8 +365,11 @@ fn restore_command(matches: &ArgMatches, file: PathBuf, data_dir: Option<PathBuf
         options.data_dir = data_dir.unwrap_or_default();
         options.mark_compacted = is_bumped;
     } else {
-        options.data_dir =
-            data_dir.ok_or_else(|| Error::Config("`quorate restore` needs --data-dir, or --node for an embedded node".into()))?;
+        options.data_dir = data_dir.ok_or_else(|| {
+            let needed = "`quorate restore` needs --data-dir, or --node for an embedded node. One of several members also needs its \
+                          --name and --initial-cluster";
+            Error::Config(needed.into())
+        })?;
         kind::check_outside_node(&options.data_dir)?;
         options.mark_compacted = mark_compacted.unwrap_or(is_bumped);
         options.bootstrap_config()?;

@@ -156,7 +156,8 @@ pub(super) async fn observe(
     let report = report.cloned().unwrap_or_else(|| compat::assumed_report(node, who, view));
     merge_older_clusters(node, &report).await;
     adopt_verdicts(node, &report).await;
-    let server_target = if node.role() == Role::Server { report.server_target } else { None };
+    // A client keeps it for a recovery after the loss of all servers.
+    let server_target = report.server_target;
     node.roster.note(who.clone(), report);
     node.merge_server_target(server_target).await;
 

@@ -162,6 +162,12 @@ impl Sources {
         inventory
     }
 
+    /// The peer URLs of this cluster's successors, as far as the last survey has found them in the backup store. A node that has missed a
+    /// recovery knows of them in no other way, and must not make a second one.
+    pub fn successor_urls(&self, cluster_id: u64) -> Vec<String> {
+        lock(&self.state).content.as_ref().map(|content| content.successor_urls(cluster_id)).unwrap_or_default()
+    }
+
     async fn read_store(&self, request: &SurveyRequest, inventory: &mut Inventory) -> Option<Arc<StoreContent>> {
         let store = self.store.as_ref()?;
         if request.without_backups {

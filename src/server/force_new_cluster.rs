@@ -36,7 +36,10 @@ use crate::util::environment;
 /// `Config` if the responding members form a majority with this member; `Removed`; `Io`.
 pub(super) async fn leave_others(dir: &mut DataDir, wal: &Wal, membership: &Membership, connector: &ChannelConnector) -> Result<bool> {
     if dir.was_forced() {
-        tracing::warn!("force-new-cluster was already applied at an earlier start, and has no effect now: remove the flag");
+        tracing::warn!(
+            "force-new-cluster was already applied at an earlier start, and has no effect now: remove the flag. To apply it again, start \
+             once without it"
+        );
         return Ok(false);
     }
 

@@ -131,7 +131,10 @@ fn standalone_notes(member: &Member) -> NodeNotes {
         _ => None,
     };
 
-    let warnings = [diverged, set_aside, member.controls().login_warning(), shortage.map(NodeWarning::NotRedundant)];
+    let lists_only_itself = member.controls().listed_members() == 1 && voters > 1;
+    let outdated = lists_only_itself.then(|| NodeWarning::ListOutdated(format!("it lists only itself, but {voters} members vote")));
+
+    let warnings = [diverged, set_aside, outdated, member.controls().login_warning(), shortage.map(NodeWarning::NotRedundant)];
     let is_auto = member.controls().listed_members() > 0;
     NodeNotes { warnings: warnings.into_iter().flatten().collect(), is_auto, ..NodeNotes::default() }
 }

@@ -47,7 +47,9 @@ impl ClusterAdmin {
     /// `Config` if there is no list of members, or the peer certificates cannot be used.
     pub fn new(config: Config, previous_cluster: &str) -> Result<ClusterAdmin> {
         if config.initial_members()?.is_empty() {
-            return Err(Error::Config("initial-cluster is not set; name the members in it, or in ETCD_INITIAL_CLUSTER".into()));
+            let problem = "initial-cluster is not set; name the members in it, or in ETCD_INITIAL_CLUSTER. If they have an \
+                           --initial-cluster-token, give that too";
+            return Err(Error::Config(problem.into()));
         }
         let previous = Config::default().with_initial_cluster(previous_cluster);
         let previous = if previous.initial_members()?.is_empty() { Vec::new() } else { listed(&previous) };
@@ -55,6 +57,12 @@ impl ClusterAdmin {
         let connector = ChannelConnector::for_peers(Tls::peer_connector(&config)?, None);
         let sender = Request { token: Some(config.initial_cluster_token.clone()), ..Request::default() };
         Ok(ClusterAdmin { caller: Caller { connector, sender }, listed: listed(&config), previous })
+    }
+
+    /// The name of a listed member that has a leader, if any answers.
+    pub async fn serving_member(&self) -> Option<String> {
+        let answers = self.caller.survey(&self.listed, None).await;
+        answers.into_iter().find(|answer| answer.running().is_some_and(|member| member.leader != 0)).map(|answer| answer.peer.name)
     }
 
     /// Asks the listed members, and the further members that those know.

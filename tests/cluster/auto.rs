@@ -400,3 +400,49 @@ async fn waiting_member_outlasts_a_shortage_of_descriptors() {
     cluster[1..].iter_mut().for_each(Member::spawn);
     until_ready(&cluster).await;
 }
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn restored_member_waits_until_a_majority_is_restored() {
+    let mut members = cluster(3);
+    start_with_key(&mut members).await;
+    let store = tempfile::tempdir().unwrap();
+    let quorate = || Command::new(Kind::subject().program());
+    let backup = harness::run(quorate().args(["backup", "save", "--endpoints", &members[0].url()]).arg(store.path()));
+    let listed = list(&members);
+    let restore = |member: &mut Member| {
+        member.kill();
+        let printed =
+            harness::run(quorate().args(["restore", backup.trim(), "--name", &member.name, &listed, "--data-dir"]).arg(member.data_dir()));
+        member.spawn();
+        printed
+    };
+
+    members[2].kill();
+    put(&members[0], "later").await;
+    assert!(restore(&mut members[2]).contains("still serves"));
+    until_waiting(&members[2], "still serves").await;
+    let (code, refusal) = command(&["recover", &listed, "--yes"]);
+    assert_eq!(code, 1, "{refusal}");
+    assert!(refusal.contains("--keep"), "{refusal}");
+
+    members[0].kill();
+    restore(&mut members[1]);
+    restore(&mut members[0]);
+    assert_cluster(&members).await;
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn member_that_lists_only_itself_warns_once_its_cluster_has_grown() {
+    let mut members = cluster(2);
+    let warns = |member: &Member| get(member, "/status.json").is_some_and(|page| page.body.contains("list-outdated"));
+    let alone = list(&members[..1]);
+    members[0].spawn_with(&[&alone]);
+    until_ready(&members[..1]).await;
+    assert!(!warns(&members[0]));
+
+    members[1].spawn();
+    until("the first member warns", async || warns(&members[0])).await;
+    assert!(!warns(&members[1]));
+}

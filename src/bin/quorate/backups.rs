@@ -12,17 +12,22 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::{Duration, SystemTime};
 
-use quorate::Error;
 use quorate::backup::{self, BackupConfig, BackupInfo, Backups, Exported, Listing, LogInfo, Restored, Soundness};
 use quorate::cli::{BackupCommand, ClusterSource, RestoreCommand};
 use quorate::ctl::Cluster;
 use quorate::embed::EmbedConfig;
+use quorate::embed::admin::Admin;
+use quorate::standalone::admin::ClusterAdmin;
+use quorate::{Config, Error};
 
-use super::output::as_columns;
+use super::output::{as_columns, printable};
 use super::progress::with_progress;
 
 /// The exit code of `import --check` if the move would be refused.
 const EXIT_REFUSED: u8 = 3;
+
+/// How long a restore looks for a cluster that still serves. After a real loss nothing answers.
+const SERVING_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The text to print, and whether the command succeeded.
 type CommandOutcome = Result<(String, bool), Error>;
@@ -171,8 +176,32 @@ pub fn restore(mut command: RestoreCommand) -> ExitCode {
             restored.backup_revision,
             time(restored.created),
         );
+        if (restored.is_successor || restored.aside.is_some())
+            && let Some(name) = serving_server(&command)
+        {
+            let _ = writeln!(
+                text,
+                "warning: a cluster still serves at {}. To replace it, stop all its servers before you start this one. To repair only this \
+                 server, move the restored data away, and start it empty",
+                printable(&name)
+            );
+        }
         (text, true)
     }))
+}
+
+/// The name of a listed server whose cluster has a leader. Members whose peer port needs a certificate cannot be asked.
+fn serving_server(command: &RestoreCommand) -> Option<String> {
+    let ask = async {
+        if command.node {
+            let nodes = Admin::new(&EmbedConfig::from_env()?)?.nodes().await?;
+            return Ok(nodes.into_iter().find(|node| node.is_leader).map(|node| node.name));
+        }
+        let mut config = Config::default().with_initial_cluster(&command.options.initial_cluster);
+        config.initial_cluster_token.clone_from(&command.options.initial_cluster_token);
+        Ok(ClusterAdmin::new(config, "")?.serving_member().await)
+    };
+    super::block_on(async { tokio::time::timeout(SERVING_TIMEOUT, ask).await.unwrap_or(Ok(None)) }).ok().flatten()
 }
 
 fn restore_member(command: &RestoreCommand) -> Result<(String, Restored), Error> {

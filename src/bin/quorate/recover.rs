@@ -94,6 +94,10 @@ fn show(outline: &Outline, mode: Mode, keeps_credentials: bool) -> Result<&Recov
             ));
         }
     }
+    if mode == Mode::Nodes && outline.chosen().is_some_and(|chosen| chosen.source != Some(RecoverySource::Server)) {
+        let advice = "know only their former servers. If none of those is left, name all remaining nodes in JOIN, now or in a second run";
+        lines.push(("clients", advice.into()));
+    }
     if !keeps_credentials {
         lines.push(("credentials", "become invalid, because that node lacks the key of the CA; write new ones afterwards".into()));
     }

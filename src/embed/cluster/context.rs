@@ -301,11 +301,18 @@ impl NodeContext {
             claims,
             restore: if self.known().is_none() { self.driver.restore.borrow().report.clone() } else { None },
             slowdown_steps: self.slowdown().steps,
+            writes_set_aside: self.writes_set_aside(&profile).unwrap_or_default(),
             profile: Some(profile),
             is_disk_full: self.is_disk_full.load(Ordering::Relaxed),
             is_quorum_full: self.member().is_some_and(|member| member.fitness.is_quorum_full()),
             ..self.static_report.clone()
         }
+    }
+
+    /// Describes the writes that this node has set aside, and that the cluster with this profile lacks.
+    pub fn writes_set_aside(&self, profile: &ServerProfile) -> Option<String> {
+        let suffixes = self.recovery.rebuilder.sources.unacknowledged_suffixes(profile.log_summary.as_ref()?)?;
+        Some(format!("on node {}, {suffixes}", self.me().name))
     }
 
     /// The profile of this node's server. A client relays that of the most reliable server, because the servers of another cluster may

@@ -103,15 +103,19 @@ pub(in crate::embed) fn clients(node: &NodeContext) -> Clients {
     Clients { known: known.len(), answering: known.iter().filter(|client| client.is_recent()).count(), troubled: troubled.collect() }
 }
 
+/// The writes that any client has set aside. Servers report them too, because `quorate status` does not ask every client.
+fn set_aside_by_client(node: &NodeContext) -> Option<String> {
+    let mut holders = node.roster.select(|it| it.is_recent() && it.report.member == 0 && !it.report.writes_set_aside.is_empty());
+    holders.pop().map(|contact| contact.report.writes_set_aside)
+}
+
 pub(in crate::embed) fn all(node: &NodeContext) -> Vec<NodeWarning> {
     let pending = assessment(node).filter(|assessment| !assessment.pending.is_empty());
     let profile = node.profile();
-    let lost_suffixes =
-        profile.log_summary.as_ref().and_then(|log_summary| node.recovery.rebuilder.sources.unacknowledged_suffixes(log_summary));
     let warnings = [
         profile.divergence().map(|divergence| NodeWarning::Diverged(divergence.reason)),
         node.recovery.abandoned().map(NodeWarning::RestoreAbandoned),
-        lost_suffixes.map(NodeWarning::WritesSetAside),
+        node.writes_set_aside(&profile).or_else(|| set_aside_by_client(node)).map(NodeWarning::WritesSetAside),
         claimant_warning(node).map(NodeWarning::OlderClusterSeen),
         node.is_disk_full.load(Ordering::Relaxed).then(|| NodeWarning::DiskFull("it can neither become a server nor save a mirror".into())),
         node.identity.warning().map(NodeWarning::DuplicateNode),

@@ -245,12 +245,15 @@ fn has_majority(nodes: &[&Answer], view: &ClusterView) -> bool {
 
 /// The number of servers that the cluster is to have again.
 fn former_size(nodes: &[&Answer], view: &ClusterView) -> u32 {
-    let desired = nodes.iter().filter_map(|node| Some(node.survey.as_ref()?.desired_servers)).max().unwrap_or(0);
-    match (desired, view.servers.len()) {
-        (1.., _) => desired,
-        (0, 0..=1) => 1,
+    let desired_by = |is_server: bool| {
+        let asked = nodes.iter().filter(|node| node.is_server == is_server);
+        asked.filter_map(|node| Some(node.survey.as_ref()?.desired_servers)).max().unwrap_or(0)
+    };
+    match (desired_by(true), view.servers.len()) {
+        (desired @ 1.., _) => desired,
+        (0, 0..=1) => desired_by(false).max(1),
         // Two or four servers were three, in the middle of a change.
-        (0, 2..=4) => 3,
+        (0, 2..=4) => desired_by(false).max(3),
         (0, _) => 5,
     }
 }

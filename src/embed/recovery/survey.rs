@@ -27,8 +27,12 @@ pub(in crate::embed) async fn answer(node: &NodeContext, request: &SurveyRequest
         let (voter_sets, _) = member.membership.voter_sets();
         survey.voter_sets = voter_sets.into_iter().map(|voters| VoterSet { members: voters.into_iter().collect() }).collect();
     }
-    survey.desired_servers = node.server.desired_servers().unwrap_or(0) as u32;
+    // A cluster that has not regrown since a recovery or a restore is meant to have more servers than a client knows.
+    let estimate = || node.server_setting.desired(node.record.server_target(), node.recovery.config.servers_for(node.join.len()));
+    survey.desired_servers =
+        node.server.desired_servers().unwrap_or_else(|| if node.role() == Role::Client { estimate() } else { 0 }) as u32;
     survey.nodes = known_nodes(node);
+    survey.nodes.extend(node.recovery.rebuilder.sources.successor_urls(node.profile().cluster_id));
 
     // A simulated node does not probe the store, and so never learns that it can write.
     if !environment::is_simulated() {

@@ -87,6 +87,8 @@ pub(crate) enum NodeWarning {
     TlsIncomplete(String),
     /// The cluster tolerates fewer failures than it should.
     NotRedundant(String),
+    /// An `auto` member lists only itself, although its cluster has grown.
+    ListOutdated(String),
     /// A change of the servers is due or in progress.
     ServersChanging(String),
 }
@@ -116,6 +118,7 @@ impl NodeWarning {
             NodeWarning::TokenRefused(text) => ("token-refused", text),
             NodeWarning::TlsIncomplete(text) => ("tls-incomplete", text),
             NodeWarning::NotRedundant(text) => ("not-redundant", text),
+            NodeWarning::ListOutdated(text) => ("list-outdated", text),
             NodeWarning::ServersChanging(text) => ("servers-changing", text),
         }
     }

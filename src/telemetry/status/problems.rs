@@ -189,6 +189,10 @@ fn node_problem(node: &str, role: NodeRole, found: &NodeWarning) -> Problem {
             };
             warning(id, "The cluster tolerates fewer failures than it should", detail, action)
         }
+        NodeWarning::ListOutdated(_) => {
+            let action = "Put all members into its `--initial-cluster`, and restart it (docs/clusters.md).";
+            warning(id, format!("Member {node} would start an empty cluster after the loss of its disk"), detail, action)
+        }
         NodeWarning::ServersChanging(_) => {
             let action = "This completes automatically: `quorate node wait` waits for it. If it stalls, order another replacement.";
             warning(id, "The servers are being changed", detail, action)
@@ -309,6 +313,11 @@ impl Status {
                  fill the store."
             }
             Some(Obstacle::Shedding) => "Use the other servers until this one has caught up. If it does not, check its disk and network.",
+            // A node without a certificate cannot ask the servers.
+            _ if self.role == NodeRole::Client && self.servers.is_empty() => {
+                "Check that the servers run, and that this node reaches them. Only if their data is lost for good, run \
+                 `quorate node recover`, with all remaining nodes in `JOIN` (docs/recovery.md)."
+            }
             _ => {
                 "An election finishes within seconds: check again. If this persists, read the servers' logs, and check the free space on \
                  their disks and the network between them (docs/recovery.md)."
@@ -361,12 +370,13 @@ impl Status {
         let last_resort = match self.role {
             NodeRole::EtcdClient => "restore the etcd cluster from a snapshot",
             NodeRole::Member => {
-                "start the remaining member with `--force-new-cluster`; if the members have `--initial-cluster-state=auto`, run \
-                 `quorate cluster recover` instead (docs/recovery.md)"
+                "start the remaining member with `--force-new-cluster`. If its previous start had that flag too, it needs one start \
+                 without it first. If the members have `--initial-cluster-state=auto`, run `quorate cluster recover` instead \
+                 (docs/recovery.md)"
             }
             _ if up == 0 => {
-                "run `quorate node recover`. For a backup outside `KV_BACKUP_STORE`, instead stop a node, run \
-                 `quorate restore FILE --node --rejoin` with its variables, and start it (docs/recovery.md)"
+                "run `quorate node recover`, with all remaining nodes in `JOIN`. For a backup outside `KV_BACKUP_STORE`, instead stop a \
+                 node, run `quorate restore FILE --node --rejoin` with its variables, and start it (docs/recovery.md)"
             }
             _ => "run `quorate node recover` (docs/recovery.md)",
         };
@@ -425,8 +435,13 @@ impl Status {
             _ if id != 0 && id == self.notes.surplus_member => {
                 format!("remove it, because the others suffice: `quorate node remove {id:x}`")
             }
-            NodeRole::Server | NodeRole::Client => format!("promote a client in its place: {}", replace_command(&server.member.name)),
-            _ if self.notes.is_auto => "move its data away, and start it again: it then replaces itself".into(),
+            NodeRole::Server | NodeRole::Client => {
+                let name = if server.member.name.is_empty() && id != 0 { format!("{id:x}") } else { server.member.name.clone() };
+                format!("promote a client in its place: {}", replace_command(&name))
+            }
+            _ if self.notes.is_auto => {
+                "move its data away, and start it again with all members in `--initial-cluster`: it then replaces itself".into()
+            }
             _ if server.member.id == 0 => "remove it from `KV_ADDR`".into(),
             _ => format!("remove it with `etcdctl member remove {:x} {}`, and add a new member", server.member.id, self.endpoints()),
         };

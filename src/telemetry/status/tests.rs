@@ -147,7 +147,8 @@ fn name_that_a_shell_would_interpret_stays_out_of_commands() {
         status.servers[2].member.name = name.into();
         status.servers[2].answer = Err("down".into());
         let action = &status.problems()[0].action;
-        assert!(action.contains("`quorate node replace SERVER CLIENT_HOST`"), "{action}");
+        let server = if name.is_empty() { "3" } else { "SERVER" };
+        assert!(action.contains(&format!("`quorate node replace {server} CLIENT_HOST`")), "{action}");
     }
 }
 

@@ -94,13 +94,14 @@ async fn remedy_for_an_empty_start_restores_the_log_and_leaves_one_timeline() {
 
     fs::remove_dir_all(site.path("data")).unwrap();
     let member = site.start("data").await;
-    let named = |text: String| Some(text.split_once("`quorate restore ")?.1.split_once(" --latest`")?.0.to_owned());
+    let named = |text: String| Some(text.split_once("`quorate restore ")?.1.split_once(" --latest --rejoin ")?.0.to_owned());
     let stranded = async || Some(member.status()["problems"].to_string()).filter(|text| text.contains("started empty")).and_then(named);
     let backup = until_some("the remedy", stranded).await;
     member.stop().await;
 
     let mut options = RestoreOptions::new(site.path("data"));
     options.latest = true;
+    options.rejoin = true;
     restore(backup, &options).unwrap();
     assert_eq!(site.start("data").await.stop().await, expected);
     assert_eq!(site.restored_keys(None).await.unwrap(), expected);
