@@ -90,7 +90,7 @@ struct State {
     /// The meeting that has told the server to leave, and whether its final log has confirmed one.
     leaving: Option<(ServerProfile, Meeting)>,
     has_left: bool,
-    /// Whether its cluster had a leader at such a meeting.
+    /// Whether its cluster had a leader or a recent write at such a meeting.
     was_serving: bool,
 }
 
@@ -234,7 +234,7 @@ impl Arbiter {
             let verdict = state.verdicts.judge(other, meeting);
             if matches!(verdict, Verdict::Join(_)) || (verdict == Verdict::Abandon && !state.verdicts.stays_abandoned()) {
                 state.leaving = Some((other.clone(), meeting));
-                state.was_serving |= state.has_leader;
+                state.was_serving |= state.has_leader || own.log_summary.is_some_and(|own| own.has_recent_write);
                 self.told_to_leave.notify_one();
             }
             verdict

@@ -19,6 +19,7 @@ use crate::config::BackupConfig;
 use crate::error::Result;
 use crate::proto::recovery::source::Kind;
 use crate::proto::recovery::{Inventory, LogEnd, LogSummary, ServerProfile, Source, SurveyRequest, VerdictFile};
+use crate::util::log_limiter::LogLimiter;
 use crate::util::sync::lock;
 
 /// How long a meeting waits for the list of clusters in the backup store, and how long that list is reused. A slower read goes on, and
@@ -66,6 +67,7 @@ pub(crate) struct Sources {
     runtime: OnceLock<Handle>,
     reader: tokio::sync::Mutex<StoreReader<StoreContent>>,
     stored_clusters: tokio::sync::Mutex<StoredClusters>,
+    strangers: LogLimiter,
     state: Mutex<State>,
 }
 
@@ -95,6 +97,7 @@ impl Sources {
             runtime: OnceLock::new(),
             reader: Default::default(),
             stored_clusters: Default::default(),
+            strangers: LogLimiter::default(),
             state: Mutex::default(),
         }
     }
@@ -105,24 +108,42 @@ impl Sources {
         self.find_lost_suffixes().await;
     }
 
-    /// Whether the relation to `other` [rests on a self-restore](rule::rests_on_self_restore) that this node's backup store does not show.
-    /// An unreadable store shows nothing.
+    /// Whether two clusters that do not list each other are strangers, because their relation
+    /// [rests on a self-restore](rule::rests_on_self_restore) that the backup store of the claimed side does not show.
     pub async fn is_foreign_self_restore(&self, own: &ServerProfile, other: &ServerProfile) -> bool {
-        let family: Vec<u64> = own.log_summary.iter().flat_map(LogSummary::family).chain([own.cluster_id]).collect();
-        if !other.log_summary.as_ref().is_some_and(|theirs| rule::rests_on_self_restore(&family, theirs)) {
-            return false;
-        }
-        let (Some(store), Some(runtime)) = (&self.store, self.runtime.get()) else { return true };
+        let has_self_restored = |claimant: &ServerProfile, claimed: &ServerProfile| {
+            let family: Vec<u64> = claimed.log_summary.iter().flat_map(LogSummary::family).chain([claimed.cluster_id]).collect();
+            claimant.log_summary.as_ref().is_some_and(|it| rule::rests_on_self_restore(&family, it))
+        };
+        let is_foreign = if has_self_restored(other, own) {
+            !self.is_in_store(other.cluster_id).await
+        } else {
+            // Only the other side knows its store. If it accepts the claim, it joins this cluster, or names it as its rival.
+            has_self_restored(own, other) && other.rivals.iter().all(|rival| rival.cluster_id() != own.cluster_id)
+        };
 
+        if is_foreign && self.strangers.admit().is_some() {
+            tracing::warn!(
+                other = %format_args!("{:x}", other.cluster_id), at = other.name,
+                "a cluster with another list answers, and one of the two has restored itself from the other's backups: both go on, \
+                 unless they share their backup store"
+            );
+        }
+        is_foreign
+    }
+
+    /// Whether the backup store has a backup of this cluster. An unreadable store shows nothing.
+    async fn is_in_store(&self, cluster_id: u64) -> bool {
+        let (Some(store), Some(runtime)) = (&self.store, self.runtime.get()) else { return false };
         let is_shown = async {
             let stored = &mut *self.stored_clusters.lock().await;
-            if !stored.ids.contains(&other.cluster_id) && stored.read_at.is_none_or(|at| at.elapsed() >= CLUSTERS_AGE_MAX) {
+            if !stored.ids.contains(&cluster_id) && stored.read_at.is_none_or(|at| at.elapsed() >= CLUSTERS_AGE_MAX) {
                 stored.ids = stored.reader.clusters(runtime, store).await.ok().flatten().unwrap_or_default();
                 stored.read_at = Some(Instant::now());
             }
-            stored.ids.contains(&other.cluster_id)
+            stored.ids.contains(&cluster_id)
         };
-        !timeout(CLUSTERS_TIMEOUT, is_shown).await.unwrap_or(false)
+        timeout(CLUSTERS_TIMEOUT, is_shown).await.unwrap_or(false)
     }
 
     /// Lists the sources. `server` is the node's own, if it has one that counts.
@@ -166,6 +187,13 @@ impl Sources {
     /// recovery knows of them in no other way, and must not make a second one.
     pub fn successor_urls(&self, cluster_id: u64) -> Vec<String> {
         lock(&self.state).content.as_ref().map(|content| content.successor_urls(cluster_id)).unwrap_or_default()
+    }
+
+    /// The peer URLs of the voters that the set-aside servers knew.
+    pub async fn former_voter_urls(&self) -> Vec<String> {
+        let list_copies = self.list_copies.clone();
+        let read = move || Ok(with_verdicts(list_copies()?)?.flat_map(|(_, file)| file.voters.into_keys()).collect());
+        blocking(read).await.unwrap_or_default()
     }
 
     async fn read_store(&self, request: &SurveyRequest, inventory: &mut Inventory) -> Option<Arc<StoreContent>> {

@@ -222,7 +222,9 @@ impl Port {
             let members = member.as_deref().map(membership_of).unwrap_or_default();
             let is_listed = self.listed.iter().chain(&members).any(|peer| peer.is_at(&caller_urls));
             let is_claimed = own.log_summary.iter().flat_map(LogSummary::family).any(|id| id == theirs.cluster_id && id != own.cluster_id);
-            if (is_listed || is_claimed) && !is_stranger(Some(&own), theirs, [self.token_digest, token_digest]) {
+            if !is_stranger(Some(&own), theirs, [self.token_digest, token_digest])
+                && (is_listed || (is_claimed && !self.rebuilder.sources.is_foreign_self_restore(&own, theirs).await))
+            {
                 arbiter.meet(theirs, is_listed).await;
             }
         }

@@ -18,6 +18,7 @@ use crate::proto::node::command::Kind;
 use crate::proto::node::{Command, Extension};
 use crate::proto::recovery::SurveyRequest;
 use crate::raft::timeline::forks::are_related;
+use crate::recovery::rule::rests_on_self_restore;
 
 /// Maximum addresses in a survey. It exceeds the number of nodes that a server remembers; further addresses are not asked.
 const ADDRESSES_MAX: usize = 8192;
@@ -61,11 +62,21 @@ impl Census {
     }
 
     /// Makes the nodes of other deployments count as silent, if any node has the `JOIN` list with this digest.
-    fn dismiss_strangers(&mut self, join_digest: &[u8]) {
+    fn dismiss_strangers(&mut self, join_digest: &[u8], with_sources: bool) {
         let family = |answer: &Answer| [answer.replaced_clusters(), &[answer.cluster()]].concat();
-        let familiar: Vec<u64> =
-            self.answers().filter(|answer| !join_digest.is_empty() && answer.report.join_digest == join_digest).flat_map(family).collect();
-        let is_stranger = |answer: &Answer| !familiar.is_empty() && !are_related(family(answer), familiar.iter().copied());
+        let listed = || self.answers().filter(|answer| !join_digest.is_empty() && answer.report.join_digest == join_digest);
+        let familiar: Vec<u64> = listed().flat_map(family).collect();
+
+        // As for the nodes themselves, a self-restore with another list counts only if their backup store shows it.
+        let stored: Vec<u64> =
+            listed().flat_map(Answer::sources).filter_map(|source| Some(source.log_summary.as_ref()?.cluster_id)).collect();
+        let is_foreign_self_restore = |answer: &Answer| {
+            let log_summary = answer.report.profile.as_ref().and_then(|profile| profile.log_summary.as_ref());
+            with_sources && !stored.contains(&answer.cluster()) && log_summary.is_some_and(|it| rests_on_self_restore(&familiar, it))
+        };
+        let is_stranger = |answer: &Answer| {
+            !familiar.is_empty() && (!are_related(family(answer), familiar.iter().copied()) || is_foreign_self_restore(answer))
+        };
 
         for (_, (url, _)) in self.answers.extract_if(.., |_, (_, answer)| is_stranger(answer)) {
             self.failures.insert(url, "a node of another cluster, with another JOIN list, has that address".into());
@@ -133,7 +144,7 @@ impl Admin {
                 requests.push(self.survey_one(url.clone(), request).map(move |outcome| (url, outcome)));
             }
             let Some((url, outcome)) = requests.next().await else {
-                census.dismiss_strangers(&self.join_digest);
+                census.dismiss_strangers(&self.join_digest, request.with_sources);
                 return census;
             };
 

@@ -25,6 +25,7 @@ use crate::embed::cluster::identity::Run;
 use crate::embed::config::EmbedConfig;
 use crate::proto::node::Report;
 use crate::proto::recovery::ServerProfile;
+use crate::raft::timeline::forks::ForkKind;
 use crate::recovery::confirm::Activity;
 use crate::recovery::lifecycle::{Facts, Peers, Step, Subject};
 
@@ -130,12 +131,6 @@ async fn meet_others(node: &NodeContext, known: &ClusterView) -> Peers {
             apply_rule(node, known, found.view.decision.cluster, &profile, report).await;
         }
     }
-
-    if let Some(arbiter) = node.recovery.arbiter() {
-        let servers = answers.iter().filter(|found| found.report.as_ref().is_some_and(|report| report.member != 0));
-        let profiles: Vec<ServerProfile> = servers.filter_map(Identified::profile).collect();
-        arbiter.check_rollback(&profiles, Subject::Node).await;
-    }
     Peers { has_leader: has_quorum, ..Peers::default() }
 }
 
@@ -148,12 +143,33 @@ pub(in crate::embed) async fn confirm_successor(node: &NodeContext, show: impl F
     while node.departure.borrow().is_none() && arbiter.is_unconfirmed().await {
         // The check after the join looks for a successor in the store.
         let facts = Facts { has_read_store: true, ..Facts::new(Subject::Node) };
-        let Step::Wait(delay, reason) = arbiter.decide(facts, meet_others(node, &known)).await else { return };
+        let peers = async {
+            if arbiter.profile().log_summary.is_some_and(|own| own.forks.iter().any(|fork| fork.kind() == ForkKind::Rollback)) {
+                arbiter.check_rollback(&former_servers(node, &known).await, Subject::Node).await;
+            }
+            meet_others(node, &known).await
+        };
+        let Step::Wait(delay, reason) = arbiter.decide(facts, peers).await else { return };
 
         tracing::warn!("{reason}");
         show(reason);
         sleep(delay).await;
     }
+}
+
+/// The profiles of the servers that a restored node can find. They may all be outside `JOIN` by now, so it also asks those that its former
+/// directory and the answering nodes name.
+async fn former_servers(node: &NodeContext, known: &ClusterView) -> Vec<ServerProfile> {
+    let mut urls = known_urls(node, known);
+    urls.extend(node.recovery.rebuilder.sources.former_voter_urls().await);
+    let mut found: Vec<Identified> = ask_around(node, urls.clone()).collect().await;
+
+    let named = found.iter().flat_map(|it| &it.view.servers).map(|server| server.peer_url.clone());
+    let further = named.filter(|url| !urls.contains(url)).collect();
+    found.extend(ask_around(node, further).collect::<Vec<_>>().await);
+
+    found.retain(|it| it.report.as_ref().is_some_and(|report| report.member != 0));
+    found.iter().filter_map(Identified::profile).collect()
 }
 
 /// For a node that has left for a successor, and has not reached it: returns another cluster, once only that answers at `JOIN`. The

@@ -98,15 +98,17 @@ pub(crate) fn family(cluster_id: u64, forks: &[Fork]) -> impl Iterator<Item = u6
 
 /// The [family](family) without the claim of the last self-restore, and without those that are inherited through it.
 pub(crate) fn stated_family(cluster_id: u64, forks: &[Fork]) -> Vec<u64> {
-    let mut stated = vec![cluster_id];
+    let mut stated: Vec<Fork> = Vec::new();
     // The newest forks come first. An automatic one from a cluster that is already in the family is only a change of its timeline.
     for fork in forks.iter().filter(|fork| fork.is_claim()) {
-        if fork.is_ancestor && fork.kind() == ForkKind::Automatic && !stated.contains(&fork.cluster_id) {
+        if fork.is_ancestor && fork.kind() == ForkKind::Automatic && family(cluster_id, &stated).all(|id| id != fork.cluster_id) {
+            // A later restore also moves the timelines that it finds in the backup store to the front. Revisions rise across restores.
+            stated.retain(|it| if it.is_ancestor { it.revision >= fork.revision } else { it.kind() != ForkKind::Automatic });
             break;
         }
-        stated.push(fork.cluster_id);
+        stated.push(*fork);
     }
-    stated
+    family(cluster_id, &stated).collect()
 }
 
 /// Whether two [families](family) are one: either cluster claims the other, or both claim a third.

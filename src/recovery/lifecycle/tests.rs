@@ -76,7 +76,8 @@ fn server_starts_only_after_all_checks_and_without_any_doubt() {
     for subject in [Subject::Member, Subject::Node] {
         for found in Findings::all() {
             let (checks, step) = found.decide(subject);
-            let has_doubt = found.predecessor_may_run || found.predecessor_runs || found.is_damaged || found.is_moved;
+            let has_doubt =
+                found.predecessor_may_run || found.predecessor_runs || found.has_met_predecessor || found.is_damaged || found.is_moved;
             let must_leave = found.is_removed || found.is_replaced || found.is_abandoned;
             assert_eq!(step == Step::Start, !has_doubt && !must_leave, "{found:?}");
 

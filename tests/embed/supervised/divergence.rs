@@ -11,7 +11,7 @@ use quorate::embed::admin::Admin;
 use rustix::process::Signal;
 
 use crate::supervised::directories::mount;
-use crate::supervised::fleet::{has_warning, until_health, until_role, until_settled, until_warned, until_writable};
+use crate::supervised::fleet::{command, has_warning, until_health, until_role, until_settled, until_warned, until_writable};
 use crate::supervised::loopback::TIMEOUT;
 use crate::supervised::recovery::{has_copy, until_read_only};
 use crate::supervised::self_restore::{assert_value, client_of, loopback_fleet, plain_fleet, put, restore_from, save, until_saved};
@@ -319,8 +319,39 @@ async fn restore_replaces_a_cluster_only_once_that_is_stopped() {
     fleet.start(&[server]);
     until_role(&fleet, &[server], "client").await;
     assert_united(&fleet, &[server, client], "in the backup").await;
-    assert!(!has_warning(&fleet.health(server).await, "writes-set-aside"));
     assert_given_up(&fleet, server, "later").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
+async fn rollback_finds_servers_outside_join_and_reports_no_loss_once_they_were_stopped() {
+    let store = tempfile::tempdir().unwrap();
+    let mut fleet = loopback_fleet(binary(), 3, 1);
+    fleet.start(&SERVERS);
+    until_writable(&fleet, &SERVERS).await;
+    command(&fleet, &["grow", "n1", "n2"]).await;
+    until_role(&fleet, &SERVERS, "server").await;
+    until_settled(&fleet, &SERVERS).await;
+    put(&fleet, "in the backup").await;
+    let backup = back_up(&fleet, store.path());
+    let roll_back = |fleet: &mut Fleet| {
+        run(fleet.node_command(0).arg("restore").arg(&backup).args(["--node", "--rejoin"]));
+        fleet.start(&[0]);
+    };
+
+    fleet.restart(0).await;
+    put(&fleet, "later").await;
+    fleet.kill(&[0]);
+    eventually("a put", TIMEOUT, async || client_of(&fleet, 1).put("key", "later").await).await;
+    roll_back(&mut fleet);
+    until_warned(&fleet, &[0], "restore-abandoned").await;
+
+    fleet.kill(&SERVERS);
+    roll_back(&mut fleet);
+    until_writable(&fleet, &[0]).await;
+    fleet.start(&[1]);
+    assert_united(&fleet, &[0, 1], "in the backup").await;
+    assert!(!has_warning(&fleet.health(1).await, "writes-set-aside"));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -511,6 +542,8 @@ async fn self_restore_with_another_list_is_followed_only_if_it_shares_the_store(
         until_health(&fleet, nodes, "staging is seen", |all| all.iter().all(|it| it["foreign_clusters"].get(0).is_some())).await;
     }
     assert_eq!(until_writable(&fleet, &others).await, production);
+    assert_refused(&fleet, 1, "nothing to recover");
+    put(&fleet, "in staging").await;
 
     fleet.kill(&fleet.all());
     let successor = restore_alone(&mut fleet, store.path()).await;
