@@ -71,6 +71,9 @@ impl Site {
         fleet.set_all(host::DIR_VARIABLE, dir.path().to_str().unwrap());
         fleet.set_all(host::TTL_VARIABLE, &ttl.to_string());
         fleet.set_all("KV_MIRROR", host::MIRRORED);
+        if let Some(mib) = harness::setting("QUORATE_HOST_MEMORY_MIB") {
+            fleet.set_all("KV_MEMORY_LIMIT", &(mib << 20).to_string());
+        }
 
         let seed = harness::setting("QUORATE_HOST_SEED").unwrap_or(1);
         println!("QUORATE_HOST_SEED={seed}");
