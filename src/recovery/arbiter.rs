@@ -379,14 +379,18 @@ impl Arbiter {
         file.confirmation.is_some() && file.abandoned.is_empty()
     }
 
+    /// The peer URLs with which an [unconfirmed](Self::is_unconfirmed) server was restored.
+    pub fn restored_urls(&self) -> Vec<String> {
+        self.state().verdicts.file.timeline.as_ref().map(|timeline| timeline.peer_urls.clone()).unwrap_or_default()
+    }
+
     /// See [`Verdicts::check_rollback`]. Call this only before the server starts.
     pub async fn check_rollback(&self, others: &[ServerProfile], subject: Subject) -> Option<String> {
         if !self.is_unconfirmed().await {
             return None;
         }
-        // A restored member's timeline has the URLs of its list. A restored node is always alone.
-        let has_peers = self.state().verdicts.file.timeline.as_ref().is_some_and(|timeline| timeline.peer_urls.len() > 1);
-        let evidence = self.state().verdicts.check_rollback(others, subject == Subject::Node || !has_peers);
+        let is_sole_voter = subject == Subject::Node || self.restored_urls().len() < 2;
+        let evidence = self.state().verdicts.check_rollback(others, is_sole_voter);
         self.store().await;
         evidence
     }

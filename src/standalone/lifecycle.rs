@@ -238,7 +238,11 @@ impl<M: Machine> Lifecycle<'_, M> {
     async fn resume(&self, caller: &Caller, identity: &Identity) -> Result<Attempt> {
         let Identity { cluster_id, member_id, .. } = *identity;
         let arbiter = self.port.open_arbiter(self.config, identity)?;
-        let peer_urls = directory::peer_urls(self.config)?;
+        let mut peer_urls = directory::peer_urls(self.config)?;
+        // A member that was restored without a list is alone at the default URL, where the listed ones could never join it.
+        if !self.others().is_empty() && arbiter.is_unconfirmed().await && arbiter.restored_urls().is_empty() {
+            peer_urls.extend(Config::default().listen_peer_urls.iter().map(ToString::to_string));
+        }
         let obstacle = if self.port.rebuilder.sources.is_damaged(&arbiter.dir.name) {
             // Its server would fail, and end the process, which the next recovery needs.
             Some(Obstacle::Damaged)

@@ -446,3 +446,23 @@ async fn member_that_lists_only_itself_warns_once_its_cluster_has_grown() {
     until("the first member warns", async || warns(&members[0])).await;
     assert!(!warns(&members[1]));
 }
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn members_that_were_restored_without_their_list_wait_for_a_recovery() {
+    let mut members = cluster(3);
+    start_with_key(&mut members).await;
+    let store = tempfile::tempdir().unwrap();
+    let quorate = || Command::new(Kind::subject().program());
+    let backup = harness::run(quorate().args(["backup", "save", "--endpoints", &members[0].url()]).arg(store.path()));
+
+    members.iter_mut().for_each(wipe);
+    for member in members.iter_mut() {
+        harness::run(quorate().args(["restore", backup.trim(), "--rejoin", "--data-dir"]).arg(member.data_dir()));
+        member.spawn();
+        until_waiting(member, "at other URLs").await;
+    }
+    let (code, printed) = command(&["recover", &list(&members), "--yes"]);
+    assert_eq!(code, 0, "{printed}");
+    assert_cluster(&members).await;
+}
