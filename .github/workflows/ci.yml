@@ -43,6 +43,7 @@ jobs:
           - chaos
           - continuity
           - drill
+          - manual
           - conversion oldest-etcd
           - newest-openraft
           - kubernetes test-packages

@@ -10,6 +10,7 @@ import tempfile
 import time
 from pathlib import Path
 
+from guide import Guide
 from load import KEY_MARK, VALUE_MARK, Load, read_all
 from rig import Node, Store, run, until
 
@@ -25,7 +26,10 @@ DISASTERS = [
     "mistaken_recover",
 ]
 
-RECOVER = ["node", "recover", "--yes"]
+GUIDE = Guide()
+RECOVER = GUIDE.command("Most servers are lost", "quorate node recover").arguments()
+KEEP = GUIDE.phrase("If the lost servers come back", "--keep")
+RESTORE_COPY = GUIDE.command("All disks are lost", "--node").without("--rejoin")
 
 # Seconds between two uploads of the log. A cluster that is silent for 45 of them counts as lost.
 INTERVAL = 0.1
@@ -46,7 +50,7 @@ def wait_for_cluster(nodes, cluster):
 def choose(side, operator):
     """Keeps the side of a node, with commands on the operator's machine."""
     operator.check_refusal("choose a side", *RECOVER)
-    operator.command(*RECOVER, "--keep", side.name)
+    operator.command(*RECOVER, *KEEP.replace("NAME", side.name).text.split())
 
 
 class Drill:
@@ -163,7 +167,7 @@ class Drill:
 
         saved = self.load.saved_writes()
         careful = self.lone_node(self.store.variables)
-        careful.command("restore", Store.URL, "--latest", "--node", "--key-file", self.key)
+        careful.command(*RESTORE_COPY.replace(GUIDE.store, Store.URL).arguments(), "--key-file", self.key)
         careful.start()
         self.load.check(careful, saved)
         careful.wipe()
@@ -256,7 +260,7 @@ class Drill:
     def read_backup(self, file):
         """Restores a file on a machine of its own, and returns the revision of each key."""
         node = self.lone_node({})
-        node.command("restore", file, "--node")
+        node.command(*RESTORE_COPY.without("--latest").replace(GUIDE.store, file).arguments())
         node.start()
         revisions = read_all(node)
         node.wipe()

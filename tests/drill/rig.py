@@ -13,18 +13,22 @@ CLIENT_PORT = 5706
 HEALTH_PORT = 5708
 
 
-def until(expectation, attempt, pause=0.2):
+def until(expectation, attempt, pause=0.2, timeout=TIMEOUT):
     """Returns the first true result of `attempt`."""
-    deadline = time.monotonic() + TIMEOUT
+    deadline = time.monotonic() + timeout
     while not (result := attempt()):
         assert time.monotonic() < deadline, f"timed out: {expectation}"
         time.sleep(pause)
     return result
 
 
-def request(host, port, path, body=None, timeout=5):
+def request(host, port, path, body=None, timeout=5, tls=None):
     """Returns the body of a successful response, or None."""
-    with contextlib.closing(http.client.HTTPConnection(host, port, timeout=timeout)) as connection:
+    if tls:
+        connection = http.client.HTTPSConnection(host, port, timeout=timeout, context=tls)
+    else:
+        connection = http.client.HTTPConnection(host, port, timeout=timeout)
+    with contextlib.closing(connection):
         try:
             connection.request("POST" if body else "GET", path, body, {"Accept": "application/json"})
             response = connection.getresponse()
@@ -122,11 +126,13 @@ class Node:
         shutil.rmtree(self.directory)
 
     def command(self, *args):
-        return run([self.binary, *args], env=self.variables)
+        """Runs a command with the node's variables, and confirms if it asks."""
+        return run([self.binary, *args], env=self.variables, input="yes\n")
 
     def check_refusal(self, reason, *args):
         """Checks that a command fails for this reason."""
-        done = subprocess.run([self.binary, *args], env=self.variables, capture_output=True, text=True, timeout=TIMEOUT, check=False)
+        command = [self.binary, *args]
+        done = subprocess.run(command, env=self.variables, input="yes\n", capture_output=True, text=True, timeout=TIMEOUT, check=False)
         assert done.returncode != 0 and reason in done.stderr, f"{args} was not refused with {reason!r}: {done.stdout}{done.stderr}"
 
     def has_logged(self, text):
