@@ -93,6 +93,9 @@ class Fleet:
 
     def expect(self, command, machine=None, code=0):
         result = self.run(command, machine)
+        if self.backups == "scheduled" and (asked := re.search(r"restore with --to-revision (\d+)", result.output)):
+            flag = self.guide.phrase("Keys were deleted by mistake", "--to-revision")
+            result = self.run(command.without("--to-time") + f"{flag} {asked[1]}", machine)
         assert result.code == code, f"`{command}` exits with {result.code}: {result.output}"
         assert code or command.shows(result.output), f"`{command}` does not print the guide's output: {result.output}"
         return result.output

@@ -146,7 +146,7 @@ class Guide:
         """Returns the commands that were not run. A sentence may name a command that another section has in full."""
 
         def is_mention(command):
-            return command not in self.commands and any(text.startswith(command.text) for _, text in sources)
+            return command not in self.commands and any(command.text in text for _, text in sources)
 
         return [command for command in self.to_run() if command.source not in sources and not is_mention(command)]
 

@@ -1,7 +1,8 @@
 """The end of every scenario: the operator follows the printed remedies, and four invariants must hold.
 
 - *No silent loss:* every server has each acknowledged write that the ledger does not excuse.
-- *No unasked rollback:* a majority that has kept running gives up a write only after `--keep` of the other side.
+- *No unasked rollback:* a majority that has kept running gives up a write only after `--keep` of the other side. A restored server
+  asks only at its start, so a majority that starts after it may yield, but the status must report that.
 - *One writer:* two clusters that reach each other do not both keep taking writes.
 - *A way out:* all machines end in one healthy cluster of three servers or more, whose backups restore its writes.
 """
@@ -37,6 +38,10 @@ def check_no_rollback(fleet):
         moved = [machine for machine, now in writers.items() if now != cluster and machine.is_running() and machine.process in processes]
         if len(moved) >= 2 and (keys := ledger.read(moved[0])):
             lost = [write for write in set(ledger.acknowledged) - ledger.excused if write.cluster == cluster and write.key not in keys]
+            successors = [machine for machine, now in writers.items() if now != cluster and machine not in moved]
+            if lost and any(ledger.restored_at < other.started < min(machine.started for machine in moved) for other in successors):
+                fleet.wait_for_problem("writes-set-aside")
+                continue
             assert not lost, f"no unasked rollback: {moved[0].name} and {moved[1].name} kept serving, and have given up {len(lost)} writes"
 
 

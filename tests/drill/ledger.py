@@ -7,6 +7,7 @@ Nothing excuses the loss of a *secured* write, which was in the backups before t
 import base64
 import itertools
 import json
+import math
 import re
 import threading
 import time
@@ -33,6 +34,7 @@ class Ledger:
         self.last = {}
         # By cluster, the processes that have taken its writes.
         self.processes = {}
+        self.restored_at = math.inf
 
     def follow(self, machine):
         threading.Thread(target=self.write, args=[machine], daemon=True).start()
@@ -91,6 +93,7 @@ class Ledger:
         """Excuses the writes that a successful command has given up. That never covers later writes."""
         writes = self.acknowledged.copy()
         if restored := re.search(r"writes of cluster (\w+) after revision (\d+)", output):
+            self.restored_at = time.monotonic()
             # A majority that keeps running gives up a write only by a choice of the other side.
             if sum(machine.has_data() for machine in self.fleet.running()) < 2:
                 self.excused.update(write for write in writes if write.cluster != int(restored[1], 16) or write.revision > int(restored[2]))

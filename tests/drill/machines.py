@@ -50,6 +50,7 @@ class Machine:
         self.disk = self.home / "disk"
         self.log = self.home.with_suffix(".log")
         self.process = None
+        self.started = None
 
         self.disk.mkdir(parents=True)
         platform = self.home / "platform"
@@ -117,6 +118,7 @@ class Machine:
 
     def start(self, command, variables):
         self.record(command)
+        self.started = time.monotonic()
         with self.log.open("a") as log:
             self.process = self.spawn(command, variables, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
 

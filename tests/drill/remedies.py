@@ -154,7 +154,8 @@ class Operator:
             is_waiting = re.search("quorate (status|node wait)", line)
             if IS_COMMAND.match(line) and not (is_other_mode or is_other_case or is_waiting):
                 join = "JOIN=NODES " if f"`{line}`, with all remaining nodes in `JOIN`" in text else ""
-                found.append((line, partial(self.run_printed, Command(join + line), machine)))
+                server = (problem.get("server") or "SERVER").split()[-1].strip("()")
+                found.append((line, partial(self.run_printed, Command(join + line.replace(" SERVER", f" {server}")), machine)))
         return sorted(found, key=lambda remedy: (remedy[0] not in text.partition("first run")[2].split(". ")[0], text.find(remedy[0])))
 
     def advice(self, problem, text, machine):
@@ -177,6 +178,8 @@ class Operator:
         if isinstance(fleet, Nodes):
             if len(fleet.remaining()) < 3:
                 yield "add nodes", self.add_node
+            if serving := fleet.ledger.writers(time.monotonic() - 3):
+                yield "Stop the other cluster's nodes, move their data", partial(self.start_empty, fleet.strays(serving))
             if fleet.gone:
                 yield "Set `JOIN` to nodes that exist|how the cluster is found", fleet.update_join
         if isinstance(fleet, PlainMembers):
