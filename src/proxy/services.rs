@@ -45,7 +45,7 @@ const LOCK: &str = "v3lockpb.Lock";
 const ELECTION: &str = "v3electionpb.Election";
 
 /// The size of a list is unknown until the store has answered. Meanwhile it counts for the [guess](guess_pair_bytes) for this many pairs.
-const LIST_PAIRS: usize = 32;
+const LIST_PAIRS: usize = 8;
 
 /// How long a read waits for the mirror to catch up with an earlier write through the same proxy. After that it is forwarded.
 const OWN_WRITE_TIMEOUT: Duration = Duration::from_millis(100);

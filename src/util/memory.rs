@@ -20,7 +20,7 @@
 //! - Each [kind](Part::kind) of buffer may use all free buffers, and always a quarter of them. So writes that wait for a quorum starve no
 //!   read, and the slow reader of a huge result starves no get.
 //! - Work is admitted whenever its kind is below that limit, whatever its size. So each kind exceeds its limit by one piece of work at
-//!   most, and work that is larger than the pool runs too.
+//!   most, beyond a [reserve](MODEST_BYTES), and work that is larger than the pool runs too.
 //! - A waiter holds no buffer of the kind that it waits for. The transport evicts holders that make no progress.
 //! - Clients keep a quarter of the pool, however large the state is. The member then exceeds its limit, and health warns.
 //!
@@ -95,6 +95,10 @@ const QUEUED: [Part; 4] = [Part::Uploads, Part::Reads, Part::Results, Part::Huge
 
 /// More than any single value or ordinary page takes.
 const HUGE_BYTES: usize = 4 << 20;
+
+/// Work up to this size may exceed the limit of its kind by an eighth, so that a crowd of slow transfers does not hold it up.
+/// It passes only larger work: once other modest work has to wait, the queue's order holds again.
+const MODEST_BYTES: usize = 256 << 10;
 
 impl Part {
     /// The part for a read of this size.
@@ -205,6 +209,12 @@ impl ClientMemory {
     /// Whether a buffer has reached its limit. Reads make no response wait, because small calls have those too.
     pub fn is_full(&self, part: Part) -> bool {
         (if part == Part::Responses { self.used(part) } else { self.total(part.kind()) }) >= self.limit(part)
+    }
+
+    /// Whether work of this size fits the [reserve](MODEST_BYTES).
+    fn has_reserve_for(&self, part: Part, bytes: usize) -> bool {
+        let limit = self.limit(part);
+        bytes <= MODEST_BYTES && self.total(part.kind()) + bytes <= limit + limit / 8
     }
 
     fn line(&self, part: Part) -> &Line {

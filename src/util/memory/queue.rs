@@ -13,6 +13,8 @@
 
 use std::collections::BTreeMap;
 
+use super::MODEST_BYTES;
+
 /// The time of a waiter, and its number of arrival.
 pub(super) type Place = (u64, u64);
 
@@ -24,11 +26,12 @@ pub(super) struct FairQueue<T> {
     backlogs: BTreeMap<u64, usize>,
     clock: u64,
     arrivals: u64,
+    modest: usize,
 }
 
 impl<T> Default for FairQueue<T> {
     fn default() -> Self {
-        FairQueue { waiters: BTreeMap::new(), backlogs: BTreeMap::new(), clock: 0, arrivals: 0 }
+        FairQueue { waiters: BTreeMap::new(), backlogs: BTreeMap::new(), clock: 0, arrivals: 0, modest: 0 }
     }
 }
 
@@ -37,10 +40,16 @@ impl<T> FairQueue<T> {
         self.waiters.len()
     }
 
+    /// Whether any waiter is [modest](MODEST_BYTES).
+    pub fn has_modest(&self) -> bool {
+        self.modest > 0
+    }
+
     pub fn push(&mut self, connection: u64, bytes: usize, waiter: T) -> Place {
         let backlog = self.backlogs.entry(connection).or_default();
         *backlog += bytes;
         self.arrivals += 1;
+        self.modest += usize::from(bytes <= MODEST_BYTES);
 
         let place = (self.clock + *backlog as u64, self.arrivals);
         self.waiters.insert(place, (connection, bytes, waiter));
@@ -56,6 +65,7 @@ impl<T> FairQueue<T> {
 
     pub fn remove(&mut self, place: Place) -> Option<(usize, T)> {
         let (connection, bytes, waiter) = self.waiters.remove(&place)?;
+        self.modest -= usize::from(bytes <= MODEST_BYTES);
         match self.backlogs.get_mut(&connection) {
             Some(backlog) if *backlog > bytes => *backlog -= bytes,
             _ => _ = self.backlogs.remove(&connection),

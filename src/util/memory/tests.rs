@@ -65,6 +65,23 @@ fn slow_huge_reads_starve_no_get() {
 }
 
 #[test]
+fn modest_work_passes_a_crowd_of_slow_transfers() {
+    let memory = ClientMemory::with_buffers(32 * MIB);
+    let [slow, fast] = [(); 2].map(|()| memory.account());
+    let _crowd = Vec::from_iter(std::iter::from_fn(|| slow.try_admit(Part::Uploads, MIB)));
+    let mut next = slow.admit(Part::Uploads, MIB).boxed();
+    assert!((&mut next).now_or_never().is_none());
+
+    let reserve = Vec::from_iter(std::iter::from_fn(|| fast.try_admit(Part::Uploads, MODEST_BYTES)));
+    assert_eq!(reserve.len() * MODEST_BYTES, 4 * MIB);
+
+    let mut modest = fast.admit(Part::Uploads, MODEST_BYTES).boxed();
+    assert!((&mut modest).now_or_never().is_none());
+    drop(reserve);
+    assert!(fast.try_admit(Part::Uploads, 1).is_none());
+}
+
+#[test]
 fn admitted_read_grows_while_others_wait() {
     let account = ClientMemory::with_buffers(10 * MIB).account();
     let mut first = Ticket::new(Some(&account));

@@ -23,7 +23,7 @@ const HUGE_MARGIN_MIN: usize = 16 << 20;
 
 /// The size of pairs is known only once they are read. More than these few are guessed at this much each, up to the maximum.
 const FEW_PAIRS: usize = 4;
-const GUESSED_PAIR_BYTES: usize = 256 << 10;
+const GUESSED_PAIR_BYTES: usize = 1 << 20;
 const GUESSED_BYTES_MAX: usize = 32 << 20;
 
 /// The memory to reserve for pairs of unknown size.
@@ -46,7 +46,8 @@ impl Account {
     /// Admits an upload or a read, unless it would have to wait.
     pub fn try_admit(&self, part: Part, bytes: usize) -> Option<Charge> {
         let queue = lock(&self.memory.line(part).queue);
-        (queue.len() == 0 && !self.memory.is_full(part)).then(|| self.charge(part, bytes))
+        let is_its_turn = queue.len() == 0 && !self.memory.is_full(part);
+        (is_its_turn || (!queue.has_modest() && self.memory.has_reserve_for(part, bytes))).then(|| self.charge(part, bytes))
     }
 
     /// Waits for the turn of an upload or a read. Dropping the future gives up the place, or the memory.

@@ -59,7 +59,7 @@ async fn waiting_uploads_do_not_block_their_connection() {
     send(upload.clone()).await;
     assert!(server.limits.memory.used(Part::Windows) > 0);
 
-    let others = server.limits.memory.charge(Part::Uploads, 8 * MIB);
+    let others = server.limits.memory.charge(Part::Uploads, 10 * MIB);
     let meanwhile = async {
         server.until(|server| server.limits.memory.used(Part::Waiters) >= UPLOADS * server.limits.stream_window()).await;
         send(put("k")).await;
