@@ -36,7 +36,9 @@ jobs:
           - etcd-suites snapshots
           - deploy monitoring etcd-client
           - package micro file-systems
+          - floors
           - simulation
+          - exploration
           - fuzz
           - soak
           - sustained

@@ -22,7 +22,8 @@ jobs:
     timeout-minutes: 120
     # Debian, for its packages. Privileged, because the tests create namespaces and loop devices.
     container:
-      image: rust:1-trixie
+      # Each release of Rust has new warnings, so the stages that deny them have a fixed one. The others try the newest.
+      image: rust:${{ (inputs.script == 'run' || inputs.stages == 'macos' || startsWith(inputs.stages, 'package')) && '1.95.0' || '1' }}-trixie
       options: --privileged --volume /dev:/dev
     env:
       QUORATE_ADVISORIES_ONLINE: "true"
