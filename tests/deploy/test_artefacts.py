@@ -7,6 +7,7 @@ import os
 import re
 
 import jsonschema
+import yaml
 from common import BINARY, DEPLOY, DIST, IMAGE, WORK, Case, artefact, attempt, run
 from referencing import Registry, Resource
 
@@ -51,16 +52,39 @@ class Image(Case):
             self.skipTest("the binary is linked dynamically, so this image has its libraries")
         self.assertNotIn("NEEDED", run("readelf", "--dynamic", self.root / "usr/bin/quorate"))
 
-    def test_it_serves_without_root(self):
+    def new_container(self):
+        """Returns the image's entry point, and the prefix that runs a command in a copy of the image."""
         process = json.loads((IMAGE / "config.json").read_text())["process"]
         self.assertEqual((process["user"]["uid"], process["user"]["gid"]), (65532, 65532))
         run("cp", "--archive", "--link", f"{self.root}/.", self.dir)
         (self.dir / "proc").mkdir()
         container = ["unshare", "--mount-proc", f"--root={self.dir}", f"--wd={process['cwd']}", "--setuid=65532", "--setgid=65532"]
-        for command in process["args"], ["etcd"], ["/usr/local/bin/etcd"]:
+        return process["args"], container
+
+    def test_it_serves_without_root(self):
+        entry_point, container = self.new_container()
+        for command in entry_point, ["etcd"], ["/usr/local/bin/etcd"]:
             member = self.start(*container, *command, env={"PATH": "/usr/bin"})
             self.write()
             self.stop(member)
+
+    def test_it_runs_the_compose_example(self):
+        entry_point, container = self.new_container()
+        service = yaml.safe_load((DEPLOY / "compose.yaml").read_text())["services"]["store"]
+        form, *check = service["healthcheck"]["test"]
+        self.assertEqual(form, "CMD")
+
+        def is_healthy():
+            return attempt(*container, *check, env={"PATH": "/usr/bin"}).returncode == 0
+
+        member = self.start(*container, *entry_point, *service["command"], env={"PATH": "/usr/bin"})
+        self.until("the health check passes", is_healthy)
+        self.write()
+        self.stop(member)
+        self.assertFalse(is_healthy())
+
+        (volume,) = service["volumes"]
+        self.assertTrue((self.dir / volume.split(":/")[1] / "member").is_dir())
 
 
 class BillOfMaterials(Case):
