@@ -26,8 +26,8 @@
 //! | for | see | in the repository |
 //! |---|---|---|
 //! | a tour, with an example for each task | | `docs/guide.md` |
-//! | a member in your program | [`Server`], [`Config`] | `docs/getting-started.md` |
-//! | the guarantees: durability, consistency, effects on the host | | `docs/getting-started.md` |
+//! | a member in your program | [`Server`], [`Config`] | `docs/guide.md` |
+//! | the guarantees: durability, consistency, effects on the host | | `docs/embedding.md` |
 //! | calls to a member, or to an etcd | [`client`] | `docs/client.md` |
 //! | keys that stay readable without a server | [`client::Mirror`], [`proxy`] | `docs/mirror.md` |
 //! | one store in all nodes of a platform | [`embed`] | `docs/embedding.md` |
@@ -127,12 +127,10 @@ pub use test_support::sim;
 #[doc = include_str!("../docs/architecture.md")]
 #[doc = include_str!("../docs/authentication.md")]
 #[doc = include_str!("../docs/backup-and-restore.md")]
-#[doc = include_str!("../docs/client.md")]
 #[doc = include_str!("../docs/clusters.md")]
 #[doc = include_str!("../docs/compatibility.md")]
 #[doc = include_str!("../docs/configuration.md")]
 #[doc = include_str!("../docs/embedding.md")]
-#[doc = include_str!("../docs/getting-started.md")]
 #[doc = include_str!("../docs/guide.md")]
 #[doc = include_str!("../docs/migration.md")]
 #[doc = include_str!("../docs/mirror.md")]

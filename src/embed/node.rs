@@ -177,7 +177,7 @@ impl Node {
     }
 
     /// Opens a gRPC channel that serves the etcd API through this node's [`client`](Self::client), for the crate `etcd-client` or for
-    /// tonic's generated clients. `docs/etcd-client.md` has a recipe.
+    /// tonic's generated clients. `docs/client.md` has a recipe.
     ///
     /// The channel has no socket, so no other process can reach it, and it needs no certificates. It has the client's credentials, and
     /// its namespace for keys, though not for the Lock and Election services. Its watches continue through changes of role and failures of

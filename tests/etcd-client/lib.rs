@@ -1,6 +1,6 @@
 //! Empty; see `tests/client.rs`.
 
-/// Runs the manual's recipe. The node's settings are in `.cargo/config.toml`.
+/// Runs the examples of the client's page. The node's settings are in `.cargo/config.toml`.
 #[cfg(doctest)]
-#[doc = include_str!("../../docs/etcd-client.md")]
+#[doc = include_str!("../../docs/client.md")]
 struct Recipe;
