@@ -1,8 +1,7 @@
 //! gRPC over HTTP/2. For speed, and to count their memory, etcd's methods are served directly, without a framework.
 //!
-//! A [`Router`] maps each method's path to a handler: an async function from a message to a message or a stream of messages. Only server
-//! reflection and a proxy's renewals are tonic services ([`proxy`]). Other requests are rejected with the error messages of Go's gRPC library, which etcd's
-//! clients expect.
+//! A [`Router`] maps each method's path to a handler: an async function from a message to a message or a stream of messages. Other
+//! requests are rejected with the error messages of Go's gRPC library, which etcd's clients expect.
 //!
 //! ```text
 //! HEADERS :path=/etcdserverpb.KV/Put          -> Router: the method, its counters
@@ -42,7 +41,6 @@ use http::uri::PathAndQuery;
 use http::{HeaderMap, HeaderValue, Method, Request, StatusCode};
 use tokio::time::Instant;
 use tonic::Status;
-use tonic::service::Routes;
 use tracing::Instrument;
 
 use super::intercept::Interceptor;
@@ -51,7 +49,7 @@ use super::methods::{OnlyReads, READ_ONLY_CALLER};
 use crate::error::Error;
 use crate::net::tls::ClientCertificate;
 use crate::state::auth::Caller;
-use crate::telemetry::metrics::{MethodKind, MethodMetrics, Metrics};
+use crate::telemetry::metrics::{MethodKind, Metrics};
 use crate::telemetry::sampler::{ClientAddress, ClientId, Sampler};
 use crate::telemetry::spans;
 use crate::util::memory::Account;
@@ -59,7 +57,6 @@ use crate::util::memory::Account;
 mod call;
 mod duplex;
 mod format;
-mod proxy;
 mod request_body;
 mod stats;
 mod stream;
@@ -189,7 +186,6 @@ const CLIENT_VERSION: http::HeaderName = http::HeaderName::from_static("client-a
 /// Maps the path of each method to its handler.
 pub(crate) struct Router {
     methods: BTreeMap<String, Handler>,
-    services: Routes,
     guard: Option<Guard>,
     pub(super) interceptor: Option<Arc<dyn Interceptor>>,
     stream_end: StreamEnd,
@@ -204,10 +200,9 @@ type Guard = Arc<dyn Fn(&str, &HeaderMap, Option<&Arc<ClientCertificate>>) -> Re
 /// Given a call's path and headers, returns a future that resolves to an error when the stream must be closed.
 type StreamEnd = Arc<dyn Fn(&str, &HeaderMap) -> BoxFuture<'static, Error> + Send + Sync>;
 
-enum Handler {
-    Direct(MethodKind, Box<dyn Fn(ServerCall) -> CallFuture + Send + Sync>),
-    /// A bidirectional stream that a tonic service handles.
-    Service(Arc<MethodMetrics>),
+struct Handler {
+    kind: MethodKind,
+    serve: Box<dyn Fn(ServerCall) -> CallFuture + Send + Sync>,
 }
 
 impl Router {
@@ -216,7 +211,7 @@ impl Router {
     pub fn new(limit: usize, slow: Duration, metrics: Arc<Metrics>) -> Self {
         let stats = CallStats::new(slow, Arc::default());
         let stream_end: StreamEnd = Arc::new(|_: &str, _: &HeaderMap| -> BoxFuture<'static, Error> { Box::pin(std::future::pending()) });
-        Router { methods: BTreeMap::new(), services: Routes::default(), guard: None, interceptor: None, stream_end, limit, metrics, stats }
+        Router { methods: BTreeMap::new(), guard: None, interceptor: None, stream_end, limit, metrics, stats }
     }
 
     /// Adds a unary method.
@@ -267,7 +262,7 @@ impl Router {
     fn add_unary(self, service: &'static str, method: &'static str, handler: Arc<UnaryHandler>) -> Self {
         let metrics = self.metrics.method(service, method, MethodKind::Unary);
         let stats = self.stats.clone();
-        self.direct(service, method, MethodKind::Unary, move |call| unary::serve(call, metrics.start(), stats.clone(), handler.clone()))
+        self.add(service, method, MethodKind::Unary, move |call| unary::serve(call, metrics.start(), stats.clone(), handler.clone()))
     }
 
     /// Adds a server-streaming method. Set `stall` for finite streams, because they pin a revision against compaction. The stream is reset
@@ -296,7 +291,7 @@ impl Router {
         let handler: Arc<call::RequestHandler<_>> = Arc::new(move |info, message| {
             Ok(Box::pin(handler(state.clone(), info, Req::decode(message).map_err(undecodable)?).err_into()))
         });
-        self.direct(service, method, MethodKind::ServerStream, move |call| {
+        self.add(service, method, MethodKind::ServerStream, move |call| {
             let end: BoxFuture<'static, Error> =
                 if stall.is_none() { stream_end(&path, &call.headers) } else { Box::pin(std::future::pending()) };
             stream::serve_responses(call, metrics.start(), stats.clone(), stall, end, handler.clone())
@@ -319,7 +314,7 @@ impl Router {
         let stream_end = self.stream_end.clone();
         let path = format!("/{service}/{method}");
         let stats = self.stats.clone();
-        self.direct(service, method, MethodKind::BidiStream, move |call| {
+        self.add(service, method, MethodKind::BidiStream, move |call| {
             let state = state.clone();
             let handler = handler.clone();
             let is_refused = call.admitted.as_ref().is_some_and(|admitted| admitted.caller == Caller::invalid());
@@ -342,22 +337,7 @@ impl Router {
     {
         let metrics = self.metrics.method(service, method, MethodKind::BidiStream);
         let state = state.clone();
-        self.direct(service, method, MethodKind::BidiStream, move |call| {
-            duplex::serve(call, metrics.start(), |opened| open(&state, opened))
-        })
-    }
-
-    /// Adds a bidirectional streaming method that one of the tonic [`services`](Self::services) handles. The service finds the
-    /// [`Credentials`] in the request's extensions.
-    pub fn service_stream(mut self, service: &'static str, method: &'static str) -> Self {
-        let metrics = self.metrics.method(service, method, MethodKind::BidiStream);
-        self.methods.insert(format!("/{service}/{method}"), Handler::Service(metrics));
-        self
-    }
-
-    /// Sets the tonic services. They enforce their own limit on a message's size.
-    pub fn services(self, services: Routes) -> Self {
-        Router { services: services.prepare(), ..self }
+        self.add(service, method, MethodKind::BidiStream, move |call| duplex::serve(call, metrics.start(), |opened| open(&state, opened)))
     }
 
     /// Sets the guard, which runs first on every call and either rejects it or identifies the caller.
@@ -382,14 +362,14 @@ impl Router {
         Router { stats: CallStats::new(self.stats.slow, sampler), ..self }
     }
 
-    fn direct(
+    fn add(
         mut self,
         service: &str,
         method: &str,
         kind: MethodKind,
         serve: impl Fn(ServerCall) -> CallFuture + Send + Sync + 'static,
     ) -> Self {
-        self.methods.insert(format!("/{service}/{method}"), Handler::Direct(kind, Box::new(serve)));
+        self.methods.insert(format!("/{service}/{method}"), Handler { kind, serve: Box::new(serve) });
         self
     }
 
@@ -404,7 +384,7 @@ impl Router {
 
     pub(super) fn call(self: &Arc<Self>, request: Request<RecvStream>, respond: SendResponse<Bytes>, open: OpenStream) -> CallFuture {
         let (head, body) = request.into_parts();
-        if matches!(self.methods.get(head.uri.path()), Some(Handler::Direct(MethodKind::BidiStream, _) | Handler::Service(_))) {
+        if matches!(self.methods.get(head.uri.path()), Some(Handler { kind: MethodKind::BidiStream, .. })) {
             if let Some(interference) =
                 self.interceptor_of(&head, &open).and_then(|interceptor| interceptor.intercept(head.uri.path(), None))
             {
@@ -471,11 +451,11 @@ impl Router {
             && head.uri.path().starts_with(CLIENT_PACKAGE)
         {
             let version = head.headers.get(CLIENT_VERSION).map(|version| version.as_bytes());
-            self.metrics.count_client_request(version, !matches!(handler, Handler::Direct(MethodKind::Unary, _)));
+            self.metrics.count_client_request(version, !matches!(handler.kind, MethodKind::Unary));
         }
 
         let call = match handler {
-            Some(Handler::Direct(_, serve)) => {
+            Some(Handler { serve, .. }) => {
                 let intercepted = self.interceptor_of(&head, &open).map(|interceptor| Box::new((interceptor, head.uri.path().to_owned())));
                 let user = caller.user.as_str().into();
                 let guard = if caller == Caller::default() { None } else { self.guard.clone() };
@@ -493,17 +473,6 @@ impl Router {
                     limit: self.limit,
                     open,
                 })
-            }
-            Some(Handler::Service(metrics)) => {
-                let mut request = Request::from_parts(head, body);
-                let is_refused = caller == Caller::invalid();
-                let credentials = Credentials {
-                    is_refused,
-                    address: open.usage.address,
-                    ..Credentials::new(request.headers(), open.usage.certificate())
-                };
-                request.extensions_mut().insert(credentials);
-                proxy::serve(self.services.clone(), request, respond, deadline, metrics.start(), open)
             }
             None => {
                 refuse(respond, StatusCode::OK, &self.unknown(method(head.uri.path_and_query())));

@@ -5,16 +5,19 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use http::HeaderMap;
-use tonic::Status;
+use http::uri::PathAndQuery;
+use tonic::client::Grpc;
 use tonic::service::Routes;
+use tonic::{Request, Response, Status};
+use tonic_prost::ProstCodec;
 
 use crate::error::{ApplyError, Error, Result};
 use crate::net::peer::unary::CLUSTER;
-use crate::proto::FILE_DESCRIPTOR_SET;
 use crate::proto::etcdserverpb::{
     DefragmentRequest, DefragmentResponse, HashRequest, LeaseLeasesRequest, MoveLeaderResponse, SnapshotRequest, StatusRequest, TxnRequest,
 };
 use crate::proto::health::{HealthCheckRequest, HealthListRequest};
+use crate::proto::{FILE_DESCRIPTOR_SET, RawMessage};
 use crate::state::auth::Caller;
 use crate::telemetry::metrics::Metrics;
 
@@ -46,6 +49,19 @@ static REFLECTION: LazyLock<Result<Routes>> = LazyLock::new(|| {
     let unusable = |err: tonic_reflection::server::Error| Error::Failed(format!("failed to build the reflection service: {err}"));
     Ok(Routes::new(builder().build_v1().map_err(unusable)?).add_service(builder().build_v1alpha().map_err(unusable)?))
 });
+
+/// Adds server reflection. Each request becomes a call of its own to tonic's service.
+fn add_reflection(mut router: Router) -> Result<Router> {
+    const METHOD: &str = "ServerReflectionInfo";
+    for service in ["grpc.reflection.v1.ServerReflection", "grpc.reflection.v1alpha.ServerReflection"] {
+        let path = PathAndQuery::try_from(format!("/{service}/{METHOD}")).map_err(Error::failed)?;
+        router = router.bidi_stream(service, METHOD, &(REFLECTION.clone()?, path), |(routes, path), _, request| async move {
+            let codec = ProstCodec::<RawMessage, RawMessage>::default();
+            Grpc::new(routes).unary(Request::new(request), path, codec).await.map(Response::into_inner)
+        });
+    }
+    Ok(router)
+}
 
 /// The router of a client port. Unary requests that take longer than `slow` are logged.
 ///
@@ -122,17 +138,35 @@ pub(crate) fn router(api: &Api, slow: Duration, metrics: &Arc<Metrics>) -> Resul
         .unary(HEALTH, "List", api, |api, _, _: HealthListRequest| async move { Ok::<_, Error>(api.health_list()) })
         .server_stream(HEALTH, "Watch", None, api, |api, _, request: HealthCheckRequest| async move {
             Ok::<_, Error>(api.health_watch(&request))
-        })
-        .service_stream("grpc.reflection.v1.ServerReflection", "ServerReflectionInfo")
-        .service_stream("grpc.reflection.v1alpha.ServerReflection", "ServerReflectionInfo")
-        .services(REFLECTION.clone()?);
-    let router = auth::add_methods(router, api);
-    Ok(router)
+        });
+    add_reflection(auth::add_methods(router, api))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn reflection_answers_each_request_of_a_stream() {
+        use tonic_reflection::pb::v1::ServerReflectionRequest;
+        use tonic_reflection::pb::v1::server_reflection_client::ServerReflectionClient;
+        use tonic_reflection::pb::v1::server_reflection_request::MessageRequest::{FileContainingSymbol, ListServices};
+
+        let dir = tempfile::tempdir().unwrap();
+        let mut config = crate::Config::default().with_data_dir(dir.path()).without_listeners();
+        config.listen_client_urls = vec!["http://127.0.0.1:0".parse().unwrap()];
+        let server = crate::Server::start(config).await.unwrap();
+        let channel = tonic::transport::Endpoint::try_from(format!("http://{}", server.client_addrs()[0])).unwrap().connect_lazy();
+
+        let requests = [ListServices(String::new()), FileContainingSymbol("etcdserverpb.KV".into())];
+        let requests = requests.map(|request| ServerReflectionRequest { host: String::new(), message_request: Some(request) });
+        let responses = ServerReflectionClient::new(channel).server_reflection_info(tokio_stream::iter(requests)).await;
+        let mut responses = responses.unwrap().into_inner();
+        for expected in ["etcdserverpb.Lease", "FileDescriptorResponse"] {
+            assert!(format!("{:?}", responses.message().await).contains(expected));
+        }
+        assert_eq!(responses.message().await.unwrap(), None);
+    }
 
     #[test]
     fn call_for_another_cluster_is_refused() {

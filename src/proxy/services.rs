@@ -9,11 +9,9 @@ use bytes::Bytes;
 use futures_util::{StreamExt, stream};
 use prost::Message;
 use tonic::metadata::MetadataMap;
-use tonic::service::Routes;
 use tonic::{Code, Status};
 
 use super::Proxy;
-use super::renewals::RenewalService;
 use crate::api::maintenance::BACKUP;
 use crate::api::methods::{self, CallKind};
 use crate::api::services::OTHER_CLUSTER;
@@ -106,7 +104,7 @@ pub(super) fn router(proxy: &Arc<Proxy>, config: &Config, metrics: &Arc<Metrics>
             proxy,
             |proxy, call, request| async move { proxy.time_to_live(proxy.caller(&call), request).await },
         )
-        .service_stream(LEASE, "LeaseKeepAlive")
+        .duplex(LEASE, "LeaseKeepAlive", proxy, super::renewals::open)
         .unary(CLUSTER, "MemberList", proxy, |proxy, call, request| async move {
             match &proxy.proxies {
                 Some(proxies) => Ok(RawMessage::of(&proxies.list().await)),
@@ -122,8 +120,7 @@ pub(super) fn router(proxy: &Arc<Proxy>, config: &Config, metrics: &Arc<Metrics>
         })
         .unary("grpc.health.v1.Health", "Check", proxy, |_, _, _: HealthCheckRequest| async {
             Ok::<_, Error>(HealthCheckResponse { status: ServingStatus::Serving as i32 })
-        })
-        .services(Routes::new(RenewalService(proxy.clone())));
+        });
 
     router = if proxy.client.is_of_embedded_node() {
         // A forwarded call would end with the server at which it waits. Here it fails over, as the host's own locks do.

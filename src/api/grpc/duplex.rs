@@ -14,6 +14,7 @@ use std::task::{Context, Poll, ready};
 
 use bytes::{BufMut, Bytes, BytesMut};
 use futures_util::StreamExt;
+use futures_util::future::Either;
 use futures_util::stream::{self, BoxStream};
 use h2::SendStream;
 use http::HeaderMap;
@@ -23,6 +24,7 @@ use super::call::{Failure, ServerCall, by, finish, send_all, unless_reset};
 use super::format::{PREFIX, head, prefix, undecodable};
 use super::{CallFuture, Credentials};
 use crate::api::limits::{ConnectionUsage, Payload};
+use crate::api::methods::LEASE_KEEP_ALIVE;
 use crate::state::auth::Caller;
 use crate::telemetry::metrics::InFlight;
 use crate::util::memory::Account;
@@ -80,7 +82,8 @@ pub(super) fn serve<M: prost::Message + Default + 'static, R: Replies>(
     in_flight: InFlight,
     open: impl FnOnce(OpenedStream<M>) -> R,
 ) -> CallFuture {
-    if let Err(status) = call.check_encoding().and_then(|()| call.open.count_idle(IDLE_STREAM_BYTES, Refusal::Watches)) {
+    let counted = if is_renewal(&in_flight) { Ok(()) } else { call.open.count_idle(IDLE_STREAM_BYTES, Refusal::Watches) };
+    if let Err(status) = call.check_encoding().and(counted) {
         call.fail(&status, &in_flight);
         return super::done();
     }
@@ -102,6 +105,11 @@ pub(super) fn serve<M: prost::Message + Default + 'static, R: Replies>(
         let sent = by(deadline, send_replies(&mut send, &mut replies, &usage, &in_flight)).await;
         finish(&mut send, sent, &in_flight);
     })
+}
+
+/// A shortage neither refuses renewals nor holds them back: their responses are tiny, and their leases would expire.
+fn is_renewal(in_flight: &InFlight) -> bool {
+    in_flight.method() == LEASE_KEEP_ALIVE.name
 }
 
 fn requests<M: prost::Message + Default + 'static>(call: Arc<tokio::sync::Mutex<ServerCall>>, in_flight: Arc<InFlight>) -> Requests<M> {
@@ -131,7 +139,8 @@ async fn send_replies(
 ) -> Result<(), Failure> {
     loop {
         let (bytes, outcome) = {
-            let batch = pin!(usage.with_room(poll_fn(|cx| poll_batch(replies, cx, in_flight))));
+            let batch = poll_fn(|cx| poll_batch(replies, cx, in_flight));
+            let batch = pin!(if is_renewal(in_flight) { Either::Left(batch) } else { Either::Right(usage.with_room(batch)) });
             unless_reset(batch, |cx| send.poll_reset(cx)).await?
         };
         let shared_bytes: usize = outcome.iter().flatten().map(Bytes::len).sum();

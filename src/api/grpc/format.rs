@@ -154,11 +154,6 @@ pub(super) fn add_status(status: &Status, headers: &mut HeaderMap) {
     }
 }
 
-/// The status in headers or trailers.
-pub(super) fn status_code(headers: &HeaderMap) -> Option<Code> {
-    headers.get(GRPC_STATUS).map(|code| Code::from_bytes(code.as_bytes()))
-}
-
 /// Percent-encodes as gRPC specifies: printable ASCII other than `%` is left unchanged.
 fn percent_encode(text: &str) -> String {
     let mut encoded = String::with_capacity(text.len());

@@ -1,4 +1,4 @@
-//! Streams served without tonic: server streams, and bidirectional streams with one response per request.
+//! Server streams, and bidirectional streams with one response per request.
 //!
 //! A client that renews a thousand leases per second sends small messages on one stream, where a framework's per-message overhead would
 //! cost more than the renewal:
