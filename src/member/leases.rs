@@ -357,8 +357,8 @@ impl LeaseKeeper {
                 let now = machine.expiry_time();
                 let term = self.term.load(Ordering::Relaxed);
                 let expired = lessor.expired(now, REVOKE_MAX);
-                let checkpoints = lessor.checkpoints_due(now).into_iter().map(|(id, remaining_ttl)| LeaseCheckpoint { id, remaining_ttl });
-                let checkpoints: Vec<_> = checkpoints.collect();
+                let due = if lessor.next_checkpoint().is_some_and(|at| at <= now) { lessor.checkpoints_due(now) } else { Vec::new() };
+                let checkpoints: Vec<_> = due.into_iter().map(|(id, remaining_ttl)| LeaseCheckpoint { id, remaining_ttl }).collect();
 
                 // The checkpoints are queued before any of these leases can be renewed, because a renewal undoes the checkpoint. If the
                 // queue is full, the checkpoints are due again after another interval.

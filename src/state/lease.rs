@@ -84,12 +84,18 @@ pub const MAX_CHECKPOINTS: usize = 1000;
 /// The number of leases that one step visits, in work that covers all of them. A step takes about a millisecond.
 pub(crate) const STEP_LEASES: usize = 4096;
 
+/// The TTL of a long lease is divided into this many checkpoint intervals. A change of leader extends the lease by one of them at most.
+const INTERVALS_PER_TTL: u32 = 8;
+
+/// Checkpoints wait for the next multiple of this many seconds, so that they share a log entry.
+const CHECKPOINT_BATCH_SECONDS: u64 = 60;
+
 /// The settings of a [`Lessor`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LessorOptions {
     /// The lowest TTL that [`Lessor::raised_ttl`] returns, in seconds. etcd uses 1.5 election timeouts, rounded up. Default 2; at least 1.
     pub min_ttl: i64,
-    /// How often the remaining time of a long lease is checkpointed. Leases with at most this much time left are skipped. Default 300 s;
+    /// The shortest time between two checkpoints of a lease. Leases with at most this much time left are skipped. Default 300 s;
     /// `None` or zero disables checkpoints.
     pub checkpoint_interval: Option<Duration>,
     /// `expired` returns a lease again if its revocation has not been applied after this time. Default 3 s; at least 1 ms.
@@ -229,7 +235,8 @@ struct Promotion {
 
 impl Promotion {
     fn clock_of(&self, entry: &Entry, options: &LessorOptions) -> Clock {
-        new_clock(options.checkpoint_interval, self.at, self.at.saturating_add(seconds(entry.full())).saturating_add(self.extend))
+        // The first checkpoint comes early, or a long lease would never expire under frequent changes of leader.
+        new_clock(options.checkpoint_interval, 0, self.at, self.at.saturating_add(seconds(entry.full())).saturating_add(self.extend))
     }
 }
 
@@ -341,7 +348,7 @@ impl Lessor {
         let mut entry = Entry::new(ttl, 0, self.epoch);
         if self.primary {
             let now = now.saturating_sub(self.postponed);
-            let clock = new_clock(self.options.checkpoint_interval, now, now.saturating_add(seconds(ttl)));
+            let clock = new_clock(self.options.checkpoint_interval, ttl, now, now.saturating_add(seconds(ttl)));
             self.queues.arm(id, clock);
             entry.clock = Some(clock);
         }
@@ -504,7 +511,7 @@ impl Lessor {
         // Never move the expiry backwards, because another renewal with a slightly later `now`, or a promotion, may have promised a later
         // expiry.
         let expiry = now.saturating_add(seconds(entry.ttl)).max(old.expiry);
-        let new = new_clock(self.options.checkpoint_interval, now, expiry);
+        let new = new_clock(self.options.checkpoint_interval, entry.ttl, now, expiry);
         self.queues.disarm(id, old);
         self.queues.arm(id, new);
         entry.clock = Some(new);
@@ -606,7 +613,7 @@ impl Lessor {
             self.queues.checkpoints.remove(&(at, id));
             let Some(entry) = self.leases.get_mut(&id) else { continue };
             let Some(clock) = entry.clock.as_mut() else { continue };
-            clock.checkpoint = new_clock(self.options.checkpoint_interval, now, clock.expiry).checkpoint;
+            clock.checkpoint = new_clock(self.options.checkpoint_interval, entry.ttl, now, clock.expiry).checkpoint;
             self.queues.checkpoints.extend(clock.checkpoint.map(|at| (at, id)));
             let left = clock.expiry.saturating_sub(now);
             let left = whole_seconds(left) + i64::from(left.subsec_nanos() > 0);
@@ -620,9 +627,10 @@ impl Lessor {
         due
     }
 
-    /// When [`checkpoints_due`](Lessor::checkpoints_due) next has a lease to check.
+    /// When to call [`checkpoints_due`](Lessor::checkpoints_due) for the next batch.
     pub fn next_checkpoint(&self) -> Option<Duration> {
-        self.queues.checkpoints.first().map(|(at, _)| at.saturating_add(self.postponed))
+        let (at, _) = self.queues.checkpoints.first()?;
+        Some(round_up(*at, CHECKPOINT_BATCH_SECONDS).saturating_add(self.postponed))
     }
 
     /// The TTL of a lease, and its keys if `want_keys`; `None` if it does not exist, which etcd's API reports as TTL -1 and no error.
@@ -706,9 +714,18 @@ impl Lessor {
 
 /// The deadlines of a lease that has just received a new expiry. The checkpoint interval counts from now, so a lease that is renewed more
 /// often than the interval is never checkpointed, and needs no log entries at all.
-fn new_clock(interval: Option<Duration>, now: Duration, expiry: Duration) -> Clock {
-    let checkpoint = interval.filter(|interval| expiry.saturating_sub(now) > *interval).map(|interval| now.saturating_add(interval));
-    Clock { expiry, retry: None, checkpoint }
+fn new_clock(interval: Option<Duration>, ttl: i64, now: Duration, expiry: Duration) -> Clock {
+    let checkpoint = interval.map(|interval| match seconds(ttl) / INTERVALS_PER_TTL {
+        // Long leases share one batch in each of the shortest intervals.
+        longer if longer > 2 * interval => round_up(now.saturating_add(longer - interval), interval.as_secs().max(1)),
+        _ => now.saturating_add(interval),
+    });
+    Clock { expiry, retry: None, checkpoint: checkpoint.filter(|at| *at < expiry) }
+}
+
+fn round_up(time: Duration, seconds: u64) -> Duration {
+    let whole = time.as_secs().saturating_add(u64::from(time.subsec_nanos() > 0));
+    Duration::from_secs(whole.div_ceil(seconds).saturating_mul(seconds))
 }
 
 fn seconds(ttl: i64) -> Duration {

@@ -444,3 +444,29 @@ fn promotion_takes_bounded_steps_and_dates_all_clocks_alike() {
     assert_eq!(lessor.expired(at(113), usize::MAX).len(), lessor.len() - 1);
     assert_eq!(lessor.time_to_live(last, at(113), false).unwrap().remaining, 4);
 }
+
+#[test]
+fn long_leases_take_few_checkpoints_in_few_entries() {
+    for (ttl, entries_max, checkpoints_max) in [(86_400, 300, 8), (1800, 110, 5)] {
+        let mut lessor = Lessor::new(LessorOptions::default());
+        lessor.promote(Duration::ZERO, Duration::ZERO);
+        for id in 1..=5000 {
+            lessor.grant(id, ttl, seconds(id)).unwrap();
+        }
+
+        let entries: Vec<usize> = std::iter::from_fn(|| Some(lessor.checkpoints_due(lessor.next_checkpoint()?).len())).collect();
+        assert!(entries.len() <= entries_max, "{ttl}: {}", entries.len());
+        assert!((4 * 5000..=checkpoints_max * 5000).contains(&entries.iter().sum::<usize>()), "{ttl}: {entries:?}");
+    }
+}
+
+#[test]
+fn long_lease_ages_under_frequent_changes_of_leader() {
+    let mut lessor = Lessor::new(LessorOptions::default());
+    lessor.grant(1, 86_400, Duration::ZERO).unwrap();
+    for remaining in [86_100, 85_800] {
+        lessor.promote(Duration::ZERO, Duration::ZERO);
+        assert_eq!(lessor.checkpoints_due(seconds(300)), [(1, remaining)]);
+        lessor.set_checkpoint(1, remaining);
+    }
+}
