@@ -226,6 +226,8 @@ pub struct Config {
     /// How much history to retain: `5m`, `5` for five hours, or a number of revisions; `0` retains everything. See
     /// [`Config::auto_compaction`].
     pub auto_compaction_retention: String,
+    /// Whether the retention is a node's default, which gives way before it fills the quota.
+    pub(crate) compacts_for_space: bool,
     /// No effect. In etcd, the revisions per compaction step; here steps are always short. Default: 1,000.
     pub compaction_batch_limit: usize,
     /// No effect. In etcd, the pause between compaction steps; here compaction throttles itself. Default: 10 ms.
@@ -304,6 +306,7 @@ impl Default for Config {
             member_ids: BTreeMap::new(),
             divergence: None,
             has_arbiter: false,
+            compacts_for_space: false,
             is_auto: false,
             strict_reconfig_check: true,
             max_learners: 1,

@@ -299,6 +299,11 @@ impl Member {
         if let Some(auto) = self.options.auto_compaction {
             ctx.spawn(self.maintenance.clone().compact_automatically(auto));
         }
+        if self.options.compacts_for_space
+            && let Some(quota) = self.options.quota_bytes
+        {
+            ctx.spawn(self.maintenance.clone().compact_for_space(quota));
+        }
     }
 
     /// Stops the member when its log fails. Raft would notice that only with its next write, which may never be admitted.

@@ -210,7 +210,8 @@ pub struct EmbedConfig {
     /// members and certificate files, so these fields have no effect here: `name`, `data_dir`, `wal_dir`, `listen_client_urls`,
     /// `listen_peer_urls`, `advertise_client_urls`, and those that begin with `initial_cluster` or `initial_advertise`.
     ///
-    /// The default differs from [`Config::default`] in that history is compacted: a thousand revisions are kept. Defragmentation needs no
+    /// The default differs from [`Config::default`] in that history is compacted: a thousand revisions are kept, or fewer if they
+    /// would fill the quota. Any other retention is kept as it is set. Defragmentation needs no
     /// schedule: the server reclaims space automatically.
     pub server: Config,
     /// A function that runs at the start of each thread of the node and of its server. The hook in [`server`](Self::server) takes
@@ -273,6 +274,7 @@ impl Default for EmbedConfig {
             server: Config {
                 auto_compaction_mode: AutoCompactionMode::Revision,
                 auto_compaction_retention: REVISIONS_KEPT.into(),
+                compacts_for_space: true,
                 ..Config::default()
             },
         }
@@ -525,7 +527,10 @@ impl EmbedConfig {
     pub(super) fn member(&self) -> Config {
         let neutral = Config::default();
         let (client_transport_security, peer_transport_security) = tls::planes(self);
+        let has_default_retention =
+            self.server.auto_compaction_mode == AutoCompactionMode::Revision && self.server.auto_compaction_retention == REVISIONS_KEPT;
         Config {
+            compacts_for_space: self.server.compacts_for_space && has_default_retention,
             client_transport_security,
             peer_transport_security,
             name: neutral.name,

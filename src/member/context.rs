@@ -91,6 +91,7 @@ pub(crate) struct MemberOptions {
     /// The term and index that the log has to reach before this member stands for election; see [`lost_entries`](super::lost_entries).
     pub lost_entries: Option<(u64, u64)>,
     pub auto_compaction: Option<AutoCompaction>,
+    pub compacts_for_space: bool,
     /// Maximum number of log entries kept below the durable state, for lagging members.
     pub catchup_entries: u64,
     /// Options for opening the history when a snapshot replaces the state.

@@ -47,6 +47,10 @@ const DISARM_PERCENT: u64 = 90;
 /// An alarm is not disarmed automatically before it has stood this long, so that the client that was refused can still list and disarm it.
 const ALARM_TIME_MIN: Duration = Duration::from_secs(5);
 
+/// The usage, in percent of the quota, at which a node's default retention gives way; and how often that is checked.
+const COMPACTION_PERCENT: u64 = 75;
+const SPACE_POLL_INTERVAL: Duration = Duration::from_secs(5);
+
 /// The quota cost of a put in addition to its key and value, as in etcd.
 const PUT_OVERHEAD: u64 = 256;
 
@@ -183,11 +187,15 @@ impl Maintenance {
 
     /// As the leader, compacts old revisions as configured.
     pub async fn compact_automatically(self: Arc<Self>, auto: AutoCompaction) {
-        // etcd's intervals: five minutes in revision mode; a tenth of the period, at most six minutes, in periodic mode.
-        let every = match auto {
-            AutoCompaction::Revision(_) => Duration::from_secs(300),
-            AutoCompaction::Periodic(period) => (period.min(Duration::from_secs(3600)) / 10).max(Duration::from_millis(100)),
+        // etcd's schedule: every five minutes in revision mode. In periodic mode once in each period or hour, with ten samples in between.
+        let (every, pause) = match auto {
+            AutoCompaction::Revision(_) => (Duration::from_secs(300), Duration::ZERO),
+            AutoCompaction::Periodic(period) => {
+                let pause = period.min(Duration::from_secs(3600));
+                ((pause / 10).max(Duration::from_millis(100)), pause)
+            }
         };
+        let mut due = Instant::now();
 
         // In periodic mode, the revision at each earlier round, oldest first.
         let mut seen: VecDeque<(Instant, i64)> = VecDeque::new();
@@ -204,14 +212,43 @@ impl Maintenance {
                 }
             };
 
-            if revision > 0 && revision > self.ctx.store().revisions().1 && self.ctx.leadership.is_leader() {
-                match self.compact(CompactionRequest { revision, physical: false }).await {
-                    Ok(_) => tracing::info!(revision, "auto-compaction is done"),
-                    Err(err) => tracing::warn!(revision, error = %err, "auto-compaction failed"),
-                }
+            if now >= due && self.compact_as_leader(revision).await {
+                due = now + pause;
             }
             sleep(every).await;
         }
+    }
+
+    /// As the leader, halves the retained history whenever the quota is getting full.
+    pub async fn compact_for_space(self: Arc<Self>, quota: u64) {
+        // The least usage since the last such compaction. If current values fill the quota, a further one helps only after some growth.
+        let mut least_used = 0;
+        loop {
+            self.ctx.next_tick(SPACE_POLL_INTERVAL).await;
+            let used = self.ctx.store().history().live_bytes();
+            least_used = used.min(least_used);
+
+            let (newest, compacted) = self.ctx.store().revisions();
+            let threshold = (quota / 100 * COMPACTION_PERCENT).max(least_used.midpoint(quota));
+            let needs_space = used > threshold || !self.ctx.machine.quota_alarms().is_empty();
+            let is_compacting = compacted > *self.background.compacted().borrow();
+            if needs_space && !is_compacting && self.compact_as_leader(newest - (newest - compacted) / 2).await {
+                least_used = used;
+            }
+        }
+    }
+
+    /// Returns whether this member leads, and has compacted the history up to `revision`.
+    async fn compact_as_leader(&self, revision: i64) -> bool {
+        if revision <= self.ctx.store().revisions().1.max(0) || !self.ctx.leadership.is_leader() {
+            return false;
+        }
+        let outcome = self.compact(CompactionRequest { revision, physical: false }).await;
+        match &outcome {
+            Ok(_) => tracing::info!(revision, "auto-compaction is done"),
+            Err(err) => tracing::warn!(revision, error = %err, "auto-compaction failed"),
+        }
+        outcome.is_ok()
     }
 
     // ---- The background writer
@@ -247,6 +284,23 @@ pub(super) fn txn_cost(txn: &TxnRequest) -> u64 {
 mod tests {
     use super::*;
     use crate::member::tests::{put, start_cluster};
+
+    #[tokio::test]
+    async fn periodic_compaction_runs_once_in_each_period() {
+        let (_cluster, members) = start_cluster(crate::member::tests::LONG_TIMEOUT_MS).await;
+        let member = &members[0];
+        let began = Instant::now();
+        member.ctx.spawn(member.maintenance.clone().compact_automatically(AutoCompaction::Periodic(Duration::from_secs(1))));
+
+        let mut compactions = std::collections::BTreeSet::new();
+        harness::until("three compactions", async || {
+            put(member).await.unwrap();
+            compactions.extend(Some(member.store().revisions().1).filter(|revision| *revision > 0));
+            compactions.len() == 3
+        })
+        .await;
+        assert!(compactions.len() as u64 <= began.elapsed().as_secs());
+    }
 
     /// Compacts while a read holds the history for longer than a request may take.
     async fn compact_during_a_read(makes_progress: bool) -> Result<()> {

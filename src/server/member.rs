@@ -305,6 +305,7 @@ impl OpenMember {
             pre_vote: config.pre_vote,
             lost_entries,
             auto_compaction: config.auto_compaction()?,
+            compacts_for_space: config.compacts_for_space,
             catchup_entries: config.snapshot_catchup_entries,
             history,
             member_dir,
