@@ -200,7 +200,7 @@ impl Sled {
             directories(dir, prefix)?.iter().filter(|(found, _)| Some(*found) != kept).try_for_each(|(_, path)| remove_tree(path))?;
         }
         let (live, copy) = if current.generation == 0 {
-            let live = Generation::create(dir, 1, fsync)?;
+            let live = Generation::create(dir, 1, fsync, None)?;
             write_current(dir, Current { generation: 1, values: Some(1) })?;
             (live, None)
         } else {
@@ -451,7 +451,7 @@ impl Backend for Sled {
 
     fn create_replacement(&self) -> Result<Arc<dyn Backend>> {
         check_in_place(&self.shared.handle, &self.dir)?;
-        let live = Generation::create(&self.dir, self.shared.new_generation(), self.fsync)?;
+        let live = Generation::create(&self.dir, self.shared.new_generation(), self.fsync, None)?;
         let values_number = live.number;
         Ok(Arc::new(Sled::new(&self.dir, self.fsync, live, values_number, None, self.shared.clone())))
     }

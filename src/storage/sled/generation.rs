@@ -44,8 +44,8 @@
 use std::fs::{self, File};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
-use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::thread;
 
 use ::sled::{Db, IVec, Tree};
@@ -114,7 +114,7 @@ pub(super) struct Generation {
     fsync: bool,
     /// The size of all files in the directory except `db`, in bytes, measured when the generation was opened.
     other_bytes: u64,
-    thread: WatchedThread,
+    pub(super) thread: Arc<WatchedThread>,
 }
 
 struct Handle {
@@ -146,12 +146,12 @@ impl Chunk {
 }
 
 impl Generation {
-    /// Creates an empty generation and syncs it, replacing any leftover with the same number.
-    pub(super) fn create(dir: &Path, number: u64, fsync: bool) -> Result<Generation> {
+    /// Creates an empty generation and syncs it, replacing any leftover with the same number. `thread` is that of its predecessor.
+    pub(super) fn create(dir: &Path, number: u64, fsync: bool, thread: Option<Arc<WatchedThread>>) -> Result<Generation> {
         let path = dir.join(directory_name(GENERATION, number));
         remove_tree(&path)?;
         let made = make_dir(&path).and_then(|()| {
-            let generation = Generation::start(&path, number, fsync)?;
+            let generation = Generation::start(&path, number, fsync, thread)?;
             // Later calls may wait for sled's threads without being watched, so make sure that there are any.
             generation.flush()?;
             let handle = generation.handle()?;
@@ -212,15 +212,16 @@ impl Generation {
         }
         // Recovery overwrites the segments that it finds unused, so the file must be synced before recovery reads it.
         sync_file(&path.join("db"))?;
-        let generation = Generation::start(&path, number, fsync)?;
+        let generation = Generation::start(&path, number, fsync, None)?;
         generation.applied.fetch_add(1, Ordering::SeqCst);
         generation.sync()?;
         sync_dir(&path)?;
         Ok(generation)
     }
 
-    fn start(path: &Path, number: u64, fsync: bool) -> Result<Generation> {
-        let thread = WatchedThread::start().map_err(|e| Error::io("start a thread to write to", path, e))?;
+    fn start(path: &Path, number: u64, fsync: bool, thread: Option<Arc<WatchedThread>>) -> Result<Generation> {
+        let thread = thread.map_or_else(|| WatchedThread::start().map(Arc::new), Ok);
+        let thread = thread.map_err(|e| Error::io("start a thread to write to", path, e))?;
         let db_path = path.join("db");
         let mut options = File::options();
         options.read(true).write(true).create(true).truncate(false).mode(0o600);

@@ -58,15 +58,15 @@ impl Rewrite {
 impl Sled {
     pub(super) fn begin_rewrite(&self) -> Result<()> {
         let _changing = lock(&self.changing);
-        {
+        let thread = {
             let state = self.read();
             if state.rewrite.is_some() {
                 return Ok(());
             }
-            state.live()?;
-        }
+            state.live()?.thread.clone()
+        };
         self.remove_retired();
-        let to = Generation::create(&self.dir, self.shared.new_generation(), self.fsync)?;
+        let to = Generation::create(&self.dir, self.shared.new_generation(), self.fsync, Some(thread))?;
         self.values.ledger().condemn_wasteful_files();
         let mut state = self.write();
         state.aborted = None;

@@ -462,3 +462,15 @@ proptest! {
         prop_assert_eq!(dump(&backend).unwrap(), model);
     }
 }
+
+#[test]
+fn rewrite_starts_no_thread() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = Sled::open(dir.path()).unwrap();
+    let thread = store.read().live().unwrap().thread.clone();
+    store.start_rewrite().unwrap();
+    while store.rewrite_step(1 << 20).unwrap() {}
+
+    assert_eq!(store.read().live().unwrap().number, 2);
+    assert!(std::sync::Arc::ptr_eq(&thread, &store.read().live().unwrap().thread));
+}

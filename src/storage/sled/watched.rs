@@ -8,7 +8,8 @@
 //! | a thread of the pool has panicked | gives up after a timeout |
 //! | the pool has no thread, because the process was at its limit when sled was first used | makes sled start one |
 //!
-//! The thread lives as long as its generation, so that a flush never needs a new one.
+//! The thread lives as long as its generation, so that a flush never needs a new one. A rewrite passes it on to the next generation:
+//! opening a database allocates 8 MB, which glibc would keep in the arena of each new thread.
 
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
