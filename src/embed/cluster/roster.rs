@@ -14,11 +14,14 @@ use crate::embed::cluster::pace::Slowdown;
 use crate::proto::node::Report;
 use crate::util::sync::lock;
 
-/// Maximum nodes remembered. When full, the node that has been silent for the longest is forgotten.
+/// Maximum nodes remembered. When full, the client that has been silent for the longest is forgotten.
 const NODES_MAX: usize = 4096;
 
 /// A node counts as up for this long after its last message: more than two of its poll intervals.
 const RECENT: Duration = Duration::from_secs(25);
+
+/// A client that has been silent for this long is no longer listed. It can still be removed by its name.
+const DEPARTED: Duration = Duration::from_secs(24 * 3600);
 
 /// The last message of a node.
 #[derive(Clone, Debug)]
@@ -35,6 +38,10 @@ pub(in crate::embed) struct Contact {
 impl Contact {
     pub fn is_recent(&self) -> bool {
         self.is_recent_at(Instant::now())
+    }
+
+    pub fn has_departed(&self) -> bool {
+        self.last.elapsed() >= DEPARTED
     }
 
     fn is_recent_at(&self, now: Instant) -> bool {
@@ -58,7 +65,7 @@ impl Roster {
             // A client with the same name and address is the same machine before its disk was wiped, so forget it.
             nodes.retain(|_, other| (&other.who.name, &other.who.peer_url) != (&who.name, &who.peer_url) || other.report.member != 0);
             if nodes.len() >= NODES_MAX
-                && let Some((&oldest, _)) = nodes.iter().min_by_key(|(_, contact)| contact.last)
+                && let Some((&oldest, _)) = nodes.iter().min_by_key(|(_, contact)| (contact.report.member != 0, contact.last))
             {
                 nodes.remove(&oldest);
             }
@@ -106,6 +113,23 @@ mod tests {
             roster.note(node_info(node), Report::default());
         }
         assert_eq!([1, 2, 3, 5000].map(|node| roster.get(NodeId(node)).is_some()), [true, false, true, true]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn departed_clients_hide_neither_a_full_disk_nor_a_server() {
+        let roster = Roster::default();
+        roster.note(node_info(9000), Report { member: 1, ..Report::default() });
+        tokio::time::advance(RECENT).await;
+        (1..=NODES_MAX as u128).for_each(|node| roster.note(node_info(node), Report::default()));
+
+        for (pause, known) in [(RECENT, NODES_MAX - 1), (DEPARTED, 1)] {
+            tokio::time::advance(pause).await;
+            roster.note(node_info(5000), Report { is_disk_full: true, ..Report::default() });
+            let clients = crate::embed::cluster::warnings::summarize(roster.select(|contact| contact.report.member == 0));
+            assert_eq!((clients.known, clients.answering), (known, 1));
+            assert!(clients.troubled[0].is_disk_full);
+        }
+        assert!(roster.get(NodeId(9000)).is_some());
     }
 
     #[tokio::test(start_paused = true)]

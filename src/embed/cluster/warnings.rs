@@ -6,6 +6,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, SystemTime};
 
 use super::context::NodeContext;
+use super::roster::Contact;
 use crate::embed::bootstrap::client::host_port;
 use crate::embed::bootstrap::paxos::{NodeInfo, Role};
 use crate::embed::bootstrap::wire::from_id;
@@ -93,6 +94,13 @@ pub(in crate::embed) fn clients(node: &NodeContext) -> Clients {
     let in_use: BTreeSet<String> = others.chain([node.me().peer_url.clone()]).collect();
     let mut known = node.non_members();
     known.retain(|client| client.is_recent() || !in_use.contains(&client.who.peer_url));
+    summarize(known)
+}
+
+/// Counts the clients that have not departed, and names the troubled ones, full disks first.
+pub(super) fn summarize(mut known: Vec<Contact>) -> Clients {
+    known.retain(|client| !client.has_departed());
+    known.sort_by_cached_key(|client| !client.is_recent());
 
     let troubled = known.iter().filter(|client| !client.is_recent() || client.report.is_disk_full).take(TROUBLED_CLIENTS_MAX);
     let troubled = troubled.map(|client| TroubledClient {

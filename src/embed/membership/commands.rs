@@ -75,7 +75,7 @@ async fn status(node: &NodeContext) -> Result<Outcome> {
     Ok(Outcome { status_json: source.status().await.to_json().to_string(), ..Outcome::default() })
 }
 
-/// All members, and all other nodes that this server has heard from.
+/// All members, and all other nodes that this server has heard from in the last day.
 fn list(node: &NodeContext) -> Vec<ListedNode> {
     let Some(member) = node.member() else { return Vec::new() };
     let Some(known) = node.known() else { return Vec::new() };
@@ -108,7 +108,7 @@ fn list(node: &NodeContext) -> Vec<ListedNode> {
         nodes.push(ListedNode { member: id, is_member: true, votes: info.votes, is_leader, ..contact.map_or_else(silent, listed) });
     }
 
-    nodes.extend(node.non_members().into_iter().map(listed));
+    nodes.extend(node.non_members().into_iter().filter(|client| !client.has_departed()).map(listed));
     nodes
 }
 

@@ -168,9 +168,15 @@ fn find_other(node: &NodeContext, port: u16, name: &str) -> Result<Option<NodeId
     let address = address(name, port).unwrap_or_default();
     let mut clients = node.non_members();
     clients.retain(|Contact { who, .. }| who.name == name || host_port(&who.peer_url) == address);
+    if !clients.iter().all(Contact::has_departed) {
+        clients.retain(|client| !client.has_departed());
+    }
     match &clients[..] {
         [] | [_] => Ok(clients.first().map(|client| client.who.node)),
-        _ => Err(ineligible(AMBIGUOUS, format!("{} nodes have the name {name:?}; use the id from `quorate node list`", clients.len()))),
+        _ => {
+            let ids: Vec<String> = clients.iter().map(|client| client.who.node.to_string()).collect();
+            Err(ineligible(AMBIGUOUS, format!("{} nodes have the name {name:?}; use one of their ids: {}", ids.len(), ids.join(", "))))
+        }
     }
 }
 
