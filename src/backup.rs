@@ -118,6 +118,7 @@ mod ends;
 mod expectation;
 mod export;
 mod format;
+mod heads;
 mod heartbeat;
 #[cfg(feature = "object-store")]
 mod http;
@@ -129,6 +130,7 @@ mod location;
 mod maker;
 mod offline;
 mod owner;
+mod parallel;
 mod reader;
 mod rehearsal;
 mod replay;

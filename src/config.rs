@@ -46,6 +46,7 @@ mod duration;
 pub(crate) mod paths;
 mod proxy;
 mod standalone;
+mod store_cache;
 #[cfg(test)]
 mod tests;
 pub(crate) mod tls;
@@ -70,6 +71,7 @@ pub use proxy::ProxyConfig;
 pub(crate) use standalone::Password;
 #[doc(hidden)]
 pub use standalone::StandaloneOptions;
+pub(crate) use store_cache::StoreCache;
 #[cfg(feature = "cli")]
 pub(crate) use tls::VALIDITY_YEARS_MAX;
 pub use tls::{CIPHER_SUITES, TlsFiles, TlsVersion, TransportSecurity};

@@ -17,7 +17,7 @@
 //! - An object becomes visible only when its upload completes. A failed backup aborts its upload and removes its object.
 //! - A backup succeeds only after the restore code has read it back and verified it. The stores' own checksums are not enough: they vary by
 //!   store, are sometimes absent, and do not cover what was sent.
-//! - Memory use is bounded by one part plus one write.
+//! - The memory of an upload is bounded by one part plus one write.
 //! - All requests run on a dedicated thread, each for at most [`REQUEST_TIMEOUT`] including retries, plus the time for its bytes at
 //!   [`BYTES_PER_SECOND_MIN`]. The calling thread blocks until the request completes or shutdown begins.
 //! - Only the code and message of an error response are logged, because the rest of the response may echo the request and its tokens. A
@@ -51,12 +51,13 @@ use tokio_util::task::TaskTracker;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 
 use super::format::{self, BackupSource};
+use super::heads::Heads;
 use super::keys::{Keys, as_damage};
 use super::store::{
-    AFTER_DIGITS, ARCHIVED, BackupInfo, BackupKind, BackupStore, BackupWriter, Heads, LAST_TRY, LOG_FOLDER, LOG_OBJECTS_MAX, LastTry,
-    PREFIX, check_revision, encrypting, free_name, is_missing, is_withheld,
+    AFTER_DIGITS, ARCHIVED, BackupInfo, BackupKind, BackupStore, BackupWriter, LAST_TRY, LOG_FOLDER, LOG_OBJECTS_MAX, LastTry, PREFIX,
+    check_revision, encrypting, free_name, is_missing, is_withheld,
 };
-use crate::config::StoreOptions;
+use crate::config::BackupConfig;
 use crate::error::{Error, Result};
 use crate::util::progress::Progress;
 
@@ -75,6 +76,9 @@ const HEADER_BYTES: u64 = 132 << 10;
 
 /// Maximum number of objects under the prefix. Beyond this limit, listing fails, because the prefix must also be in use for other data.
 const OBJECTS_MAX: usize = 100_000;
+
+/// Maximum requests in flight for one reader, each with a thread and a connection. At 100 ms each, 2000 heads then take 3 s.
+const REQUESTS_MAX: usize = 64;
 
 /// The objects that a listing takes at a time: one page at most stores.
 const LIST_BATCH: usize = 1000;
@@ -100,7 +104,7 @@ const ABORT_GRACE: Duration = Duration::from_millis(500);
 pub(super) struct Bucket {
     client: Arc<BucketClient>,
     keys: Keys,
-    heads: Heads,
+    heads: Arc<Heads>,
 }
 
 /// The object store, and the thread for its requests.
@@ -116,7 +120,7 @@ struct BucketClient {
     _running: DropGuard,
     /// Uploads that are neither completed nor aborted.
     uploads: TaskTracker,
-    responses: Progress,
+    progress: Progress,
     stop: CancellationToken,
 }
 
@@ -125,8 +129,9 @@ impl Bucket {
     ///
     /// # Errors
     /// `Config` for an invalid URL or option, or a missing credential that the platform does not provide; `Io` if no thread can be started.
-    pub fn open(url: &str, options: &StoreOptions, stop: &CancellationToken) -> Result<Bucket> {
-        let (stores, prefix) = connect(url, options).map_err(|err| Error::Config(format!("the location of backups is {url:?}: {err}")))?;
+    pub fn open(url: &str, config: &BackupConfig, keys: Keys, stop: &CancellationToken) -> Result<Bucket> {
+        let (stores, prefix) =
+            connect(url, &config.store_options).map_err(|err| Error::Config(format!("the location of backups is {url:?}: {err}")))?;
         let dropped = CancellationToken::new();
         let until_dropped = dropped.clone().cancelled_owned();
         let serve = move |runtime: Runtime| {
@@ -146,14 +151,13 @@ impl Bucket {
             runtime,
             _running: dropped.drop_guard(),
             uploads,
-            responses: Progress::default(),
+            progress: config.progress.clone().unwrap_or_default(),
             stop: stop.clone(),
         };
-        Ok(Bucket { client: Arc::new(client), keys: Keys::default(), heads: Heads::default() })
-    }
 
-    pub fn with_keys(self, keys: Keys) -> Bucket {
-        Bucket { keys, ..self }
+        let heads = config.cache.get::<Heads>(url, &keys.ids);
+        heads.evict_newest();
+        Ok(Bucket { client: Arc::new(client), keys, heads })
     }
 }
 
@@ -218,7 +222,7 @@ impl BucketClient {
             // The runtime lives as long as this client, so the task can only have panicked.
             Err(RecvTimeoutError::Disconnected) => Err(io::Error::other("the request is invalid; check the store's URL and settings")),
         };
-        self.responses.add(1);
+        self.progress.add_response();
         outcome.map_err(|err| Error::io(operation, self.path(name), err))
     }
 
@@ -235,9 +239,9 @@ impl BucketClient {
 
     /// Lists the names and sizes of the objects below `folder` whose names sort within `names`. Fails beyond `limit` objects.
     fn list(&self, folder: &str, names: Range<&str>, limit: usize) -> Result<Vec<(String, u64)>> {
-        let responses = self.responses.clone();
+        let progress = self.progress.clone();
         let listing = self.store().list_with_offset(Some(&self.key(folder)), &self.key(names.start));
-        let mut listing = listing.inspect(move |_| responses.add(1)).boxed();
+        let mut listing = listing.inspect(move |_| progress.add_response()).boxed();
 
         let mut objects = Vec::new();
         loop {
@@ -382,7 +386,11 @@ fn redacted_response(response: &str) -> String {
 
 impl BackupStore for Bucket {
     fn responses(&self) -> u64 {
-        self.client.responses.bytes()
+        self.client.progress.responses()
+    }
+
+    fn concurrency(&self) -> usize {
+        REQUESTS_MAX
     }
 
     fn keys(&self) -> &Keys {
@@ -397,7 +405,7 @@ impl BackupStore for Bucket {
         // The prefix is followed by a digit.
         let objects = self.client.list("", PREFIX..&format!("{PREFIX}{AFTER_DIGITS}"), OBJECTS_MAX)?;
         let backups = objects.into_iter().filter_map(|(name, bytes)| BackupInfo::of_name(&name, self.client.path(&name), bytes));
-        self.heads.complete(backups.collect(), |backup| {
+        self.heads.complete(backups.collect(), REQUESTS_MAX, |backup| {
             if backup.bytes == 0 {
                 return Ok(None);
             }

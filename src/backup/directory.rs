@@ -33,11 +33,12 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::format::{self, BackupSource};
+use super::heads::Heads;
 use super::keys::{Keys, as_damage};
 use super::owner::Owner;
 use super::store::{
-    BackupInfo, BackupKind, BackupStore, BackupWriter, Heads, LAST_TRY, LAST_TRY_BYTES, LOG_FOLDER, LOG_OBJECTS_MAX, LastTry,
-    check_revision, encrypting, free_name, is_missing, open_file, parse_name,
+    BackupInfo, BackupKind, BackupStore, BackupWriter, LAST_TRY, LAST_TRY_BYTES, LOG_FOLDER, LOG_OBJECTS_MAX, LastTry, check_revision,
+    encrypting, free_name, is_missing, open_file, parse_name,
 };
 use crate::error::{Error, Result};
 use crate::state::snapshot::Summary;
@@ -65,7 +66,7 @@ pub(super) struct BackupDirectory {
     has_existed: AtomicBool,
     keys: Keys,
     heads: Heads,
-    responses: Progress,
+    progress: Progress,
 }
 
 impl BackupDirectory {
@@ -91,12 +92,16 @@ impl BackupDirectory {
             has_existed: AtomicBool::new(false),
             keys: Keys::default(),
             heads: Heads::default(),
-            responses: Progress::default(),
+            progress: Progress::default(),
         }
     }
 
     pub fn with_keys(self, keys: Keys) -> BackupDirectory {
         BackupDirectory { keys, ..self }
+    }
+
+    pub fn with_progress(self, progress: Progress) -> BackupDirectory {
+        BackupDirectory { progress, ..self }
     }
 
     /// Fails if the directory was there before, and is gone.
@@ -127,7 +132,7 @@ impl BackupDirectory {
         let mut found = Vec::new();
         for entry in entries {
             let name = entry.map_err(fault)?.file_name();
-            self.responses.add(1);
+            self.progress.add_response();
             found.extend(name.to_str().filter(|name| is_wanted(name)).map(|name| format!("{folder}/{name}")));
             if found.len() > LOG_OBJECTS_MAX {
                 return Err(fault(io::Error::other(format!("there are more than {LOG_OBJECTS_MAX} files"))));
@@ -214,7 +219,7 @@ impl BackupStore for BackupDirectory {
     }
 
     fn responses(&self) -> u64 {
-        self.responses.bytes()
+        self.progress.responses()
     }
 
     fn keys(&self) -> &Keys {
@@ -245,7 +250,7 @@ impl BackupStore for BackupDirectory {
             };
             backups.extend(BackupInfo::of_name(name, entry.path(), bytes));
         }
-        self.heads.complete(backups, |backup| {
+        self.heads.complete(backups, self.concurrency(), |backup| {
             let head = self.open(&backup.name).and_then(|file| format::head(file, &backup.path));
             if_usable(head.inspect_err(|error| tracing::debug!(%error, name = %backup.name, "cannot read the header of a backup")))
         })
@@ -260,7 +265,7 @@ impl BackupStore for BackupDirectory {
     }
 
     fn open_raw(&self, name: &str) -> Result<BackupSource> {
-        self.responses.add(1);
+        self.progress.add_response();
         reach(&self.path)?;
         open_file(&self.path.join(name))
     }
@@ -280,7 +285,7 @@ impl BackupStore for BackupDirectory {
     fn list_folder(&self, folder: &str, names: Range<&str>) -> Result<Vec<(String, u64)>> {
         let mut found = Vec::new();
         for name in self.entries(folder, &|name| names.start <= name && name < names.end)? {
-            self.responses.add(1);
+            self.progress.add_response();
             match fs::metadata(self.path(&name)) {
                 Ok(metadata) if metadata.is_dir() => {}
                 Ok(metadata) => found.push((name, metadata.len())),

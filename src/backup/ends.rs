@@ -4,13 +4,14 @@
 //! them with the servers that are left.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use tokio::runtime::Handle;
 
 use super::catalog::{Catalog, Chain};
 use super::choice::{self, Refusal};
 use super::keys::as_damage;
-use super::reader::{OpenStore, StoreReader};
+use super::reader::{OpenStore, STALL_TIMEOUT, StoreReader};
 use super::store::BackupStore;
 use super::survey::RestorePoint;
 use super::{format, lineage};
@@ -144,8 +145,15 @@ impl StoreReader<Vec<Watermark>> {
 }
 
 impl StoreReader<Vec<LogSummary>> {
-    /// [Polls](Self::poll) for the ends of the timelines, if one of them may be a successor of this cluster.
-    pub async fn successors(&mut self, config: &BackupConfig, cluster_id: u64) -> Result<Option<Vec<LogSummary>>> {
+    /// [Polls](Self::poll) for the ends of the timelines, if one of them may be a successor of this cluster. The store counts as
+    /// hung after `stall_timeout`, if that is given.
+    pub async fn successors(
+        &mut self,
+        config: &BackupConfig,
+        cluster_id: u64,
+        stall_timeout: Option<Duration>,
+    ) -> Result<Option<Vec<LogSummary>>> {
+        self.stall_timeout = stall_timeout.unwrap_or(STALL_TIMEOUT);
         self.poll(&Handle::current(), || OpenStore::new(config), move |store| read_successors(store, cluster_id)).await
     }
 }

@@ -12,7 +12,7 @@ use super::directory::BackupDirectory;
 use super::format::BackupSource;
 use super::keys::Keys;
 use super::store::{BackupStore, PREFIX, SUFFIX, open_file, parse_name};
-use crate::config::{BackupConfig, BackupLocation, RestoreOptions, StoreOptions};
+use crate::config::{BackupConfig, BackupLocation, RestoreOptions};
 use crate::error::{Error, Result};
 use crate::storage::files;
 
@@ -25,7 +25,7 @@ pub(super) fn store(config: &BackupConfig, is_shared: bool, stop: &CancellationT
     Ok(match parse_store(config)? {
         BackupLocation::Directory(path) if is_shared => Arc::new(BackupDirectory::shared(&path).with_keys(keys)),
         BackupLocation::Directory(path) => Arc::new(BackupDirectory::locked(&path)?.with_keys(keys)),
-        BackupLocation::ObjectStore(url) => bucket(&url, &config.store_options, keys, stop)?,
+        BackupLocation::ObjectStore(url) => bucket(&url, config, keys, stop)?,
     })
 }
 
@@ -36,16 +36,16 @@ pub(super) fn store(config: &BackupConfig, is_shared: bool, stop: &CancellationT
 pub(super) fn existing_store(config: &BackupConfig, stop: &CancellationToken) -> Result<Arc<dyn BackupStore>> {
     let keys = Keys::load(config.key_file.as_deref())?;
     Ok(match parse_store(config)? {
-        BackupLocation::Directory(path) => Arc::new(BackupDirectory::existing(&path).with_keys(keys)),
-        BackupLocation::ObjectStore(url) => bucket(&url, &config.store_options, keys, stop)?,
+        BackupLocation::Directory(path) => {
+            Arc::new(BackupDirectory::existing(&path).with_keys(keys).with_progress(config.progress.clone().unwrap_or_default()))
+        }
+        BackupLocation::ObjectStore(url) => bucket(&url, config, keys, stop)?,
     })
 }
 
 /// As [`existing_store`], with the settings of a restore.
 pub(super) fn store_to_restore(location: &Path, options: &RestoreOptions) -> Result<Arc<dyn BackupStore>> {
-    let config =
-        BackupConfig { store_options: options.store_options.clone(), key_file: options.key_file.clone(), ..BackupConfig::new(location) };
-    existing_store(&config, &CancellationToken::new())
+    existing_store(&options.store_config(location), &CancellationToken::new())
 }
 
 fn parse_store(config: &BackupConfig) -> Result<BackupLocation> {
@@ -74,18 +74,18 @@ pub(super) fn open(file: &Path, options: &RestoreOptions) -> Result<BackupSource
             let Some((store, name)) = parts else {
                 return Err(Error::Config(format!("{url} does not name a backup; use {url}/{PREFIX}...{SUFFIX}, or add --latest")));
             };
-            bucket(store, &options.store_options, keys, &CancellationToken::new())?.open(name)
+            bucket(store, &options.store_config(store.as_ref()), keys, &CancellationToken::new())?.open(name)
         }
     }
 }
 
 #[cfg(feature = "object-store")]
-fn bucket(url: &str, options: &StoreOptions, keys: Keys, stop: &CancellationToken) -> Result<Arc<dyn BackupStore>> {
-    Ok(Arc::new(Bucket::open(url, options, stop)?.with_keys(keys)))
+fn bucket(url: &str, config: &BackupConfig, keys: Keys, stop: &CancellationToken) -> Result<Arc<dyn BackupStore>> {
+    Ok(Arc::new(Bucket::open(url, config, keys, stop)?))
 }
 
 /// This is never called, because without the feature an object store URL is not parsed as a location.
 #[cfg(not(feature = "object-store"))]
-fn bucket(url: &str, _: &StoreOptions, _: Keys, _: &CancellationToken) -> Result<Arc<dyn BackupStore>> {
+fn bucket(url: &str, _: &BackupConfig, _: Keys, _: &CancellationToken) -> Result<Arc<dyn BackupStore>> {
     Err(Error::Config(format!("{url} is the URL of an object store, which this build does not support (cargo feature `object-store`)")))
 }

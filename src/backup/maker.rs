@@ -384,8 +384,9 @@ fn warn_of_retained(stored: &[BackupInfo], new: &BackupInfo, retention: Retentio
     if new.timeline.is_none() && own.incarnations.is_empty() && !retention.is_cluster_unique {
         tracing::warn!("old backups are not removed, because the cluster's timeline has no id yet; it gets one once it is upgraded");
     }
-    for backup in stored.iter().filter(|backup| backup.lineage.is_none()) {
-        tracing::warn!(name = %backup.name, "a backup is retained because its timeline is unreadable");
+    let mut unreadable = stored.iter().filter(|backup| backup.lineage.is_none());
+    if let Some(newest) = unreadable.next_back() {
+        tracing::warn!(name = %newest.name, others = unreadable.count(), "a backup is retained because its timeline is unreadable");
     }
 }
 

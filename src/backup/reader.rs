@@ -43,6 +43,7 @@ impl OpenStore {
 /// Runs one read at a time, with a result of type `T`.
 pub(crate) struct StoreReader<T> {
     read: Option<PendingRead<T>>,
+    pub(super) stall_timeout: Duration,
 }
 
 struct PendingRead<T> {
@@ -56,7 +57,7 @@ struct PendingRead<T> {
 
 impl<T> Default for StoreReader<T> {
     fn default() -> Self {
-        StoreReader { read: None }
+        StoreReader { read: None, stall_timeout: STALL_TIMEOUT }
     }
 }
 
@@ -99,8 +100,8 @@ impl<T: Send + 'static> StoreReader<T> {
             read.polled_at = Instant::now();
             if std::mem::replace(&mut read.responses, read.open.store.responses()) != read.responses {
                 read.progress_at = Instant::now();
-            } else if read.progress_at.elapsed() >= STALL_TIMEOUT {
-                let hung = io::Error::new(io::ErrorKind::TimedOut, format!("it has not answered for {STALL_TIMEOUT:?}"));
+            } else if read.progress_at.elapsed() >= self.stall_timeout {
+                let hung = io::Error::new(io::ErrorKind::TimedOut, format!("it has not answered for {:?}", self.stall_timeout));
                 return Err(Error::io("list", read.open.store.path(""), hung));
             }
         }

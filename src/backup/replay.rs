@@ -23,8 +23,10 @@ use crate::state::snapshot::Header;
 use crate::telemetry::status::unix_ms;
 use crate::util::environment;
 
-/// The number of segments that are fetched and decoded ahead of their use, each by a thread of its own.
-const READERS: usize = 4;
+/// Segments are fetched and decoded ahead of their use, each by a thread of its own: at least this many, and more from a bucket as long as
+/// they stay within these bytes.
+const READERS_MIN: usize = 4;
+const READ_AHEAD_BYTES: u64 = 16 << 20;
 
 /// A restore from a store: the chosen backup, and the log that follows it.
 pub(super) struct RestorePlan {
@@ -263,19 +265,23 @@ pub(super) fn read_ahead(
         Ok((segment, entries))
     };
 
+    let fits = |readers: &usize| segments.chunks(*readers).all(|ahead| ahead.iter().map(|it| it.bytes).sum::<u64>() <= READ_AHEAD_BYTES);
+    let readers = (READERS_MIN..=store.concurrency()).rfind(fits).unwrap_or(READERS_MIN);
+
     std::thread::scope(|threads| {
         // The readers take turns. Each ends when its receiver is dropped.
         let mut receivers = Vec::new();
-        for turn in 0..READERS.min(segments.len()) {
+        for turn in 0..readers.min(segments.len()) {
             let (sender, receiver) = mpsc::sync_channel(0);
-            let read = move || segments.iter().skip(turn).step_by(READERS).all(|stored| sender.send(fetch(stored)).is_ok());
+            let read = move || segments.iter().skip(turn).step_by(readers).all(|stored| sender.send(fetch(stored)).is_ok());
             let spawned = crate::util::threads::spawn_scoped(threads, "quorate-restore", read);
-            spawned.map_err(|err| Error::io("start a thread to read", store.path(LOG_FOLDER), err))?;
-            receivers.push(receiver);
+            receivers.push(spawned.is_ok().then_some(receiver));
         }
 
         for (stored, receiver) in segments.iter().zip(receivers.iter().cycle()) {
-            if !consume(stored, receiver.recv().unwrap_or(Err(Error::Stopped)))? {
+            // This thread takes the turns of readers that could not be started.
+            let fetched = receiver.as_ref().map_or_else(|| fetch(stored), |receiver| receiver.recv().unwrap_or(Err(Error::Stopped)));
+            if !consume(stored, fetched)? {
                 break;
             }
         }

@@ -7,12 +7,10 @@
 //! last-try                                      when a backup was last attempted, and the result
 //! ```
 
-use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, Read, Write};
 use std::ops::Range;
 use std::path::{Path, PathBuf};
-use std::sync::Mutex;
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
@@ -26,7 +24,6 @@ use super::keys::{ENCRYPTED, Encryptor, Keys};
 use crate::error::{Error, Result};
 use crate::proto::internal::TimelinePoint;
 use crate::telemetry::status::unix_ms;
-use crate::util::sync::lock;
 
 pub(super) const LAST_TRY: &str = "last-try";
 pub(super) const PREFIX: &str = "quorate-";
@@ -82,6 +79,11 @@ pub(super) trait BackupStore: Send + Sync + 'static {
 
     /// A count that rises while the store answers, also during a long listing.
     fn responses(&self) -> u64;
+
+    /// The maximum number of requests that one reader has in flight.
+    fn concurrency(&self) -> usize {
+        1
+    }
 
     /// The path or URL of an object.
     fn path(&self, name: &str) -> PathBuf;
@@ -338,44 +340,6 @@ impl LastTry {
         let text = fields.to_string();
         let padding = " ".repeat(LAST_TRY_BYTES.saturating_sub(text.len() + 1));
         format!("{text}{padding}\n")
-    }
-}
-
-/// A cache of the heads of backups. Backups are immutable, so each intact head is read once.
-#[derive(Default)]
-pub(super) struct Heads(Mutex<BTreeMap<String, Head>>);
-
-impl Heads {
-    /// Sorts the backups, oldest first, and adds their origins. Calls `read_head` on a cache miss. Evicts backups that are not in the list.
-    ///
-    /// # Errors
-    /// The first error of `read_head`, which is not called again afterwards.
-    pub fn complete(
-        &self,
-        mut backups: Vec<BackupInfo>,
-        read_head: impl Fn(&BackupInfo) -> Result<Option<Head>>,
-    ) -> Result<Vec<BackupInfo>> {
-        backups.sort_by_key(|backup| (backup.created, backup.revision));
-        let mut known = lock(&self.0).clone();
-        let mut found = BTreeMap::new();
-        let mut outcome = Ok(());
-        let completed = backups.into_iter().map(|backup| {
-            let head = match known.remove(&backup.name) {
-                None if outcome.is_ok() => read_head(&backup).unwrap_or_else(|err| {
-                    outcome = Err(err);
-                    None
-                }),
-                head => head,
-            };
-            let Some(head) = head else { return backup };
-            if head.lineage.is_some() {
-                found.insert(backup.name.clone(), head.clone());
-            }
-            backup.with_head(head)
-        });
-        let completed = completed.collect();
-        *lock(&self.0) = found;
-        outcome.map(|()| completed)
     }
 }
 

@@ -13,7 +13,7 @@ use std::time::{Duration, SystemTime};
 
 use croner::parser::CronParser;
 
-use super::{Config, Url, without_user};
+use super::{Config, StoreCache, Url, without_user};
 use crate::error::{Error, Result};
 use crate::util::progress::Progress;
 use crate::util::timetable::Timetable;
@@ -73,12 +73,14 @@ pub struct BackupConfig {
     pub progress: Option<Progress>,
     /// The [warning](Self::likely_mistake) about `dir` as it was given, once that has been made absolute.
     pub(crate) misspelling: Option<String>,
+    pub(crate) cache: StoreCache,
 }
 
 impl fmt::Debug for BackupConfig {
     /// Redacts any credentials in the URL.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let BackupConfig { dir, store_options, schedule, jitter, keep, keep_for, continuous, key_file, progress, misspelling: _ } = self;
+        let BackupConfig { dir, store_options, schedule, jitter, keep, keep_for, continuous, key_file, progress, misspelling: _, cache: _ } =
+            self;
         let mut fields = f.debug_struct("BackupConfig");
         fields.field("dir", &redacted_location(dir)).field("store_options", store_options).field("schedule", schedule);
         fields.field("jitter", jitter).field("keep", keep).field("keep_for", keep_for);
@@ -102,6 +104,7 @@ impl BackupConfig {
             key_file: None,
             progress: None,
             misspelling: None,
+            cache: StoreCache::default(),
         }
     }
 
@@ -366,6 +369,7 @@ pub struct RestoreOptions {
     pub to_time: Option<SystemTime>,
     /// Set for a restore that a node has planned: the log is replayed as far as it is unbroken, and must reach this index.
     pub(crate) planned_index: Option<u64>,
+    pub(crate) cache: StoreCache,
     /// The backup store of the member that is restored. It may know of later revisions than the source does.
     pub(crate) own_store: Option<PathBuf>,
     /// The peer URLs in the `JOIN` of the node that is restored.
@@ -406,6 +410,7 @@ impl RestoreOptions {
             to_revision: None,
             to_time: None,
             planned_index: None,
+            cache: StoreCache::default(),
             own_store: None,
             join_urls: Vec::new(),
             skip_hash_check: false,
@@ -440,6 +445,13 @@ impl RestoreOptions {
     pub(crate) fn set_credentials(&mut self, store: &BackupConfig) {
         self.store_options = store.store_options.clone();
         self.key_file = self.key_file.take().or_else(|| store.key_file.clone());
+        self.cache = store.cache.clone();
+    }
+
+    /// The settings with which this restore reads a store.
+    pub(crate) fn store_config(&self, location: &Path) -> BackupConfig {
+        let RestoreOptions { store_options, key_file, progress, cache, .. } = self.clone();
+        BackupConfig { store_options, key_file, progress, cache, ..BackupConfig::new(location) }
     }
 
     /// Returns the validated configuration for bootstrapping the restored member.

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::path::PathBuf;
 
-use super::{BackupConfig, Config};
+use super::{BackupConfig, Config, StoreCache};
 use crate::error::{Error, Result};
 
 /// The settings of a [standalone member](crate::standalone) beyond its [`Config`].
@@ -36,7 +36,7 @@ impl Default for StandaloneOptions {
         StandaloneOptions {
             is_auto: false,
             restores: false,
-            backup: BackupConfig::new(""),
+            backup: BackupConfig { cache: StoreCache::shared(), ..BackupConfig::new("") },
             root_password: None,
             root_password_file: None,
             resets_root_password: false,

@@ -40,6 +40,7 @@ use super::security::{KeyUse, Security, keep_finished_move};
 use super::{health, membership};
 use crate::api::Serving;
 use crate::backup::OwnerKeeper;
+use crate::config::StoreCache;
 use crate::embed::cluster::context::{Departure, NodeContext};
 use crate::embed::cluster::local_server::Failure;
 use crate::embed::cluster::member::is_outdated;
@@ -90,11 +91,15 @@ pub(super) type Started = Option<oneshot::Sender<Result<RunningNode>>>;
 
 /// Runs a node on its own runtime until it stops. Once the node is running, takes `started` and signals it. An error before that point is
 /// returned, and `started` is left in place.
-pub(super) async fn run(config: EmbedConfig, control: &Control, started: &mut Started) -> Result<()> {
+pub(super) async fn run(mut config: EmbedConfig, control: &Control, started: &mut Started) -> Result<()> {
     if config.auto_restore && !control.is_supervised {
         return Err(Error::Config(
             "KV_RESTORE is auto, which needs nodes that change their roles by themselves; use Node::supervise".into(),
         ));
+    }
+
+    if let Some(backup) = &mut config.backup {
+        backup.cache = StoreCache::shared();
     }
 
     let security = Security::open(&config)?;

@@ -21,7 +21,7 @@ use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::time::Duration;
 
 use tokio::sync::Notify;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep};
 
 use super::blocking;
 use super::confirm::{Activity, StoreCheck};
@@ -38,6 +38,7 @@ use crate::proto::recovery::{LogEnd, LogSummary, ServerProfile, VerdictFile};
 use crate::raft::log::newest_membership;
 use crate::raft::timeline::voter_urls;
 use crate::storage::verdict_file;
+use crate::util::backoff::Backoff;
 use crate::util::environment;
 use crate::util::log_limiter::LogLimiter;
 use crate::util::sync::lock;
@@ -45,8 +46,11 @@ use crate::util::sync::lock;
 /// How often the log summary of a running server is updated, apart from meetings.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How long a server that starts waits for the backup store. A restart must not depend on it.
+/// How long a server that starts waits for a backup store that does not answer. A restart must not depend on it.
 const STORE_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// The delays between the attempts to make up for a check of the backup store.
+const STORE_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
 
 /// How long a voter counts as running after its last message. Servers without a leader poll each other at least that often.
 const VOTER_TIMEOUT: Duration = Duration::from_secs(6);
@@ -92,6 +96,8 @@ struct State {
     has_left: bool,
     /// Whether its cluster had a leader or a recent write at such a meeting.
     was_serving: bool,
+    /// Whether the last search for a successor in the backup store has failed, or is unfinished.
+    is_store_unchecked: bool,
 }
 
 /// The last message of a voter.
@@ -176,13 +182,34 @@ impl Arbiter {
         (end.is_some() && verdicts.file.abandoned.is_empty()).then_some(log_summary)
     }
 
-    /// Keeps the log summary and the file up to date while the server runs, and checks the backup store when its backups ask for that.
+    /// Keeps the log summary and the file up to date while the server runs, and checks the backup store when that is due.
     pub async fn run(&self) -> Infallible {
+        let refresh = async {
+            loop {
+                self.refresh().await;
+                sleep(REFRESH_INTERVAL).await;
+            }
+        };
+        tokio::select! {
+            biased;
+            never = refresh => never,
+            never = self.follow_store() => never,
+        }
+    }
+
+    /// Checks the backup store when the server's backups ask for that, and until the check of its start is finished.
+    async fn follow_store(&self) -> Infallible {
+        let mut backoff = STORE_BACKOFF;
+        let mut retry_at = Instant::now();
         loop {
-            self.refresh().await;
             let asks = self.member().is_some_and(|member| member.controls().is_store_check_pending());
-            if asks && self.meet_store().await {
-                self.member().inspect(|member| member.controls().complete_store_check());
+            let is_unchecked = self.state().is_store_unchecked;
+            if asks || (is_unchecked && Instant::now() >= retry_at) {
+                match self.meet_store(None).await {
+                    Ok(true) if asks => _ = self.member().inspect(|member| member.controls().complete_store_check()),
+                    Ok(_) => {}
+                    Err(_) => retry_at = Instant::now() + backoff.next_delay(),
+                }
             }
             sleep(REFRESH_INTERVAL).await;
         }
@@ -197,8 +224,8 @@ impl Arbiter {
                 Step::Check(Check::Peers) => facts.peers = Some(peers.as_mut().await),
                 Step::Check(Check::Log) => facts.fate = Some(self.fate().await),
                 Step::Check(Check::Store) => {
-                    if !self.meet_store().await {
-                        tracing::info!("starting without checking the backup store for a successor: it is missing, slow or unreadable");
+                    if !self.meet_store(Some(STORE_TIMEOUT)).await.unwrap_or(false) {
+                        tracing::info!("the backup store is missing, slow or unreadable: it is checked for a successor after the start");
                     }
                     facts.has_read_store = true;
                 }
@@ -267,11 +294,11 @@ impl Arbiter {
         }
     }
 
-    /// Looks for a successor in the backup store. Returns whether the store has answered in time.
-    async fn meet_store(&self) -> bool {
-        let Some(store) = &self.settings.store else { return true };
-        let read = async { self.store_reader.lock().await.successors(store, self.cluster_id).await };
-        let Ok(Ok(Some(ends))) = timeout(STORE_TIMEOUT, read).await else { return false };
+    /// Looks for a successor in the backup store. Returns false if the read makes progress, and needs a further call.
+    async fn meet_store(&self, stall_timeout: Option<Duration>) -> Result<bool> {
+        let Some(store) = &self.settings.store else { return Ok(true) };
+        self.state().is_store_unchecked = true;
+        let Some(ends) = self.store_reader.lock().await.successors(store, self.cluster_id, stall_timeout).await? else { return Ok(false) };
 
         // The usual restart need not read its log twice.
         if ends.iter().any(|end| end.cluster_id != self.cluster_id) {
@@ -279,7 +306,8 @@ impl Arbiter {
             self.state().verdicts.judge_store(&ends);
             self.store().await;
         }
-        true
+        self.state().is_store_unchecked = false;
+        Ok(true)
     }
 
     /// Whether the server has to be stopped, so that it can leave its cluster.

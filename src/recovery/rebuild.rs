@@ -172,10 +172,10 @@ impl Rebuilder {
         }));
 
         let built = loop {
-            let before = progress.bytes();
+            let before = (progress.bytes(), progress.responses());
             match timeout(STALL_TIMEOUT, &mut work).await {
                 Ok(built) => break built?,
-                Err(_) if reads_store && progress.bytes() == before => return Err(hung()),
+                Err(_) if reads_store && (progress.bytes(), progress.responses()) == before => return Err(hung()),
                 Err(_) => {}
             }
         };

@@ -6,16 +6,31 @@ use std::sync::atomic::{AtomicU64, Ordering};
 /// Counts the bytes that a backup or restore has processed. Clones share the count, so another thread can poll it. Two values are equal if
 /// they share their count.
 #[derive(Clone, Debug, Default)]
-pub struct Progress(Arc<AtomicU64>);
+pub struct Progress(Arc<Counts>);
+
+#[derive(Debug, Default)]
+struct Counts {
+    bytes: AtomicU64,
+    responses: AtomicU64,
+}
 
 impl Progress {
     /// The number of bytes so far.
     pub fn bytes(&self) -> u64 {
-        self.0.load(Ordering::Relaxed)
+        self.0.bytes.load(Ordering::Relaxed)
+    }
+
+    /// The number of responses from the backup store so far.
+    pub(crate) fn responses(&self) -> u64 {
+        self.0.responses.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn add_response(&self) {
+        self.0.responses.fetch_add(1, Ordering::Relaxed);
     }
 
     pub(crate) fn add(&self, bytes: usize) {
-        self.0.fetch_add(bytes as u64, Ordering::Relaxed);
+        self.0.bytes.fetch_add(bytes as u64, Ordering::Relaxed);
     }
 }
 

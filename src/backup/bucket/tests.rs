@@ -1,9 +1,11 @@
 use futures_util::FutureExt;
 
 use super::*;
+use crate::config::StoreOptions;
 
 fn bucket(url: &str, options: &[(&str, &str)]) -> Result<Bucket> {
-    Bucket::open(url, &StoreOptions::new(options.iter().copied()), &CancellationToken::new())
+    let config = BackupConfig { store_options: StoreOptions::new(options.iter().copied()), ..BackupConfig::new(url) };
+    Bucket::open(url, &config, Keys::default(), &CancellationToken::new())
 }
 
 #[test]
@@ -66,7 +68,8 @@ fn dropped_writer_aborts_upload() {
     for is_awaited in [false, true] {
         let stop = CancellationToken::new();
         let options = [("aws_access_key_id", "a"), ("aws_secret_access_key", "hunter2"), ("aws_region", "r")];
-        let bucket = Bucket::open("s3://bucket", &StoreOptions::new(options), &stop).unwrap();
+        let config = BackupConfig { store_options: StoreOptions::new(options), ..BackupConfig::new("") };
+        let bucket = Bucket::open("s3://bucket", &config, Keys::default(), &stop).unwrap();
         let allowed = Arc::new(tokio::sync::Semaphore::new(0));
         let aborted = CancellationToken::new();
         let upload: Box<dyn MultipartUpload> = Box::new(PendingUpload { allowed: allowed.clone(), aborted: aborted.clone() });

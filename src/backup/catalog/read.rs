@@ -27,6 +27,7 @@ use super::{Catalog, StoredLog, StoredSegment, folder, heartbeat_name, timeline_
 use crate::backup::heartbeat::{self, Heartbeat};
 use crate::backup::keys::as_damage;
 use crate::backup::lineage::{self, readable};
+use crate::backup::parallel::read_all;
 use crate::backup::segment::TimelineKey;
 use crate::backup::store::{AFTER_DIGITS, BackupStore, is_archived, is_missing, is_trusted, is_withheld};
 use crate::error::{Error, Result};
@@ -56,17 +57,12 @@ impl Catalog {
         let entries: Vec<(String, u64)> = store.list_log()?.into_iter().map(|name| (name, 0)).collect();
         let mut catalog = Catalog::of_objects(&entries);
 
-        // Each heartbeat is read before its log, so that it names no segment that the listing lacks.
+        let timelines: Vec<TimelineKey> = entries.iter().filter_map(|(name, _)| timeline_of(name)).collect();
+        let ends = read_all(&timelines, store.concurrency(), |timeline| StoredLog::read_end(store, *timeline))?;
         let mut without_heartbeat = Vec::new();
-        for timeline in entries.iter().filter_map(|(name, _)| timeline_of(name)) {
-            let mut log = StoredLog { listed_from: INDEX_END, ..StoredLog::default() };
-            match read_heartbeat(store, timeline) {
-                Ok(Some(beat)) => {
-                    log.heartbeat = Some(beat);
-                    log.list_from(store, timeline, beat.index.saturating_add(1))?;
-                }
-                Err(error) if !is_withheld(&error) => return Err(error),
-                unread => without_heartbeat.push((timeline, unread.err())),
+        for (timeline, (log, refusal)) in timelines.into_iter().zip(ends) {
+            if log.heartbeat.is_none() {
+                without_heartbeat.push((timeline, refusal));
             }
             catalog.logs.insert(timeline, log);
         }
@@ -184,6 +180,21 @@ impl Catalog {
 }
 
 impl StoredLog {
+    /// Reads a heartbeat, and then the log after it, so that it names no segment that the listing lacks. Also returns the store's refusal
+    /// to hand out the heartbeat, if there is one.
+    fn read_end(store: &dyn BackupStore, timeline: TimelineKey) -> Result<(StoredLog, Option<Error>)> {
+        let mut log = StoredLog { listed_from: INDEX_END, ..StoredLog::default() };
+        match read_heartbeat(store, timeline) {
+            Ok(Some(beat)) => {
+                log.heartbeat = Some(beat);
+                log.list_from(store, timeline, beat.index.saturating_add(1))?;
+                Ok((log, None))
+            }
+            Err(error) if !is_withheld(&error) => Err(error),
+            unread => Ok((log, unread.err())),
+        }
+    }
+
     /// Adds the segments that begin at the entry `first` or later.
     fn list_from(&mut self, store: &dyn BackupStore, timeline: TimelineKey, first: u64) -> Result<()> {
         if first < self.listed_from {

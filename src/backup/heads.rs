@@ -1,0 +1,58 @@
+//! The cache of the heads of backups. A listing needs the head of every backup, and an old store has thousands.
+//!
+//! # Invariants
+//! - Backups are immutable, so an intact head is read once. An unreadable one is tried again by each listing.
+//! - The cache holds only the backups of the last listing.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Mutex;
+
+use super::format::Head;
+use super::parallel::read_all;
+use super::store::BackupInfo;
+use crate::error::Result;
+use crate::util::sync::lock;
+
+/// The heads by the names of their backups.
+#[derive(Default)]
+pub(super) struct Heads(Mutex<BTreeMap<String, Head>>);
+
+impl Heads {
+    /// Sorts the backups, oldest first, and adds their origins. Calls `read_head` for those that are not cached, on up to `threads` threads.
+    ///
+    /// # Errors
+    /// The first error of `read_head`. The heads that were read until then stay cached.
+    pub fn complete(
+        &self,
+        mut backups: Vec<BackupInfo>,
+        threads: usize,
+        read_head: impl Fn(&BackupInfo) -> Result<Option<Head>> + Sync,
+    ) -> Result<Vec<BackupInfo>> {
+        backups.sort_by_key(|backup| (backup.created, backup.revision));
+        let names: BTreeSet<&String> = backups.iter().map(|backup| &backup.name).collect();
+        lock(&self.0).retain(|name, _| names.contains(name));
+        let misses = backups.len().saturating_sub(lock(&self.0).len());
+
+        read_all(&backups, threads.min(misses), |backup| {
+            if let Some(head) = lock(&self.0).get(&backup.name) {
+                return Ok(backup.clone().with_head(head.clone()));
+            }
+
+            let Some(head) = read_head(backup)? else { return Ok(backup.clone()) };
+            if head.lineage.is_some() {
+                lock(&self.0).insert(backup.name.clone(), head.clone());
+            }
+            Ok(backup.clone().with_head(head))
+        })
+    }
+
+    /// Evicts the last backup of each timeline. A restore would begin there, so a new reader has to see whether it is still readable.
+    #[cfg(feature = "object-store")]
+    pub fn evict_newest(&self) {
+        let mut heads = lock(&self.0);
+        let by_timeline = heads.iter().filter_map(|(name, head)| Some((head.lineage.as_ref()?.point.key(), name.clone())));
+        for name in by_timeline.collect::<BTreeMap<_, _>>().into_values() {
+            heads.remove(&name);
+        }
+    }
+}
