@@ -486,6 +486,7 @@ async fn run(
         _ = health.wait_for(|health| !matches!(health, Health::Running)) => stop.cancel(),
         () = opened.member.fail_on_panic(observed) => stop.cancel(),
         () = opened.member.fail_on_panic(listeners.status.sample()) => stop.cancel(),
+        never = listeners.status.follow_expiry(&opened.tls) => match never {},
     }
     let failed = match &*health.borrow() {
         Health::Failed(err) => Err(err.clone()),

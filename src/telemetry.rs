@@ -7,6 +7,7 @@
 //! | [`sampler`] | the load by client, method and prefix, for `quorate top` |
 //! | [`spans`] | the tracing spans of requests |
 
+pub(crate) mod expiry;
 pub mod metrics;
 pub(crate) mod sampler;
 pub mod spans;

@@ -304,6 +304,14 @@ groups:
           summary: Node {{ $labels.instance }} uses {{ humanizePercentage $value }} of its file descriptors.
           description: Raise the limit (LimitNOFILE), or find the client that leaks connections.
 
+      - alert: quorateCertificateExpiring
+        expr: quorate_certificate_expiring{job=~".*quorate.*"} == 1 or quorate_node_warning{job=~".*quorate.*", id="credentials-expiring"} == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: Node {{ $labels.instance }} reports a certificate that expires soon, or has expired.
+          description: Its /status page names the certificate. Renew it, because no new connection works after its expiry.
+
       - alert: quorateNotMonitored
         expr: absent(up{job=~".*quorate.*"})
         for: 10m

@@ -45,6 +45,7 @@ use crate::embed::cluster::member::raft_cluster_id;
 use crate::embed::cluster::succession::Succession;
 use crate::embed::cluster::warnings::{self, UNASSESSED};
 use crate::error::{Error, Result};
+use crate::telemetry::expiry::Expiry;
 use crate::telemetry::metrics::node::WriteAccess;
 use crate::telemetry::metrics::{Metrics, TEXT_TYPE};
 use crate::telemetry::status::{LocalHealth, NodeNotes, NodeRole, NodeWarning, Readiness, Status, StatusSource, unix_ms};
@@ -89,6 +90,7 @@ pub(super) struct NodeFacts {
     /// The last error of a supervised node's server. Cleared when the server runs again.
     pub server_failure: Option<String>,
     pub succession: Option<Succession>,
+    pub expiries: Vec<Expiry>,
 }
 
 impl Default for NodeFacts {
@@ -111,6 +113,7 @@ impl Default for NodeFacts {
             backend_switch: None,
             server_failure: None,
             succession: None,
+            expiries: Vec::new(),
         }
     }
 }
@@ -137,7 +140,7 @@ impl Report {
         report
     }
 
-    /// Adds this node's warnings, and the age of its mirror, to a set of metrics.
+    /// Adds this node's warnings, the age of its mirror and the expiry of its certificates to a set of metrics.
     pub fn export_warnings(self: &Arc<Self>, metrics: &Metrics) {
         let report = Arc::downgrade(self);
         let ids = move || report.upgrade().iter().flat_map(|report| report.notes().warnings).map(|warning| warning.parts().0).collect();
@@ -145,6 +148,9 @@ impl Report {
 
         let report = Arc::downgrade(self);
         metrics.counters.node.set_mirror_age(move || Some(report.upgrade()?.facts().mirror?.age()));
+
+        let report = Arc::downgrade(self);
+        metrics.counters.node.set_expiries(move || report.upgrade().map(|report| report.facts().expiries).unwrap_or_default());
     }
 
     /// The paths that a node adds to those of etcd.
@@ -228,13 +234,24 @@ impl Report {
             cluster,
             foreign_nodes: self.foreign_clusters.borrow().iter().map(|foreign| foreign.address.clone()).collect(),
             zones: reports.map(|(member, report)| (member, report.zone)).filter(|(_, zone)| !zone.is_empty()).collect(),
-            warnings: warnings.into_iter().flatten().chain(misread).chain(of_cluster).chain(of_backups).collect(),
+            warnings: warnings
+                .into_iter()
+                .flatten()
+                .chain(self.certificate_warnings())
+                .chain(misread)
+                .chain(of_cluster)
+                .chain(of_backups)
+                .collect(),
             uses_other_servers: router.is_some_and(|router| !router.uses_member()),
             is_starting: is_unprobed && self.waiting_for().is_none(),
             awaits_restore: self.awaits_restore(),
             is_auto: false,
             clients: None,
         }
+    }
+
+    fn certificate_warnings(&self) -> impl Iterator<Item = NodeWarning> {
+        self.facts().expiries.into_iter().filter_map(|expiry| expiry.warning(environment::now()))
     }
 
     /// As [`notes`](Self::notes), with the clients, which take longer to collect.
@@ -297,6 +314,9 @@ impl Checks for Report {
         // An external etcd does not depend on the nodes.
         if role.is_some() && cluster.is_none() {
             return Ok(());
+        }
+        if let Some(expired) = self.certificate_warnings().find(|warning| matches!(warning, NodeWarning::CertificateExpired(_))) {
+            return Err(expired.parts().1.into());
         }
         warnings::check_redundancy(&*node.upgrade().ok_or(UNASSESSED)?)
     }

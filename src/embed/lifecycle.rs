@@ -46,6 +46,7 @@ use crate::embed::cluster::local_server::Failure;
 use crate::embed::cluster::member::is_outdated;
 use crate::embed::cluster::succession::Succession;
 use crate::error::{Error, Result};
+use crate::net::tls::Tls;
 use crate::proxy::ProxyPorts;
 use crate::storage::files::vanished;
 use crate::storage::log_dir::is_log_gone;
@@ -103,6 +104,7 @@ pub(super) async fn run(mut config: EmbedConfig, control: &Control, started: &mu
     }
 
     let security = Security::open(&config)?;
+    let tls = Tls { client: None, peer: security.acceptor.clone(), connector: security.options.connector.clone() };
     let mut keeper = OwnerKeeper::default();
     keeper.add(&config.data_dir.join(state_file::FILE), &config.data_dir);
     if let Some(logs) = &config.wal_dir {
@@ -143,6 +145,7 @@ pub(super) async fn run(mut config: EmbedConfig, control: &Control, started: &mu
         result = supervisor.run() => result,
         never = outputs.probe_store() => match never {},
         never = membership::serve_host(|| outputs.report.facts().node.upgrade(), requests) => match never {},
+        never = tls.follow_expiry(|expiries| outputs.report.set(|facts| facts.expiries = expiries)) => match never {},
         never = keeper.run() => match never {},
         never = timer => match never {},
     };

@@ -44,6 +44,7 @@ mod chain;
 mod connect;
 mod constraints;
 mod encoding;
+mod expiry;
 mod files;
 #[cfg(fuzzing)]
 pub(crate) mod fuzz;

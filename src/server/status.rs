@@ -1,5 +1,6 @@
 //! A member's [status](crate::telemetry::status): follows its health over time, and queries the other members at their peer ports.
 
+use std::convert::Infallible;
 use std::sync::{Arc, Mutex};
 
 use futures_util::future::BoxFuture;
@@ -7,6 +8,7 @@ use futures_util::future::BoxFuture;
 use super::leader_log::LeaderLog;
 use crate::api::Api;
 use crate::member::Member;
+use crate::net::tls::Tls;
 use crate::telemetry::metrics::Metrics;
 use crate::telemetry::metrics::node::WriteAccess;
 use crate::telemetry::status::samples::{INTERVAL, RecentSamples, Timed, Totals};
@@ -65,6 +67,14 @@ impl MemberStatus {
             });
             tokio::time::sleep(INTERVAL).await;
         }
+    }
+
+    /// Reports the expiry of a standalone member's certificates, until the future is dropped. A node does that itself.
+    pub async fn follow_expiry(&self, tls: &Tls) -> Infallible {
+        if self.notes.is_some() {
+            return std::future::pending().await;
+        }
+        tls.follow_expiry(|expiries| self.metrics.counters.node.set_expiries(move || expiries.clone())).await
     }
 
     fn update_access(&self, health: &LocalHealth) -> WriteAccess {
@@ -136,5 +146,6 @@ fn standalone_notes(member: &Member) -> NodeNotes {
 
     let warnings = [diverged, set_aside, outdated, member.controls().login_warning(), shortage.map(NodeWarning::NotRedundant)];
     let is_auto = member.controls().listed_members() > 0;
-    NodeNotes { warnings: warnings.into_iter().flatten().collect(), is_auto, ..NodeNotes::default() }
+    let certificates = member.counters().node.expiries().into_iter().map(|expiry| expiry.warning(environment::now()));
+    NodeNotes { warnings: warnings.into_iter().chain(certificates).flatten().collect(), is_auto, ..NodeNotes::default() }
 }

@@ -860,6 +860,26 @@ tests:
         exp_samples:
           - {labels: '{alertname="quorateFileDescriptorsLow", severity="warning", cluster="x", instance="a"}', value: 1}
 
+  - name: A certificate file and credentials expire; another file does not
+    interval: 1m
+    input_series:
+      - *target
+      - series: quorate_certificate_expiring{job="quorate", cluster="x", instance="a", setting="cert-file"}
+        values: 1+0x60
+      - series: quorate_certificate_expiring{job="quorate", cluster="x", instance="b", setting="cert-file"}
+        values: 0+0x60
+      - series: quorate_node_warning{job="quorate", cluster="x", instance="c", id="credentials-expiring"}
+        values: 1+0x60
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 4m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 5m
+        exp_samples:
+          - {labels: '{alertname="quorateCertificateExpiring", severity="warning", cluster="x", instance="a"}', value: 1}
+          - {labels: '{alertname="quorateCertificateExpiring", severity="warning", cluster="x", instance="c"}', value: 1}
+
   - name: Other jobs are left alone, and do not count as quorate
     interval: 1m
     input_series:

@@ -1,5 +1,6 @@
 """What happens to each cluster of the live test, and which alerts must follow."""
 
+import subprocess
 from pathlib import Path
 
 import faults
@@ -231,6 +232,23 @@ def descriptors(cluster):
     cluster.is_healthy()
     with faults.few_descriptors(node):
         cluster.fires("quorateFileDescriptorsLow", node)
+    cluster.is_silent()
+
+
+@scenario
+def certificate(cluster):
+    def issue(days):
+        subprocess.run(f"openssl x509 -new -subj /CN=a -key tls.key -out tls.crt -days {days}".split(), check=True)
+
+    subprocess.run("openssl genpkey -algorithm ed25519 -out tls.key".split(), check=True)
+    issue(1)
+    [node] = members(cluster.name, 1, "--cert-file=tls.crt", "--key-file=tls.key")
+    node.arguments.append(f"--listen-client-urls={url(node.client_port)},https://127.0.0.1:0")
+    cluster.start([node])
+    cluster.is_healthy()
+    issue(0)
+    cluster.fires("quorateCertificateExpiring", node)
+    issue(1)
     cluster.is_silent()
 
 

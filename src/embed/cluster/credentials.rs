@@ -4,10 +4,13 @@
 //! - Merging is commutative and idempotent, and never undoes a revocation.
 //! - An entry stays until its certificate has expired.
 
+use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
 
 use crate::error::{Error, Result};
-use crate::proto::node::{Credentials, Ledger};
+use crate::proto::node::{Credentials, Ledger, Record};
+use crate::telemetry::expiry::Expiry;
+use crate::telemetry::status::format::time;
 use crate::telemetry::status::unix_ms;
 
 /// How long an entry stays after its expiry, because clocks differ.
@@ -21,6 +24,36 @@ pub(in crate::embed) const ENTRIES_MAX: usize = 4 * ISSUED_MAX;
 
 /// From this size on, expired entries are dropped. Until then, a wrong clock cannot cause a revocation to be forgotten.
 const PRUNE_THRESHOLD: usize = 1024;
+
+/// Credentials with a lifetime up to this are meant to expire, and are not reported.
+const TEMPORARY_LIFETIME: Duration = Duration::from_secs(7 * 24 * 3600);
+
+impl Record {
+    /// The credentials that are accepted until they expire, with their ids.
+    pub(in crate::embed) fn unrevoked_credentials(&self, authority_time: SystemTime) -> impl Iterator<Item = (&String, &Credentials)> {
+        let oldest = self.trusted_authorities(authority_time).first().map_or(0, |authority| authority.generation);
+        // An earlier release records a revocation only among the removed nodes.
+        let issued = self.ledger.iter().flat_map(Ledger::issued);
+        issued.filter(move |(id, entry)| !entry.is_revoked && !self.removed_nodes.contains_key(*id) && entry.generation >= oldest)
+    }
+
+    /// Describes the first credentials that are near their expiry, before or after it, and have no successor with the same name.
+    pub(super) fn credentials_warning(&self, now: SystemTime) -> Option<String> {
+        let mut issued: Vec<_> = self.unrevoked_credentials(now).collect();
+        issued.retain(|(_, entry)| Duration::from_millis(entry.expires_ms.saturating_sub(entry.created_ms)) > TEMPORARY_LIFETIME);
+        issued.sort_by_key(|(_, entry)| entry.expires_ms);
+        let last_by_name: BTreeMap<_, _> = issued.iter().map(|(id, entry)| (&entry.name, *id)).collect();
+
+        issued.iter().filter(|(id, entry)| last_by_name.get(&entry.name) == Some(id)).find_map(|(id, entry)| {
+            let [valid_from, valid_until] =
+                [entry.created_ms, entry.expires_ms].map(|ms| SystemTime::UNIX_EPOCH + Duration::from_millis(ms));
+            let expiry = Expiry { name: entry.name.clone(), valid_from, valid_until };
+            let verb = if now > valid_until { "expired" } else { "expire" };
+            let is_near = expiry.needs_renewal(now) && now < valid_until + expiry.notice();
+            is_near.then(|| format!("the credentials {:?} with the id {id} {verb} at {}", expiry.name, time(valid_until)))
+        })
+    }
+}
 
 impl Ledger {
     pub(super) fn merge(&mut self, other: &Ledger) {
@@ -78,5 +111,27 @@ impl Credentials {
     pub(super) fn revocation(at_ms: u64, lifetime: Duration) -> Credentials {
         let expires_ms = at_ms.saturating_add(lifetime.as_millis().try_into().unwrap_or(u64::MAX));
         Credentials { expires_ms, is_revoked: true, ..Credentials::default() }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn credentials_are_reported_unless_renewed_revoked_or_temporary() {
+        const DAY_MS: u64 = 86_400_000;
+        let issued =
+            |from: u64, until: u64| Credentials { created_ms: from * DAY_MS, expires_ms: until * DAY_MS, ..Credentials::default() };
+        let is_reported = |entries: &[Credentials], day: u64| {
+            let entries = entries.iter().enumerate().map(|(id, entry)| (id.to_string(), entry.clone())).collect();
+            let record = Record { ledger: Some(Ledger { entries, ..Ledger::default() }), ..Record::default() };
+            record.credentials_warning(SystemTime::UNIX_EPOCH + Duration::from_millis(day * DAY_MS)).is_some()
+        };
+
+        assert_eq!([330, 340, 370, 400].map(|day| is_reported(&[issued(1, 366)], day)), [false, true, true, false]);
+        assert!(!is_reported(&[issued(1, 366), issued(339, 700)], 340));
+        assert!(!is_reported(&[Credentials { is_revoked: true, ..issued(1, 366) }], 340));
+        assert!(!is_reported(&[issued(339, 340)], 340));
     }
 }

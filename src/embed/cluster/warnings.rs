@@ -73,6 +73,11 @@ fn clock_warning(node: &NodeContext) -> Option<String> {
     (!offsets.is_empty()).then(|| offsets.join("; "))
 }
 
+fn credentials_warning(node: &NodeContext) -> Option<String> {
+    let now = node.record.authority_time();
+    if node.role() == Role::Server { node.record.get(|record| record.credentials_warning(now)) } else { None }
+}
+
 fn tls_warning(node: &NodeContext) -> Option<String> {
     let reported = || node.roster.recent_servers().into_iter().rfind(|server| !server.report.tls_pending.is_empty());
     let names = node.plain_text_nodes().or_else(|| Some(reported()?.report.tls_pending))?;
@@ -130,6 +135,7 @@ pub(in crate::embed) fn all(node: &NodeContext) -> Vec<NodeWarning> {
         clock_warning(node).map(NodeWarning::ClockOffset),
         node.reachability.join_warning(&node.join).map(NodeWarning::JoinUnreachable),
         node.reachability.token_warning().map(NodeWarning::TokenRefused),
+        credentials_warning(node).map(NodeWarning::CredentialsExpiring),
         tls_warning(node).map(NodeWarning::TlsIncomplete),
         pending.map(
             |Assessment { pending, is_at_risk, .. }| {

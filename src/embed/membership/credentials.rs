@@ -87,11 +87,7 @@ pub(super) fn list(node: &NodeContext) -> Outcome {
     let authority_time = node.record.authority_time();
     let now_ms = unix_ms(SystemTime::now());
     let credentials = node.record.get(|record| {
-        let oldest = record.trusted_authorities(authority_time).first().map_or(0, |authority| authority.generation);
-        // An earlier release records a revocation only among the removed nodes.
-        let is_revoked = |id: &String, entry: &Credentials| entry.is_revoked || record.removed_nodes.contains_key(id);
-        let issued = record.ledger.iter().flat_map(|ledger| ledger.issued());
-        let valid = issued.filter(|(id, entry)| !is_revoked(id, entry) && entry.expires_ms >= now_ms && entry.generation >= oldest);
+        let valid = record.unrevoked_credentials(authority_time).filter(|(_, entry)| entry.expires_ms >= now_ms);
         valid.map(|(id, entry)| (id.clone(), entry.clone())).collect()
     });
     Outcome { credentials, ..Outcome::default() }

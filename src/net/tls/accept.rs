@@ -35,6 +35,7 @@ use super::workers::{Wakeup, Workers};
 use super::{ClientCertificate, NodeIdentity, NodeTls, reason};
 use crate::error::Result;
 use crate::net::dns::Resolver;
+use crate::telemetry::expiry::Expiry;
 use crate::telemetry::metrics::{CloseReason, ClosedConnections};
 use crate::util::log_limiter::LogLimiter;
 
@@ -114,7 +115,12 @@ impl Acceptor {
     }
 
     pub(super) fn of_node(plane: &'static str, config: ServerConfig, node: NodeTls) -> Acceptor {
-        Acceptor::new(plane, Watched::fixed(ServerSide { config: Arc::new(config), verifier: None }), false, Some(node))
+        Acceptor::new(
+            plane,
+            Watched::fixed(ServerSide { config: Arc::new(config), verifier: None, expiries: Vec::new() }),
+            false,
+            Some(node),
+        )
     }
 
     fn new(plane: &'static str, config: Arc<Watched<ServerSide>>, check_address: bool, node: Option<NodeTls>) -> Acceptor {
@@ -128,6 +134,10 @@ impl Acceptor {
             node,
             refused: LogLimiter::default(),
         }))
+    }
+
+    pub(super) async fn expiries(&self) -> Vec<Expiry> {
+        self.0.config.current().await.expiries.clone()
     }
 
     /// Ends the connections whose certificates are refused after a change of the files. Runs until the future is dropped.

@@ -15,14 +15,15 @@ use tokio_rustls::client::TlsStream;
 use super::files::Watched;
 use super::node::Expected;
 use super::reason::reason;
-use super::settings::Settings;
+use super::settings::{ClientSide, Settings};
 use super::{NodeIdentity, NodeTls};
 use crate::error::Result;
+use crate::telemetry::expiry::Expiry;
 
 /// Opens TLS connections. Clones share the certificates.
 #[derive(Clone)]
 pub(crate) struct Connector {
-    config: Arc<Watched<ClientConfig>>,
+    config: Arc<Watched<ClientSide>>,
     /// Set if the cluster has its own CA.
     node: Option<NodeTls>,
 }
@@ -33,7 +34,11 @@ impl Connector {
     }
 
     pub(super) fn of_node(config: ClientConfig, node: NodeTls) -> Connector {
-        Connector { config: Watched::fixed(config), node: Some(node) }
+        Connector { config: Watched::fixed(ClientSide { config: Arc::new(config), expiries: Vec::new() }), node: Some(node) }
+    }
+
+    pub(super) async fn expiries(&self) -> Vec<Expiry> {
+        self.config.current().await.expiries.clone()
     }
 
     /// Whether `http` URLs are dialed with TLS too.
@@ -53,7 +58,7 @@ impl Connector {
 
     fn expecting(&self, expected: Expected) -> Connector {
         let Some(node) = &self.node else { return self.clone() };
-        let mut config = ClientConfig::clone(&self.config.last());
+        let mut config = ClientConfig::clone(&self.config.last().config);
         config.dangerous().set_certificate_verifier(node.verifier(expected));
         Connector::of_node(config, node.clone())
     }
@@ -63,12 +68,12 @@ impl Connector {
     /// # Errors
     /// I/O errors, an invalid server certificate, or the server's rejection of the client certificate.
     pub async fn shake<S: AsyncRead + AsyncWrite + Unpin>(&self, host: &str, stream: S) -> io::Result<ClientStream<S>> {
-        handshake(self.config.current().await, host, stream).await
+        handshake(self.config.current().await.config.clone(), host, stream).await
     }
 
     /// As [`shake`](Self::shake), for a connection that speaks HTTP/1.1 instead of HTTP/2.
     pub async fn shake_http1<S: AsyncRead + AsyncWrite + Unpin>(&self, host: &str, stream: S) -> io::Result<ClientStream<S>> {
-        let mut config = ClientConfig::clone(&*self.config.current().await);
+        let mut config = ClientConfig::clone(&self.config.current().await.config);
         config.alpn_protocols = vec![b"http/1.1".to_vec()];
         handshake(Arc::new(config), host, stream).await
     }

@@ -59,6 +59,10 @@ impl Tls {
         Ok(None)
     }
 
+    pub async fn follow_expiry(&self, _: impl Fn(Vec<crate::telemetry::expiry::Expiry>)) -> std::convert::Infallible {
+        std::future::pending().await
+    }
+
     pub fn open_generated(&mut self, _: &Config) -> Result<()> {
         Ok(())
     }

@@ -22,6 +22,7 @@ use super::verify::{AllowedNames, ClientVerifier, ServerVerifier};
 use crate::config::tls::{FileNames, cipher_suite};
 use crate::config::{Config, TlsFiles, TlsVersion, TransportSecurity};
 use crate::error::{Error, Result};
+use crate::telemetry::expiry::Expiry;
 
 /// Maximum size of a revocation list file, about 400,000 certificates; larger files are refused.
 const CRL_BYTES_MAX: u64 = 16 << 20;
@@ -34,6 +35,13 @@ pub(super) struct ServerSide {
     pub config: Arc<ServerConfig>,
     /// Set if clients need a certificate from a CA in a file.
     pub verifier: Option<Arc<ClientVerifier>>,
+    pub expiries: Vec<Expiry>,
+}
+
+/// The configuration of a connector.
+pub(super) struct ClientSide {
+    pub config: Arc<ClientConfig>,
+    pub expiries: Vec<Expiry>,
 }
 
 /// The TLS settings of one plane. Cloning is fairly cheap.
@@ -154,7 +162,7 @@ impl Settings {
         // Disable session resumption, because a certificate that was valid an hour ago may no longer be valid.
         config.session_storage = Arc::new(NoServerSessionStorage {});
         config.send_tls13_tickets = 0;
-        Ok(ServerSide { config: Arc::new(config), verifier })
+        Ok(ServerSide { config: Arc::new(config), verifier, expiries: self.expiries("cert-file", self.files.cert_file.as_deref())? })
     }
 
     fn client_verifier(&self) -> Result<Arc<ClientVerifier>> {
@@ -171,7 +179,7 @@ impl Settings {
     ///
     /// # Errors
     /// As [`server`](Self::server).
-    pub fn client(&self) -> Result<ClientConfig> {
+    pub fn client(&self) -> Result<ClientSide> {
         let builder = ClientConfig::builder_with_provider(self.provider.clone());
         let builder = builder.with_protocol_versions(&self.versions).map_err(|err| self.unusable(&err))?;
         let trusted = (!self.trusts_any_server).then(|| self.trusted()).transpose()?;
@@ -187,7 +195,21 @@ impl Settings {
         };
         config.alpn_protocols = PROTOCOLS.iter().take(1).map(|name| name.to_vec()).collect();
         config.resumption = Resumption::disabled();
-        Ok(config)
+        Ok(ClientSide { config: Arc::new(config), expiries: self.expiries(cert_name, cert)? })
+    }
+
+    /// The expiries of a certificate file and of its CA. Generated certificates are not verified, and have none.
+    fn expiries(&self, cert_name: &str, cert: Option<&Path>) -> Result<Vec<Expiry>> {
+        if self.trusts_any_server {
+            return Ok(Vec::new());
+        }
+
+        let files = [(cert_name, cert), ("trusted-ca-file", self.files.trusted_ca_file.as_deref())];
+        let [chain, trusted] = files.map(|(name, path)| path.map_or(Ok(Vec::new()), |path| self.certificates(name, path)));
+        let found = files.into_iter().zip(super::expiry::validities(&chain?, &trusted?)).filter_map(|((name, _), validity)| {
+            validity.map(|(valid_from, valid_until)| Expiry { name: self.named(name), valid_from, valid_until })
+        });
+        Ok(found.collect())
     }
 
     /// The operator-facing name of a setting.

@@ -6,7 +6,7 @@
 //! follow([http://10.0.0.1:5706])   quorate_endpoint_up{endpoint="http://10.0.0.1:5706"} 1, its latency, and its 99th percentile
 //! ```
 //!
-//! A server outside the embedded mode has none of these series. Unknown latencies are omitted.
+//! A server outside the embedded mode has only the series of its certificates. Unknown latencies are omitted.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -18,6 +18,8 @@ use prometheus_client::encoding::EncodeGaugeValue;
 use prometheus_client::metrics::MetricType;
 
 use super::text::Page;
+use crate::telemetry::expiry::Expiry;
+use crate::telemetry::status::unix_ms;
 use crate::util::environment;
 use crate::util::sync::lock;
 
@@ -98,6 +100,7 @@ pub struct NodeFigures {
     endpoints: Mutex<BTreeMap<String, EndpointFigures>>,
     warnings: Computed<BTreeSet<&'static str>>,
     mirror_age: Computed<Option<Duration>>,
+    expiries: Computed<Vec<Expiry>>,
     pub(super) shortage: std::sync::Arc<crate::util::shortage::RecentShortage>,
 }
 
@@ -137,6 +140,15 @@ impl NodeFigures {
         self.mirror_age.set(age);
     }
 
+    /// `expiries` returns those of the certificate files in use.
+    pub(crate) fn set_expiries(&self, expiries: impl Fn() -> Vec<Expiry> + Send + Sync + 'static) {
+        self.expiries.set(expiries);
+    }
+
+    pub(crate) fn expiries(&self) -> Vec<Expiry> {
+        self.expiries.get().unwrap_or_default()
+    }
+
     /// Sets the statistics of automatic replacements.
     pub fn set_replacements(&self, figures: ReplacementFigures) {
         *lock(&self.replacements) = Some(figures);
@@ -155,6 +167,7 @@ impl NodeFigures {
 
 /// Writes the metrics of the embedded node, if this process runs one.
 pub(super) fn encode(page: &mut Page<'_>, node: &NodeFigures) -> fmt::Result {
+    encode_expiries(page, &node.expiries())?;
     if let Some(waiting) = *lock(&node.is_bootstrapping) {
         page.gauge("quorate_node_bootstrapping", "Whether this node is still waiting for other nodes to start", i64::from(waiting))?;
     }
@@ -188,6 +201,23 @@ pub(super) fn encode(page: &mut Page<'_>, node: &NodeFigures) -> fmt::Result {
     family(page, "quorate_endpoint_latency_seconds", help, &endpoints, |found| found.latency.map(|took| took.as_secs_f64()))?;
     let help = "99th percentile of the latency of a server's responses to this node";
     family(page, "quorate_endpoint_latency_p99_seconds", help, &endpoints, |found| found.p99.map(|took| took.as_secs_f64()))
+}
+
+fn encode_expiries(page: &mut Page<'_>, expiries: &[Expiry]) -> fmt::Result {
+    if expiries.is_empty() {
+        return Ok(());
+    }
+
+    let mut gauge = |name, help, value: fn(&Expiry) -> i64| {
+        let mut family = page.family(name, help, MetricType::Gauge)?;
+        expiries.iter().try_for_each(|expiry| family.encode_family(&[("setting", expiry.name.as_str())])?.encode_gauge(&value(expiry)))
+    };
+    gauge("quorate_certificate_expiry_timestamp_seconds", "When a certificate in use expires", |it| {
+        (unix_ms(it.valid_until) / 1000) as i64
+    })?;
+    gauge("quorate_certificate_expiring", "Whether a certificate in use expires soon, or has expired", |it| {
+        it.needs_renewal(SystemTime::now()).into()
+    })
 }
 
 fn family<V: EncodeGaugeValue>(

@@ -29,7 +29,7 @@ pub(crate) struct NodeNotes {
     pub awaits_restore: bool,
     /// Whether the members are standalone, and replace a lost one by themselves.
     pub is_auto: bool,
-    /// The clients that a server has heard from since its start. Only a [`Status`] has them.
+    /// The clients that a server has heard from in the last day. Only a [`Status`] has them.
     pub clients: Option<Clients>,
 }
 
@@ -83,6 +83,11 @@ pub(crate) enum NodeWarning {
     ClockOffset(String),
     JoinUnreachable(String),
     TokenRefused(String),
+    /// A certificate file of this process needs to be renewed.
+    CertificateExpiring(String),
+    CertificateExpired(String),
+    /// Credentials from the cluster's own CA expire soon, or have just expired.
+    CredentialsExpiring(String),
     /// The cluster's move from plain text to TLS is not finished.
     TlsIncomplete(String),
     /// The cluster tolerates fewer failures than it should.
@@ -116,6 +121,9 @@ impl NodeWarning {
             NodeWarning::ClockOffset(text) => ("clock-offset", text),
             NodeWarning::JoinUnreachable(text) => ("join-unreachable", text),
             NodeWarning::TokenRefused(text) => ("token-refused", text),
+            NodeWarning::CertificateExpiring(text) => ("certificate-expiring", text),
+            NodeWarning::CertificateExpired(text) => ("certificate-expired", text),
+            NodeWarning::CredentialsExpiring(text) => ("credentials-expiring", text),
             NodeWarning::TlsIncomplete(text) => ("tls-incomplete", text),
             NodeWarning::NotRedundant(text) => ("not-redundant", text),
             NodeWarning::ListOutdated(text) => ("list-outdated", text),

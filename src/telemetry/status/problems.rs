@@ -173,6 +173,20 @@ fn node_problem(node: &str, role: NodeRole, found: &NodeWarning) -> Problem {
                 "Restart this node with the current `KV_TOKEN`. It learns of no changes, and stops working when its certificate expires.";
             warning(id, "This node's token is refused", detail, action)
         }
+        NodeWarning::CertificateExpiring(_) => {
+            let action = "Replace the file with a renewed one. It is loaded without a restart (docs/tls.md).";
+            warning(id, format!("A certificate of {node} expires soon"), detail, action)
+        }
+        NodeWarning::CertificateExpired(_) => {
+            let action = "Check the clock, and replace the file with a renewed one. Restart nothing until then: open connections still \
+                          work, but new ones fail (docs/tls.md).";
+            critical(id, format!("A certificate of {node} has expired"), detail, action)
+        }
+        NodeWarning::CredentialsExpiring(_) => {
+            let action = "Issue new ones with the same name, and give them to their client. If they are no longer needed, revoke them by \
+                          their id: `quorate node revoke ID` (docs/tls.md).";
+            warning(id, "A client's credentials need to be renewed", detail, action)
+        }
         NodeWarning::TlsIncomplete(_) => {
             let action = "Finish the move: restart these nodes without `KV_TLS_MODE=prepare` and `KV_PLAINTEXT` (docs/tls.md).";
             warning(id, "Plain text is still accepted", detail, action)

@@ -1,0 +1,52 @@
+//! The expiry of a certificate, and the time from which it needs an operator's attention.
+
+use std::time::{Duration, SystemTime};
+
+use super::status::NodeWarning;
+use super::status::format::time;
+
+/// A certificate is reported in the last tenth of its lifetime, which tools that renew it do not reach, and for 30 days at most.
+const LIFETIME_DIVISOR: u32 = 10;
+const NOTICE_MAX: Duration = Duration::from_secs(30 * 24 * 3600);
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Expiry {
+    /// The setting that names the certificate's file, or the name of credentials.
+    pub name: String,
+    pub valid_from: SystemTime,
+    pub valid_until: SystemTime,
+}
+
+impl Expiry {
+    /// How long before its expiry the certificate is reported.
+    pub fn notice(&self) -> Duration {
+        (self.valid_until.duration_since(self.valid_from).unwrap_or_default() / LIFETIME_DIVISOR).min(NOTICE_MAX)
+    }
+
+    pub fn needs_renewal(&self, now: SystemTime) -> bool {
+        now + self.notice() >= self.valid_until
+    }
+
+    pub fn warning(&self, now: SystemTime) -> Option<NodeWarning> {
+        let describe = |verb| format!("a certificate in {} {verb} at {}", self.name, time(self.valid_until));
+        if now > self.valid_until {
+            return Some(NodeWarning::CertificateExpired(describe("expired")));
+        }
+        self.needs_renewal(now).then(|| NodeWarning::CertificateExpiring(describe("expires")))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn notice_depends_on_the_lifetime() {
+        let hour = |hours: u64| SystemTime::UNIX_EPOCH + Duration::from_secs(hours * 3600);
+        for (lifetime, last_quiet) in [(24, 21), (87_600, 86_879)] {
+            let expiry = Expiry { name: "cert-file".into(), valid_from: hour(0), valid_until: hour(lifetime) };
+            let ids = [last_quiet, last_quiet + 1, lifetime + 1].map(|now| expiry.warning(hour(now)).map(|warning| warning.parts().0));
+            assert_eq!(ids, [None, Some("certificate-expiring"), Some("certificate-expired")]);
+        }
+    }
+}
