@@ -217,6 +217,8 @@ fn push(
     let Some((flag, is_deprecated)) = flag else {
         let suggestion =
             server_flags::nearest(&source).filter(|name| *name != source).map(|name| format!("; did you mean {name}?")).unwrap_or_default();
+        // The key may be a variable with its value.
+        let source = source.split('=').next().unwrap_or_default();
         notes.push(Note::warning(format!("unknown key in the configuration file, ignored: {source}{suggestion}")));
         return Ok(());
     };
@@ -279,6 +281,11 @@ impl<'de> Visitor<'de> for TopLevelVisitor {
 
     fn visit_unit<E>(self) -> std::result::Result<TopLevelEntries, E> {
         Ok(TopLevelEntries(Vec::new()))
+    }
+
+    /// A file of variables, a key and a token each read as one string, which the default error would quote.
+    fn visit_str<E: serde::de::Error>(self, _: &str) -> std::result::Result<TopLevelEntries, E> {
+        Err(E::invalid_type(serde::de::Unexpected::Other("plain text"), &self))
     }
 
     fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> std::result::Result<TopLevelEntries, A::Error> {

@@ -59,7 +59,6 @@ impl GrpcProxy {
             follow_members: !config.auto_sync_interval.is_zero(),
             member_list_interval: config.auto_sync_interval,
             skip_verify: config.insecure_skip_tls_verify,
-            is_certificate_anonymous: true,
             ..RemoteOptions::default().with_tls(config.tls.clone())
         };
         let store = Client::remote(endpoints(&config).await?, options)?;

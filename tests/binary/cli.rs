@@ -295,3 +295,34 @@ fn full_log_file_is_rotated() {
     assert_eq!(old.len(), 1, "{old:?}");
     assert_eq!(std::fs::metadata(dir.path().join(&old[0])).unwrap().len(), 1 << 20);
 }
+
+#[test]
+fn errors_quote_no_misplaced_secret() {
+    const SECRET: &str = "hunter2-never-shown";
+    let dir = tempfile::tempdir().unwrap();
+    std::fs::write(dir.path().join("variables"), format!("NAME=a\nPASSWORD={SECRET}\n")).unwrap();
+    let store = harness::bucket::Store::start();
+    store.set(harness::bucket::Fault::Denied);
+    let bucket = store.options().into_iter().map(|(name, value)| {
+        (format!("AWS_{}", name.trim_start_matches("aws_").to_uppercase()), value.replace("://", &format!("://user:{SECRET}@")))
+    });
+    let bucket: Vec<_> = bucket.collect();
+
+    let key = format!("-----BEGIN PRIVATE KEY-----\n{SECRET}");
+    let url = format!("http://user:{SECRET}@127.0.0.1:0");
+    let cases: [(&[&str], &str, &str, &str); 8] = [
+        (&[], "ETCD_CONFIG_FILE", "variables", "plain text"),
+        (&[], "ETCD_LISTEN_CLIENT_URLS", &url, "ETCD_LISTEN_CLIENT_URLS"),
+        (&["--listen-client-urls=https://127.0.0.1:0", "--key-file=a"], "ETCD_CERT_FILE", &key, "is set to a key"),
+        (&["embed"], "KV_CONFIG_FILE", "variables", "plain text"),
+        (&["embed"], "KV_TOKEN_FILE", SECRET, "KV_TOKEN_FILE"),
+        (&["embed"], "KV_PREVIOUS_TOKEN_FILE", SECRET, "KV_PREVIOUS_TOKEN_FILE"),
+        (&["embed"], "KV_ADDR", &url, "KV_ADDR"),
+        (&["backup", "list", &store.url()], "AWS_SESSION_TOKEN", SECRET, "403"),
+    ];
+    for (args, name, value, cause) in cases {
+        let (_, stdout, stderr) = outcome(quorate(dir.path(), args).envs(bucket.clone()).env(name, value));
+        assert!(stderr.contains(cause), "{name}: {stderr}");
+        assert!(!(stdout + &stderr).contains(SECRET), "{name}: {stderr}");
+    }
+}

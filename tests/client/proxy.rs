@@ -350,3 +350,29 @@ async fn web_pages_are_refused_unless_their_origin_is_named() {
     }
     assert!(parse(&["start", "--cors=*"]).unwrap_err().to_string().contains("name each origin"));
 }
+
+#[tokio::test]
+async fn name_in_a_renewed_certificate_is_not_lent_to_callers() {
+    let pki = harness::secure::Pki::new();
+    let dir = pki.dir.path();
+    let endpoint = format!("https://127.0.0.1:{}", harness::ports::free_port());
+    let (cert, key) = pki.ca.sign("", &[]).write(dir, "proxy");
+    let mut config = parse(&["start", "--listen-addr=127.0.0.1:0"]).unwrap();
+    config.endpoints = vec![endpoint.parse().unwrap()];
+    config.tls = pki.client_files().with_cert(cert).with_key(key);
+    let proxy = GrpcProxy::start(config.clone()).await.unwrap();
+
+    // The files are checked once a second, so the first connection has the new ones.
+    pki.ca.sign("root", &[]).write(dir, "proxy");
+    tokio::time::sleep(std::time::Duration::from_secs(2)).await;
+    let mut store = pki.server(&dir.join("data"));
+    store.listen_client_urls.clone_from(&config.endpoints);
+    store.client_transport_security.client_cert_auth = true;
+    let _server = quorate::Server::start(store).await.unwrap();
+
+    let root = Client::remote(config.endpoints, pki.options().with_tls(config.tls)).unwrap();
+    crate::admin::add_user(&root, "root", []).await;
+    root.auth_enable().await.unwrap();
+    root.get("key").await.unwrap();
+    assert_eq!(remote(&[url(proxy.client_addrs()[0])]).get("key").await.unwrap_err().kind(), ErrorKind::PermissionDenied);
+}

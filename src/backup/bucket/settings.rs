@@ -74,8 +74,16 @@ fn read<K: FromStr + AsRef<str>>(prefix: &str, options: &StoreOptions) -> Result
     }
 
     let allows_http = settings.get("allow_http").is_some_and(|(_, _, value)| is_true(value));
-    for (canonical, (_, name, value)) in &settings {
+    for (canonical, (_, name, value)) in &mut settings {
         check(canonical, value, allows_http).map_err(|why| format!("{name} {why}"))?;
+
+        // A login in an endpoint is never sent, and each error would quote it.
+        if (canonical.contains("endpoint") || canonical == "google_base_url")
+            && let Some((scheme, rest)) = value.split_once("://")
+            && let Some((_, host)) = rest.rsplit_once('@')
+        {
+            *value = format!("{scheme}://{host}");
+        }
     }
     Ok(settings.into_values().map(|(key, _, value)| (key, value)).collect())
 }

@@ -129,8 +129,6 @@ pub struct RemoteOptions {
     pub(crate) epochs: Option<Epochs>,
     /// A TLS connector to use instead of the files in `tls`.
     pub(crate) connector: Option<crate::net::tls::Connector>,
-    /// Whether the client certificate is known to have no common name.
-    pub(crate) is_certificate_anonymous: bool,
     /// The interval between member list requests if `follow_members` is set.
     pub(crate) member_list_interval: Duration,
 }
@@ -154,10 +152,10 @@ impl RemoteOptions {
         RemoteOptions { username: username.into(), password: Secret::new(password), ..self }
     }
 
-    /// Whether a server may take a user name from this client's certificate.
+    /// Whether a server may take a user name from this client's certificate. A file without a name may get one when it is renewed.
     pub(super) fn may_have_named_certificate(&self) -> bool {
         let is_of_own_ca = self.connector.is_some() && self.tls.is_empty();
-        !self.is_certificate_anonymous && (self.tls.cert.is_some() || is_of_own_ca)
+        self.tls.cert.is_some() || is_of_own_ca
     }
 
     /// # Errors
@@ -190,7 +188,6 @@ impl Default for RemoteOptions {
             cluster: None,
             epochs: None,
             connector: None,
-            is_certificate_anonymous: false,
             member_list_interval: Duration::from_secs(30),
         }
     }

@@ -310,7 +310,7 @@ impl EmbedConfig {
             let Some(setting) = find(&name) else {
                 let as_key = |name: &str| format!("; did you mean {}?", name.to_ascii_lowercase().replace('_', "-"));
                 let suggestion = unknown::likely_intent(&name, names()).map(as_key).unwrap_or_default();
-                return Err(Error::Config(format!("there is no setting {key:?}{suggestion}")));
+                return Err(Error::Config(format!("there is no setting {:?}{suggestion}", key.split('=').next().unwrap_or_default())));
             };
             if !seen.insert(setting.name) {
                 return Err(Error::Config(format!("{key} is set twice")));
@@ -337,7 +337,9 @@ impl EmbedConfig {
         // A number such as `1e9` is valid only after YAML's conversion.
         let read = (setting.read)(self, value).or_else(|hint| if former == typed { Err(hint) } else { (setting.read)(self, former) });
         read.map_err(|hint| {
-            Error::Config(match SECRETS.contains(&setting.name) {
+            // A secret may have been given in the place of its file.
+            let is_secret = SECRETS.contains(&setting.name.trim_end_matches("_FILE"));
+            Error::Config(match is_secret {
                 true => format!("{spelled} cannot be used; {hint}"),
                 false => format!("{spelled} is {:?}; {hint}", without_user(value)),
             })

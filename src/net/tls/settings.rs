@@ -224,6 +224,9 @@ impl Settings {
     }
 
     fn invalid_file(&self, name: &str, path: &Path, problem: impl std::fmt::Display) -> Error {
+        if path.to_string_lossy().contains("PRIVATE KEY") {
+            return Error::Config(format!("{} is set to a key; save that in a file, and set the file's path", self.named(name)));
+        }
         Error::Config(format!("{} is {}; {problem}", self.named(name), path.display()))
     }
 
