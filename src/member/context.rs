@@ -394,6 +394,11 @@ impl MemberContext {
         REQUEST_TIMEOUT + 2 * self.options.election_timeout
     }
 
+    /// How long a request waits for a new leader to hear from the members. A refusal has to reach etcdctl within its timeout of 5 s.
+    pub fn settling_timeout(&self) -> Duration {
+        self.options.election_timeout.min(REQUEST_TIMEOUT / 2)
+    }
+
     /// The deadline of a request that arrives now.
     pub fn deadline(&self) -> Instant {
         Instant::now() + self.request_timeout()

@@ -3,7 +3,7 @@
 //! Entries are retained for a follower that is catching up, for the receiver of a snapshot, for continuous backups, and
 //! `snapshot-catchup-entries` of them for any member that is down. All of that ends at the [limit](retained_bytes_max): a member that lags
 //! further is sent a snapshot, which is then smaller than the log that it replaces. A damaged segment, and those before it, are never
-//! retained.
+//! retained. A sole member keeps those entries too, so that a copy which takes its state first and its log later still starts.
 //!
 //! ```text
 //! state durable up to 900, a follower at 700, the newest segments within the limit begin at 600  ->  purged up to 700
@@ -109,9 +109,6 @@ async fn purge(ctx: &MemberContext, durable: u64, retained_bytes: u64) {
 fn unneeded(ctx: &MemberContext, durable: u64) -> u64 {
     if ctx.machine.transfers.need_log() {
         return 0;
-    }
-    if !ctx.leadership.has_peers() {
-        return durable;
     }
 
     let purged = ctx.wal.log_state().purged.map_or(0, |id| id.index);

@@ -318,7 +318,7 @@ impl ClusterMembership {
                     continue;
                 }
                 Err(Error::Apply(refusal @ (ApplyError::UnhealthyCluster | ApplyError::NotEnoughStarted))) => {
-                    if view.is_settling() && began.elapsed() < self.ctx.options.election_timeout {
+                    if view.is_settling() && began.elapsed() < self.ctx.settling_timeout() {
                         self.ctx.pause(LEADER_RETRY).await?;
                         continue;
                     }

@@ -102,7 +102,8 @@ impl Proposer {
         self.finish(self.begin_command(command)).await.map(drop)
     }
 
-    fn check_serving(&self) -> Result<()> {
+    /// Refuses the write of a client that should use another member.
+    pub(super) fn check_serving(&self) -> Result<()> {
         self.ctx.admission.check()?;
         self.ctx.leadership.check_voter()?;
         self.ctx.check_not_shedding()

@@ -182,7 +182,7 @@ impl Member {
     }
 
     async fn propose_claimed(&self, caller: Caller, op: Op) -> Result<Reply> {
-        self.ctx.leadership.check_voter()?;
+        self.proposer.check_serving()?;
         caller.check_token()?;
 
         // The id 0 means that no response is claimed.
@@ -261,7 +261,7 @@ impl Member {
             request.id = self.leases.unused_id();
         }
 
-        self.ctx.leadership.check_voter()?;
+        self.proposer.check_serving()?;
         // The minimum TTL is a local setting, so it is resolved here and not during apply.
         request.ttl = lock(&self.machine.lessor).raised_ttl(request.ttl);
         let command = Command { id: TTL_IS_FINAL, op: Some(Op::LeaseGrant(request)), ..Command::default() };

@@ -168,10 +168,10 @@ impl LeadershipTransfer {
         }
     }
 
-    /// As [`move_leader`](Self::move_leader), but first waits up to an election timeout for the target to be ready. A leader that was just
+    /// As [`move_leader`](Self::move_leader), but first waits briefly for the target to be ready. A leader that was just
     /// elected may not have heard from it yet.
     pub async fn move_leader_when_ready(&self, to: u64) -> Result<()> {
-        let deadline = Instant::now() + self.ctx.options.election_timeout;
+        let deadline = Instant::now() + self.ctx.settling_timeout();
         while matches!(self.check_transferee(to), Err(Error::Apply(ApplyError::TimeoutLeaderTransfer))) && Instant::now() < deadline {
             self.ctx.pause(LEADER_RETRY).await?;
         }

@@ -326,3 +326,14 @@ fn errors_quote_no_misplaced_secret() {
         assert!(!(stdout + &stderr).contains(SECRET), "{name}: {stderr}");
     }
 }
+
+#[test]
+fn command_may_begin_with_etcds_program() {
+    for program in ["etcd", "/usr/local/bin/etcd"] {
+        assert_eq!(run(&[program, "--version"]), run(&["--version"]));
+    }
+
+    let dir = tempfile::tempdir().unwrap();
+    let _server = start(quorate(dir.path(), &["--data-dir=lib/etcd"]));
+    assert!(dir.path().join("lib/etcd/member").is_dir());
+}

@@ -49,8 +49,11 @@ const START_GRACE: Duration = Duration::from_secs(10);
 
 fn main() -> ExitCode {
     quorate::system::raise_open_file_limit();
-    let invocation =
-        logging::while_parsing(|| cli::parse_invocation(std::env::args_os().skip(1), std::env::vars_os(), cli::read_config_file));
+
+    // etcd's image has no entry point, so the commands that were written for it begin with its program.
+    let mut args = std::env::args_os().skip(1).peekable();
+    args.next_if(|first| first.to_str().is_some_and(|first| first == "etcd" || (first.starts_with('/') && first.ends_with("/etcd"))));
+    let invocation = logging::while_parsing(|| cli::parse_invocation(args, std::env::vars_os(), cli::read_config_file));
     // Servers install the log that their settings describe.
     let is_server =
         matches!(invocation, Ok(Invocation::Action(Action::Run(_)) | Invocation::Embed | Invocation::Proxy(_) | Invocation::TestServer(_)));
