@@ -93,6 +93,21 @@ fn no_reader_believes_an_incomplete_listing() {
 }
 
 #[test]
+fn age_changes_no_verdict_and_costs_one_read_of_each_backup() {
+    let fixture = Fixture::aged();
+    let backups = fixture.store.list().unwrap().len() as u64;
+    for (name, read) in READERS {
+        let before = fixture.store.responses();
+        assert_eq!(read(&fixture.store), Ok(()), "{name}");
+        let verified = if name == "verified list" { backups } else { 0 };
+        assert!(fixture.store.responses() - before < verified + 100, "{name}");
+    }
+
+    fixture.store.remove(&fixture.segment(5)).unwrap();
+    assert_all_complain(&fixture, "has a gap at entry 5");
+}
+
+#[test]
 fn no_reader_takes_pruning_for_damage() {
     for (name, read) in READERS {
         for request in 0.. {

@@ -1,6 +1,7 @@
 //! The embedded mode: bootstrap, membership, supervision and observability of nodes. `REQUIREMENTS.md` maps each requirement to its test.
 #![forbid(unsafe_code)]
 
+mod age;
 mod basics;
 mod bootstrap;
 mod common;

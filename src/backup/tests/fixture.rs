@@ -18,7 +18,7 @@ use crate::backup::keys::Keys;
 use crate::backup::segment::{Segment, Span, TimelineKey, fingerprint};
 use crate::backup::store::{self, BackupInfo, BackupKind, BackupStore, BackupWriter, LastTry};
 use crate::error::Result;
-use crate::proto::internal::Timeline;
+use crate::proto::internal::{Timeline, TimelinePoint};
 use crate::raft::timeline::META_TIMELINE;
 use crate::state::snapshot::{self, Header, Item};
 use crate::storage::wal::{LogEntry, LogId};
@@ -61,15 +61,31 @@ impl Fixture {
         format!("{}/{}", folder(TIMELINE), Span { first: index, last: index, term: 1, revision: 1 }.name())
     }
 
+    /// Like [`new`](Self::new), after 19 earlier timelines with 2000 backups among them.
+    pub fn aged() -> Fixture {
+        let fixture = Fixture::new();
+        let mut predecessors = Vec::new();
+        for id in 100..119 {
+            let timeline = Timeline { id, predecessors: predecessors.clone(), ..Timeline::default() };
+            (0..106).for_each(|n| fixture.write_backup(&fixture.base(1000 * id + n), 1000, &timeline));
+            predecessors.push(TimelinePoint { cluster_id: TIMELINE.0, timeline: id, revision: 1, index: 1000, created_ms: u64::MAX });
+        }
+        fixture.write_backup(&fixture.base(2), 2, &Timeline { id: TIMELINE.1, predecessors, ..Timeline::default() });
+        fixture
+    }
+
     pub fn add_base(&self, index: u64) {
+        self.write_backup(&self.base(index), index, &Timeline { id: TIMELINE.1, ..Timeline::default() });
+    }
+
+    fn write_backup(&self, name: &str, index: u64, timeline: &Timeline) {
         let version = env!("CARGO_PKG_VERSION").into();
         let header = Header { cluster_id: TIMELINE.0, revision: 1, applied: entry(1, index).id, version, ..Header::default() };
-        let timeline = Timeline { id: TIMELINE.1, ..Timeline::default() };
         let meta = Item::Meta { key: META_TIMELINE.into(), value: timeline.encode_to_vec().into() };
 
         let mut bytes = Vec::new();
         snapshot::write(&header, [Ok(meta)], &mut bytes, Path::new("memory")).unwrap();
-        std::fs::write(self.store.path(&self.base(index)), bytes).unwrap();
+        std::fs::write(self.store.path(name), bytes).unwrap();
     }
 
     pub fn beat(&self, index: u64, at_ms: u64) {

@@ -154,6 +154,8 @@ struct Plain {
     expiry: Duration,
     retry: Option<Duration>,
     refreshed: Duration,
+    /// Whether a promotion has set that time.
+    is_promoted: bool,
     offered: bool,
     keys: Vec<Bytes>,
 }
@@ -193,9 +195,12 @@ impl Model {
         let mut due = vec![];
         for lease in self.leases.iter_mut().filter(|lease| self.primary && lease.retry.is_none()) {
             let long = lease.expiry > lease.refreshed + INTERVAL;
-            if long && lease.refreshed + INTERVAL <= now {
+            // The longest leases take decades until their next checkpoint.
+            let is_rare = lease.ttl > MAX_TTL / 2 && !lease.is_promoted;
+            if long && !is_rare && lease.refreshed + INTERVAL <= now {
                 let place = lease.refreshed;
                 lease.refreshed = now;
+                lease.is_promoted = false;
                 let left = lease.expiry.saturating_sub(now).as_secs_f64().ceil() as i64;
                 if left > 0 && left < lease.ttl {
                     lease.offered = true;
@@ -266,7 +271,7 @@ proptest! {
                         let retry = None;
                         let offered = false;
                         let keys = vec![];
-                        model.leases.push(Plain { id, ttl, remaining_ttl: 0, expiry, retry, refreshed: now, offered, keys });
+                        model.leases.push(Plain { id, ttl, remaining_ttl: 0, expiry, retry, refreshed: now, is_promoted: false, offered, keys });
                     }
                 }
                 Op::Revoke(id) => {
@@ -305,6 +310,7 @@ proptest! {
                         Some(lease) => {
                             lease.expiry = lease.expiry.max(now + Duration::from_secs(lease.ttl as u64));
                             lease.refreshed = now;
+lease.is_promoted = false;
                             Ok(Renewal::Renewed { ttl: lease.ttl, clear_checkpoint: lease.offered || lease.remaining_ttl > 0 })
                         }
                     };
@@ -328,6 +334,7 @@ proptest! {
                         let full = if lease.remaining_ttl > 0 { lease.remaining_ttl } else { lease.ttl };
                         lease.expiry = now + Duration::from_secs(full as u64) + extend;
                         (lease.refreshed, lease.retry, lease.offered) = (now, None, false);
+lease.is_promoted = true;
                     }
                 }
                 Op::Demote => {

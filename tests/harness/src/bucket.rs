@@ -54,6 +54,8 @@ pub enum Fault {
     Skewed,
     /// Takes two seconds to receive a large upload.
     Slow,
+    /// Takes 100 ms for each request.
+    Distant,
 }
 
 #[derive(Default)]
@@ -237,6 +239,9 @@ fn answer(stream: TcpStream, state: &Mutex<State>) -> std::io::Result<()> {
     let fault = lock(state).fault.unwrap_or(Fault::None);
     if fault == Fault::Away {
         return Ok(());
+    }
+    if fault == Fault::Distant {
+        std::thread::sleep(Duration::from_millis(100));
     }
     let mut reader = BufReader::new(stream.try_clone()?);
     let mut line = String::new();

@@ -1,0 +1,154 @@
+//! Nodes whose bucket, history or certificates have aged.
+
+use std::path::Path;
+use std::time::Duration;
+
+use harness::bucket::{Fault, Store};
+use harness::nodes::{configs, get, put, start, until_writable};
+use harness::secure::Pki;
+use harness::{TIMEOUT, eventually, until, until_some};
+use quorate::Server;
+use quorate::backup::{BackupConfig, RestoreOptions, StoreOptions};
+use quorate::embed::{EmbedConfig, Node, Token};
+
+const KEPT_BACKUPS: usize = 2000;
+
+fn has_warning(node: &Node, id: &str) -> bool {
+    node.health_json()["warnings"].as_array().unwrap().iter().any(|warning| warning["id"] == id)
+}
+
+fn with_bucket(dir: &Path, store: &Store) -> EmbedConfig {
+    let mut backup = BackupConfig::new(store.url());
+    backup.store_options = StoreOptions::new(store.options());
+    backup.continuous = Some(Duration::from_millis(100));
+    backup.keep = 0;
+    let mut config = configs(dir, 1).remove(0);
+    config.backup = Some(backup);
+    config
+}
+
+/// Runs a node until its store has this key.
+async fn save(config: &EmbedConfig, key: &'static str) {
+    let node = Node::supervise(config.clone()).await.unwrap();
+    let revision = eventually("a put", TIMEOUT, async || node.client().put(key, "saved").await).await.header.unwrap().revision;
+    until("it is saved", async || node.health_json()["backups"]["continuous"]["savedRevision"].as_i64() >= Some(revision)).await;
+    node.shutdown().await.unwrap();
+}
+
+/// Copies the first base to the names of earlier backups, and slows the store down.
+fn age(store: &Store) {
+    let base = store.objects().into_iter().find(|name| name.ends_with(".base")).unwrap();
+    let (prefix, rest) = base.split_once("quorate-").unwrap();
+    let revision = rest.trim_end_matches(".base").split_once('-').unwrap().1;
+    for n in 0..KEPT_BACKUPS {
+        store.put(&format!("{prefix}quorate-20250101T00{:02}{:02}.000Z-{revision}.backup", n / 60, n % 60), &store.get(&base).unwrap());
+    }
+    store.set(Fault::Distant);
+}
+
+/// Returns the settings of a stopped server with only a schedule, whose successor has written to the store.
+async fn replaced_server(dir: &Path, store: &Store) -> EmbedConfig {
+    let [mut old, new] = ["old", "new"].map(|name| with_bucket(&dir.join(name), store));
+    save(&old, "before").await;
+
+    let mut options = RestoreOptions::new("");
+    options.latest = true;
+    options.rejoin = true;
+    quorate::embed::restore_with(store.url(), &new, &options).unwrap();
+    save(&new, "after").await;
+
+    let backup = old.backup.as_mut().unwrap();
+    backup.continuous = None;
+    backup.schedule = Some("@every 24h".into());
+    old
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn self_restore_reads_each_kept_backup_once() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = Store::start();
+    let mut config = with_bucket(dir.path(), &store);
+    save(&config, "before").await;
+    age(&store);
+
+    std::fs::remove_dir_all(&config.data_dir).unwrap();
+    config.auto_restore = true;
+    save(&config, "after").await;
+    let reads = store.requests().iter().filter(|request| request.ends_with(".backup")).count();
+    assert!((KEPT_BACKUPS..KEPT_BACKUPS + 20).contains(&reads), "{reads}");
+
+    let node = Node::supervise(config).await.unwrap();
+    assert_eq!(get(node.client(), "before").await.unwrap(), "saved");
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn replaced_server_finds_its_successor_among_kept_backups() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = Store::start();
+    let old = replaced_server(dir.path(), &store).await;
+    age(&store);
+
+    let node = Node::supervise(old).await.unwrap();
+    until("the writes stop", async || has_warning(&node, "diverged")).await;
+    node.client().put("stale", "").await.unwrap_err();
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn check_for_a_successor_is_finished_once_the_store_answers() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = Store::start();
+    let old = replaced_server(dir.path(), &store).await;
+
+    store.set(Fault::Denied);
+    let node = start(&old).await.unwrap();
+    until_writable([&node]).await;
+    store.set(Fault::None);
+    until("the writes stop", async || has_warning(&node, "diverged")).await;
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn only_the_default_retention_gives_way_to_the_quota() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut nodes = Vec::new();
+    for retention in [Some("999"), None] {
+        let mut config = configs(&dir.path().join(retention.unwrap_or("default")), 1).remove(0);
+        config.server.quota_backend_bytes = 4 << 20;
+        if let Some(retention) = retention {
+            config.server.auto_compaction_retention = retention.into();
+        }
+        nodes.push(start(&config).await.unwrap());
+    }
+    until_writable(&nodes).await;
+
+    let write = async |node: &Node| node.client().put("map", vec![7; 100_000]).await;
+    until_some("the quota is full", async || write(&nodes[0]).await.err()).await;
+    for _ in 0..70 {
+        eventually("a put", TIMEOUT, async || write(&nodes[1]).await).await;
+    }
+    write(&nodes[0]).await.unwrap_err();
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn expired_certificate_is_reported_until_it_is_renewed_in_both_modes() {
+    let pki = Pki::new();
+    let dir = pki.dir.path();
+    let mut config = configs(dir, 1).remove(0);
+    config.token = Token::default();
+    config.tls = pki.client_files().with_cert(&pki.server.0).with_key(&pki.server.1);
+    let node = start(&config).await.unwrap();
+    let server = Server::start(pki.server(&dir.join("standalone"))).await.unwrap();
+    put(node.client(), "key", "").await;
+
+    for (signed, is_expired) in [(pki.ca.sign_expired("server", &["127.0.0.1"]), true), (pki.ca.sign("server", &["127.0.0.1"]), false)] {
+        signed.write(dir, "server");
+        let gauge = |setting| format!("quorate_certificate_expiring{{setting=\"{setting}\"}} {}", u8::from(is_expired));
+        until("the member's gauge", async || server.metrics().text().contains(&gauge("cert-file"))).await;
+        until("the node's gauge", async || node.metrics().text().contains(&gauge("KV_TLS_CERT"))).await;
+        assert_eq!(has_warning(&node, "certificate-expired"), is_expired);
+    }
+}
