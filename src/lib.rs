@@ -59,7 +59,6 @@ pub mod ctl;
 pub mod embed;
 mod error;
 mod etcd_data;
-mod guards;
 mod member;
 mod net;
 pub mod proto;

@@ -296,6 +296,7 @@ impl BackupMaker {
     async fn make(&self, begun: SystemTime, kind: BackupKind) -> Result<BackupInfo, Failure> {
         let store = self.store.clone();
         let mut writer = self.blocking(move || store.create(begun, kind)).await?;
+        // Read the revision before the backup begins, so that concurrent writes cannot make the backup look outdated.
         let min_revision = format::committed(&self.client).await?.revision;
         let mut source = self.client.backup().await?;
         let mut more = true;

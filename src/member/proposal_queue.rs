@@ -104,6 +104,7 @@ impl ProposalQueue {
         if (is_quorum_full || self.fitness.is_disk_full()) && self.has_transferee() {
             return Some(ApplyError::NotLeader);
         }
+        // Full disks on a minority do not refuse puts: the other voters can still commit them.
         is_quorum_full.then_some(ApplyError::NoSpace)
     }
 

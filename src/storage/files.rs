@@ -356,6 +356,7 @@ pub(crate) fn check_in_place(file: &File, path: &Path) -> Result<()> {
     match (fs::metadata(path).map(FileId::from), file.metadata().map(FileId::from)) {
         (Ok(found), Ok(open)) if found != open => Err(vanished(path)),
         (Err(err), _) if matches!(err.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => Err(vanished(path)),
+        // Any other failed lookup does not prove that the file is gone.
         _ => Ok(()),
     }
 }

@@ -71,6 +71,7 @@ impl Shipper {
         let mut names: Vec<String> = [Some(base.clone()), checked, last.clone()].into_iter().flatten().collect();
         names.dedup();
 
+        // Only a "not found" answer proves a loss; a store that fails or denies access may still have the chain.
         let store = self.maker.store.clone();
         let find = move || names.into_iter().find_map(|name| store.exists(&name).map(|exists| (!exists).then_some(name)).transpose());
         let missing = environment::blocking(find).await.map_err(join_error)?.transpose()?;

@@ -44,6 +44,7 @@ impl LockedDir {
     pub fn is_displaced(&self) -> bool {
         match (fs::metadata(&self.path), self.handle.metadata()) {
             (Ok(found), Ok(locked)) => found.is_dir() && FileId::from(found) != FileId::from(locked),
+            // The path may be missing only briefly, so a failed lookup does not count.
             _ => false,
         }
     }

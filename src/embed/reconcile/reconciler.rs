@@ -281,6 +281,7 @@ impl<'a> Planner<'a> {
         let replacements = self.observed.clients.iter().filter(|client| server.is_succeeded_by(client));
         // A copy with the server's settings claims its address too, but does not answer there.
         let replacements = replacements.filter(|client| !self.reconciler.gone.contains_key(&client.who.node));
+        // A client last heard before the silence may be the server's own earlier record, so it does not count.
         replacements.filter(|client| self.now - client.last_heard < silence).max_by_key(|client| client.last_heard)
     }
 

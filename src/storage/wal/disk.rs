@@ -197,6 +197,7 @@ impl Disk for Directory {
             return Err(files::vanished(&path));
         }
 
+        // Compare device and inode: a replaced link or a changed mode still leads to the same directory.
         let Ok(directory) = fs::metadata(&self.path).map(FileId::from) else { return Ok(()) };
         if directory != *self.identity.get_or_init(|| directory) {
             return Err(files::vanished(&path));
