@@ -13,9 +13,9 @@ use super::store::BackupInfo;
 use crate::error::Result;
 use crate::util::sync::lock;
 
-/// The heads by the names of their backups.
+/// The heads by the names and sizes of their backups.
 #[derive(Default)]
-pub(super) struct Heads(Mutex<BTreeMap<String, Head>>);
+pub(super) struct Heads(Mutex<BTreeMap<(String, u64), Head>>);
 
 impl Heads {
     /// Sorts the backups, oldest first, and adds their origins. Calls `read_head` for those that are not cached, on up to `threads` threads.
@@ -29,18 +29,19 @@ impl Heads {
         read_head: impl Fn(&BackupInfo) -> Result<Option<Head>> + Sync,
     ) -> Result<Vec<BackupInfo>> {
         backups.sort_by_key(|backup| (backup.created, backup.revision));
-        let names: BTreeSet<&String> = backups.iter().map(|backup| &backup.name).collect();
-        lock(&self.0).retain(|name, _| names.contains(name));
+        let key = |backup: &BackupInfo| (backup.name.clone(), backup.bytes);
+        let listed: BTreeSet<_> = backups.iter().map(key).collect();
+        lock(&self.0).retain(|known, _| listed.contains(known));
         let misses = backups.len().saturating_sub(lock(&self.0).len());
 
         read_all(&backups, threads.min(misses), |backup| {
-            if let Some(head) = lock(&self.0).get(&backup.name) {
+            if let Some(head) = lock(&self.0).get(&key(backup)) {
                 return Ok(backup.clone().with_head(head.clone()));
             }
 
             let Some(head) = read_head(backup)? else { return Ok(backup.clone()) };
             if head.lineage.is_some() {
-                lock(&self.0).insert(backup.name.clone(), head.clone());
+                lock(&self.0).insert(key(backup), head.clone());
             }
             Ok(backup.clone().with_head(head))
         })

@@ -1,7 +1,7 @@
 //! Makes backups, one at a time: on request and when they are due. Removes the expired ones, and reports the results.
 
 use std::future::pending;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, Weak};
 use std::time::{Duration, SystemTime};
 
 use tokio_util::sync::CancellationToken;
@@ -36,6 +36,10 @@ const LOCKED_POLL: Duration = Duration::from_secs(1);
 /// The delays between checks whether this process has become responsible for the schedule, and its cluster answers.
 const DUTY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(5));
 
+/// How long a backup or an upload waits for the check for a successor, and how often it polls.
+const STORE_CHECK_TIMEOUT: Duration = Duration::from_secs(30);
+const STORE_CHECK_POLL: Duration = Duration::from_millis(100);
+
 /// How long a schedule without further times waits before it is evaluated again, in case the clock was wrong.
 const EXHAUSTED_DELAY: Duration = Duration::from_secs(3600);
 
@@ -68,6 +72,8 @@ pub(super) struct BackupMaker {
     pub store: Arc<dyn BackupStore>,
     counters: Option<Arc<Counters>>,
     source: Source,
+    /// The server in this process, if there is one.
+    pub member: OnceLock<Weak<Member>>,
     /// Held during a backup.
     making: tokio::sync::Mutex<()>,
     /// Held while listing, so that an unresponsive store blocks only one thread.
@@ -97,6 +103,7 @@ impl BackupMaker {
             store,
             counters,
             source,
+            member: OnceLock::new(),
             making: Default::default(),
             listing: Default::default(),
             activity: Mutex::new(Activity { last_try, ..Activity::default() }),
@@ -158,6 +165,11 @@ impl BackupMaker {
                 },
                 () = self.until_missed(&schedule, due), if may_have_missed => true,
             };
+            if let Some(member) = self.member.get().and_then(Weak::upgrade).filter(|_| self.is_shared() && self.is_on_duty()) {
+                // A check that fails must not stop the backups.
+                let _ = tokio::time::timeout(STORE_CHECK_TIMEOUT, async { self.await_verdict(&member, &self.list().await?).await }).await;
+            }
+
             after = environment::now();
             has_failed = false;
             may_have_missed = !self.accept_duty();
@@ -187,6 +199,25 @@ impl BackupMaker {
             Source::Leader(member) => member.leadership.is_leader() && !member.controls().is_fenced(),
             Source::Node { leads, .. } => leads.as_ref().is_some_and(|leads| leads()),
         }
+    }
+
+    /// Waits for the verdict of the member's arbiter, if one of the `stored` backups claims its cluster. A successor with writes stops the
+    /// cluster, and an upload before that would leave the store without a latest state.
+    pub async fn await_verdict(&self, member: &Member, stored: &[BackupInfo]) -> Result<()> {
+        if !lineage::is_claimed(member.identity.cluster_id, stored) {
+            return Ok(());
+        }
+
+        member.controls().request_store_check();
+        let deadline = tokio::time::Instant::now() + STORE_CHECK_TIMEOUT;
+        while member.controls().is_store_check_pending() && self.is_on_duty() {
+            if tokio::time::Instant::now() >= deadline {
+                let problem = "the backup store has a successor of this cluster that cannot be read; see `quorate backup list`";
+                return Err(Error::Failed(problem.into()));
+            }
+            tokio::time::sleep(STORE_CHECK_POLL).await;
+        }
+        Ok(())
     }
 
     /// Whether this process makes the backup that is due now.

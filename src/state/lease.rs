@@ -84,8 +84,9 @@ pub const MAX_CHECKPOINTS: usize = 1000;
 /// The number of leases that one step visits, in work that covers all of them. A step takes about a millisecond.
 pub(crate) const STEP_LEASES: usize = 4096;
 
-/// The TTL of a long lease is divided into this many checkpoint intervals. A change of leader extends the lease by one of them at most.
+/// The TTL of a long lease is divided into this many checkpoint intervals, up to the maximum. A change of leader may extend the lease by one.
 const INTERVALS_PER_TTL: u32 = 8;
+const INTERVAL_MAX: Duration = Duration::from_secs(6 * 3600);
 
 /// Checkpoints wait for the next multiple of this many seconds, so that they share a log entry.
 const CHECKPOINT_BATCH_SECONDS: u64 = 60;
@@ -715,7 +716,7 @@ impl Lessor {
 /// The deadlines of a lease that has just received a new expiry. The checkpoint interval counts from now, so a lease that is renewed more
 /// often than the interval is never checkpointed, and needs no log entries at all.
 fn new_clock(interval: Option<Duration>, ttl: i64, now: Duration, expiry: Duration) -> Clock {
-    let checkpoint = interval.map(|interval| match seconds(ttl) / INTERVALS_PER_TTL {
+    let checkpoint = interval.map(|interval| match INTERVAL_MAX.min(seconds(ttl) / INTERVALS_PER_TTL) {
         // Long leases share one batch in each of the shortest intervals.
         longer if longer > 2 * interval => round_up(now.saturating_add(longer - interval), interval.as_secs().max(1)),
         _ => now.saturating_add(interval),

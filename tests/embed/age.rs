@@ -59,7 +59,7 @@ async fn replaced_server(dir: &Path, store: &Store) -> EmbedConfig {
 
     let backup = old.backup.as_mut().unwrap();
     backup.continuous = None;
-    backup.schedule = Some("@every 24h".into());
+    backup.schedule = Some("@every 2s".into());
     old
 }
 
@@ -104,7 +104,11 @@ async fn check_for_a_successor_is_finished_once_the_store_answers() {
 
     store.set(Fault::Denied);
     let node = start(&old).await.unwrap();
-    until_writable([&node]).await;
+    put(node.client(), "stale", "").await;
+
+    // Right after a failed backup, so that the store does not return in the middle of one.
+    let failures = || node.metrics().counters.backups.failed.get();
+    until("the checks are rarer than the backups", async || failures() >= 4).await;
     store.set(Fault::None);
     until("the writes stop", async || has_warning(&node, "diverged")).await;
 }

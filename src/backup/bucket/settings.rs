@@ -80,9 +80,9 @@ fn read<K: FromStr + AsRef<str>>(prefix: &str, options: &StoreOptions) -> Result
         // A login in an endpoint is never sent, and each error would quote it.
         if (canonical.contains("endpoint") || canonical == "google_base_url")
             && let Some((scheme, rest)) = value.split_once("://")
-            && let Some((_, host)) = rest.rsplit_once('@')
+            && let Some(at) = rest.split('/').next().and_then(|authority| authority.rfind('@'))
         {
-            *value = format!("{scheme}://{host}");
+            *value = format!("{scheme}://{}", &rest[at + 1..]);
         }
     }
     Ok(settings.into_values().map(|(key, _, value)| (key, value)).collect())

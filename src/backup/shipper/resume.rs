@@ -12,24 +12,17 @@
 //!   two histories are not mixed, but the earlier one expires in time.
 //! - Two running copies of a member share a timeline until the one that is behind reads the store again. A replay refuses a mixed log.
 
-use std::time::Duration;
-
-use tokio::time::{Instant, sleep};
-
 use super::{Cursor, Shipper};
 use crate::backup::catalog::{Catalog, Chain, StoredLog, StoredSegment, folder, reservation_name};
+use crate::backup::format;
 use crate::backup::keys::as_damage;
 use crate::backup::replay::link_of;
 use crate::backup::segment::{TimelineKey, fingerprint};
 use crate::backup::store::{BackupInfo, BackupStore, is_archived, is_missing};
-use crate::backup::{format, lineage};
 use crate::error::{Error, Result};
 use crate::proto::internal::fork::Consent;
 use crate::proto::internal::{Fork, TimelinePoint};
 use crate::util::environment;
-
-/// How long the check for a successor may take, before health reports it. The shipper then tries again.
-const STORE_CHECK_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The stored part of the member's own timeline.
 pub(super) struct Stored {
@@ -56,19 +49,7 @@ impl Shipper {
 
         self.check_chain().await?;
         let stored = self.read_stored(timeline).await?;
-        if lineage::is_claimed(timeline.0, &stored.catalog.backups) {
-            // A successor with writes stops this cluster. An upload before that verdict would leave the store without a latest state.
-            let controls = self.member.controls();
-            controls.request_store_check();
-            let deadline = Instant::now() + STORE_CHECK_TIMEOUT;
-            while controls.is_store_check_pending() && self.maker.is_on_duty() {
-                if Instant::now() >= deadline {
-                    let problem = "the backup store has a successor of this cluster that cannot be read; see `quorate backup list`";
-                    return Err(Error::Failed(problem.into()));
-                }
-                sleep(self.poll_interval()).await;
-            }
-        }
+        self.maker.await_verdict(&self.member, &stored.catalog.backups).await?;
 
         // After this barrier, the member has every entry that its cluster could have shipped before the listing.
         self.member.reads.barrier().await?;

@@ -173,9 +173,9 @@ fn find_other(node: &NodeContext, port: u16, name: &str) -> Result<Option<NodeId
     }
     match &clients[..] {
         [] | [_] => Ok(clients.first().map(|client| client.who.node)),
-        _ => {
-            let ids: Vec<String> = clients.iter().map(|client| client.who.node.to_string()).collect();
-            Err(ineligible(AMBIGUOUS, format!("{} nodes have the name {name:?}; use one of their ids: {}", ids.len(), ids.join(", "))))
+        [first, ..] => {
+            let remedy = format!("use an id, such as {}, or one from `quorate node list`", first.who.node);
+            Err(ineligible(AMBIGUOUS, format!("{} nodes have the name {name:?}; {remedy}", clients.len())))
         }
     }
 }

@@ -195,7 +195,7 @@ impl Model {
         let mut due = vec![];
         for lease in self.leases.iter_mut().filter(|lease| self.primary && lease.retry.is_none()) {
             let long = lease.expiry > lease.refreshed + INTERVAL;
-            // The longest leases take decades until their next checkpoint.
+            // The longest leases take hours until their next checkpoint, which no run reaches.
             let is_rare = lease.ttl > MAX_TTL / 2 && !lease.is_promoted;
             if long && !is_rare && lease.refreshed + INTERVAL <= now {
                 let place = lease.refreshed;
