@@ -90,6 +90,8 @@ async fn suggested_action_frees_space() {
     let dir = tempfile::tempdir().unwrap();
     let mut config = configs(&dir, 1).remove(0);
     config.server.quota_backend_bytes = 8 << 20;
+    // The default retention would free the space by itself.
+    config.server.auto_compaction_retention = "2000".into();
     let (node, at, value) = (start(&config).await.unwrap(), page_of(&config), "v".repeat(256 << 10));
     for _ in 0..27 {
         put(node.client(), "key", &value).await;

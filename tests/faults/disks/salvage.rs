@@ -25,7 +25,7 @@ fn value(revision: usize) -> Bytes {
 }
 
 async fn stopped_member() -> Cluster {
-    let mut cluster = Cluster::builder(binary()).size(1).start().await;
+    let mut cluster = Cluster::builder(binary()).flag("--snapshot-catchup-entries=0").size(1).start().await;
     let member = &mut cluster[0];
     for (revision, (key, _)) in (3..).zip(PUTS) {
         assert_eq!(member.client().put(key, value(revision)).await.unwrap(), revision as i64);
