@@ -156,8 +156,10 @@ impl ChannelConnector {
         self.check(url)?;
         // A socket path is not a valid authority.
         let origin = if url.socket_path().is_some() { "http://localhost".to_owned() } else { url.to_string() };
-        let endpoint = Endpoint::from_shared(origin).map_err(|err| err.to_string())?;
+        // The connector does the TLS. If the host enables tonic's own, tonic would refuse an `https` endpoint that lacks its settings.
+        let endpoint = Endpoint::from_shared(origin.replacen("https://", "http://", 1)).map_err(|err| err.to_string())?;
         let endpoint = endpoint
+            .origin(origin.parse::<Uri>().map_err(|err| err.to_string())?)
             .connect_timeout(self.connect_timeout)
             .initial_stream_window_size(STREAM_WINDOW)
             .initial_connection_window_size(CONNECTION_WINDOW);
