@@ -1,12 +1,16 @@
-//! Counts the fields of an encoded request, before it is decoded.
+//! Counts the fields and the levels of an encoded request, before it is decoded.
 //!
 //! Decoding takes time and memory for each field, and hardly any for the bytes of a key or a value, which are not copied. Two megabytes are
 //! nothing as one value, but 130 MB as a million empty operations of a Txn.
 
+use std::sync::LazyLock;
+
 use bytes::Bytes;
 use prost::encoding::{WireType, decode_key, decode_varint};
 use prost::{DecodeError, Message};
+use tonic::Status;
 
+use crate::error::ApplyError;
 use crate::proto::etcdserverpb::TxnRequest;
 
 /// The maximum number of fields that are decoded on a connection's thread, which takes about a millisecond.
@@ -14,6 +18,12 @@ const INLINE_FIELDS: usize = 8192;
 
 /// A field takes at least two bytes, so a message up to this size need not be examined.
 const SMALL_BYTES: usize = 2 * INLINE_FIELDS;
+
+/// The maximum levels of messages inside a request, as in prost.
+const DEPTH_MAX: usize = 100;
+
+/// Whether prost enforces [`DEPTH_MAX`]. Any crate of the host can turn that off, with the feature `no-recursion-limit`.
+static PROST_LIMITS_DEPTH: LazyLock<bool> = LazyLock::new(|| <()>::decode(&nested_groups(DEPTH_MAX + 1)[..]).is_err());
 
 /// Field numbers of `TxnRequest` and of `RequestOp`.
 const COMPARE: u32 = 1;
@@ -29,6 +39,7 @@ enum Layout {
     Nesting(u32),
     Txn,
     Operation,
+    Watch,
 }
 
 impl Layout {
@@ -38,6 +49,8 @@ impl Layout {
             "Proclaim" | "Resign" => Layout::Nesting(1),
             "RoleGrantPermission" => Layout::Nesting(2),
             "UserAdd" => Layout::Nesting(3),
+            "ServerReflectionInfo" => Layout::Nesting(5),
+            "Watch" => Layout::Watch,
             _ => Layout::Flat,
         }
     }
@@ -47,7 +60,7 @@ impl Layout {
             (Layout::Nesting(nested), _) if nested == number => Some(Layout::Flat),
             (Layout::Txn, SUCCESS | FAILURE) => Some(Layout::Operation),
             (Layout::Operation, NESTED_TXN) => Some(Layout::Txn),
-            (Layout::Txn, COMPARE) | (Layout::Operation, 1..NESTED_TXN) => Some(Layout::Flat),
+            (Layout::Txn, COMPARE) | (Layout::Operation, 1..NESTED_TXN) | (Layout::Watch, 1..=3) => Some(Layout::Flat),
             _ => None,
         }
     }
@@ -92,6 +105,33 @@ pub(super) fn is_long(method: &str, message: &[u8]) -> bool {
         }
     }
     false
+}
+
+/// Refuses a request whose decoding could overflow the stack, unless prost does so.
+pub(super) fn check_depth(method: &str, message: &[u8]) -> Result<(), Status> {
+    // A level takes at least one byte.
+    if message.len() <= DEPTH_MAX || *PROST_LIMITS_DEPTH { Ok(()) } else { walk_levels(method, message) }
+}
+
+fn walk_levels(method: &str, message: &[u8]) -> Result<(), Status> {
+    let malformed = || Status::internal("grpc: error unmarshalling request: a field is malformed, or is a group");
+    let mut open = vec![(Layout::of_request(method), message)];
+    while let Some((layout, mut rest)) = open.pop() {
+        if open.len() > DEPTH_MAX {
+            return Err(super::status(ApplyError::TooManyOps.into()));
+        }
+        if !rest.is_empty() {
+            let (number, content) = next_field(&mut rest).ok_or_else(malformed)?;
+            open.push((layout, rest));
+            open.extend(layout.of_field(number).map(|layout| (layout, content)));
+        }
+    }
+    Ok(())
+}
+
+/// A message of empty groups, each inside the previous one.
+fn nested_groups(depth: usize) -> Vec<u8> {
+    [WireType::StartGroup, WireType::EndGroup].map(|kind| vec![1 << 3 | kind as u8; depth]).concat()
 }
 
 /// Decodes a Txn. Returns `None` for a large one with more than `max_ops` items in one of its lists, which is the first thing that a member
@@ -174,5 +214,21 @@ mod tests {
         // Decoding would fail here.
         message.push(0);
         assert_eq!(RequestKeys::decode("Txn", message.into()).key, "key");
+    }
+
+    #[test]
+    fn own_limit_on_depth_matches_that_of_prost() {
+        assert!(*PROST_LIMITS_DEPTH);
+        <()>::decode(&nested_groups(2)[..]).unwrap();
+
+        let groups = nested_groups(DEPTH_MAX + 1);
+        walk_levels("Put", &groups).unwrap_err();
+        for mut txn in [TxnRequest::default(), txn_of(2, PutRequest::new("key", groups))] {
+            for level in 0..60 {
+                txn = txn_of(1, txn);
+                let encoded = txn.encode_to_vec();
+                assert_eq!(walk_levels("Txn", &encoded).is_ok(), TxnRequest::decode(&encoded[..]).is_ok(), "level {level}");
+            }
+        }
     }
 }

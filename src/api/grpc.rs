@@ -22,7 +22,7 @@
 //! # Caveats
 //! - Requests may be compressed with gzip. Responses are never compressed, because the thread that serves clients also runs Raft.
 //! - If a unary request has more than one message, the extra messages are ignored, as in Go.
-//! - `prost` stops at 100 levels of nesting; a Txn nested that deeply fails with `too many operations`.
+//! - Decoding stops at 100 levels of nesting; a Txn nested that deeply fails with `too many operations`.
 
 use std::collections::BTreeMap;
 use std::future::Future;

@@ -57,7 +57,9 @@ fn add_reflection(mut router: Router) -> Result<Router> {
         let path = PathAndQuery::try_from(format!("/{service}/{METHOD}")).map_err(Error::failed)?;
         router = router.bidi_stream(service, METHOD, &(REFLECTION.clone()?, path), |(routes, path), _, request| async move {
             let codec = ProstCodec::<RawMessage, RawMessage>::default();
-            Grpc::new(routes).unary(Request::new(request), path, codec).await.map(Response::into_inner)
+            // In a task, because the service of releases before 0.14.6 panics if its caller leaves early.
+            let call = tokio::spawn(async move { Grpc::new(routes).unary(Request::new(request), path, codec).await });
+            call.await.map_err(|err| status(Error::failed(err)))?.map(Response::into_inner)
         });
     }
     Ok(router)

@@ -580,7 +580,7 @@ impl RemoteBackend {
             maintenance(to).snapshot(request).await
         });
         let interrupted = |status: Status| Error::Unavailable(format!("the backup was interrupted: {}", status.message()));
-        Ok(backup.await?.map_ok(|chunk| chunk.blob).map_err(interrupted).fuse().boxed())
+        Ok(by_path::until_trailers(backup.await?).map_ok(|chunk| chunk.blob).map_err(interrupted).fuse().boxed())
     }
 }
 

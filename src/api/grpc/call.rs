@@ -180,6 +180,7 @@ impl ServerCall {
             Poll::Pending => Box::pin(self.gather(Bytes::new(), copies)).await?,
         };
         in_flight.received(message.len());
+        fields::check_depth(in_flight.method(), &message)?;
         Ok(message)
     }
 

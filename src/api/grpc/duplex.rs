@@ -23,6 +23,7 @@ use tonic::Status;
 use super::call::{Failure, ServerCall, by, finish, send_all, unless_reset};
 use super::format::{PREFIX, head, prefix, undecodable};
 use super::{CallFuture, Credentials};
+use crate::api::fields;
 use crate::api::limits::{ConnectionUsage, Payload};
 use crate::api::methods::LEASE_KEEP_ALIVE;
 use crate::state::auth::Caller;
@@ -119,6 +120,7 @@ fn requests<M: prost::Message + Default + 'static>(call: Arc<tokio::sync::Mutex<
         match message {
             Ok(Some(message)) => {
                 in_flight.received(message.len());
+                fields::check_depth(in_flight.method(), &message)?;
                 Ok(Some((M::decode(message).map_err(undecodable)?, (call, in_flight, buf))))
             }
             Ok(None) if buf.is_empty() => Ok(None),

@@ -6,12 +6,12 @@ use std::sync::Mutex;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::stream::{self, BoxStream};
-use futures_util::{StreamExt, TryStreamExt};
+use futures_util::{Stream, StreamExt, TryStreamExt};
 use http::uri::PathAndQuery;
 use prost::Message;
 use tonic::client::Grpc;
 use tonic::metadata::MetadataMap;
-use tonic::{Request, Response, Status};
+use tonic::{Request, Response, Status, Streaming};
 use tonic_prost::ProstCodec;
 
 use super::connections::MemberConnection;
@@ -35,6 +35,16 @@ async fn ready(connection: MemberConnection) -> Result<Grpc<AuthChannel>, Status
     let mut grpc = Grpc::new(connection.channel).max_decoding_message_size(usize::MAX);
     grpc.ready().await.map_err(|err| Status::from_error(err.into()))?;
     Ok(grpc)
+}
+
+/// Fails a stream that ends without a status, as when a proxy cuts it off. Before 0.14.6, tonic takes that for a success.
+pub(super) fn until_trailers<T>(responses: Streaming<T>) -> impl Stream<Item = Result<T, Status>> {
+    stream::try_unfold(responses, |mut responses| async move {
+        if let Some(message) = responses.message().await? {
+            return Ok(Some((message, responses)));
+        }
+        responses.trailers().await?.map(|_| None).ok_or_else(|| Status::unavailable("the stream ended without a status"))
+    })
 }
 
 impl RemoteBackend {
@@ -79,7 +89,7 @@ impl RemoteBackend {
             ready(to).await?.streaming(request, path.clone(), ProstCodec::<RawMessage, RawMessage>::default()).await
         });
         let classify = self.classifier();
-        Ok(responses.await?.map_err(move |status| classify(&status).into_error()).boxed())
+        Ok(until_trailers(responses.await?).map_err(move |status| classify(&status).into_error()).boxed())
     }
 
     pub async fn move_leader(&self, request: MoveLeaderRequest) -> Result<()> {
