@@ -4,12 +4,14 @@
 //! |---|---|
 //! | `dns` | queries to name servers |
 //! | [`tls`] | certificates and their files |
+//! | [`http2`] | the framing of HTTP/2 |
 //! | [`channel`] | a connection to another member or node: TLS, reconnecting, limits |
 //! | [`peer`] | the transport between members: long-lived streams in three lanes, and unary calls where streams do not pass |
 
 pub(crate) mod channel;
 #[cfg(feature = "dns")]
 pub(crate) mod dns;
+pub(crate) mod http2;
 pub(crate) mod peer;
 #[cfg(feature = "tls")]
 pub(crate) mod tls;

@@ -76,7 +76,6 @@ use crate::util::sync::lock;
 
 mod authority;
 mod drain;
-mod frame;
 #[cfg(fuzzing)]
 pub(crate) mod fuzz;
 mod headers;

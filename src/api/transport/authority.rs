@@ -17,7 +17,7 @@
 use bytes::{BufMut, BytesMut};
 use http::uri::Authority;
 
-use super::frame::{FRAME_HEAD, FRAME_MAX, HEADERS, PREFACE, payload_len};
+use crate::net::http2::{FRAME_HEAD, FRAME_MAX, HEADERS, PREFACE, payload_len};
 
 /// HEADERS frame flags that insert bytes before the fields: one byte for PADDED, five for PRIORITY.
 const PADDED: u8 = 0x08;

@@ -10,11 +10,9 @@
 use bytes::BytesMut;
 use tokio::io::ReadBuf;
 
-use super::frame::{FRAME_HEAD, HEADERS, payload_len, stream_id};
+use crate::net::http2::{ACK, FRAME_HEAD, HEADERS, PING, payload_len, stream_id};
 
-const PING: u8 = 6;
 const WINDOW_UPDATE: u8 = 8;
-const ACK: u8 = 1;
 
 /// The payload by which h2 tells its shutdown ping from keepalive pings. A test of the transport fails if it changes.
 const SHUTDOWN_PAYLOAD: [u8; 8] = [0x0b, 0x7b, 0xa2, 0xf0, 0x8b, 0x9b, 0xfe, 0x54];

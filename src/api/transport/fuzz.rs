@@ -7,9 +7,9 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use super::super::grpc::Router;
 use super::super::limits::{Limits, ServeOptions};
-use super::frame::PREFACE;
 use super::pipe_server;
 use crate::error::Error;
+use crate::net::http2::PREFACE;
 use crate::proto::etcdserverpb::TxnRequest;
 use crate::telemetry::metrics::Metrics;
 use crate::util::memory::Part;

@@ -26,10 +26,8 @@
 
 use std::io;
 
-use bytes::Buf;
-
 use super::drain::DrainFilter;
-use super::frame::{FRAME_HEAD, HEADER_LIST_MAX, HEADERS, PREFACE, payload_len, stream_id};
+use crate::net::http2::{FRAME_HEAD, FramePart, FrameScanner, HEADER_LIST_MAX, HEADERS, stream_id};
 use crate::util::memory::Charge;
 
 /// Header blocks up to this size are not counted. Each stream may use this much memory in addition to its other state.
@@ -50,11 +48,8 @@ const END_HEADERS: u8 = 4;
 
 /// Measures the header blocks in the bytes that h2 reads.
 pub(super) struct HeaderMeter {
-    /// The part of the frame header received so far.
-    head: [u8; FRAME_HEAD],
-    seen: usize,
-    /// Bytes remaining in the frame, and whether they belong to a header block.
-    left: usize,
+    frames: FrameScanner,
+    /// Whether the current frame belongs to a header block.
     is_block: bool,
     /// The size of the latest header block, and whether more of its frames will follow.
     block: usize,
@@ -73,12 +68,8 @@ pub(super) struct HeaderMeter {
 
 impl HeaderMeter {
     pub fn new(held: Charge) -> Self {
-        // A connection starts with the preface, which is not a frame.
-        let left = PREFACE.len();
         HeaderMeter {
-            head: [0; FRAME_HEAD],
-            seen: 0,
-            left,
+            frames: FrameScanner::of_client(),
             is_block: false,
             block: 0,
             is_open: false,
@@ -94,42 +85,29 @@ impl HeaderMeter {
     /// # Errors
     /// If the connection's headers exceed the limit.
     pub fn read(&mut self, mut bytes: &[u8]) -> io::Result<()> {
-        while !bytes.is_empty() {
-            if self.left > 0 {
-                let len = self.left.min(bytes.len());
-                bytes.advance(len);
-                self.left -= len;
-                if self.is_block {
+        while let Some(part) = self.frames.next_part(&mut bytes) {
+            match part {
+                FramePart::Head(head) => self.begin_frame(head),
+                FramePart::Payload(len) if self.is_block => {
                     self.block += len;
                     self.count()?;
                 }
-                continue;
-            }
-
-            let len = (FRAME_HEAD - self.seen).min(bytes.len());
-            if let Some(head) = self.head.get_mut(self.seen..self.seen + len) {
-                bytes.copy_to_slice(head);
-            }
-            self.seen += len;
-            if self.seen == FRAME_HEAD {
-                self.begin_frame();
+                FramePart::Payload(_) => {}
             }
         }
         Ok(())
     }
 
-    fn begin_frame(&mut self) {
-        let [_, _, _, kind, flags, ..] = self.head;
-        self.seen = 0;
+    fn begin_frame(&mut self, head: [u8; FRAME_HEAD]) {
+        let [_, _, _, kind, flags, ..] = head;
         self.has_frames = true;
-        self.left = payload_len(&self.head);
         self.is_block = matches!(kind, HEADERS | CONTINUATION);
         self.batch.0 += 1;
         if kind == HEADERS {
             self.batch.1 += estimate(self.block);
             self.waiting += estimate(self.block);
             self.block = 0;
-            self.last_stream = self.last_stream.max(stream_id(&self.head));
+            self.last_stream = self.last_stream.max(stream_id(&head));
         }
         if self.is_block {
             self.is_open = flags & END_HEADERS == 0;
@@ -156,7 +134,7 @@ impl HeaderMeter {
 
     /// Starts to [filter](DrainFilter) the frames. Returns false if h2 has read part of a frame header; try again after the next read.
     pub fn begin_drain(&mut self) -> bool {
-        self.drain = (self.seen == 0).then(|| DrainFilter::new(self.left, self.last_stream));
+        self.drain = self.frames.payload_left().map(|left| DrainFilter::new(left, self.last_stream));
         self.drain.is_some()
     }
 
@@ -168,7 +146,7 @@ impl HeaderMeter {
     /// Releases the estimate for complete blocks. Call it once their requests have been accepted and are counted by their calls.
     pub fn accepted(&mut self) {
         self.waiting = 0;
-        if !self.is_open && (!self.is_block || self.left == 0) {
+        if !self.is_open && (!self.is_block || self.frames.payload_left().is_none_or(|left| left == 0)) {
             self.block = 0;
         }
         // The count only decreases here, so the result can be ignored.

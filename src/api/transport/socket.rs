@@ -26,8 +26,8 @@ use tokio::time::{Sleep, sleep};
 
 use super::super::limits::ConnectionUsage;
 use super::authority::AuthorityFilter;
-use super::frame::PREFACE;
 use super::headers::HeaderMeter;
+use crate::net::http2::PREFACE;
 use crate::net::tls::{self, ServerStream};
 use crate::telemetry::metrics::CloseReason;
 use crate::util::memory::Charge;

@@ -13,8 +13,8 @@ use super::super::testing::raw::{
     CONTINUATION, DATA, END_HEADERS, END_STREAM, HEADERS, PING, RST_STREAM, WINDOW_UPDATE, frame, frames, headers, hello,
 };
 use super::super::testing::*;
-use super::frame::{FRAME_HEAD, PREFACE, payload_len, stream_id};
 use super::*;
+use crate::net::http2::{FRAME_HEAD, PREFACE, payload_len, stream_id};
 use crate::proto::etcdserverpb::{PutRequest, RangeRequest};
 
 mod budget;

@@ -17,16 +17,11 @@ use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
+use crate::net::http2::{ACK, FramePart, FrameScanner, PING};
 use crate::util::silence::silence;
 
 /// The ping timeout for hyper, which cannot be turned off.
 pub(super) const HYPER_PING_TIMEOUT: Duration = Duration::from_secs(365 * 24 * 60 * 60);
-
-/// The sizes of the client's preface and of a frame's header, the type of a PING frame, and the flag that makes it a pong.
-const PREFACE_BYTES: usize = 24;
-const HEADER_BYTES: usize = 9;
-const PING: u8 = 6;
-const ACK: u8 = 1;
 
 /// A stream wrapper that fails when the server shows no sign of life although it owes one.
 pub(super) struct LivenessCheck<S> {
@@ -48,7 +43,7 @@ impl<S> LivenessCheck<S> {
         LivenessCheck {
             inner,
             keep_alive,
-            sent: FrameScanner { left: PREFACE_BYTES, ..FrameScanner::default() },
+            sent: FrameScanner::of_client(),
             received: FrameScanner::default(),
             awaits_pong: false,
             is_write_blocked: false,
@@ -68,7 +63,7 @@ impl<S> LivenessCheck<S> {
 
     fn note_sent(&mut self, cx: &mut Context<'_>, bytes: &[u8]) {
         let Some((_, timeout)) = self.keep_alive else { return };
-        if self.sent.has_ping(bytes, 0) {
+        if has_ping(&mut self.sent, bytes, 0) {
             self.awaits_pong = true;
             self.timer = Some(silence(timeout).boxed());
             // The next read starts the timer.
@@ -82,7 +77,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for LivenessCheck<S> {
         let before = buf.filled().len();
         let Poll::Ready(read) = Pin::new(&mut self.inner).poll_read(cx, buf) else { return self.poll_dead(cx) };
         self.timer = None;
-        if self.keep_alive.is_some() && self.received.has_ping(&buf.filled()[before..], ACK) {
+        if self.keep_alive.is_some() && has_ping(&mut self.received, &buf.filled()[before..], ACK) {
             self.awaits_pong = false;
         }
         Poll::Ready(read)
@@ -133,37 +128,13 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for LivenessCheck<S> {
     }
 }
 
-/// Follows the HTTP/2 frames of one direction.
-#[derive(Default)]
-struct FrameScanner {
-    /// The part of the next frame's header that has passed.
-    header: [u8; HEADER_BYTES],
-    seen: usize,
-    /// The bytes before that header.
-    left: usize,
-}
-
-impl FrameScanner {
-    /// Whether the next bytes complete the header of a PING frame whose ACK flag is `ack`.
-    fn has_ping(&mut self, mut bytes: &[u8], ack: u8) -> bool {
-        let mut is_found = false;
-        while !bytes.is_empty() {
-            let skipped = self.left.min(bytes.len());
-            let copied = (HEADER_BYTES - self.seen).min(bytes.len() - skipped);
-            self.header[self.seen..][..copied].copy_from_slice(&bytes[skipped..][..copied]);
-            self.left -= skipped;
-            self.seen += copied;
-            bytes = &bytes[skipped + copied..];
-
-            if self.seen == HEADER_BYTES {
-                let [a, b, c, kind, flags, ..] = self.header;
-                self.left = u32::from_be_bytes([0, a, b, c]) as usize;
-                self.seen = 0;
-                is_found |= kind == PING && flags & ACK == ack;
-            }
-        }
-        is_found
+/// Whether the next bytes complete the header of a PING frame whose ACK flag is `ack`.
+fn has_ping(frames: &mut FrameScanner, mut bytes: &[u8], ack: u8) -> bool {
+    let mut is_found = false;
+    while let Some(part) = frames.next_part(&mut bytes) {
+        is_found |= matches!(part, FramePart::Head([_, _, _, PING, flags, ..]) if flags & ACK == ack);
     }
+    is_found
 }
 
 #[cfg(test)]
@@ -178,6 +149,7 @@ mod tests {
 
     use super::super::{ByteStream, ChannelConnector, SocketFilter};
     use super::*;
+    use crate::net::http2::{FRAME_HEAD, PREFACE};
 
     const INTERVAL: Duration = Duration::from_secs(6);
     const TIMEOUT: Duration = Duration::from_secs(3);
@@ -206,7 +178,7 @@ mod tests {
         };
         server.write_all(&frame(SETTINGS, 0, &[])).await.unwrap();
         let mut channel = connector.connect(&url).await.unwrap();
-        server.read_exact(&mut [0; PREFACE_BYTES]).await.unwrap();
+        server.read_exact(&mut [0; PREFACE.len()]).await.unwrap();
 
         tokio::time::pause();
         let call = tokio::spawn(async move {
@@ -219,7 +191,7 @@ mod tests {
     /// Reads up to the next ping, and returns its pong.
     async fn next_pong(server: &mut DuplexStream) -> Vec<u8> {
         loop {
-            let mut header = [0; HEADER_BYTES];
+            let mut header = [0; FRAME_HEAD];
             server.read_exact(&mut header).await.unwrap();
             let mut payload = vec![0; u32::from_be_bytes([0, header[0], header[1], header[2]]) as usize];
             server.read_exact(&mut payload).await.unwrap();
