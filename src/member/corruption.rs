@@ -48,6 +48,7 @@ use super::{hex_list, proposer::Proposer};
 use crate::error::{Error, Result};
 use crate::proto::etcdserverpb::alarm_request::AlarmAction;
 use crate::proto::etcdserverpb::{AlarmRequest, AlarmType};
+use crate::proto::internal::Command;
 use crate::proto::internal::command::Op;
 use crate::proto::peer::{HashRequest, HashResponse};
 use crate::state::mvcc::hash::KvHash;
@@ -347,7 +348,7 @@ impl CorruptionChecker {
         let mut are_raised = true;
         for &member_id in members.iter().filter(|id| !self.ctx.machine.is_corrupt(**id)) {
             let request = AlarmRequest { action: AlarmAction::Activate as i32, member_id, alarm: AlarmType::Corrupt as i32 };
-            match self.proposer.propose(Op::Alarm(request)).await {
+            match self.proposer.propose(Command::of(Op::Alarm(request))).await {
                 Ok(_) => tracing::error!(member = %format_args!("{member_id:x}"), "raised the CORRUPT alarm. {REMEDY}"),
                 Err(err) => {
                     are_raised = false;

@@ -171,7 +171,7 @@ impl LeaseKeeper {
                 Ok(Renewal::Renewed { ttl, clear_checkpoint: false }) => return Ok(ttl),
                 Ok(Renewal::Renewed { .. }) => {
                     let checkpoint = LeaseCheckpoint { id, remaining_ttl: 0 };
-                    self.proposer.propose(Op::LeaseCheckpoint(checkpoint)).await?;
+                    self.proposer.propose(Command::of(Op::LeaseCheckpoint(checkpoint))).await?;
                     // Renew again: a new leader may have taken over meanwhile and started from the old checkpoint.
                 }
                 // The lease is about to be revoked, or this member may have been deposed without knowing it.

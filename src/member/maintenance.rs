@@ -108,7 +108,7 @@ impl Maintenance {
 
     async fn propose_alarm(&self, member_id: u64, action: AlarmAction, in_use: Option<u64>) -> Result<Reply> {
         let request = AlarmRequest { action: action as i32, member_id, alarm: AlarmType::Nospace as i32 };
-        self.proposer.propose_command(Command { id: BY_QUOTA, op: Some(Op::Alarm(request)), in_use, ..Command::default() }).await
+        self.proposer.propose_own(Command { id: BY_QUOTA, op: Some(Op::Alarm(request)), in_use, ..Command::default() }).await
     }
 
     /// Disarms quota alarms once space is available again.
@@ -163,7 +163,7 @@ impl Maintenance {
     pub async fn compact(&self, request: CompactionRequest) -> Result<Reply> {
         self.ctx.check_writable()?;
         let CompactionRequest { physical, revision, .. } = request;
-        let outcome = self.proposer.propose(Op::Compaction(request)).await;
+        let outcome = self.proposer.propose(Command::of(Op::Compaction(request))).await;
         self.background.wake();
 
         if physical && matches!(outcome, Ok(_) | Err(Error::Apply(ApplyError::Compacted))) {

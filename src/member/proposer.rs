@@ -15,6 +15,7 @@
 
 use std::sync::Arc;
 
+use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use prost::Message;
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
@@ -28,14 +29,13 @@ use super::request_size::request_bytes;
 use crate::error::{ApplyError, Error, Result};
 use crate::net::peer::{MESSAGE_BYTES_MAX, Request as _};
 use crate::proto::etcdserverpb::TxnRequest;
-use crate::proto::etcdserverpb::request_op::Request;
 use crate::proto::internal::command::{Op, Users};
 use crate::proto::internal::{AuthChange, Command};
 use crate::proto::peer::{Nothing, ProposeRequest, Proposed};
 use crate::proto::stream::ProposeResponse;
 use crate::raft::{Outcome, Reply, log_id};
 use crate::state::auth::Caller;
-use crate::state::mvcc::response_size::costlier_branch;
+use crate::state::mvcc::response_size::{delete_pairs, txn_pairs};
 use crate::state::mvcc::txn;
 
 /// Maximum estimated bytes of responses to one message. A command whose response may be larger is sent alone.
@@ -47,6 +47,18 @@ pub(super) enum Pending<'a> {
     Queued(oneshot::Receiver<Outcome>, Instant),
     /// The queue is full, or another member leads. Boxed to keep the common case small.
     Slow(BoxFuture<'a, Result<Reply>>),
+}
+
+impl Command {
+    /// The command for an operation that has no caller.
+    pub(super) fn of(op: Op) -> Command {
+        Command { op: Some(op), ..Command::default() }
+    }
+
+    pub(super) fn of_caller(caller: Caller, op: Op) -> Command {
+        // An anonymous caller is encoded as `None`.
+        Command { caller: (caller != Caller::default()).then_some(caller), ..Command::of(op) }
+    }
 }
 
 /// Proposes commands locally, or forwards them to the leader.
@@ -63,53 +75,32 @@ impl Proposer {
         Arc::new(Proposer { forwarded: command_queue(&ctx), ctx, leader, queue })
     }
 
-    /// Proposes a command and waits until it is applied here. If there is capacity, the command is queued immediately rather than on the
-    /// first poll, so that no enclosing future holds a copy of it.
+    /// Proposes a command of the member itself, and waits until it is applied here. If there is capacity, the command is queued
+    /// immediately rather than on the first poll, so that no enclosing future holds a copy of it.
     ///
     /// # Errors
     /// The command's own error. After `Timeout`, `TimeoutLeaderFail` and `Stopped`, the command may or may not be applied.
-    pub(super) fn propose(&self, op: Op) -> impl Future<Output = Result<Reply>> + Send + '_ {
-        self.finish(self.begin(op))
+    pub(super) fn propose_own(&self, command: Command) -> impl Future<Output = Result<Reply>> + Send + '_ {
+        self.finish(self.enqueue(command))
     }
 
-    /// Like [`propose`](Self::propose), on behalf of a client.
-    pub(super) fn propose_as(&self, caller: Caller, op: Op) -> impl Future<Output = Result<Reply>> + Send + '_ {
-        self.finish(self.begin_as(caller, op))
+    /// Like [`propose_own`](Self::propose_own), but refused where clients should use another member.
+    pub(super) fn propose(&self, command: Command) -> impl Future<Output = Result<Reply>> + Send + '_ {
+        self.finish(self.begin(command))
     }
 
-    /// Like [`propose`](Self::propose), but also allowed on a learner, and on a member that sheds its clients.
-    pub(super) fn propose_command(&self, command: Command) -> impl Future<Output = Result<Reply>> + Send + '_ {
-        self.finish(self.begin_command(command))
-    }
-
-    fn begin(&self, op: Op) -> Result<Pending<'_>> {
-        self.check_serving()?;
-        self.begin_command(Command { id: 0, op: Some(op), ..Command::default() })
-    }
-
-    pub(super) fn begin_as(&self, caller: Caller, op: Op) -> Result<Pending<'_>> {
-        self.check_serving()?;
-        caller.check_token()?;
-        // An anonymous caller is encoded as `None`.
-        let caller = (caller != Caller::default()).then_some(caller);
-        self.begin_command(Command { caller, op: Some(op), ..Command::default() })
-    }
-
-    /// Proposes a login or a change to users and roles, and waits until this member has applied it.
-    pub(super) async fn propose_users(&self, caller: Caller, users: Users) -> Result<()> {
-        self.check_serving()?;
-        let command = Command { caller: Some(caller), users: Some(users), ..Command::default() };
-        self.finish(self.begin_command(command)).await.map(drop)
-    }
-
-    /// Refuses the write of a client that should use another member.
-    pub(super) fn check_serving(&self) -> Result<()> {
+    /// The first half of [`propose`](Self::propose).
+    pub(super) fn begin(&self, command: Command) -> Result<Pending<'_>> {
         self.ctx.admission.check()?;
         self.ctx.leadership.check_voter()?;
-        self.ctx.check_not_shedding()
+        self.ctx.check_not_shedding()?;
+        if let (Some(caller), Some(_)) = (&command.caller, &command.op) {
+            caller.check_token()?;
+        }
+        self.enqueue(command)
     }
 
-    fn begin_command(&self, command: Command) -> Result<Pending<'_>> {
+    fn enqueue(&self, command: Command) -> Result<Pending<'_>> {
         self.ctx.check_running()?;
         self.check_size(&command)?;
 
@@ -188,7 +179,7 @@ impl Proposer {
         };
 
         // A batch must fit both the request limit and the response limit, so charge the command for whichever it uses more of.
-        let answer = response_bytes(&command, self.ctx.options.max_request_bytes);
+        let answer = response_bytes(&command, self.ctx.options.max_request_bytes).min(RESPONSE_BYTES);
         let size = bytes.max(answer / (RESPONSE_BYTES / COMMANDS.batch_size));
         let wait = self.forwarded.push(command, size, Some(reserved))?;
         self.ctx.by(deadline, wait).await?.map_err(|_| Error::Stopped)
@@ -319,30 +310,22 @@ impl Proposer {
     }
 }
 
-/// Estimates the size of a command's response, given the maximum value size. Only potentially large parts are counted.
-fn response_bytes(command: &Command, value_bytes: usize) -> usize {
-    match &command.op {
-        Some(Op::Put(put)) if put.prev_kv => value_bytes,
-        Some(Op::DeleteRange(delete)) if delete.prev_kv => pairs_bytes(&delete.range_end, value_bytes),
-        Some(Op::Txn(txn)) => costlier_branch(txn, &|op| match op {
-            Request::RequestRange(range) if range.keys_only => RESPONSE_BYTES,
-            Request::RequestRange(range) if !range.count_only => pairs_bytes(&range.range_end, value_bytes),
-            Request::RequestPut(put) if put.prev_kv => value_bytes,
-            Request::RequestDeleteRange(delete) if delete.prev_kv => pairs_bytes(&delete.range_end, value_bytes),
-            _ => 0,
-        }),
+/// The largest possible response to a command, if no key-value pair is larger than `pair_bytes`. Only the pairs are counted.
+pub(super) fn response_bytes(command: &Command, pair_bytes: usize) -> usize {
+    let pairs = |_: &Bytes, range_end: &Bytes| if range_end.is_empty() { 1 } else { usize::MAX };
+    let pairs = match &command.op {
+        Some(Op::Put(put)) => usize::from(put.prev_kv),
+        Some(Op::DeleteRange(delete)) => delete_pairs(delete, &pairs),
+        Some(Op::Txn(txn)) => txn_pairs(txn, &pairs),
         _ => 0,
-    }
-}
-
-/// The estimated size of one key-value pair, or of a range with an unknown number of pairs.
-fn pairs_bytes(range_end: &[u8], value_bytes: usize) -> usize {
-    if range_end.is_empty() { value_bytes } else { RESPONSE_BYTES }
+    };
+    pairs.saturating_mul(pair_bytes)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::proto::etcdserverpb::request_op::Request;
     use crate::proto::etcdserverpb::{PutRequest, RangeRequest, RequestOp};
 
     #[test]
@@ -356,7 +339,7 @@ mod tests {
         };
         let txn = |success: Vec<RequestOp>, failure: Vec<RequestOp>| Op::Txn(TxnRequest { compare: vec![], success, failure });
         assert_eq!(of(txn(vec![get("", false)], vec![get("", false), get("", false), get("", true)])), 200);
-        assert_eq!(of(txn(vec![get("z", false)], vec![])), RESPONSE_BYTES);
+        assert_eq!(of(txn(vec![get("z", false)], vec![])), usize::MAX);
         let inner = TxnRequest { compare: vec![], success: vec![get("", false)], failure: vec![] };
         assert_eq!(of(txn(vec![RequestOp { request: Some(Request::RequestTxn(inner)) }], vec![])), 100);
     }

@@ -21,7 +21,7 @@ use prost::Message;
 
 use super::Member;
 use super::maintenance::{put_cost, txn_cost};
-use super::proposer::Pending;
+use super::proposer::{Pending, response_bytes};
 use crate::error::{ApplyError, Error, Result};
 use crate::proto::etcdserverpb::alarm_request::AlarmAction;
 use crate::proto::etcdserverpb::response_op::Response;
@@ -42,7 +42,6 @@ use crate::state::mvcc::budget::ANSWER_BYTES_MAX;
 use crate::state::mvcc::hash::KvHash;
 use crate::state::mvcc::range::{self, HOLD_BYTES, Hit, RangeResult, RangeScan};
 use crate::state::mvcc::read_txn::{self, Evaluated, Started};
-use crate::state::mvcc::response_size::{delete_pairs, txn_pairs};
 use crate::state::mvcc::watch::Session;
 use crate::state::mvcc::{Pin, txn};
 use crate::util::environment;
@@ -128,16 +127,16 @@ impl Member {
         match self.maintenance.check_space(put_cost(&request))? {
             Some(confirmation) => Ok(Pending::Slow(Box::pin(async move {
                 confirmation.await?;
-                self.proposer.propose_as(caller, Op::Put(request)).await
+                self.proposer.propose(Command::of_caller(caller, Op::Put(request))).await
             }))),
-            None => self.proposer.begin_as(caller, Op::Put(request)),
+            None => self.proposer.begin(Command::of_caller(caller, Op::Put(request))),
         }
     }
 
     pub async fn delete_range(&self, caller: Caller, request: DeleteRangeRequest) -> Result<DeleteRangeResponse> {
         txn::check_delete(&request)?;
         self.ctx.check_writable()?;
-        response!(self, DeleteRange, self.propose_reading(caller, Op::DeleteRange(request)).await?)
+        response!(self, DeleteRange, self.propose_reading(Command::of_caller(caller, Op::DeleteRange(request))).await?)
     }
 
     pub async fn txn(&self, caller: Caller, mut request: TxnRequest) -> Result<TxnResponse> {
@@ -168,29 +167,25 @@ impl Member {
             confirmation.await?;
         }
 
-        response!(self, Txn, self.propose_reading(caller, Op::Txn(request)).await?)
+        response!(self, Txn, self.propose_reading(Command::of_caller(caller, Op::Txn(request))).await?)
     }
 
     /// Proposes a Txn or a DeleteRange. If the response may be too large for the leader to send back, this member
     /// [claims](crate::state::mvcc::claims) the response that it computes when it applies the command itself.
-    async fn propose_reading(&self, caller: Caller, op: Op) -> Result<Reply> {
-        if self.ctx.leadership.is_sole_voter() || !may_have_large_response(&op, self.options.max_request_bytes) {
-            return self.proposer.propose_as(caller, op).await;
+    async fn propose_reading(&self, command: Command) -> Result<Reply> {
+        if self.ctx.leadership.is_sole_voter() || response_bytes(&command, self.options.max_request_bytes) <= ANSWER_BYTES_MAX {
+            return self.proposer.propose(command).await;
         }
         // Boxed, to keep the future of the common case small.
-        Box::pin(self.propose_claimed(caller, op)).await
+        Box::pin(self.propose_claimed(command)).await
     }
 
-    async fn propose_claimed(&self, caller: Caller, op: Op) -> Result<Reply> {
-        self.proposer.check_serving()?;
-        caller.check_token()?;
-
+    async fn propose_claimed(&self, command: Command) -> Result<Reply> {
         // The id 0 means that no response is claimed.
         let id = environment::random().max(1);
         let claim = self.store().claims.claim(id);
-        let caller = (caller != Caller::default()).then_some(caller);
 
-        match self.proposer.propose_command(Command { id, caller, op: Some(op), ..Command::default() }).await {
+        match self.proposer.propose(Command { id, ..command }).await {
             // The leader has not reported the outcome, but this member may have applied the command.
             Err(unknown @ (Error::Timeout | Error::Apply(ApplyError::TimeoutLeaderFail))) => match claim.take() {
                 Some(Response::ResponseTxn(response)) => Ok(Reply::Txn(response)),
@@ -261,16 +256,15 @@ impl Member {
             request.id = self.leases.unused_id();
         }
 
-        self.proposer.check_serving()?;
         // The minimum TTL is a local setting, so it is resolved here and not during apply.
         request.ttl = lock(&self.machine.lessor).raised_ttl(request.ttl);
         let command = Command { id: TTL_IS_FINAL, op: Some(Op::LeaseGrant(request)), ..Command::default() };
-        response!(self, LeaseGrant, self.proposer.propose_command(command).await?)
+        response!(self, LeaseGrant, self.proposer.propose(command).await?)
     }
 
     pub async fn lease_revoke(&self, caller: Caller, request: LeaseRevokeRequest) -> Result<LeaseRevokeResponse> {
         self.ctx.check_writable()?;
-        response!(self, LeaseRevoke, self.proposer.propose_as(caller, Op::LeaseRevoke(request)).await?)
+        response!(self, LeaseRevoke, self.proposer.propose(Command::of_caller(caller, Op::LeaseRevoke(request))).await?)
     }
 
     /// Lists, raises or disarms alarms.
@@ -285,12 +279,12 @@ impl Member {
         }
 
         alarm.map_err(|_| ApplyError::InvalidAlarm)?;
-        response!(self, Alarm, self.proposer.propose(Op::Alarm(request)).await?)
+        response!(self, Alarm, self.proposer.propose(Command::of(Op::Alarm(request))).await?)
     }
 
     /// Sets the version that the members have agreed on.
     pub async fn set_cluster_version(&self, version: String) -> Result<()> {
-        self.proposer.propose(Op::ClusterVersion(ClusterVersion { version })).await.map(drop)
+        self.proposer.propose(Command::of(Op::ClusterVersion(ClusterVersion { version }))).await.map(drop)
     }
 
     // ---- Reads
@@ -478,17 +472,6 @@ impl Member {
             .encoding_elsewhere(Box::new(move |batch, store| reads.run(move |allowance| batch.prepare(&store, allowance))))
             .closing_elsewhere(Box::new(move |task| ctx.spawn(task)))
     }
-}
-
-/// Whether the response to a command may exceed [`ANSWER_BYTES_MAX`], assuming that no key-value pair is larger than `pair_bytes`.
-fn may_have_large_response(op: &Op, pair_bytes: usize) -> bool {
-    let most = |_: &Bytes, range_end: &Bytes| if range_end.is_empty() { 1 } else { usize::MAX };
-    let pairs = match op {
-        Op::DeleteRange(delete) => delete_pairs(delete, &most),
-        Op::Txn(txn) => txn_pairs(txn, &most),
-        _ => 0,
-    };
-    pairs.saturating_mul(pair_bytes) > ANSWER_BYTES_MAX
 }
 
 #[cfg(test)]

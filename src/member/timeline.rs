@@ -52,7 +52,7 @@ impl Member {
     /// # Errors
     /// Those of a write.
     pub async fn fork_timeline(&self, forks: Vec<Fork>) -> Result<()> {
-        self.proposer.propose_command(command(Change::ForcedFrom(self.identity.cluster_id), forks)).await.map(drop)
+        self.proposer.propose_own(command(Change::ForcedFrom(self.identity.cluster_id), forks)).await.map(drop)
     }
 
     async fn propose_timeline(&self) -> Result<()> {
@@ -63,7 +63,7 @@ impl Member {
                 return Ok(());
             }
             own.add_peer_urls(self.voter_urls().into_keys());
-            return self.proposer.propose_command(command(Change::Name(own), Vec::new())).await.map(drop);
+            return self.proposer.propose_own(command(Change::Name(own), Vec::new())).await.map(drop);
         }
         let Some(mut others) = self.timelines_of_peers().await else {
             tracing::info!("the cluster's timeline gets its id once all members are upgraded");
@@ -92,7 +92,7 @@ impl Member {
             own.add_peer_urls(self.voter_urls().into_keys());
             own.named(environment::random().max(1), now, lock(&self.machine.members).incarnations())
         });
-        self.proposer.propose_command(command(Change::Name(named), Vec::new())).await.map(drop)
+        self.proposer.propose_own(command(Change::Name(named), Vec::new())).await.map(drop)
     }
 
     /// The state's position, read between two entries: a long entry publishes its revision before it counts as applied.

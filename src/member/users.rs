@@ -25,7 +25,7 @@ use crate::error::{ApplyError, Error, Result};
 use crate::proto::etcdserverpb::AuthenticateRequest;
 use crate::proto::internal::auth_change::Change;
 use crate::proto::internal::command::Users as Command;
-use crate::proto::internal::{AuthChange, Login};
+use crate::proto::internal::{self, AuthChange, Login};
 use crate::state::auth::Caller;
 use crate::state::auth::TokenProvider;
 use crate::state::auth::password::PasswordPool;
@@ -191,7 +191,7 @@ impl Users {
             let letters = tokens::random_letters(environment::random);
             let hash = tokens::hash(&letters);
             let login = Login { user: name.clone(), token_hash: Bytes::copy_from_slice(&hash), revision };
-            match self.proposer.propose_users(Caller::host(), Command::Login(login)).await {
+            match self.propose(Caller::host(), Command::Login(login)).await {
                 // Every member that has applied this entry knows the token. If the token is already gone here, the user has been changed
                 // since.
                 Ok(()) => {
@@ -269,7 +269,11 @@ impl Users {
             _ => {}
         }
 
-        self.proposer.propose_users(caller, Command::AuthChange(AuthChange { change: Some(change) })).await
+        self.propose(caller, Command::AuthChange(AuthChange { change: Some(change) })).await
+    }
+
+    async fn propose(&self, caller: Caller, users: Command) -> Result<()> {
+        self.proposer.propose(internal::Command { caller: Some(caller), users: Some(users), ..Default::default() }).await.map(drop)
     }
 
     async fn hash(&self, password: &str) -> Result<String> {

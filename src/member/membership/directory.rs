@@ -166,7 +166,7 @@ impl ClusterMembership {
             }
 
             let command = Command { id: 0, op: Some(Op::MemberAttributes(own.clone())), ..Command::default() };
-            match self.proposer.propose_command(command).await {
+            match self.proposer.propose_own(command).await {
                 Ok(_) => is_proposed = true,
                 Err(err) => {
                     tracing::debug!(error = %err, "failed to publish this member");
