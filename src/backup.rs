@@ -279,28 +279,28 @@ impl Backups {
         if backups.maker.config.continuous.is_none() {
             return Ok(backups);
         }
-        Ok(backups.supervised(server.metrics().counters.clone(), Subject::Member(server.member().clone())))
+        backups.supervised(server.metrics().counters.clone(), Subject::Member(server.member().clone()))
     }
 
     /// Like [`start`](Self::start), for members that all have the same settings. Only the leader runs the schedule and ships the log, and a
     /// directory is locked for each backup. Problems of the store are reported in the leader's health.
     ///
     /// # Errors
-    /// `Config` for invalid settings.
+    /// `Config` for invalid settings, and `Io` if no file descriptor is free.
     pub fn start_shared(server: &Server, config: BackupConfig) -> Result<Backups> {
         let counters = server.metrics().counters.clone();
         let maker = BackupMaker::open(server.client(), config, Some(counters.clone()), Source::Leader(server.member().clone()))?;
         counters.backups.begin(environment::now(), None);
 
-        Ok(Backups::run(maker)?.supervised(counters, Subject::Member(server.member().clone())))
+        Backups::run(maker)?.supervised(counters, Subject::Member(server.member().clone()))
     }
 
     /// Starts the supervisor, and with it any continuous backups.
-    fn supervised(mut self, counters: Arc<Counters>, subject: Subject) -> Backups {
-        let supervisor = Arc::new(Supervisor::new(self.maker.clone(), counters, subject));
+    fn supervised(mut self, counters: Arc<Counters>, subject: Subject) -> Result<Backups> {
+        let supervisor = Arc::new(Supervisor::new(self.maker.clone(), counters, subject)?);
         self.spawn(|_| supervisor.clone().run());
         self.supervisor = Some(supervisor);
-        self
+        Ok(self)
     }
 
     /// Like [`start`](Self::start), for the member that an in-process or remote client is connected to. The member must run quorate,
@@ -318,7 +318,7 @@ impl Backups {
     /// Like [`of`](Self::of), for an embedded node. A directory is shared with other processes, locked per backup, and need not exist yet.
     ///
     /// # Errors
-    /// `Config` for invalid settings.
+    /// `Config` for invalid settings, and `Io` if no file descriptor is free.
     pub(crate) fn of_node(client: Client, mut config: BackupConfig, counters: Arc<Counters>, node: NodeSite) -> Result<Backups> {
         let is_only_server = node.leads.is_some() && client.last_members().len() == 1;
         let expectation = config.continuous.is_none().then(|| Expectation::new(&config, counters.clone(), is_only_server));
@@ -330,7 +330,7 @@ impl Backups {
         let source = Source::Node { leads: node.leads.clone(), expectation: expectation.clone() };
         let maker = BackupMaker::open(client, config, Some(counters.clone()), source)?;
         counters.backups.begin(environment::now(), None);
-        Ok(Backups::run(maker)?.supervised(counters, Subject::Node(node, expectation)))
+        Backups::run(maker)?.supervised(counters, Subject::Node(node, expectation))
     }
 
     fn run(maker: BackupMaker) -> Result<Backups> {

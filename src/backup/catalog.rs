@@ -26,6 +26,7 @@ use super::store::{BackupInfo, BackupKind, BackupStore, LOG_FOLDER};
 use crate::error::{Error, Result};
 use crate::proto::internal::TimelinePoint;
 use crate::proto::recovery::Watermark;
+use crate::util::environment;
 
 mod read;
 
@@ -204,7 +205,7 @@ impl Catalog {
 
     /// The last time at which a chain is known to have had all of its cluster's writes.
     pub fn saved_at(&self, chain: &Chain) -> SystemTime {
-        self.heartbeat_time(chain).map_or(chain.base.created, |at| at.max(chain.base.created))
+        heartbeat::latest_credible(self.heartbeat_time(chain), [chain.base.created], environment::now())
     }
 
     /// As [`saved_at`](Self::saved_at), according to the heartbeat alone.

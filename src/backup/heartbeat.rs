@@ -62,3 +62,10 @@ impl Heartbeat {
         })
     }
 }
+
+/// The latest of the heartbeat's time and of those at which objects were saved. An object keeps the time of a clock that was ahead, while
+/// the heartbeat follows its correction. So a future time is ignored, unless the heartbeat is in the future too.
+pub(super) fn latest_credible<const N: usize>(heartbeat: Option<SystemTime>, saved: [SystemTime; N], now: SystemTime) -> SystemTime {
+    let is_credible = |time: &SystemTime| *time <= now || heartbeat.is_none_or(|beat| beat > now);
+    saved.into_iter().chain(heartbeat).filter(is_credible).max().unwrap_or(now)
+}

@@ -3,6 +3,7 @@
 use std::path::Path;
 use std::time::{Duration, Instant, SystemTime};
 
+use super::heartbeat::latest_credible;
 use super::lineage::readable;
 use super::offline::scratch_dir;
 use super::replay::RestorePlan;
@@ -59,13 +60,6 @@ pub fn rehearse(config: &BackupConfig, scratch: impl AsRef<Path>) -> Result<Rehe
             duration: began.elapsed(),
         })
     })
-}
-
-/// The latest of the heartbeat's time and of those at which objects were saved. An object keeps the time of a clock that was ahead, while
-/// the heartbeat follows its correction. So a future time is ignored, unless the heartbeat is in the future too.
-fn latest_credible(heartbeat: Option<SystemTime>, saved: [SystemTime; 2], now: SystemTime) -> SystemTime {
-    let is_credible = |time: &SystemTime| *time <= now || heartbeat.is_none_or(|beat| beat > now);
-    saved.into_iter().chain(heartbeat).filter(is_credible).max().unwrap_or(now)
 }
 
 #[cfg(test)]

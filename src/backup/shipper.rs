@@ -121,14 +121,14 @@ pub(super) struct Shipper {
 }
 
 impl Shipper {
-    pub fn new(maker: Arc<BackupMaker>, member: Arc<Member>, interval: Duration) -> Arc<Shipper> {
-        // The store may lack any of the entries that the log has at the start.
-        member.machine.transfers.retain_for_backup(Some(0));
-        if presence::has_used(&member, &maker.config.dir) {
+    pub fn new(maker: Arc<BackupMaker>, member: Arc<Member>, interval: Duration) -> Result<Arc<Shipper>> {
+        if presence::has_used(&member, &maker.config.dir)? {
             maker.store.expect_present();
         }
+        // The store may lack any of the entries that the log has at the start.
+        member.machine.transfers.retain_for_backup(Some(0));
 
-        Arc::new(Shipper {
+        Ok(Arc::new(Shipper {
             maker,
             member,
             interval,
@@ -136,7 +136,7 @@ impl Shipper {
             uploading: Default::default(),
             maintenance_due: Notify::new(),
             heartbeat_due: Notify::new(),
-        })
+        }))
     }
 
     /// Runs until the future is dropped.

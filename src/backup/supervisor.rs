@@ -20,6 +20,7 @@ use super::maker::{BackupMaker, RunsSchedule};
 use super::shipper::Shipper;
 use super::store::{BackupInfo, BackupStore, LastTry};
 use super::{choice, newest};
+use crate::error::Result;
 use crate::member::Member;
 use crate::proto::node::Origin;
 use crate::telemetry::metrics::Counters;
@@ -79,11 +80,11 @@ impl Subject {
 }
 
 impl Supervisor {
-    pub fn new(maker: Arc<BackupMaker>, counters: Arc<Counters>, subject: Subject) -> Supervisor {
+    pub fn new(maker: Arc<BackupMaker>, counters: Arc<Counters>, subject: Subject) -> Result<Supervisor> {
         maker.member.get_or_init(|| subject.member().map(Arc::downgrade).unwrap_or_default());
         let shipped = subject.member().zip(maker.config.continuous);
-        let shipper = shipped.map(|(member, interval)| Shipper::new(maker.clone(), member.clone(), interval));
-        Supervisor { maker, counters, subject, shipper }
+        let shipper = shipped.map(|(member, interval)| Shipper::new(maker.clone(), member.clone(), interval)).transpose()?;
+        Ok(Supervisor { maker, counters, subject, shipper })
     }
 
     /// Runs until the future is dropped.

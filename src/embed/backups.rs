@@ -66,7 +66,7 @@ impl NodeBackups {
     /// Starts the backups, on the current runtime.
     ///
     /// # Errors
-    /// `Config`.
+    /// `Config`, or a shortage.
     pub fn start(client: Client, config: &BackupConfig, counters: Arc<Counters>, node: NodeSite) -> Result<NodeBackups> {
         let backups = Backups::of_node(client, config.clone(), counters.clone(), node)?;
         Ok(NodeBackups { backups, counters, misspelled: config.likely_mistake() })

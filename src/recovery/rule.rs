@@ -13,6 +13,7 @@
 //! | other writes, and a quorum | keeps its data, and stops its writes | stops its writes |
 //!
 //! Without a claim nobody joins: a side without a quorum gives way to one with a quorum, and two quorums both stop.
+//! If only one of the two has ever taken a write, and it lacks none of the other's, it goes on.
 //!
 //! For example, cluster A runs on a, b and c. An operator takes a and b for lost, and recovers cluster B from c. If a returns with a write
 //! that had not reached c, it joins B and reports that write. If a and b were only cut off and have gone on writing, A and B both stop

@@ -84,10 +84,15 @@ impl ServerDir {
     }
 
     /// The last revision of data that was set aside, if it was [saved](Self::save_given_up) before. Its log does not tell that.
-    pub(super) fn given_up_revision(&self, log_summary: &LogSummary) -> Option<i64> {
+    pub(super) fn given_up_revision(&self, log_summary: &LogSummary) -> Result<Option<i64>> {
         // The data directory is at most two levels up.
-        let mut files = self.path.ancestors().take(3).map(|dir| given_up_file(log_summary, dir));
-        files.find_map(|file| backup::header(std::fs::File::open(&file).ok()?, &file).ok()).map(|(_, revision)| revision)
+        for file in self.path.ancestors().take(3).map(|dir| given_up_file(log_summary, dir)) {
+            let opened = std::fs::File::open(&file).map_err(|err| Error::io("open", &file, err));
+            if let Some((_, revision)) = if_usable(opened.and_then(|opened| backup::header(opened, &file)))? {
+                return Ok(Some(revision));
+            }
+        }
+        Ok(None)
     }
 
     /// Saves a side that is given up as a backup in `data_dir`. Returns the file and its revision. A failure is only logged, because the

@@ -272,7 +272,7 @@ fn read_copy((dir, file): (ServerDir, VerdictFile)) -> Result<Option<Offer>> {
         return Ok(None);
     }
     let Some(log_summary) = dir.stored_summary(&file)?.filter(LogSummary::has_served) else { return Ok(None) };
-    let revision = dir.given_up_revision(&log_summary).unwrap_or(0);
+    let revision = dir.given_up_revision(&log_summary)?.unwrap_or(0);
     let mut offer = Offer::of_directory(Kind::SetAside, dir, log_summary);
     offer.source.revision = revision;
     offer.source.is_reported = !file.lost_writes.is_empty();

@@ -178,7 +178,7 @@ pub(super) fn former_members(config: &Config) -> Result<Vec<ServerDir>> {
         for (time, path) in files::list_with_prefix(parent, OLD)? {
             let Some(identity) = if_usable(dir::identity_in(&path.join(MEMBER)))?.flatten() else { continue };
             let own_log = log_dir::last_used(&path.join(MEMBER))?;
-            let wal_dir = if own_log.starts_with(&path) { Some(own_log) } else { log_dir::find(&own_log, identity.as_log_owner()) };
+            let wal_dir = if own_log.starts_with(&path) { Some(own_log) } else { log_dir::find(&own_log, identity.as_log_owner())? };
             former.extend(wal_dir.is_some().then(|| ServerDir { name: format!("{OLD}{time}"), path, wal_dir }));
         }
     }

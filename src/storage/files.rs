@@ -290,6 +290,11 @@ pub(crate) fn allocated_bytes(path: &Path) -> Result<u64> {
     list_with_prefix(path, "")?.iter().map(|(_, entry)| allocated_bytes(entry)).sum()
 }
 
+/// Whether a file has holes, for which no space is allocated.
+pub(crate) fn is_sparse(meta: &fs::Metadata) -> bool {
+    meta.blocks() * 512 < meta.len()
+}
+
 /// Gives root's files at or below a path to this user and group, if they were modified at the Unix time `since` or later.
 ///
 /// That user can change the directories meanwhile, so each name is resolved in an open directory, and no link is followed.

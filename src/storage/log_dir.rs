@@ -21,9 +21,12 @@ use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use super::files::{DirLock, if_existing, lock_dir_itself, move_into, read_existing, resolved, scrub_whole, sync_dir, write_whole};
+use super::files::{
+    DirLock, if_existing, list_with_prefix, lock_dir_itself, move_into, read_existing, resolved, scrub_whole, sync_dir, write_whole,
+};
 use super::wal::{GUARD_NAME, OWNER_NAME, is_segment_name};
 use crate::error::{Error, Result};
+use crate::util::shortage::if_usable;
 
 /// The default log directory, and the file that points to a different log directory. Both are in the `member` directory.
 const INSIDE: &str = "wal";
@@ -178,9 +181,17 @@ pub(crate) fn set_log_aside(wal: &Path, aside: &Path) -> Result<()> {
 }
 
 /// Finds the log of a former member, in `wal` or in a directory into which it was [set aside](set_log_aside) there.
-pub(crate) fn find(wal: &Path, owner: LogOwner) -> Option<PathBuf> {
-    let inside = fs::read_dir(wal).ok()?.filter_map(|entry| Some(entry.ok()?.path()));
-    inside.chain([wal.to_owned()]).find(|dir| read(&dir.join(OWNER_NAME)).is_ok_and(|found| found == Some(encode(owner))))
+///
+/// # Errors
+/// A shortage.
+pub(crate) fn find(wal: &Path, owner: LogOwner) -> Result<Option<PathBuf>> {
+    let inside = if_usable(list_with_prefix(wal, ""))?.unwrap_or_default();
+    for dir in inside.into_iter().map(|(_, path)| path).chain([wal.to_owned()]) {
+        if if_usable(read(&dir.join(OWNER_NAME)))?.flatten() == Some(encode(owner)) {
+            return Ok(Some(dir));
+        }
+    }
+    Ok(None)
 }
 
 /// Whether there are segments in a directory.

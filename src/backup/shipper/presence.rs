@@ -15,11 +15,12 @@ use crate::backup::heartbeat;
 use crate::backup::maker::join_error;
 use crate::config::BackupLocation;
 use crate::config::paths::absolute;
-use crate::error::Result;
+use crate::error::{Error, Result};
 use crate::member::Member;
 use crate::storage::files::write_whole;
 use crate::telemetry::metrics::backups::StoreProblem;
 use crate::util::environment;
+use crate::util::shortage::if_usable;
 
 /// The file in a member's directory with the path of the directory in which it has seen the shipped log. After a restart, a store that
 /// is missing there is on a share that is not mounted, and must not be created on the local disk.
@@ -35,10 +36,14 @@ pub(super) struct ChainEnds {
 }
 
 /// Whether a member has used this directory before.
-pub(super) fn has_used(member: &Member, store: &Path) -> bool {
-    let recorded = member.dir().and_then(|dir| std::fs::read(dir.join(STORE_FILE)).ok());
+///
+/// # Errors
+/// A shortage.
+pub(super) fn has_used(member: &Member, store: &Path) -> Result<bool> {
+    let Some(file) = member.dir().map(|dir| dir.join(STORE_FILE)) else { return Ok(false) };
+    let recorded = if_usable(std::fs::read(&file).map_err(|err| Error::io("read", file, err)))?;
     // Releases up to 0.1.5 recorded a relative path as it was given.
-    recorded.is_some_and(|path| absolute(Path::new(OsStr::from_bytes(&path))) == absolute(store))
+    Ok(recorded.is_some_and(|path| absolute(Path::new(OsStr::from_bytes(&path))) == absolute(store)))
 }
 
 impl Shipper {
@@ -47,7 +52,7 @@ impl Shipper {
         let member = self.member.clone();
         let store = self.maker.config.dir.clone();
         let record = move || match member.dir() {
-            Some(dir) if !BackupLocation::is_object_store(&store) && !has_used(&member, &store) => {
+            Some(dir) if !BackupLocation::is_object_store(&store) && !has_used(&member, &store)? => {
                 write_whole(dir, STORE_FILE, store.as_os_str().as_encoded_bytes())
             }
             _ => Ok(()),

@@ -200,7 +200,9 @@ impl NodeParts {
         let promotion = node.driver.promotion.as_ref();
         if role == Role::Server {
             node.server.set_id(member_id(&self.dir, promotion, &known.decision)?.unwrap_or(UNKNOWN_MEMBER));
-            node.recovery.open_arbiter(RecoveryState::read_verdicts(config, raft_cluster_id(&known.decision).unwrap_or(0))?);
+            if node.recovery.arbiter().is_none() {
+                node.recovery.open_arbiter(RecoveryState::read_verdicts(config, raft_cluster_id(&known.decision).unwrap_or(0))?);
+            }
         }
         let is_founder = known.decision.founders.iter().any(|founder| founder.node == node.me().node);
         let created_ms = if is_founder && !self.lacks_record { unix_ms(environment::now()) } else { CREATED_BEFORE_RECORDS };

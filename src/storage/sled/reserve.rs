@@ -11,14 +11,14 @@
 //! A member refuses puts while its reserve is incomplete, or less than [`MARGIN_BYTES`] are free, so its own puts do not reach the reserve.
 
 use std::fs::{self, File};
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 
 use rustix::io::Errno;
 
 use super::generation::SMALL_BATCH_BYTES;
-use crate::storage::files::free_bytes;
+use crate::storage::files::{free_bytes, is_sparse};
 use crate::system;
 use crate::util::sync::lock;
 
@@ -48,7 +48,7 @@ struct ReserveState {
 impl Reserve {
     pub fn open(dir: &Path) -> Reserve {
         // A sparse copy of the file reserves nothing, whatever its length.
-        let len = fs::metadata(dir.join("reserve")).ok().filter(|meta| meta.blocks() * 512 >= meta.len()).map_or(0, |meta| meta.len());
+        let len = fs::metadata(dir.join("reserve")).ok().filter(|meta| !is_sparse(meta)).map_or(0, |meta| meta.len());
         Reserve { dir: dir.to_owned(), state: Mutex::new(ReserveState { len, deletion_bytes: 0, is_incomplete: false }) }
     }
 

@@ -348,9 +348,8 @@ impl DiskFile for RealFile {
     }
 
     fn fill_holes(&self) -> io::Result<()> {
-        use std::os::unix::fs::MetadataExt;
         let meta = self.file.metadata()?;
-        if meta.blocks() * 512 < meta.len() { self.reserve(meta.len()) } else { Ok(()) }
+        if files::is_sparse(&meta) { self.reserve(meta.len()) } else { Ok(()) }
     }
 
     // fdatasync makes the data and the length durable, but not the timestamps.

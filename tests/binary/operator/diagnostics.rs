@@ -66,9 +66,9 @@ async fn commands_pass_over_a_stranger_among_the_endpoints() {
 
     let saved = succeeds(dir.path(), &[], &format!("backup save {} backups", with_members(2)));
     assert!(!saved.contains("-r1.backup"), "the empty stranger was saved as {saved}");
-    for command in ["backup save backups", "usage"] {
+    for (command, expected) in [("backup save backups", 1), ("usage", 2)] {
         let (code, _, stderr) = run(dir.path(), &[], &format!("{command} {}", with_members(1)));
-        assert_ne!(code, 0, "{command}");
+        assert_eq!(code, expected, "{command}");
         assert_contains(&stderr, "name the members of one cluster");
     }
 
