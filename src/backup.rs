@@ -175,7 +175,7 @@ pub(crate) use takeover::{Previous, Takeover};
 pub(crate) use watch::{Activity, Watch};
 
 use expectation::Expectation;
-use maker::{BackupMaker, Source, join_error};
+use maker::{BackupMaker, Source};
 use schedule::Schedule;
 use store::BackupKind;
 use supervisor::{Subject, Supervisor};
@@ -355,7 +355,7 @@ impl Backups {
     /// disk is full; `Corrupt` if the backup does not read back as it was written; `Stopped` after [`shutdown`](Self::shutdown). A failed
     /// backup leaves no files.
     pub async fn back_up(&self) -> Result<BackupInfo> {
-        self.spawn_backup().await.map_err(join_error)?
+        self.spawn_backup().await.map_err(Error::of_task)?
     }
 
     #[inline(never)]
@@ -375,7 +375,7 @@ impl Backups {
             let list = maker.read_store(|store| Ok((store.list()?, store.read_last_try())));
             maker.stop.run_until_cancelled(list).await.unwrap_or(Err(Error::Stopped))
         };
-        let (backups, stored) = self.executor.handle.spawn(environment::owned(run)).await.map_err(join_error)??;
+        let (backups, stored) = self.executor.handle.spawn(environment::owned(run)).await.map_err(Error::of_task)??;
         if let Some(supervisor) = &self.supervisor {
             supervisor.see(&backups, stored.as_ref());
         }

@@ -345,6 +345,11 @@ impl Error {
         Error::Failed(cause.to_string())
     }
 
+    /// The error of a task that has panicked, or whose runtime has shut down.
+    pub(crate) fn of_task(err: tokio::task::JoinError) -> Self {
+        if err.is_cancelled() { Error::Stopped } else { Error::Failed(format!("a task ended early: {err}")) }
+    }
+
     /// Annotates an I/O error with the setting that its file or address comes from.
     pub(crate) fn of_setting(self, setting: &str) -> Self {
         match self {

@@ -62,11 +62,3 @@ pub(crate) mod server_dir;
 pub(crate) mod sources;
 pub(crate) mod stall;
 mod verdicts;
-
-use crate::error::{Error, Result};
-use crate::util::environment;
-
-/// Runs work that blocks on a disk or on the backup store.
-pub(crate) async fn blocking<T: Send + 'static>(work: impl FnOnce() -> Result<T> + Send + 'static) -> Result<T> {
-    environment::blocking(work).await.map_err(|err| Error::Failed(format!("a task of the recovery failed: {err}")))?
-}

@@ -25,3 +25,4 @@ pub(crate) mod tasks;
 pub(crate) mod threads;
 pub(crate) mod throttle;
 pub(crate) mod timetable;
+pub(crate) mod unix_time;

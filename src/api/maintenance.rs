@@ -7,7 +7,7 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::StreamExt;
@@ -26,6 +26,7 @@ use crate::raft::transfer::write::SnapshotWriter;
 use crate::state::auth::Caller;
 use crate::util::environment;
 use crate::util::throttle::IdleDetector;
+use crate::util::unix_time;
 
 use super::Api;
 use super::grpc::Responses;
@@ -198,7 +199,7 @@ impl Backup {
         let began = member.machine.now();
         member.name_timeline().await;
         let start = member.start_backup(newest).await?;
-        let created = environment::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+        let created = unix_time::since_epoch(environment::now());
         let writer = SnapshotWriter::new(member.identity.cluster_id, member.identity.member_id, created.as_secs(), start)?;
         let size = member.store().history().stats().live_bytes;
         Ok(Backup::new(member, began, Writer::Backup(Box::new(writer)), size))

@@ -59,7 +59,7 @@ fn add_reflection(mut router: Router) -> Result<Router> {
             let codec = ProstCodec::<RawMessage, RawMessage>::default();
             // In a task, because the service of releases before 0.14.6 panics if its caller leaves early.
             let call = tokio::spawn(async move { Grpc::new(routes).unary(Request::new(request), path, codec).await });
-            call.await.map_err(|err| status(Error::failed(err)))?.map(Response::into_inner)
+            call.await.map_err(|err| status(Error::of_task(err)))?.map(Response::into_inner)
         });
     }
     Ok(router)

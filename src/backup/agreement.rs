@@ -15,7 +15,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::heartbeat;
-use super::maker::{BackupMaker, join_error};
+use super::maker::BackupMaker;
 use super::reader::STALL_TIMEOUT;
 use super::shipper::Shipper;
 use super::store::parse_name;
@@ -131,7 +131,7 @@ impl<'a> Agreement<'a> {
             let mut check = pin!(environment::blocking(move || store.exists(&name)));
             let found = loop {
                 match timeout(STALL_TIMEOUT, &mut check).await {
-                    Ok(found) => break found.map_err(join_error).flatten(),
+                    Ok(found) => break found.map_err(Error::of_task).flatten(),
                     Err(_) => set_view(None, format!("it has not answered for {STALL_TIMEOUT:?}")),
                 }
             };

@@ -5,6 +5,8 @@
 
 use std::time::{Duration, SystemTime};
 
+use crate::util::unix_time;
+
 /// The longest time between two heartbeats. An idle cluster makes few other requests to its store.
 pub(super) const PERIOD_MAX: Duration = Duration::from_secs(20);
 
@@ -48,7 +50,7 @@ impl Heartbeat {
 
     /// A time at which the store had all of the cluster's writes.
     pub fn saved_at(&self) -> Option<SystemTime> {
-        SystemTime::UNIX_EPOCH.checked_add(Duration::from_millis(self.at_ms.saturating_sub(self.unsaved_ms)))
+        unix_time::from_millis(self.at_ms.saturating_sub(self.unsaved_ms))
     }
 
     pub fn parse(bytes: &[u8]) -> Option<Heartbeat> {

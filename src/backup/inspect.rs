@@ -15,7 +15,6 @@ use std::fs;
 use std::io::Write;
 use std::path::Path;
 use std::sync::Arc;
-use std::time::SystemTime;
 
 use super::offline::{OfflineState, Replay, missing, scratch_dir};
 use super::salvage::{Salvage, salvage};
@@ -32,6 +31,7 @@ use crate::storage::sled::Sled;
 use crate::storage::{files, log_dir, wal};
 use crate::util::environment;
 use crate::util::sync::{lock, read};
+use crate::util::unix_time;
 
 /// The result of inspecting a data directory.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -189,7 +189,7 @@ impl Contents {
 /// Writes a backup, and renames it into place once it is synced.
 fn save(machine: &Arc<StateMachine>, of: &Inspection, path: &Path) -> Result<()> {
     let failed = |err| Error::io("write", path, err);
-    let now = environment::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs();
+    let now = unix_time::since_epoch(environment::now()).as_secs();
     let mut writer = SnapshotWriter::new(of.cluster_id.unwrap_or(0), of.member_id.unwrap_or(0), now, machine.begin_snapshot()?)?;
     let mut file = tempfile::NamedTempFile::new_in(files::parent_of(path)).map_err(failed)?;
     while !writer.is_finished() {

@@ -359,7 +359,7 @@ impl BackupMaker {
             let _token = token;
             work()
         };
-        environment::blocking(tracked).await.map_err(join_error)?
+        environment::try_blocking(tracked).await
     }
 
     /// Removes backups beyond the configured limits. Failed removals are retried after the next backup.
@@ -442,8 +442,4 @@ impl Drop for Running<'_> {
     fn drop(&mut self) {
         self.0.activity().is_running = false;
     }
-}
-
-pub(super) fn join_error(err: tokio::task::JoinError) -> Error {
-    if err.is_cancelled() { Error::Stopped } else { Error::Failed(format!("the backup task failed: {err}")) }
 }

@@ -10,7 +10,6 @@ use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::location;
-use super::maker::join_error;
 use super::store::BackupStore;
 use crate::config::BackupConfig;
 use crate::error::{Error, Result};
@@ -92,7 +91,7 @@ impl<T: Send + 'static> StoreReader<T> {
             let wake_at = Instant::now() + POLL_INTERVAL;
             if let Ok(outcome) = timeout_at(wake_at, &mut read.job).await {
                 self.read = None;
-                return outcome.map_err(join_error).flatten().map(Some);
+                return outcome.map_err(Error::of_task).flatten().map(Some);
             }
 
             // A late timer means that this process was paused, and so was the read.

@@ -27,7 +27,7 @@
 
 use std::cell::RefCell;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, SystemTime};
+use std::time::SystemTime;
 
 use bytes::Bytes;
 use prost::Message;
@@ -66,6 +66,7 @@ use crate::storage::replace::{MEMBER, finish_interrupted, replace_member};
 use crate::storage::verdict_file;
 use crate::telemetry::status::unix_ms;
 use crate::util::environment;
+use crate::util::unix_time;
 
 /// The result of a restore.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -434,7 +435,7 @@ impl NewMember<'_> {
         let is_on_source = |fork: &Fork| fork.is_claim() && [0, fork.cluster_id].contains(&backup.header.cluster_id);
         let is_successor = timeline.as_ref().is_some_and(|timeline| timeline.forks.iter().any(is_on_source));
 
-        let created = SystemTime::UNIX_EPOCH.checked_add(Duration::from_secs(backup.header.created_unix_s));
+        let created = unix_time::from_secs(backup.header.created_unix_s);
         let restored = Restored {
             source: self.file.to_owned(),
             replayed_entries,

@@ -24,6 +24,7 @@ use super::keys::{ENCRYPTED, Encryptor, Keys};
 use crate::error::{Error, Result};
 use crate::proto::internal::TimelinePoint;
 use crate::telemetry::status::unix_ms;
+use crate::util::unix_time;
 
 pub(super) const LAST_TRY: &str = "last-try";
 pub(super) const PREFIX: &str = "quorate-";
@@ -326,13 +327,13 @@ impl LastTry {
     pub(super) fn parse(text: &str) -> Option<LastTry> {
         let fields: serde_json::Value = serde_json::from_str(text).ok()?;
         let field = |name: &str| fields.get(name).and_then(serde_json::Value::as_str).map(str::to_owned);
-        let at = SystemTime::UNIX_EPOCH.checked_add(Duration::from_secs(fields.get("at")?.as_u64()?))?;
+        let at = unix_time::from_secs(fields.get("at")?.as_u64()?)?;
         Some(LastTry { at, outcome: field("made").map(Ok).or_else(|| field("error").map(Err))? })
     }
 
     /// Formats the content of `last-try`, padded to the file's fixed size.
     pub(super) fn to_text(&self) -> String {
-        let at = self.at.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs();
+        let at = unix_time::since_epoch(self.at).as_secs();
         let fields = match &self.outcome {
             Ok(made) => serde_json::json!({ "at": at, "made": made }),
             Err(error) => serde_json::json!({ "at": at, "error": error.get(..error.floor_char_boundary(ERROR_BYTES)) }),

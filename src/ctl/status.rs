@@ -1,7 +1,5 @@
 //! Renders the [combined](crate::telemetry::status::combined) status of a cluster as text.
 
-use std::time::{Duration, SystemTime};
-
 use serde_json::Value;
 
 use super::printable;
@@ -9,6 +7,7 @@ use crate::error::{Error, Result};
 use crate::telemetry::status::combined::{Combined, Published};
 use crate::telemetry::status::format::{bytes, past, percent};
 use crate::util::member_ids::member_label;
+use crate::util::unix_time;
 
 /// The status of a cluster, in the format of `/status.json`.
 #[derive(Clone, Debug)]
@@ -116,7 +115,7 @@ impl ClusterStatus {
             (Some(used), None) => bytes(used),
             (None, _) => "unknown".into(),
         };
-        let time = |ms: &Value| SystemTime::UNIX_EPOCH.checked_add(Duration::from_millis(ms.as_u64()?));
+        let time = |ms: &Value| unix_time::from_millis(ms.as_u64()?);
         let backup = match time(&self.document["backups"]["newestAt"]).zip(time(&self.document["at"])) {
             Some((newest, now)) if self.combined.basis.leads => past(newest, now),
             Some((newest, now)) => format!("{}; the leader may know a newer one", past(newest, now)),

@@ -39,6 +39,7 @@ use crate::state::mvcc::META_COMPACTED;
 use crate::state::snapshot::{Header, ITEM_MAX, Item, Summary};
 use crate::storage::bolt::{BoltFile, Cursor};
 use crate::util::checksum::Sha256;
+use crate::util::unix_time;
 
 /// The path of the database in an etcd data directory.
 pub(crate) const DATABASE: &str = "member/snap/db";
@@ -109,7 +110,7 @@ impl EtcdSnapshot {
         let header = Header {
             revision: newest.map_or(1, |(main, ..)| main).max(compacted),
             compact_revision: compacted,
-            created_unix_s: made.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs(),
+            created_unix_s: unix_time::since_epoch(made).as_secs(),
             version: "etcd".into(),
             ..Header::default()
         };

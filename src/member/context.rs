@@ -308,8 +308,7 @@ impl MemberContext {
 
     /// Runs long work on the blocking pool. The work must not wait for a client, which would starve other users of the pool.
     pub async fn blocking<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> Result<T> {
-        let done = environment::spawn_blocking(&self.runtime, work).await;
-        done.map_err(|err| if err.is_cancelled() { Error::Stopped } else { Error::Failed(format!("a blocking task ended early: {err}")) })
+        environment::spawn_blocking(&self.runtime, work).await.map_err(Error::of_task)
     }
 
     /// Reads or writes a file of the `member` directory, on a thread that may block. Returns `None` for an in-memory member.

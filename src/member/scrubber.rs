@@ -27,6 +27,7 @@ use crate::storage::files::HeldDir;
 use crate::storage::wal::LogCursor;
 use crate::storage::{ScrubCursor, dir, log_dir};
 use crate::util::sync::read;
+use crate::util::unix_time;
 
 /// The rate limit, at which a pass over 2 GiB takes about five minutes.
 const BYTES_PER_SECOND: f64 = (8 << 20) as f64;
@@ -84,7 +85,7 @@ impl Scrubber {
             match self.pass(was_upgraded).await {
                 Ok(()) => {
                     last_pass = Some(began);
-                    let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+                    let now = unix_time::since_epoch(SystemTime::now());
                     self.completed_at.store(now.as_secs(), Ordering::Relaxed);
                     tracing::info!(took = ?began.elapsed(), "verified all stored data");
                 }

@@ -23,7 +23,6 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
 
-use super::blocking;
 use super::confirm::{Activity, StoreCheck};
 use super::lifecycle::{self, Check, Facts, Fate, Peers, Step, Subject};
 use super::rule::{self, Loss, Meeting, Verdict};
@@ -385,7 +384,7 @@ impl Arbiter {
         let is_overruled = self.state().was_serving && rule::is_rollback_of(successor, &own);
         let dir = self.dir.clone();
         let data_dir = self.data_dir.clone();
-        let saved = blocking(move || Ok(dir.save_given_up(&own, &data_dir))).await.ok().flatten();
+        let saved = environment::try_blocking(move || Ok(dir.save_given_up(&own, &data_dir))).await.ok().flatten();
 
         let cluster = self.cluster_id;
         self.state().verdicts.file.has_recent_write |= is_overruled;
@@ -491,7 +490,7 @@ impl Arbiter {
             }
         };
         // An idle server reads no entry, and need not wake another thread.
-        let (log_summary, timeline) = if is_unchanged { read()? } else { blocking(read).await? };
+        let (log_summary, timeline) = if is_unchanged { read()? } else { environment::try_blocking(read).await? };
 
         let verdicts = &mut self.state().verdicts;
         if log_summary.has_served() {
@@ -510,7 +509,7 @@ impl Arbiter {
 
         let cluster_id = self.cluster_id;
         let dir = self.dir.clone();
-        let read = blocking(move || {
+        let read = environment::try_blocking(move || {
             let identity = dir.identity()?;
             if identity.as_ref().is_some_and(|found| found.cluster_id != cluster_id) {
                 return Err(Error::Failed(format!("{} now holds a member of another cluster", dir.path.display())));
@@ -554,7 +553,7 @@ impl Arbiter {
 
         // The job holds the lock, so that the write of a cancelled call cannot overtake a later one.
         let dir = self.dir.clone();
-        let written = blocking(move || {
+        let written = environment::try_blocking(move || {
             // The server may not have created its directory yet, or another disk may have been mounted there.
             if dir.cluster_id()? == Some(file.cluster_id) {
                 verdict_file::write(&dir.member(), &file)?;

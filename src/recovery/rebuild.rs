@@ -15,7 +15,6 @@ use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 
 use super::arbiter::Arbiter;
-use super::blocking;
 use super::confirm::StoreCheck;
 use super::lifecycle::{self, Check, Facts, Fate, Peers, Step, Subject};
 use super::rule::{self, Loss};
@@ -166,7 +165,7 @@ impl Rebuilder {
         if let (Location::Store(point), Some(store)) = (&order.offer.location, &self.sources.store) {
             point.apply_to(&mut options, store);
         }
-        let mut work = pin!(blocking(move || {
+        let mut work = pin!(environment::try_blocking(move || {
             let _job = job;
             build(&order, options, &*staging)
         }));
@@ -190,7 +189,7 @@ impl Rebuilder {
 
     /// Makes the checks that the lifecycle asks for, until the staged cluster may be installed.
     async fn confirm(&self, staged: ServerDir, server: Option<&Arbiter>, mut others: BoxFuture<'_, Vec<ServerProfile>>) -> Result<()> {
-        let read = blocking(move || {
+        let read = environment::try_blocking(move || {
             let Some(file) = staged.verdicts()? else { return Ok(None) };
             Ok(staged.stored_summary(&file)?.zip(file.confirmation))
         });

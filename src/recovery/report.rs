@@ -10,6 +10,7 @@ use crate::backup::Watch;
 use crate::error::Error;
 use crate::proto::recovery::source::Kind;
 use crate::proto::recovery::{LogSummary, Source};
+use crate::util::unix_time;
 
 /// The data from which a cluster is rebuilt.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -165,7 +166,7 @@ fn source(source: &Source) -> RecoverySource {
 }
 
 fn created(backup: &Source) -> SystemTime {
-    SystemTime::UNIX_EPOCH.checked_add(Duration::from_millis(backup.created_ms)).unwrap_or(SystemTime::UNIX_EPOCH)
+    unix_time::from_millis(backup.created_ms).unwrap_or(SystemTime::UNIX_EPOCH)
 }
 
 #[cfg(test)]

@@ -12,13 +12,14 @@ use tokio::runtime::Handle;
 use tokio::time::{Instant, timeout};
 
 use super::arbiter::Arbiter;
+use super::rule;
 use super::server_dir::ServerDir;
-use super::{blocking, rule};
 use crate::backup::{RestorePoint, StoreContent, StoreReader, is_missing};
 use crate::config::BackupConfig;
 use crate::error::Result;
 use crate::proto::recovery::source::Kind;
 use crate::proto::recovery::{Inventory, LogEnd, LogSummary, ServerProfile, Source, SurveyRequest, VerdictFile};
+use crate::util::environment;
 use crate::util::log_limiter::LogLimiter;
 use crate::util::sync::lock;
 
@@ -156,7 +157,7 @@ impl Sources {
         let mut offers: Vec<Offer> = ends.map(|(source, point)| Offer { source, location: Location::Store(point) }).collect();
 
         let list_copies = self.list_copies.clone();
-        match blocking(move || with_verdicts(list_copies()?)?.map(read_copy).collect::<Result<Vec<_>>>()).await {
+        match environment::try_blocking(move || with_verdicts(list_copies()?)?.map(read_copy).collect::<Result<Vec<_>>>()).await {
             Ok(copies) => offers.extend(copies.into_iter().flatten()),
             Err(err) => inventory.warnings.push(format!("failed to read the data that it has set aside: {err}")),
         }
@@ -193,7 +194,7 @@ impl Sources {
     pub async fn former_voter_urls(&self) -> Vec<String> {
         let list_copies = self.list_copies.clone();
         let read = move || Ok(with_verdicts(list_copies()?)?.flat_map(|(_, file)| file.voters.into_keys()).collect());
-        blocking(read).await.unwrap_or_default()
+        environment::try_blocking(read).await.unwrap_or_default()
     }
 
     async fn read_store(&self, request: &SurveyRequest, inventory: &mut Inventory) -> Option<Arc<StoreContent>> {
@@ -247,7 +248,7 @@ impl Sources {
             Ok((log_summary, format!("{} were set aside in {}", file.lost_writes, dir.path.display())))
         };
         let read = move || with_verdicts(list_copies()?)?.filter(|(_, file)| !file.lost_writes.is_empty()).map(suffix).collect();
-        if let Ok(lost_suffixes) = blocking(read).await {
+        if let Ok(lost_suffixes) = environment::try_blocking(read).await {
             lock(&self.state).lost_suffixes = lost_suffixes;
         }
     }

@@ -26,7 +26,7 @@ use crate::proto::standalone::response::State;
 use crate::proto::standalone::{Join, Peer, Reserve, Response};
 use crate::recovery::arbiter::Arbiter;
 use crate::recovery::lifecycle::{Facts, Obstacle, Peers, Step as DataStep, Subject};
-use crate::recovery::{blocking, rebuild};
+use crate::recovery::rebuild;
 use crate::server::{IdScheme, Server, bootstrap_identity, is_blank};
 use crate::storage::dir::Identity;
 use crate::storage::files::when_unlocked;
@@ -528,7 +528,7 @@ impl<M: Machine> Lifecycle<'_, M> {
         let staging = Arc::new(restore::MemberStaging(self.config.clone()));
         if self.port.rebuilder.stage(order, staging, self.port.arbiter().as_deref(), others).await {
             let config = self.config.clone();
-            blocking(move || directory::install_staged(&config)).await?;
+            environment::try_blocking(move || directory::install_staged(&config)).await?;
             self.port.rebuilder.finish(None);
         }
         Ok(())

@@ -12,7 +12,7 @@ use crate::error::Result;
 use crate::net::channel::ChannelConnector;
 use crate::proto::standalone::{Peer, Request};
 use crate::recovery::arbiter::Arbiter;
-use crate::recovery::blocking;
+use crate::util::environment;
 use crate::util::shortage::if_usable;
 
 /// A member with data.
@@ -70,7 +70,7 @@ pub(super) async fn is_copy(config: &Config, member_id: u64, peer_urls: &[String
 
     // The list may be that from before the cluster grew, so the member's own URLs decide, if it has stored them yet.
     let dir = directory::server(config);
-    let own_urls = blocking(move || {
+    let own_urls = environment::try_blocking(move || {
         if let Some(file) = dir.verdicts()?.filter(|file| !file.peer_urls.is_empty()) {
             return Ok(Some(file.peer_urls));
         }

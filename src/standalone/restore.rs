@@ -9,10 +9,10 @@ use super::directory::{self, RECOVERING};
 use crate::backup::{self, Destination, RestorePoint, Takeover};
 use crate::config::{BackupConfig, Config, RestoreOptions};
 use crate::error::Result;
-use crate::recovery::blocking;
 use crate::recovery::rebuild::Staging;
 use crate::recovery::server_dir::ServerDir;
 use crate::storage::files;
+use crate::util::environment;
 
 /// Completes `options`, so that they restore this member as the only one.
 fn of_member(config: &Config, options: RestoreOptions) -> RestoreOptions {
@@ -33,7 +33,7 @@ pub(super) async fn from_store(config: &Config, store: &BackupConfig, point: Res
     };
     point.apply_to(&mut options, store);
 
-    let restored = blocking(move || {
+    let restored = environment::try_blocking(move || {
         let destination = Destination { data_dir: &options.data_dir, is_embedded: false };
         backup::restore_as(&point.base, &options, destination, &Takeover::self_restore())
     });

@@ -19,6 +19,7 @@ use std::cell::RefCell;
 use tokio::runtime::Handle;
 
 use super::tasks::TaskHandle;
+use crate::error::{Error, Result};
 
 #[cfg(feature = "simulation")]
 pub use simulated::StoreFault;
@@ -93,6 +94,11 @@ pub(crate) fn spawn_blocking<T: Send + 'static>(runtime: &Handle, work: impl FnO
 /// As [`spawn_blocking`], on the current runtime.
 pub(crate) fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> TaskHandle<T> {
     spawn_blocking(&Handle::current(), work)
+}
+
+/// As [`blocking`], for work that can fail.
+pub(crate) async fn try_blocking<T: Send + 'static>(work: impl FnOnce() -> Result<T> + Send + 'static) -> Result<T> {
+    blocking(work).await.map_err(Error::of_task)?
 }
 
 /// Two [`random`] numbers as one.

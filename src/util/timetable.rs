@@ -5,6 +5,8 @@ use std::time::{Duration, SystemTime};
 use chrono::{DateTime, Utc};
 use croner::Cron;
 
+use crate::util::unix_time;
+
 /// Idle clients align their polls to wall-clock multiples of this interval. A server then wakes up once for many polls, and confirms their
 /// linearizable reads together.
 pub(crate) const POLL_SLOT: Duration = Duration::from_millis(500);
@@ -35,7 +37,7 @@ impl Timetable {
             Timetable::Cron(cron) => cron.find_next_occurrence(&DateTime::<Utc>::from(after), false).ok().map(SystemTime::from),
             Timetable::Every(seconds) => {
                 let passed = after.duration_since(SystemTime::UNIX_EPOCH).ok()?.as_secs().checked_div(*seconds)?;
-                SystemTime::UNIX_EPOCH.checked_add(Duration::from_secs((passed + 1).checked_mul(*seconds)?))
+                unix_time::from_secs((passed + 1).checked_mul(*seconds)?)
             }
         }
     }

@@ -12,7 +12,6 @@ use tokio::time::sleep;
 
 use super::Shipper;
 use crate::backup::heartbeat;
-use crate::backup::maker::join_error;
 use crate::config::BackupLocation;
 use crate::config::paths::absolute;
 use crate::error::{Error, Result};
@@ -79,7 +78,7 @@ impl Shipper {
         // Only a "not found" answer proves a loss; a store that fails or denies access may still have the chain.
         let store = self.maker.store.clone();
         let find = move || names.into_iter().find_map(|name| store.exists(&name).map(|exists| (!exists).then_some(name)).transpose());
-        let missing = environment::blocking(find).await.map_err(join_error)?.transpose()?;
+        let missing = environment::blocking(find).await.map_err(Error::of_task)?.transpose()?;
 
         // Another chain may have begun meanwhile.
         let is_current = self.state().chain.as_mut().filter(|ends| ends.base == base).map(|ends| ends.checked = last).is_some();

@@ -152,7 +152,7 @@ async fn fetch(shared: &Shared) -> Result<(Replica, Vec<SeenHistory>)> {
     }
     shared.fetches.fetch_add(1, Ordering::Relaxed);
 
-    let mut loader = blocking(move || {
+    let mut loader = environment::try_blocking(move || {
         loader.sort();
         Ok(loader)
     })
@@ -164,10 +164,6 @@ async fn fetch(shared: &Shared) -> Result<(Replica, Vec<SeenHistory>)> {
     Ok((loader.finish(revision)?, seen))
 }
 
-pub(super) async fn blocking<T: Send + 'static>(work: impl FnOnce() -> Result<T> + Send + 'static) -> Result<T> {
-    environment::blocking(work).await.map_err(|err| if err.is_cancelled() { Error::Stopped } else { Error::failed(err) })?
-}
-
 /// Trims a copy's history after changes. Returns only with an error.
 async fn tidy(shared: &Shared, source: &Source) -> Result<Infallible> {
     let Source::Copy(copy) = source else { return std::future::pending().await };
@@ -177,7 +173,7 @@ async fn tidy(shared: &Shared, source: &Source) -> Result<Infallible> {
         shared.client.sleep(TIDY_INTERVAL).await?;
         changes.mark_unchanged();
         let copy = copy.clone();
-        blocking(move || copy.replica.tidy()).await?;
+        environment::try_blocking(move || copy.replica.tidy()).await?;
     }
 }
 

@@ -14,10 +14,10 @@ use tokio::task::JoinHandle;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::file::{self, MirrorFile, Stamp};
-use super::follower::blocking;
 use super::{LocalCopy, Mirror, Shared, Source};
 use crate::error::{Error, Result};
 use crate::storage::files::{DirLock, lock_dir, when_unlocked};
+use crate::util::environment;
 use crate::util::log_limiter::LogLimiter;
 use crate::util::sync::{lock, read};
 
@@ -69,7 +69,7 @@ impl MirrorSaver {
         }
 
         let dir_lock = when_unlocked(|| lock_dir(&dir)).await?;
-        let saver = blocking(move || {
+        let saver = environment::try_blocking(move || {
             let saver = Saver { shared, _lock: dir_lock, dir, store: Mutex::new(store), saved: Mutex::default() };
             if let Err(err) = saver.load() {
                 if err.is_shortage() {
@@ -104,7 +104,7 @@ async fn run(saver: Arc<Saver>, stop: CancellationToken) {
     loop {
         let is_last = stop.run_until_cancelled(updated.changed()).await.is_none();
         let saving = saver.clone();
-        let saved = blocking(move || saving.save(is_last)).await;
+        let saved = environment::try_blocking(move || saving.save(is_last)).await;
         if let Err(err) = &saved {
             if let Some(unreported) = failures.admit() {
                 tracing::warn!(error = %err, unreported, "failed to save the mirror: it may be stale or missing after a restart");

@@ -42,7 +42,7 @@ pub(super) fn likely_intent<'a>(name: &str, settings: impl Iterator<Item = &'a s
     let typed = name.trim_start_matches("KV_").to_ascii_uppercase();
     let candidates = settings.filter_map(|setting| {
         let bare = setting.trim_start_matches("KV_");
-        let edits = edit_distance(typed.as_bytes(), bare.as_bytes());
+        let edits = strsim::osa_distance(&typed, bare);
         let is_typo = edits <= 1 + typed.len() / 8;
 
         // The first word names the subject, so it counts twice.
@@ -53,19 +53,4 @@ pub(super) fn likely_intent<'a>(name: &str, settings: impl Iterator<Item = &'a s
         (is_typo || weight >= 2).then_some((rank, setting))
     });
     candidates.min_by_key(|(rank, _)| *rank).map(|(_, setting)| setting)
-}
-
-/// The number of insertions, deletions, replacements and swaps of neighbours that turn one text into the other.
-fn edit_distance(a: &[u8], b: &[u8]) -> usize {
-    // The distances between all prefixes. The initial values are right where one prefix is empty.
-    let mut table: Vec<Vec<usize>> = (0..=a.len()).map(|i| (i..=i + b.len()).collect()).collect();
-    for i in 1..=a.len() {
-        for j in 1..=b.len() {
-            let replaced = table[i - 1][j - 1] + usize::from(a[i - 1] != b[j - 1]);
-            let is_swap = i > 1 && j > 1 && a[i - 1] == b[j - 2] && a[i - 2] == b[j - 1];
-            let swapped = if is_swap { table[i - 2][j - 2] + 1 } else { usize::MAX };
-            table[i][j] = replaced.min(swapped).min(table[i - 1][j] + 1).min(table[i][j - 1] + 1);
-        }
-    }
-    table[a.len()][b.len()]
 }

@@ -36,9 +36,9 @@ use crate::embed::cluster::context::NodeContext;
 use crate::embed::config::EmbedConfig;
 use crate::error::{Error, Result};
 use crate::proto::node::{RestoreReport, RestoreSource};
-use crate::recovery::blocking;
 use crate::telemetry::status::unix_ms;
 use crate::util::backoff::Backoff;
+use crate::util::environment;
 
 /// How often the store is surveyed. After [`LONG_WAIT`] the longer interval applies, because each request may cost money.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
@@ -154,7 +154,7 @@ impl<'a> SelfRestore<'a> {
         let config = self.config.clone();
         let dir = self.dir.clone();
         let job = self.job.clone().lock_owned().await;
-        let built = blocking(move || {
+        let built = environment::try_blocking(move || {
             let _job = job;
             dir.locked.check_in_place()?;
             restore::begin_staging(dir.path())?;

@@ -15,7 +15,7 @@
 use std::fs::DirBuilder;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime};
 
 use rcgen::{CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, KeyPair, KeyUsagePurpose, date_time_ymd};
 use rustls::pki_types::CertificateDer;
@@ -27,6 +27,7 @@ use crate::config::Url;
 use crate::error::{Error, Result};
 use crate::storage::files::write_whole;
 use crate::util::shortage::if_usable;
+use crate::util::unix_time;
 
 const CERT: &str = "cert.pem";
 const KEY: &str = "key.pem";
@@ -61,7 +62,7 @@ pub(super) fn key_pair<'a>(dir: &Path, urls: impl Iterator<Item = &'a Url>, year
     params.distinguished_name.push(DnType::OrganizationName, "quorate");
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
-    let since_epoch = now.duration_since(UNIX_EPOCH).unwrap_or_default();
+    let since_epoch = unix_time::since_epoch(now);
     params.not_before = date_time_ymd(1970, 1, 1) + since_epoch;
     params.not_after = params.not_before + YEAR * years;
 
@@ -82,6 +83,8 @@ fn is_valid(cert: &Path, now: SystemTime) -> Result<bool> {
 
 #[cfg(test)]
 mod tests {
+    use std::time::UNIX_EPOCH;
+
     use std::os::unix::fs::PermissionsExt;
 
     use super::*;

@@ -19,7 +19,7 @@
 //!   signature check can take milliseconds.
 
 use std::fmt::{Debug, Formatter};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime};
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -29,6 +29,7 @@ use tonic::Code;
 use super::password::{Digest, Recent};
 use crate::config::JwtOptions;
 use crate::error::{Error, Result};
+use crate::util::unix_time;
 
 #[cfg(feature = "tls")]
 mod key;
@@ -89,7 +90,7 @@ impl JwtTokens {
     /// # Errors
     /// `Refused`, with etcd's message, if only a public key is configured. A public key can verify tokens but cannot sign them.
     pub fn sign(&self, user: &str, revision: u64, now: SystemTime) -> Result<String> {
-        let expires = now.duration_since(UNIX_EPOCH).unwrap_or_default().saturating_add(self.ttl).as_secs();
+        let expires = unix_time::since_epoch(now).saturating_add(self.ttl).as_secs();
         let header = json!({ "alg": self.key.method(), "typ": "JWT" });
         let claims = json!({ "exp": expires, "revision": revision, "username": user });
         let mut token = format!("{}.{}", encoded(header.to_string()), encoded(claims.to_string()));
@@ -150,7 +151,7 @@ impl JwtTokens {
 impl Claims {
     /// The claims in a token's JSON, if they are valid now.
     pub(super) fn read(claims: &Value, now: SystemTime) -> Option<Claims> {
-        let time = |value: &Value| UNIX_EPOCH.checked_add(Duration::from_secs(truncate_to_u64(value)?));
+        let time = |value: &Value| unix_time::from_secs(truncate_to_u64(value)?);
         let expires = claims.get("exp").map_or(Some(now + NO_EXPIRY_CACHE_TTL), time)?;
         let is_active = match claims.get("nbf") {
             Some(begin) => time(begin)? <= now,

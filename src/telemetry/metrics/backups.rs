@@ -10,6 +10,7 @@ use super::Counter;
 use crate::proto::stream::BackupSetup;
 use crate::util::sync::lock;
 use crate::util::timetable::Timetable;
+use crate::util::unix_time;
 
 /// How long a scheduled backup may take before it counts as missed, unless the next backup is due sooner.
 const GRACE: Duration = Duration::from_secs(3600);
@@ -162,7 +163,7 @@ impl Backups {
 
     /// Returns the state for the status page, or `None` if backups are not enabled.
     pub(crate) fn state(&self, now: SystemTime) -> Option<BackupState> {
-        let time = |seconds: u64| if seconds == 0 { None } else { SystemTime::UNIX_EPOCH.checked_add(Duration::from_secs(seconds)) };
+        let time = |seconds: u64| if seconds == 0 { None } else { unix_time::from_secs(seconds) };
         let since = time(self.since.load(Ordering::Relaxed))?;
         let newest = time(self.newest());
         let missed = lock(&self.expected).as_ref().and_then(|(schedule, delay)| {
@@ -196,7 +197,7 @@ impl Backups {
 }
 
 fn seconds(time: SystemTime) -> u64 {
-    time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or(Duration::ZERO).as_secs()
+    unix_time::since_epoch(time).as_secs()
 }
 
 #[cfg(test)]

@@ -4,9 +4,11 @@ use std::time::{Duration, SystemTime};
 
 use chrono::DateTime;
 
+use crate::util::unix_time;
+
 /// Milliseconds since the Unix epoch, the format of times in the JSON.
 pub(crate) fn unix_ms(time: SystemTime) -> u64 {
-    let since = time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
+    let since = unix_time::since_epoch(time);
     u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
 }
 

@@ -1,6 +1,6 @@
 //! The keys of nodes, and the CA that certifies them. All keys are ECDSA P-256.
 
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime};
 
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose,
@@ -11,6 +11,7 @@ use sha2::{Digest, Sha256};
 use crate::error::{Error, Result};
 use crate::net::tls::Subject;
 use crate::net::tls::certificate::READ_ONLY_SUFFIX;
+use crate::util::unix_time;
 
 /// How far the start of a certificate's validity is backdated, because the nodes' clocks differ.
 const BACKDATE: Duration = Duration::from_secs(3600);
@@ -77,7 +78,7 @@ fn params(common_name: &str, hosts: Vec<String>, now: SystemTime, lifetime: Dura
     params.distinguished_name.push(DnType::CommonName, common_name);
     params.serial_number = Some(SerialNumber::from_slice(&rand::random::<[u8; 16]>()));
     let epoch = date_time_ymd(1970, 1, 1);
-    let now = now.duration_since(UNIX_EPOCH).unwrap_or_default();
+    let now = unix_time::since_epoch(now);
     // A board without a battery boots in 1970, and rustls rejects any earlier time.
     params.not_before = epoch + now.saturating_sub(BACKDATE);
     params.not_after = epoch + now + lifetime.min(UNLIMITED);

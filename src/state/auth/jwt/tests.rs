@@ -12,7 +12,7 @@ use crate::config::{SIGN_METHODS, TokenSetting};
 const EXPIRES: u64 = 2_000_000_300;
 
 fn at(seconds: u64) -> SystemTime {
-    UNIX_EPOCH + Duration::from_secs(seconds)
+    SystemTime::UNIX_EPOCH + Duration::from_secs(seconds)
 }
 
 fn path(file: &str) -> String {
