@@ -25,9 +25,9 @@ use futures_util::future::BoxFuture;
 use tokio::io::DuplexStream;
 use tonic::{Code, Status};
 
+pub(crate) use crate::budget::connection_slots::Port;
 use crate::error::{ApplyError, BEHIND, Error};
 use crate::member::Member;
-pub(crate) use crate::util::connection_slots::Port;
 
 mod auth;
 mod body;

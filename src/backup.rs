@@ -101,10 +101,10 @@ use futures_util::future::BoxFuture;
 use crate::client::Client;
 use crate::config::BackupLocation;
 use crate::error::{Error, Result};
+use crate::runtime::environment;
+use crate::runtime::executor::{Executor, with_runtime};
 use crate::server::Server;
 use crate::telemetry::metrics::Counters;
-use crate::util::environment;
-use crate::util::executor::{Executor, with_runtime};
 
 mod agreement;
 mod ancestry;

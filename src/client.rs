@@ -71,8 +71,8 @@ use crate::proto::etcdserverpb::{
     PutResponse, RangeRequest, RangeResponse, ResponseHeader, StatusResponse, TxnRequest, TxnResponse, WatchCreateRequest,
     alarm_request::AlarmAction,
 };
+use crate::runtime::executor::Executor;
 use crate::util::backoff::Backoff;
-use crate::util::executor::Executor;
 
 mod admin;
 mod backend;

@@ -60,7 +60,7 @@ pub(crate) use self::access::BCRYPT_COSTS;
 pub(crate) use self::address::{INTERNET, source_ip};
 pub use self::url::{Scheme, Url};
 pub(crate) use self::url::{parse_endpoint, parse_endpoints, parse_url, without_user};
-pub use crate::util::threads::ThreadHook;
+pub use crate::runtime::threads::ThreadHook;
 pub use backup::{BUMP_REVISION, BackupConfig, InspectOptions, JITTER_MAX, RestoreOptions, StoreOptions};
 pub(crate) use backup::{BackupLocation, redacted_location};
 pub use budget::MEMORY_LIMIT_MIN;

@@ -48,6 +48,7 @@
 
 mod api;
 pub mod backup;
+mod budget;
 #[cfg(feature = "cli")]
 pub mod cli;
 pub mod client;
@@ -65,6 +66,7 @@ pub mod proto;
 pub mod proxy;
 mod raft;
 mod recovery;
+mod runtime;
 mod server;
 // For the binary. Not part of the API.
 #[cfg(any(feature = "cli", feature = "simulation"))]

@@ -34,9 +34,9 @@ use crate::client::{Client, Mirror};
 use crate::config::{Config, ETCD_VERSION, STORAGE_VERSION};
 use crate::error::{ErrorKind, Result};
 use crate::proto::etcdserverpb::RangeRequest;
+use crate::runtime::tasks::join_few;
 use crate::telemetry::metrics::Metrics;
 use crate::telemetry::status::{LocalHealth, StatusSource};
-use crate::util::tasks::join_few;
 
 pub(crate) mod in_process;
 mod renewals;

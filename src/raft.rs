@@ -82,7 +82,7 @@ impl openraft::RaftTypeConfig for TypeConfig {
     type MembershipEdit = openraft::ChangeMembers<u64, internal::Member>;
     type Payload = Payload;
     type Entry = openraft::Entry<<Self::LeaderId as openraft::vote::RaftLeaderId>::Committed, Self::Payload>;
-    type AsyncRuntime = crate::util::environment::Runtime;
+    type AsyncRuntime = crate::runtime::environment::Runtime;
     type Responder<T>
         = Callback<T>
     where

@@ -41,11 +41,11 @@ use crate::config::Config;
 use crate::error::{Error, Result};
 use crate::member::{Health, Member};
 use crate::net::tls::Tls;
+use crate::runtime::threads;
 use crate::state::auth::password;
 use crate::telemetry::metrics::Metrics;
 use crate::telemetry::status::{Check, NotesSource, Readiness, StatusSource};
 use crate::util::sync::lock;
-use crate::util::threads;
 
 use damaged_state::Cancellation;
 

@@ -55,8 +55,8 @@ use super::PipeServer;
 use super::body::{EndOfInput, PIECE, RequestBody, ResponseBody};
 use super::grpc::{MESSAGE_OVERHEAD, send_all};
 use super::limits::{ConnectionUsage, Payload};
+use crate::budget::memory::{Charge, Part, guarded};
 use crate::error::Result;
-use crate::util::memory::{Charge, Part, guarded};
 
 mod call;
 #[cfg(fuzzing)]

@@ -46,13 +46,13 @@ use tracing::Instrument;
 use super::intercept::Interceptor;
 use super::limits::{ConnectionUsage, OpenStream};
 use super::methods::{OnlyReads, READ_ONLY_CALLER};
+use crate::budget::memory::Account;
 use crate::error::Error;
 use crate::net::tls::ClientCertificate;
 use crate::state::auth::Caller;
 use crate::telemetry::metrics::{MethodKind, Metrics};
 use crate::telemetry::sampler::{ClientAddress, ClientId, Sampler};
 use crate::telemetry::spans;
-use crate::util::memory::Account;
 
 mod call;
 mod duplex;

@@ -39,10 +39,10 @@ use crate::net::peer::Transport;
 use crate::proto::Divergence;
 use crate::proto::etcdserverpb::AlarmType;
 use crate::proto::stream::Problem;
+use crate::runtime::tasks::yield_to_io;
 use crate::telemetry::metrics::{Metrics, TEXT_TYPE};
 use crate::telemetry::status::{self as model, LocalHealth, Obstacle, alarm_name};
 use crate::util::sync::lock;
-use crate::util::tasks::yield_to_io;
 
 mod access;
 mod status;

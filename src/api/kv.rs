@@ -6,7 +6,7 @@
 //! one with the header, `more` and the count. Its chunks start with a few keys and grow towards [`RangeAnswer::chunk_bytes`], so that the first keys
 //! arrive quickly and a large range needs few messages.
 //!
-//! A large read waits for [its memory](crate::util::memory), and keeps that until it is encoded.
+//! A large read waits for [its memory](crate::budget::memory), and keeps that until it is encoded.
 
 use std::sync::Arc;
 

@@ -1,7 +1,7 @@
 //! Limits on the resources that clients and peers can make a server hold, and the counters that enforce them.
 //!
 //! [`ConnectionUsage`] counts the resources of one connection, and [`Limits`] those of one kind of port. All ports take their connections
-//! from the member's [slots](crate::util::connection_slots). Client ports share its [memory](crate::util::memory); the others count their
+//! from the member's [slots](crate::budget::connection_slots). Client ports share its [memory](crate::budget::memory); the others count their
 //! own, so that no client can delay Raft or a health check. Each count is held by a guard, which releases it on drop:
 //!
 //! | guard | counts | beyond the limit |
@@ -22,13 +22,13 @@ use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
 use super::status;
+use crate::budget::connection_slots::{ConnectionSlots, Port, Slot};
+use crate::budget::memory::{Account, CONNECTION_BYTES, Charge, ClientMemory, Part, SMALL_BYTES, STREAM_BYTES};
+use crate::budget::pressure::Refusal;
 use crate::config::{Budget, CONNECTIONS_MAX};
 use crate::net::tls::ClientCertificate;
 use crate::telemetry::metrics::{CloseReason, ClosedConnections};
 use crate::telemetry::sampler::ClientAddress;
-use crate::util::connection_slots::{ConnectionSlots, Port, Slot};
-use crate::util::memory::{Account, CONNECTION_BYTES, Charge, ClientMemory, Part, SMALL_BYTES, STREAM_BYTES};
-use crate::util::pressure::Refusal;
 use crate::util::sync::lock;
 
 mod arrival;

@@ -23,9 +23,9 @@ use crate::proto::etcdserverpb::{
 };
 use crate::raft::transfer::etcd::{EtcdSnapshotWriter, RaftMetadata};
 use crate::raft::transfer::write::SnapshotWriter;
+use crate::runtime::environment;
+use crate::runtime::throttle::IdleDetector;
 use crate::state::auth::Caller;
-use crate::util::environment;
-use crate::util::throttle::IdleDetector;
 use crate::util::unix_time;
 
 use super::Api;

@@ -19,6 +19,8 @@ use super::grpc::{CallInfo, Credentials, MaybeStreamed, OpenedStream, Responses,
 use super::http::{Checks, Http, Versions};
 use super::watch::requires_leader;
 use super::{App, Limits, Listener, ServeOptions, Serving};
+pub(super) use crate::budget::connection_slots::ConnectionSlots;
+pub(super) use crate::budget::memory::{ClientMemory, Part};
 use crate::error::{ApplyError, Error};
 use crate::proto::etcdserverpb::{
     AlarmMember, DeleteRangeRequest, DeleteRangeResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse, PutRequest, PutResponse,
@@ -27,8 +29,6 @@ use crate::proto::etcdserverpb::{
 use crate::proto::{EncodedKv, KeyValue};
 use crate::telemetry::metrics::{CloseReason, Metrics};
 use crate::telemetry::status::{Leader, LocalHealth};
-pub(super) use crate::util::connection_slots::ConnectionSlots;
-pub(super) use crate::util::memory::{ClientMemory, Part};
 
 pub const MIB: usize = 1 << 20;
 

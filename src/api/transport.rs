@@ -28,18 +28,18 @@
 //! # Memory bounds
 //! Per connection: its [window](windows) of unread data, [`SMALL_FRAMES_BYTES_MAX`](http2) for its frames,
 //! [`HELD_BYTES_MAX`](super::limits) of responses (plus the response that
-//! exceeded it), 64 KiB of buffered writes, one frame, [`HEADER_BYTES_MAX`](crate::util::memory) of large headers, and h2's state and small
+//! exceeded it), 64 KiB of buffered writes, one frame, [`HEADER_BYTES_MAX`](crate::budget::memory) of large headers, and h2's state and small
 //! headers for each open stream (up to [`STREAMS_MAX`](http2)). h2 also keeps state for up to the same number of streams that were reset in
 //! the last few seconds. A WebSocket of the [gateway](super::gateway) adds one message and its read buffer.
 //!
-//! Across all connections that share one [`Limits`]: the [pool](crate::util::memory) for connections, streams, headers, requests and
+//! Across all connections that share one [`Limits`]: the [pool](crate::budget::memory) for connections, streams, headers, requests and
 //! responses. Each connection may hold one further response and one message.
 //!
 //! The limit on responses is checked twice: before a request is handled and, if the handler had to wait, before a large response is
 //! encoded. Streams check it before each message. [`unread`](super::limits::unread) has the details.
 //!
 //! # Caveats
-//! - The response to a write counts only once the write is applied. Reads [wait](crate::util::memory) for their memory beforehand.
+//! - The response to a write counts only once the write is applied. Reads [wait](crate::budget::memory) for their memory beforehand.
 //! - A payload of a few KiB is counted only if the socket is already full, so each stream may have one that is not counted.
 //! - Idle streams stay open, because an idle Watch is normal. Dead peers are detected by pings, or by TCP keepalive on HTTP/1.
 //! - A panic in a handler closes only the connection that the request came from.

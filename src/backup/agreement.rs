@@ -23,10 +23,10 @@ use crate::config::BackupLocation;
 use crate::error::Error;
 use crate::member::Member;
 use crate::proto::stream::BackupSetup;
+use crate::runtime::environment;
+use crate::runtime::tasks::join_few;
 use crate::telemetry::metrics::backups::StoreProblem;
-use crate::util::environment;
 use crate::util::sync::lock;
-use crate::util::tasks::join_few;
 
 /// A difference takes three polls to reach the leader's health: to learn of the base, to look for it, and to report that.
 const POLLS_PER_HEARTBEAT: u32 = 4;

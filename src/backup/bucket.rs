@@ -139,7 +139,7 @@ impl Bucket {
             // Do not wait for hung requests.
             runtime.shutdown_background();
         };
-        let started = crate::util::threads::spawn_runtime("quorate-backup", 1, serve);
+        let started = crate::runtime::threads::spawn_runtime("quorate-backup", 1, serve);
         let (runtime, _) = started.map_err(|err| Error::io("start the thread for", url, err))?;
         let uploads = TaskTracker::new();
         let needs_checksums = AtomicBool::new(false);

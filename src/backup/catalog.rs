@@ -26,7 +26,7 @@ use super::store::{BackupInfo, BackupKind, BackupStore, LOG_FOLDER};
 use crate::error::{Error, Result};
 use crate::proto::internal::TimelinePoint;
 use crate::proto::recovery::Watermark;
-use crate::util::environment;
+use crate::runtime::environment;
 
 mod read;
 

@@ -41,9 +41,9 @@ use super::store::{
     encrypting, free_name, is_missing, open_file, parse_name,
 };
 use crate::error::{Error, Result};
+use crate::runtime::environment;
 use crate::state::snapshot::Summary;
 use crate::storage::files;
-use crate::util::environment;
 use crate::util::progress::Progress;
 use crate::util::shortage::if_usable;
 

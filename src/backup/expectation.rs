@@ -13,8 +13,8 @@ use std::time::{Duration, SystemTime};
 
 use crate::config::{BackupConfig, BackupLocation};
 use crate::error::Result;
+use crate::runtime::environment;
 use crate::telemetry::metrics::Counters;
-use crate::util::environment;
 use crate::util::sync::lock;
 use crate::util::timetable::Timetable;
 

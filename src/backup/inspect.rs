@@ -24,12 +24,12 @@ use crate::proto::internal::Timeline;
 use crate::raft::Membership;
 use crate::raft::machine::StateMachine;
 use crate::raft::transfer::write::SnapshotWriter;
+use crate::runtime::environment;
 use crate::storage::damage::is_unreadable;
 use crate::storage::dir::{Identity, identity_in};
 use crate::storage::kind::member_dir;
 use crate::storage::sled::Sled;
 use crate::storage::{files, log_dir, wal};
-use crate::util::environment;
 use crate::util::sync::{lock, read};
 use crate::util::unix_time;
 

@@ -17,9 +17,9 @@ use crate::client::Client;
 use crate::config::{BackupConfig, BackupLocation};
 use crate::error::{Error, Result};
 use crate::member::Member;
+use crate::runtime::environment;
 use crate::telemetry::metrics::Counters;
 use crate::util::backoff::Backoff;
-use crate::util::environment;
 use crate::util::sync::lock;
 
 /// Bytes written to the store per batch. Reading from the member pauses until the batch is written.

@@ -6,9 +6,9 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use crate::runtime::environment;
 use crate::storage::files;
 use crate::telemetry::status::unix_ms;
-use crate::util::environment;
 
 /// How often a server that runs as root gives its new files away, in case it is killed.
 const KEEP_INTERVAL: Duration = Duration::from_secs(1);

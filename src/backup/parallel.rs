@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use crate::error::{Error, Result};
-use crate::util::threads::spawn_scoped;
+use crate::runtime::threads::spawn_scoped;
 
 /// Calls `read` for each item, on up to `threads` threads including this one. Returns the results in the order of the items.
 ///

@@ -13,8 +13,8 @@ use super::location;
 use super::store::BackupStore;
 use crate::config::BackupConfig;
 use crate::error::{Error, Result};
-use crate::util::environment;
-use crate::util::tasks::TaskHandle;
+use crate::runtime::environment;
+use crate::runtime::tasks::TaskHandle;
 
 /// How long the store may go without a response before it counts as hung.
 pub(super) const STALL_TIMEOUT: Duration = Duration::from_secs(10);

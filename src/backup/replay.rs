@@ -19,9 +19,9 @@ use crate::config::RestoreOptions;
 use crate::error::{Error, Result};
 use crate::raft::RaftEntry;
 use crate::raft::log::decode;
+use crate::runtime::environment;
 use crate::state::snapshot::Header;
 use crate::telemetry::status::unix_ms;
-use crate::util::environment;
 
 /// Segments are fetched and decoded ahead of their use, each by a thread of its own: at least this many, and more from a bucket as long as
 /// they stay within these bytes.
@@ -274,7 +274,7 @@ pub(super) fn read_ahead(
         for turn in 0..readers.min(segments.len()) {
             let (sender, receiver) = mpsc::sync_channel(0);
             let read = move || segments.iter().skip(turn).step_by(readers).all(|stored| sender.send(fetch(stored)).is_ok());
-            let spawned = crate::util::threads::spawn_scoped(threads, "quorate-restore", read);
+            let spawned = crate::runtime::threads::spawn_scoped(threads, "quorate-restore", read);
             receivers.push(spawned.is_ok().then_some(receiver));
         }
 

@@ -55,6 +55,7 @@ use crate::raft::members::{META_ATTRIBUTES, Members};
 use crate::raft::restored::{self, is_kept, renewed};
 use crate::raft::seed::{self, Meta, Seed};
 use crate::raft::timeline::META_TIMELINE;
+use crate::runtime::environment;
 use crate::server::{IdScheme, bootstrap_identity, initial_members};
 use crate::state::auth::Caller;
 use crate::state::auth::store::META_ENABLED;
@@ -65,7 +66,6 @@ use crate::storage::files;
 use crate::storage::replace::{MEMBER, finish_interrupted, replace_member};
 use crate::storage::verdict_file;
 use crate::telemetry::status::unix_ms;
-use crate::util::environment;
 use crate::util::unix_time;
 
 /// The result of a restore.

@@ -9,8 +9,8 @@
 
 use std::time::{Duration, SystemTime};
 
+use crate::runtime::environment;
 use crate::util::backoff::Backoff;
-use crate::util::environment;
 use crate::util::timetable::Timetable;
 
 /// Maximum sleep before the clock is read again, because the clock may be adjusted or the machine suspended.

@@ -32,11 +32,11 @@ use super::store::{BackupKind, is_missing};
 use crate::config::BackupLocation;
 use crate::error::{Error, Result};
 use crate::member::Member;
+use crate::runtime::environment;
 use crate::storage::wal::LogEntry;
 use crate::telemetry::metrics::backups::{Shipping, StoreProblem};
 use crate::telemetry::status::unix_ms;
 use crate::util::backoff::Backoff;
-use crate::util::environment;
 use crate::util::sync::lock;
 
 mod maintenance;

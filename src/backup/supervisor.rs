@@ -23,10 +23,10 @@ use super::{choice, newest};
 use crate::error::Result;
 use crate::member::Member;
 use crate::proto::node::Origin;
+use crate::runtime::environment;
 use crate::telemetry::metrics::Counters;
 use crate::telemetry::metrics::backups::StoreProblem;
 use crate::telemetry::status::unix_ms;
-use crate::util::environment;
 
 /// How often the leadership is checked.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);

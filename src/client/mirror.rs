@@ -33,12 +33,12 @@ use super::{Client, prefix_end};
 use crate::error::{ApplyError, Error, ErrorKind, Result};
 use crate::proto::KeyValue;
 use crate::proto::etcdserverpb::{RangeRequest, RangeResponse};
+use crate::runtime::environment;
+use crate::runtime::relay::Relay;
 use crate::state::mvcc::range::{self, RangeScan};
 use crate::state::mvcc::replica::Replica;
 use crate::state::mvcc::{Pin, Store};
 use crate::util::backoff::Backoff;
-use crate::util::environment;
-use crate::util::relay::Relay;
 use crate::util::sync::{lock, read};
 
 mod access;

@@ -17,9 +17,9 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use tracing::Instrument;
 
 use crate::error::{Error, Result};
-use crate::util::environment;
+use crate::runtime::environment;
+use crate::runtime::tasks::TaskHandle;
 use crate::util::sync::{read, write};
-use crate::util::tasks::TaskHandle;
 
 /// A task that is aborted when this handle is dropped.
 pub(super) struct Task<T = ()>(Option<TaskHandle<T>>);

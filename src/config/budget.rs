@@ -1,6 +1,6 @@
 //! A member's [`Budget`]: the sizes that follow from `memory-limit` and `max-connections`, and the counters that enforce them.
 //!
-//! Caches and queues get fixed shares of the memory. The state and the clients [share](crate::util::memory) the rest:
+//! Caches and queues get fixed shares of the memory. The state and the clients [share](crate::budget::memory) the rest:
 //!
 //! | use | share | of 256 MiB | without a limit |
 //! |---|---|---|---|
@@ -15,9 +15,9 @@ use std::sync::Arc;
 
 use super::Config;
 use super::validate::invalid;
+use crate::budget::connection_slots::{ConnectionSlots, SLOTS_MIN};
+use crate::budget::memory::{CONNECTION_BYTES, ClientMemory};
 use crate::error::Result;
-use crate::util::connection_slots::{ConnectionSlots, SLOTS_MIN};
-use crate::util::memory::{CONNECTION_BYTES, ClientMemory};
 
 /// Minimum of `memory_limit`: 128 MiB. [`Config::validate`] rejects a lower limit, which would leave next to nothing for keys and clients.
 pub const MEMORY_LIMIT_MIN: usize = 128 << 20;

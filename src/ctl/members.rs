@@ -14,8 +14,8 @@ use crate::config::Url;
 use crate::error::{ApplyError, Error, Result};
 use crate::proto::RawMessage;
 use crate::proto::etcdserverpb::{Member, ResponseHeader};
+use crate::runtime::tasks::join_few;
 use crate::util::member_ids::member_label;
-use crate::util::tasks::join_few;
 
 /// A member that has answered.
 pub(super) struct Connected {

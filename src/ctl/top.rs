@@ -15,8 +15,8 @@ use super::{REST, TOTAL, size};
 use crate::api::methods::SAMPLE;
 use crate::error::Result;
 use crate::proto::diagnostics::{ClientLoad, Load, SampleRequest, SampleResponse};
-use crate::util::key_names::{escaped, shortened};
-use crate::util::tasks::join_few;
+use crate::runtime::tasks::join_few;
+use crate::telemetry::key_names::{escaped, shortened};
 
 /// Maximum rows of a table. One more row has the sum of the others.
 const ROWS_MAX: usize = 15;

@@ -12,7 +12,7 @@ use super::{REST, TOTAL, size};
 use crate::api::methods::USAGE;
 use crate::error::Result;
 use crate::proto::diagnostics::{Space, SpaceRow, UsageRequest, UsageResponse};
-use crate::util::key_names::{escaped, parse_prefix, shown};
+use crate::telemetry::key_names::{escaped, parse_prefix, shown};
 
 /// How long a member may scan before the next is asked. It is far above the time for a full quota, and ends the wait for a stalled disk.
 const SCAN_TIMEOUT: Duration = Duration::from_secs(1800);

@@ -35,7 +35,7 @@ use crate::net::tls::NodeKey;
 use crate::proto::founding::{Hello, OrderFailure};
 use crate::proto::node::command::Kind;
 use crate::proto::node::{Command, Extension, ListedNode, Outcome};
-use crate::util::executor::with_runtime;
+use crate::runtime::executor::with_runtime;
 
 #[cfg(feature = "cli")]
 mod access;

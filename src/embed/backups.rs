@@ -32,9 +32,9 @@ use std::time::Duration;
 use crate::backup::{BackupConfig, Backups, NodeSite};
 use crate::client::Client;
 use crate::error::Result;
+use crate::runtime::environment;
 use crate::telemetry::metrics::Counters;
 use crate::telemetry::status::{NodeWarning, unix_ms};
-use crate::util::environment;
 
 pub(super) mod restore;
 

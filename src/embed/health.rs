@@ -45,11 +45,11 @@ use crate::embed::cluster::member::raft_cluster_id;
 use crate::embed::cluster::succession::Succession;
 use crate::embed::cluster::warnings::{self, UNASSESSED};
 use crate::error::{Error, Result};
+use crate::runtime::environment;
 use crate::telemetry::expiry::Expiry;
 use crate::telemetry::metrics::node::WriteAccess;
 use crate::telemetry::metrics::{Metrics, TEXT_TYPE};
 use crate::telemetry::status::{LocalHealth, NodeNotes, NodeRole, NodeWarning, Readiness, Status, StatusSource, unix_ms};
-use crate::util::environment;
 use crate::util::sync::lock;
 
 mod compat;

@@ -20,8 +20,8 @@ use crate::config::Config;
 use crate::embed::cluster::refusal::not_embedded;
 use crate::error::{Error, Result};
 use crate::proxy;
+use crate::runtime::relay::Relay;
 use crate::telemetry::metrics::Metrics;
-use crate::util::relay::Relay;
 use crate::util::sync::lock;
 
 /// Threads for resolving names and checking certificate files. They share a pool with the [backup threads](backups::THREADS); work waits
@@ -119,10 +119,10 @@ impl Node {
         let drain_timeout = config.promotion_limit();
         let server_config = Box::new(config.member());
         let hook = config.thread_hook.clone().or_else(|| config.server.thread_hook.clone());
-        let thread = crate::util::threads::spawn_with_hook(&format!("quorate-embed-{}", config.hostname), hook, move || {
+        let thread = crate::runtime::threads::spawn_with_hook(&format!("quorate-embed-{}", config.hostname), hook, move || {
             // `lifecycle::run` takes this sender once the node has started.
             let mut started = Some(started);
-            let runtime = crate::util::threads::runtime("quorate-pool", BLOCKING_THREADS + backups::THREADS);
+            let runtime = crate::runtime::threads::runtime("quorate-pool", BLOCKING_THREADS + backups::THREADS);
             let ended = match runtime {
                 Ok(runtime) => {
                     let ended = runtime.block_on(lifecycle::run(config, &shared, &mut started));

@@ -36,12 +36,12 @@ use crate::error::{Error, Result};
 use crate::proto::internal::Command;
 use crate::raft::seed::{Seed, write_log, write_state};
 use crate::raft::{Proposal, RaftEntry, log_id};
+use crate::runtime::environment;
 use crate::state::snapshot::Item;
 use crate::storage::dir::{self, DataDir, Identity};
 use crate::storage::kind::DirKind;
 use crate::storage::replace::{MEMBER, free_names, replace_member, separate_log};
 use crate::storage::{files, log_dir};
-use crate::util::environment;
 use crate::util::progress::Progress;
 
 /// The default path of the WAL in a data directory.

@@ -8,7 +8,7 @@
 //! apply -> tail (memory) --write_out--> storage --sync--> durable up to entry 900 -> the log before 900 can be purged
 //! ```
 //!
-//! While clients write, the thread is [throttled](crate::util::throttle). The [controller] raises the thread's share as its debt grows, and
+//! While clients write, the thread is [throttled](crate::runtime::throttle). The [controller] raises the thread's share as its debt grows, and
 //! then slows the writers, so that freeing keeps pace with writing.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -24,10 +24,10 @@ pub(crate) use self::controller::{Debt, Quota};
 use self::worker::{WRITE_BYTES, Worker};
 use crate::error::{Error, Result};
 use crate::raft::machine::Clock;
+use crate::runtime::threads;
 use crate::state::mvcc::Current;
 use crate::telemetry::metrics::{Counters, Histogram, MillisecondLatency};
 use crate::util::sync::lock;
-use crate::util::threads;
 
 mod controller;
 #[cfg(test)]
@@ -147,8 +147,8 @@ impl BackgroundWriter {
 
         let worker = Worker::new(shared.clone(), Box::new(events), counters);
         #[cfg(feature = "simulation")]
-        if crate::util::environment::is_simulated() {
-            tokio::spawn(crate::util::environment::owned(worker.run_as_task()));
+        if crate::runtime::environment::is_simulated() {
+            tokio::spawn(crate::runtime::environment::owned(worker.run_as_task()));
             return Ok(BackgroundWriter { shared, thread: Mutex::new(None) });
         }
 
@@ -264,7 +264,7 @@ impl BackgroundWriter {
     /// Whether the thread is running.
     pub fn is_running(&self) -> bool {
         #[cfg(feature = "simulation")]
-        if crate::util::environment::is_simulated() {
+        if crate::runtime::environment::is_simulated() {
             return true;
         }
         lock(&self.thread).as_ref().is_some_and(|thread| !thread.is_finished())

@@ -23,7 +23,7 @@ use tokio::sync::{AcquireError, Notify, OwnedSemaphorePermit, Semaphore, oneshot
 use tokio::time::Instant;
 
 use crate::error::ApplyError;
-use crate::util::environment;
+use crate::runtime::environment;
 use crate::util::sync::lock;
 
 /// The shortest round trip for which batches are paced, and the shortest interval between paced batches.

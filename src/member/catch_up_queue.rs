@@ -22,8 +22,8 @@ use futures_util::future::join_all;
 use tokio::runtime::Handle;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 
+use crate::runtime::environment;
 use crate::state::mvcc::watch::PendingStep;
-use crate::util::environment;
 
 /// How long a step may delay the next step when it is slow, for example because of a huge revision or a slow disk.
 const TURN_MAX: Duration = Duration::from_millis(5);

@@ -51,9 +51,9 @@ use crate::proto::etcdserverpb::{AlarmRequest, AlarmType};
 use crate::proto::internal::Command;
 use crate::proto::internal::command::Op;
 use crate::proto::peer::{HashRequest, HashResponse};
+use crate::runtime::environment::{self, scaled};
+use crate::runtime::tasks::join_few;
 use crate::state::mvcc::hash::KvHash;
-use crate::util::environment::{self, scaled};
-use crate::util::tasks::join_few;
 
 mod evidence;
 

@@ -8,9 +8,9 @@ use super::Member;
 use crate::error::{ApplyError, Result};
 use crate::proto::diagnostics::{SampleRequest, SampleResponse, UsageRequest, UsageResponse};
 use crate::proto::etcdserverpb::AlarmType;
+use crate::runtime::throttle::{IdleDetector, SHARE_MIN, throttled};
 use crate::state::mvcc::usage::UsageScan;
 use crate::telemetry::sampler::DURATION_MAX;
-use crate::util::throttle::{IdleDetector, SHARE_MIN, throttled};
 
 impl Member {
     /// Measures the space that keys take. Scans run one at a time, and yield to clients that write.
@@ -50,7 +50,7 @@ impl Member {
     /// `TooManyRequests` if too many samples are running; `Stopped`.
     pub async fn sample(&self, request: SampleRequest) -> Result<SampleResponse> {
         let sample = self.sampler.start(request.depth).ok_or_else(|| {
-            self.options.budget.memory.pressure.count(crate::util::pressure::Refusal::Maintenance);
+            self.options.budget.memory.pressure.count(crate::budget::pressure::Refusal::Maintenance);
             ApplyError::TooManyRequests
         })?;
         self.pause(Duration::from_millis(request.duration_ms).min(DURATION_MAX)).await?;

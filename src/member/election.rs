@@ -43,7 +43,7 @@ use crate::proto::stream::Problem;
 use crate::raft::network::PreVotes;
 use crate::raft::voters::{is_only_voter, is_quorum, is_voter};
 use crate::raft::{LogId, TypeConfig, Vote, log_id, log_id_from_proto, log_id_to_proto, vote_from_proto, vote_to_proto};
-use crate::util::environment;
+use crate::runtime::environment;
 use crate::util::sync::lock;
 
 /// An id that no member has.

@@ -29,7 +29,7 @@ use super::context::MemberContext;
 use super::leadership::has_applied_own_term;
 use crate::raft::voters::is_quorum;
 use crate::raft::{LogId, Membership, StoredMembership, Vote};
-use crate::util::environment::{self, Fault};
+use crate::runtime::environment::{self, Fault};
 use crate::util::sync::lock;
 
 /// A reply counts as late after twice the usual round trip plus this margin, which allows for scheduling delays on a busy machine.

@@ -33,8 +33,8 @@ use crate::proto::internal::command::Op;
 use crate::proto::internal::{Command, LeaseCheckpoints, LeaseExpiry};
 use crate::proto::peer::{RenewRequest, RenewResponse, TimeToLiveRequest, TimeToLiveResponse};
 use crate::raft::TypeConfig;
+use crate::runtime::environment;
 use crate::state::lease::{Renewal, STEP_LEASES};
-use crate::util::environment;
 use crate::util::log_limiter::LogLimiter;
 use crate::util::sync::lock;
 

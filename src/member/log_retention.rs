@@ -19,7 +19,7 @@ use tokio::sync::watch;
 use super::context::MemberContext;
 use super::leadership::matched;
 use crate::member::background::BackgroundWriter;
-use crate::util::environment::{self, Fault, scaled};
+use crate::runtime::environment::{self, Fault, scaled};
 
 /// How often the log is examined while entries are retained for a snapshot, while it is damaged, or while the disk is full.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);

@@ -21,9 +21,9 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::JoinError;
 
 use crate::error::{Error, Result};
+use crate::runtime::environment;
+use crate::runtime::tasks::TaskHandle;
 use crate::state::mvcc::allowance::Allowance;
-use crate::util::environment;
-use crate::util::tasks::TaskHandle;
 
 /// The number of reads that may run a step after their first at the same time. Further ones wait, in the order of their arrival.
 const TURNS: usize = 3;

@@ -42,7 +42,7 @@ use crate::proto::peer::change_response::Outcome;
 use crate::proto::peer::{AddMember, ChangeRequest, ChangeResponse, Enlist, Ineligible, Nothing, UpdateMember};
 use crate::raft::voters::is_only_voter;
 use crate::raft::{LogId, Membership};
-use crate::util::environment;
+use crate::runtime::environment;
 use crate::util::member_ids::member_id;
 use crate::util::sync::lock;
 pub(crate) use plan::checked_urls;

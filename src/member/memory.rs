@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::context::MemberContext;
+use crate::budget::memory::Part;
 use crate::telemetry::status::LowMemory;
-use crate::util::memory::Part;
 use crate::util::sync::lock;
 
 /// How often the state is counted.

@@ -30,7 +30,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The wall clock, as Unix time in milliseconds. `None` in a simulation, which must depend only on its seed.
 pub(crate) fn wall_clock_ms() -> Option<i64> {
     #[cfg(feature = "simulation")]
-    if crate::util::environment::is_simulated() {
+    if crate::runtime::environment::is_simulated() {
         return None;
     }
     i64::try_from(UNIX_EPOCH.elapsed().unwrap_or_default().as_millis()).ok()

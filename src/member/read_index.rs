@@ -24,7 +24,7 @@ use super::leader_client::LeaderClient;
 use crate::error::{Error, Result};
 use crate::proto::stream::{ReadIndexRequest, ReadIndexResponse};
 use crate::raft::{LogId, log_id};
-use crate::util::environment;
+use crate::runtime::environment;
 
 /// All waiting reads share one confirmation. Their number is bounded by the connections' request limits.
 const LIMITS: BatchLimits = BatchLimits { queue_len: usize::MAX, queue_bytes: 0, batch_len: usize::MAX, batch_size: 0, in_flight: 1 };

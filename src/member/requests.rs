@@ -22,6 +22,7 @@ use prost::Message;
 use super::Member;
 use super::maintenance::{put_cost, txn_cost};
 use super::proposer::{Pending, response_bytes};
+use crate::budget::memory::{Account, Charge, SMALL_BYTES, Ticket};
 use crate::error::{ApplyError, Error, Result};
 use crate::proto::etcdserverpb::alarm_request::AlarmAction;
 use crate::proto::etcdserverpb::response_op::Response;
@@ -35,6 +36,7 @@ use crate::proto::internal::{ClusterVersion, Command};
 use crate::raft::Reply;
 use crate::raft::apply::TTL_IS_FINAL;
 use crate::raft::machine::snapshots::SnapshotStart;
+use crate::runtime::environment;
 use crate::state::auth::Caller;
 use crate::state::auth::store::AuthStore;
 use crate::state::mvcc::allowance::Allowance;
@@ -44,8 +46,6 @@ use crate::state::mvcc::range::{self, HOLD_BYTES, Hit, RangeResult, RangeScan};
 use crate::state::mvcc::read_txn::{self, Evaluated, Started};
 use crate::state::mvcc::watch::Session;
 use crate::state::mvcc::{Pin, txn};
-use crate::util::environment;
-use crate::util::memory::{Account, Charge, SMALL_BYTES, Ticket};
 use crate::util::sync::{lock, read};
 
 /// The bytes of a Range that are encoded at a time, and the same while memory is scarce. The last pair of a chunk may exceed them.

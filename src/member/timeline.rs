@@ -15,9 +15,9 @@ use crate::proto::internal::timeline_change::Change;
 use crate::proto::internal::{Fork, Timeline, TimelinePoint};
 use crate::proto::peer::MembersRequest;
 use crate::raft::timeline::{command, forks, voter_urls};
-use crate::util::environment;
+use crate::runtime::environment;
+use crate::runtime::tasks::join_few;
 use crate::util::sync::lock;
-use crate::util::tasks::join_few;
 
 /// How long the other members may take to report their timelines.
 const PEER_TIMEOUT: Duration = Duration::from_secs(2);

@@ -26,12 +26,12 @@ use crate::proto::etcdserverpb::AuthenticateRequest;
 use crate::proto::internal::auth_change::Change;
 use crate::proto::internal::command::Users as Command;
 use crate::proto::internal::{self, AuthChange, Login};
+use crate::runtime::environment;
 use crate::state::auth::Caller;
 use crate::state::auth::TokenProvider;
 use crate::state::auth::password::PasswordPool;
 use crate::state::auth::store::{AuthStore, has_no_password};
 use crate::state::auth::tokens::{self, ParsedToken};
-use crate::util::environment;
 use crate::util::sync::read;
 
 mod compat;

@@ -34,7 +34,7 @@ use tonic::transport::{Channel, Endpoint};
 
 use crate::config::Url;
 use crate::net::tls::Connector;
-use crate::util::environment;
+use crate::runtime::environment;
 
 use coalesce::CoalescedWrites;
 pub(crate) use greeting::ByteStream;

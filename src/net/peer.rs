@@ -41,9 +41,9 @@ use tonic::{Code, Status};
 use crate::net::channel::{ByteStream, ChannelConnector};
 use crate::net::tls::ClientCertificate;
 use crate::proto::stream::{Condition, Hello, Lane};
+use crate::runtime::environment;
 use crate::storage::dir::Identity;
 use crate::telemetry::metrics::{CloseReason, ClosedConnections, Counters};
-use crate::util::environment;
 use crate::util::sync::lock;
 
 pub(crate) use handshake::{UPGRADE_PATH, UPGRADE_PROTOCOL};

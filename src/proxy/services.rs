@@ -16,6 +16,8 @@ use crate::api::maintenance::BACKUP;
 use crate::api::methods::{self, CallKind};
 use crate::api::services::OTHER_CLUSTER;
 use crate::api::{Admission, CallInfo, MESSAGE_OVERHEAD, Responses, Router, STREAM_STALL, status};
+use crate::budget::memory::{Charge, Part, guess_pair_bytes};
+use crate::budget::pressure::Refusal;
 use crate::client::{Client, READ_ONLY};
 use crate::config::Config;
 use crate::error::{ApplyError, Error, Result};
@@ -32,8 +34,6 @@ use crate::server::concurrency::{Endpoint, add_waiting_methods};
 use crate::state::mvcc::response_size::{delete_pairs, range_pairs, txn_pairs};
 use crate::state::mvcc::txn;
 use crate::telemetry::metrics::Metrics;
-use crate::util::memory::{Charge, Part, guess_pair_bytes};
-use crate::util::pressure::Refusal;
 
 const KV: &str = "etcdserverpb.KV";
 const LEASE: &str = "etcdserverpb.Lease";

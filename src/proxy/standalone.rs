@@ -14,8 +14,8 @@ use crate::config::{ProxyConfig, Url};
 use crate::error::{Error, Result};
 use crate::net::tls::{self, Tls};
 use crate::proto::etcdserverpb::{Member, MemberListResponse};
+use crate::runtime::executor::{Executor, with_runtime};
 use crate::server::bind_all;
-use crate::util::executor::{Executor, with_runtime};
 
 /// How long calls may take to finish at shutdown.
 const DRAIN: Duration = Duration::from_secs(1);

@@ -21,12 +21,12 @@ use tonic::Status;
 use super::Proxy;
 use crate::api::watch::REPORT_REWINDS;
 use crate::api::{OpenedStream, Requests, status};
+use crate::budget::memory::{Charge, ClientMemory};
 use crate::client::{Client, WatchMessage, Watcher};
 use crate::error::{ApplyError, Error, Result};
 use crate::proto::etcdserverpb::watch_request::RequestUnion;
 use crate::proto::etcdserverpb::{WatchCreateRequest, WatchRequest, WatchResponse};
 use crate::state::mvcc::watch::{LIMITS, NO_WATCH, TOO_MANY_WATCHES};
-use crate::util::memory::{Charge, ClientMemory};
 use crate::util::silence::unless_silent;
 use crate::util::sync::lock;
 

@@ -21,7 +21,7 @@ use crate::net::peer::{Method, Route};
 use crate::proto::internal;
 use crate::proto::peer::append_response::Outcome;
 use crate::proto::peer::{self, AppendRequest, AppendResponse, LogEntry};
-use crate::util::environment::{self, Fault};
+use crate::runtime::environment::{self, Fault};
 
 use super::apply::SnapshotHandle;
 use super::commit_notice::coalesce;

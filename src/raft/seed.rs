@@ -87,7 +87,7 @@ pub(crate) fn write_state(
         let (filled, batches) = mpsc::sync_channel(0);
         let history = &history;
         let write = move || batches.iter().try_for_each(|()| history.write_out().map(drop));
-        let writer = crate::util::threads::spawn_scoped(threads, "quorate-restore", write);
+        let writer = crate::runtime::threads::spawn_scoped(threads, "quorate-restore", write);
         let writer = writer.map_err(|err| Error::io("start a thread to restore", source, err))?;
         let read = copy_items(history, source, &applied, next, filled);
         writer.join().unwrap_or_else(|_| Err(Error::Failed("the thread writing the restored state panicked".into()))).and(read)

@@ -24,10 +24,10 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use crate::error::{Error, Result};
+use crate::runtime::environment;
 use crate::state::snapshot::Trailer;
 use crate::storage::dir;
 use crate::system::{self, TransientPath};
-use crate::util::environment;
 
 use super::LogId;
 use super::machine::snapshots::{RunningTransfer, SnapshotStart};

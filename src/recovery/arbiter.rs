@@ -36,9 +36,9 @@ use crate::proto::internal::Fork;
 use crate::proto::recovery::{LogEnd, LogSummary, ServerProfile, VerdictFile};
 use crate::raft::log::newest_membership;
 use crate::raft::timeline::voter_urls;
+use crate::runtime::environment;
 use crate::storage::verdict_file;
 use crate::util::backoff::Backoff;
-use crate::util::environment;
 use crate::util::log_limiter::LogLimiter;
 use crate::util::sync::lock;
 

@@ -25,7 +25,7 @@ use crate::error::{Error, Result};
 use crate::member::membership::promotion::{ineligible, reason};
 use crate::proto::recovery::source::Kind;
 use crate::proto::recovery::{LogEnd, LogSummary, Resolution, ServerProfile};
-use crate::util::environment;
+use crate::runtime::environment;
 use crate::util::sync::lock;
 
 /// The file in the staging directory into which a server's data is saved.

@@ -19,7 +19,7 @@ use crate::config::BackupConfig;
 use crate::error::Result;
 use crate::proto::recovery::source::Kind;
 use crate::proto::recovery::{Inventory, LogEnd, LogSummary, ServerProfile, Source, SurveyRequest, VerdictFile};
-use crate::util::environment;
+use crate::runtime::environment;
 use crate::util::log_limiter::LogLimiter;
 use crate::util::sync::lock;
 

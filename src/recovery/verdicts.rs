@@ -18,7 +18,7 @@ use super::rule::{self, Loss, Meeting, Verdict};
 use crate::proto::Divergence;
 use crate::proto::recovery::confirmation::Cause;
 use crate::proto::recovery::{LogEnd, LogSummary, Rival, ServerProfile, VerdictFile};
-use crate::util::environment;
+use crate::runtime::environment;
 
 #[cfg(test)]
 mod tests;

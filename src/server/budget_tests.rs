@@ -9,11 +9,11 @@ use tonic::transport::{Channel, Endpoint};
 
 use super::Server;
 use crate::api::Port;
+use crate::budget::memory::{ClientMemory, Part};
 use crate::config::{Budget, Config, MEMORY_LIMIT_MIN, Url};
 use crate::proto::etcdserverpb::kv_client::KvClient;
 use crate::proto::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest, request_op};
 use crate::storage::{history, wal};
-use crate::util::memory::{ClientMemory, Part};
 
 fn everything() -> RangeRequest {
     RangeRequest { key: "a".into(), range_end: "z".into(), ..RangeRequest::default() }

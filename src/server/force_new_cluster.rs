@@ -25,9 +25,9 @@ use crate::proto::internal::fork::Consent;
 use crate::proto::internal::timeline_change::Change;
 use crate::raft::log::append_forced;
 use crate::raft::{Membership, timeline};
+use crate::runtime::environment;
 use crate::storage::dir::DataDir;
 use crate::storage::wal::Wal;
-use crate::util::environment;
 
 /// Makes this member the sole member of a new cluster. `membership` is the latest membership in the directory. Returns whether there were
 /// other members.

@@ -27,7 +27,7 @@ use crate::net::channel::ChannelConnector;
 use crate::net::peer::unary::{known_members_at, members_at};
 use crate::net::tls::Tls;
 use crate::proto::peer::{ListedMember, MembersRequest, MembersResponse};
-use crate::util::tasks::join_few;
+use crate::runtime::tasks::join_few;
 
 /// The delay between rounds of probes, and the timeout for probing whether a peer runs etcd.
 const PROBE_INTERVAL: Duration = Duration::from_millis(200);

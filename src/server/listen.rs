@@ -20,9 +20,9 @@ use crate::api::{self, Api, App, ConnectionThreads, Limits, Listener, Port, Serv
 use crate::config::{Config, ETCD_VERSION, STORAGE_VERSION, Url};
 use crate::error::Result;
 use crate::member::Member;
+use crate::runtime::tasks::join_few;
 use crate::telemetry::metrics::Metrics;
 use crate::telemetry::status::LocalHealth;
-use crate::util::tasks::join_few;
 
 /// The open listeners of a member.
 pub(super) struct Listeners {

@@ -18,7 +18,7 @@ use std::io;
 use crate::config::{Config, Url, parse_url};
 use crate::error::{Error, Result};
 use crate::net::dns::{REFUSED, Resolver, normalized};
-use crate::util::tasks::join_few;
+use crate::runtime::tasks::join_few;
 
 /// The URLs in the records of a service, with and without TLS, sorted. They come from the first name in the search list that has any.
 ///

@@ -22,6 +22,8 @@ use crate::error::{Error, Result};
 use crate::net::channel::ChannelConnector;
 use crate::raft::LogId;
 use crate::raft::machine::{Clock, StateMachine};
+#[cfg(feature = "simulation")]
+use crate::runtime::environment;
 use crate::state::lease::{Lessor, LessorOptions};
 use crate::state::mvcc::Store;
 use crate::storage::Backend;
@@ -29,8 +31,6 @@ use crate::storage::history::HistoryOptions;
 use crate::storage::sled::Sled;
 use crate::storage::wal::{LogState, Wal};
 use crate::telemetry::metrics::Counters;
-#[cfg(feature = "simulation")]
-use crate::util::environment;
 
 /// Detects a snapshot installation that a crash interrupted: the state was replaced, but the log was not yet purged.
 ///

@@ -9,6 +9,8 @@ use super::leader_log::LeaderLog;
 use crate::api::Api;
 use crate::member::Member;
 use crate::net::tls::Tls;
+use crate::runtime::environment;
+use crate::runtime::tasks::join_few;
 use crate::telemetry::metrics::Metrics;
 use crate::telemetry::metrics::node::WriteAccess;
 use crate::telemetry::status::samples::{INTERVAL, RecentSamples, Timed, Totals};
@@ -16,9 +18,7 @@ use crate::telemetry::status::{
     Check, LocalHealth, NodeRole, NotesSource, SERVER_TIMEOUT, ServerAnswer, ServerStatus, Status, StatusSource,
 };
 use crate::telemetry::status::{NodeNotes, NodeWarning};
-use crate::util::environment;
 use crate::util::sync::lock;
-use crate::util::tasks::join_few;
 
 /// Collects a member's status and samples its load.
 pub(super) struct MemberStatus {

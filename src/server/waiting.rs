@@ -18,11 +18,11 @@ use crate::api::{App, Limits, Listener, Port, Router, ServeOptions, Serving};
 use crate::config::{Budget, Config, ETCD_VERSION, MINOR_VERSION, STORAGE_VERSION};
 use crate::error::{Error, Result};
 use crate::net::tls::Tls;
+use crate::runtime::environment;
+use crate::runtime::tasks::join_few;
 use crate::telemetry::metrics::{ClosedConnections, Gauges, Metrics, WriteGauges};
 use crate::telemetry::status::{LocalHealth, Status, StatusSource};
-use crate::util::environment;
 use crate::util::sync::lock;
-use crate::util::tasks::join_few;
 
 /// Maximum size of a request to a waiting member.
 const REQUEST_BYTES_MAX: usize = 64 << 10;

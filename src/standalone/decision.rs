@@ -6,7 +6,7 @@ use crate::proto::standalone::response::State;
 use crate::proto::standalone::{Empty, Peer, Running};
 use crate::raft::timeline::forks::are_related;
 use crate::recovery::rule;
-use crate::util::environment::{Fault, has_fault};
+use crate::runtime::environment::{Fault, has_fault};
 
 #[cfg(test)]
 mod tests;

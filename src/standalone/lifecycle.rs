@@ -27,10 +27,10 @@ use crate::proto::standalone::{Join, Peer, Reserve, Response};
 use crate::recovery::arbiter::Arbiter;
 use crate::recovery::lifecycle::{Facts, Obstacle, Peers, Step as DataStep, Subject};
 use crate::recovery::rebuild;
+use crate::runtime::environment::{self, Fault, has_fault};
 use crate::server::{IdScheme, Server, bootstrap_identity, is_blank};
 use crate::storage::dir::Identity;
 use crate::storage::files::when_unlocked;
-use crate::util::environment::{self, Fault, has_fault};
 use crate::util::shortage::outlast;
 
 /// The delay between the surveys of a member that waits, and of a running member.

@@ -12,7 +12,7 @@ use crate::error::Result;
 use crate::net::channel::ChannelConnector;
 use crate::proto::standalone::{Peer, Request};
 use crate::recovery::arbiter::Arbiter;
-use crate::util::environment;
+use crate::runtime::environment;
 use crate::util::shortage::if_usable;
 
 /// A member with data.

@@ -14,7 +14,7 @@ use crate::proto::standalone::request::Order;
 use crate::proto::standalone::response::State;
 use crate::proto::standalone::standalone_client::StandaloneClient;
 use crate::proto::standalone::{Peer, Request, Response, Running};
-use crate::util::tasks::join_few;
+use crate::runtime::tasks::join_few;
 
 /// How long a process may take to report its state.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);

@@ -25,11 +25,12 @@ use crate::recovery::arbiter::{Arbiter, StoreSettings};
 use crate::recovery::plan::{Participant, plan};
 use crate::recovery::rebuild::Rebuilder;
 use crate::recovery::sources::Sources;
+use crate::runtime::environment;
 use crate::server::is_blank;
 use crate::storage::dir::Identity;
 use crate::storage::verdict_file;
+use crate::util::member_ids;
 use crate::util::sync::lock;
-use crate::util::{environment, member_ids};
 
 /// How long only the listed members may join after a shrink. A supervisor may start the others again before they are stopped for good. The
 /// bar expires so that the cluster heals if the shrink is abandoned.

@@ -11,8 +11,8 @@ use crate::config::{BackupConfig, Config, RestoreOptions};
 use crate::error::Result;
 use crate::recovery::rebuild::Staging;
 use crate::recovery::server_dir::ServerDir;
+use crate::runtime::environment;
 use crate::storage::files;
-use crate::util::environment;
 
 /// Completes `options`, so that they restore this member as the only one.
 fn of_member(config: &Config, options: RestoreOptions) -> RestoreOptions {

@@ -43,11 +43,11 @@ use bytes::Bytes;
 
 use crate::error::{ApplyError, Error, Result};
 use crate::proto::{EncodedKv, KeyValue, KeyValueRef};
+use crate::runtime::throttle::sort_yielding;
 pub(crate) use crate::storage::history::Saved;
 use crate::storage::history::{History, HistoryOptions, Reader, deletion_cost};
 use crate::storage::{Backend, Record, Revision};
 use crate::util::sync::{lock, read, write};
-use crate::util::throttle::sort_yielding;
 
 pub(crate) mod allowance;
 pub(crate) mod budget;

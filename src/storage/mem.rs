@@ -25,7 +25,7 @@ use bytes::Bytes;
 use super::space::waste_max;
 use super::{Backend, ScanVisitor, Space, WriteBatch};
 use crate::error::{Error, Result};
-use crate::util::environment;
+use crate::runtime::environment;
 use crate::util::sync::lock;
 
 /// Entries that a scan copies at a time between calls of its visitor.

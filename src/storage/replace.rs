@@ -29,8 +29,8 @@ use rustix::io::Errno;
 use super::dir::DataDir;
 use super::{files, log_dir};
 use crate::error::{Error, Result};
+use crate::runtime::environment;
 use crate::system;
-use crate::util::environment;
 
 mod contents;
 mod steps;

@@ -1,6 +1,6 @@
 //! A backend's use of its disk, and the amount of waste that it tolerates.
 
-use crate::util::environment::scaled;
+use crate::runtime::environment::scaled;
 
 /// The waste that a store of any size tolerates. Recent values tend to die together, so waiting saves most of the copying.
 const WASTE_BYTES: u64 = 32 << 20;

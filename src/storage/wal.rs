@@ -87,9 +87,9 @@ mod writer;
 pub use frame::{FORMAT_VERSION, LogRecord, ScannedRecord, SegmentError, SegmentScan, SegmentTail, decode_segment};
 
 use crate::error::{ApplyError, Error, Result};
+use crate::runtime::threads;
 use crate::storage::files::make_dir;
 use crate::util::sync::lock;
-use crate::util::threads;
 use bytes::Bytes;
 use disk::{Directory, Disk};
 use recover::Repair;
@@ -429,7 +429,7 @@ impl Wal {
     /// [`Error::Io`] with `is_disk_full()` if both the disk and the current segment are full.
     pub fn append(&self, entries: Vec<LogEntry>, done: WriteCallback) -> Result<()> {
         #[cfg(feature = "simulation")]
-        if crate::util::environment::has_fault(crate::util::environment::Fault::EarlyAcknowledgement) {
+        if crate::runtime::environment::has_fault(crate::runtime::environment::Fault::EarlyAcknowledgement) {
             self.append_entries(entries, Box::new(|_| ()))?;
             done(Ok(()));
             return Ok(());

@@ -31,7 +31,7 @@ use prometheus_client::collector::Collector;
 use prometheus_client::encoding::DescriptorEncoder;
 use prometheus_client::registry::Registry;
 
-use crate::util::memory::ClientMemory;
+use crate::budget::memory::ClientMemory;
 use crate::util::sync::lock;
 
 // The hidden items were public in earlier releases. Hosts need none of them.

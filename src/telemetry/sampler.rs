@@ -18,8 +18,8 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 
 use crate::proto::diagnostics::{ClientLoad, Load, MethodLoad, SampleResponse};
-use crate::util::heavy_hitters::HeavyHitters;
-use crate::util::key_names::{bounded, prefix_of, shown};
+use crate::telemetry::heavy_hitters::HeavyHitters;
+use crate::telemetry::key_names::{bounded, prefix_of, shown};
 use crate::util::sync::lock;
 
 /// Maximum concurrent samples. A further one is refused, because each adds to the cost of every request.

@@ -27,9 +27,9 @@ use tokio::time::Instant;
 
 use crate::proto::etcdserverpb::{Member, StatusResponse};
 use crate::proto::stream::Problem;
+use crate::runtime::environment;
 use crate::telemetry::metrics::backups::BackupState;
 use crate::telemetry::metrics::node::WriteAccess;
-use crate::util::environment;
 use crate::util::member_ids::member_label;
 
 #[cfg(feature = "cli")]

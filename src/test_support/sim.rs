@@ -62,6 +62,7 @@ use crate::net::channel::transport::set_simulated_network;
 use crate::net::tls::Tls;
 use crate::proto::peer::{Enlist, Enlisted};
 use crate::raft::machine::Clock;
+use crate::runtime::environment::{self, Process};
 use crate::server::{IdScheme, MemberParts, OpenError, OpenMember, Origin, check_log_matches, load_state_machine};
 use crate::state::auth::TokenProvider;
 use crate::storage::dir::Identity;
@@ -71,11 +72,10 @@ use crate::storage::wal::sim::SimDisk;
 use crate::storage::wal::stepper::{self, Stepper};
 use crate::storage::wal::{SEGMENT_BYTES, Wal, WalOptions};
 use crate::telemetry::metrics::Metrics;
-use crate::util::environment::{self, Process};
 use crate::util::sync::lock;
 
 pub use crate::embed::simulated::SimulatedNode;
-pub use crate::util::environment::{Fault, StoreFault};
+pub use crate::runtime::environment::{Fault, StoreFault};
 
 mod disks;
 mod net;

@@ -23,11 +23,11 @@ use crate::error::{Error, Result};
 use crate::member::{Health, Member};
 use crate::proto::etcdserverpb::{AuthEnableRequest, AuthRoleAddRequest, AuthUserAddRequest, AuthUserGrantRoleRequest};
 use crate::proto::internal::auth_change::Change;
+use crate::runtime::executor::Executor;
+use crate::runtime::tasks::join_few;
 use crate::server::{ClientPort, MemoryData, MemoryMember, Origin, Server};
 use crate::state::auth::Caller;
-use crate::util::executor::Executor;
 use crate::util::listening::Listening;
-use crate::util::tasks::join_few;
 
 const MEMBERS_MAX: usize = 9;
 const ROOT: &str = "root";

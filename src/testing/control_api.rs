@@ -24,7 +24,7 @@ use tokio::net::{TcpListener, TcpStream};
 use super::{Checkpoint, Fault, TestCluster};
 use crate::config::Url;
 use crate::error::{ApplyError, Error, Result};
-use crate::util::executor::Executor;
+use crate::runtime::executor::Executor;
 use crate::util::sync::lock;
 
 const BODY_BYTES_MAX: usize = 1 << 20;

@@ -16,10 +16,10 @@ use crate::error::{ApplyError, Error, Result};
 use crate::member::{Health, Member};
 use crate::proto::etcdserverpb::alarm_request::AlarmAction;
 use crate::proto::etcdserverpb::{AlarmRequest, AlarmType, CompactionRequest, LeaseRevokeRequest};
+use crate::runtime::tasks::join_few;
 use crate::server::ClientPort;
 use crate::state::auth::Caller;
 use crate::util::sync::lock;
-use crate::util::tasks::join_few;
 
 /// How long a control waits for its effect. The timeout is generous because test machines are often heavily loaded. It is measured
 /// on the system's clock, because a test may have paused tokio's.

@@ -11,8 +11,8 @@ use super::controls::{Controls, block_on};
 use super::port::Port;
 use crate::embed::{Access, EmbedConfig, Node, Role};
 use crate::error::{Error, Result};
+use crate::runtime::tasks::join_few;
 use crate::storage::files::remove_tree;
-use crate::util::tasks::join_few;
 
 /// Supervised [`Node`]s on loopback, numbered from 0. The first three nodes are servers, and the others are clients. With fewer than three
 /// nodes, only the first is a server.

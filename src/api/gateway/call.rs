@@ -35,7 +35,7 @@ use super::super::grpc::PREFIX;
 use super::super::limits::ConnectionUsage;
 use super::super::{PipeServer, status};
 use super::printer::PIECE_BYTES;
-use crate::util::memory::{Charge, Part};
+use crate::budget::memory::{Charge, Part};
 
 /// Maximum size of a response that is read whole. Serializing a response takes several times as much memory, especially with many short
 /// keys, so all but those for a WebSocket are read in [chunks](Call::next_large) from [`PIECE_BYTES`] on.

@@ -10,7 +10,7 @@ use tonic::Status;
 use super::super::limits::{ArrivalTimeout, ConnectionUsage};
 use super::RequestBody;
 use super::values::Values;
-use crate::util::memory::{Charge, SMALL_BYTES, guarded};
+use crate::budget::memory::{Charge, SMALL_BYTES, guarded};
 
 /// A large value is in memory as JSON, and as the message that it is converted to.
 const COPIES: usize = 2;

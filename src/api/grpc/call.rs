@@ -21,11 +21,11 @@ use super::super::status;
 use super::format::{PREFIX, add_status, gunzip_large, gunzip_small, refuse, trailers_ok};
 use super::request_body::RequestBody;
 use super::{Admitted, CallInfo};
+use crate::budget::memory::Charge;
+use crate::budget::pressure::Refusal;
 use crate::error::{ApplyError, Error};
+use crate::runtime::environment;
 use crate::telemetry::metrics::{CloseReason, InFlight};
-use crate::util::environment;
-use crate::util::memory::Charge;
-use crate::util::pressure::Refusal;
 use crate::util::silence::unless_silent;
 
 /// A response that pins the history is abandoned if the peer reads none of it for this long. It would otherwise delay compactions for ever,

@@ -26,11 +26,11 @@ use super::{CallFuture, Credentials};
 use crate::api::fields;
 use crate::api::limits::{ConnectionUsage, Payload};
 use crate::api::methods::LEASE_KEEP_ALIVE;
+use crate::budget::memory::Account;
+use crate::budget::pressure::Refusal;
+use crate::runtime::tasks::yield_to_io;
 use crate::state::auth::Caller;
 use crate::telemetry::metrics::InFlight;
-use crate::util::memory::Account;
-use crate::util::pressure::Refusal;
-use crate::util::tasks::yield_to_io;
 
 /// Responses that are ready together are sent together, up to about this size.
 const BATCH_BYTES: usize = 32 << 10;

@@ -13,9 +13,9 @@ use super::call::{Failure, ServerCall};
 use crate::api::request_keys::{RequestKeys, deleted_keys};
 use crate::proto::diagnostics::Load;
 use crate::proto::etcdserverpb::{DeleteRangeResponse, RangeResponse};
+use crate::telemetry::key_names::shown;
 use crate::telemetry::metrics::InFlight;
 use crate::telemetry::sampler::{ClientId, Sampler};
-use crate::util::key_names::shown;
 use crate::util::log_limiter::LogLimiter;
 
 /// The size of a response in bytes, and its count.

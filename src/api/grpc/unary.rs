@@ -16,9 +16,9 @@ use super::CallFuture;
 use super::call::{Failure, RequestHandler, STREAM_STALL, ServerCall, finish, send_all, send_unless_stalled, unless_reset, wait_for_room};
 use super::format::{PREFIX, frame, head, prefix};
 use super::stats::{CallStats, ResponseStats};
+use crate::budget::memory::Part;
+use crate::runtime::environment;
 use crate::telemetry::metrics::InFlight;
-use crate::util::environment;
-use crate::util::memory::Part;
 
 /// Responses up to this size are handed to h2 at once if the peer's window allows; larger ones are sent in chunks as the peer reads.
 const DIRECT_MAX: usize = 64 << 10;

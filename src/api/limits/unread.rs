@@ -35,8 +35,8 @@ use bytes::Bytes;
 use tokio::sync::Notify;
 
 use super::{ConnectionUsage, Counted, Limits};
+use crate::budget::memory::{Charge, Part, guarded};
 use crate::telemetry::metrics::CloseReason;
-use crate::util::memory::{Charge, Part, guarded};
 use crate::util::silence::silence;
 
 /// Maximum bytes of unread unary responses per connection. Beyond it, the connection's further requests are not read and large responses

@@ -8,11 +8,11 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use super::super::grpc::Router;
 use super::super::limits::{Limits, ServeOptions};
 use super::pipe_server;
+use crate::budget::memory::Part;
 use crate::error::Error;
 use crate::net::http2::PREFACE;
 use crate::proto::etcdserverpb::TxnRequest;
 use crate::telemetry::metrics::Metrics;
-use crate::util::memory::Part;
 
 /// The HPACK-encoded headers of a call to `/a/b` that may be compressed.
 const CALL: &[u8] = b"\x83\x86\x04\x04/a/b\x0f\x10\x10application/grpc\x00\x0dgrpc-encoding\x04gzip";

@@ -27,8 +27,8 @@
 use std::io;
 
 use super::drain::DrainFilter;
+use crate::budget::memory::Charge;
 use crate::net::http2::{FRAME_HEAD, FramePart, FrameScanner, HEADER_LIST_MAX, HEADERS, stream_id};
-use crate::util::memory::Charge;
 
 /// Header blocks up to this size are not counted. Each stream may use this much memory in addition to its other state.
 const BLOCK_FREE: usize = 1 << 10;
@@ -165,7 +165,7 @@ mod tests {
 
     use super::super::super::testing::raw::{DATA, frame, hello};
     use super::*;
-    use crate::util::memory::{ClientMemory, HEADER_BYTES_MAX, Part};
+    use crate::budget::memory::{ClientMemory, HEADER_BYTES_MAX, Part};
 
     fn meter() -> (HeaderMeter, Arc<ClientMemory>) {
         let memory = Arc::new(ClientMemory::default());

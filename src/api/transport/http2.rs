@@ -34,11 +34,11 @@ use super::keepalive::Keepalive;
 use super::socket::{ConnectionIo, SharedMeter, WriteBuffer};
 use super::windows::{STREAMS_PER_WINDOW, WIDE_CONNECTION_WINDOW, Windows};
 use super::{App, PREFACE_TIMEOUT};
+use crate::budget::memory::{Charge, Part};
+use crate::budget::pressure::Refusal;
 use crate::net::http2::{FRAME_MAX, HEADER_LIST_MAX};
+use crate::runtime::environment::is_simulated;
 use crate::telemetry::metrics::CloseReason;
-use crate::util::environment::is_simulated;
-use crate::util::memory::{Charge, Part};
-use crate::util::pressure::Refusal;
 use crate::util::silence::{silence, unless_silent};
 use crate::util::sync::lock;
 

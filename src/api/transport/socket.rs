@@ -27,10 +27,10 @@ use tokio::time::{Sleep, sleep};
 use super::super::limits::ConnectionUsage;
 use super::authority::AuthorityFilter;
 use super::headers::HeaderMeter;
+use crate::budget::memory::Charge;
 use crate::net::http2::PREFACE;
 use crate::net::tls::{self, ServerStream};
 use crate::telemetry::metrics::CloseReason;
-use crate::util::memory::Charge;
 use crate::util::sync::lock;
 
 /// Maximum bytes buffered for a single write at the end of a connection's turn. Beyond it, they are sent earlier or wait in h2. The

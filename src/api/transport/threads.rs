@@ -20,7 +20,7 @@ use tokio::runtime::{Handle, Runtime};
 use tokio_util::sync::CancellationToken;
 
 use crate::error::{Error, Result};
-use crate::util::{environment, threads};
+use crate::runtime::{environment, threads};
 
 /// Blocking threads per connection thread, for decompression and JSON gateway conversions. All but the first are started on demand.
 const BLOCKING_THREADS: usize = 4;

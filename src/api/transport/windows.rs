@@ -16,7 +16,7 @@ use tokio::time::{Sleep, sleep};
 
 use super::super::limits::{ConnectionUsage, STREAM_WINDOW_MAX};
 use super::socket::ConnectionIo;
-use crate::util::memory::{Charge, Part};
+use crate::budget::memory::{Charge, Part};
 
 /// The narrow window of a connection, as a multiple of that of a stream.
 pub(super) const STREAMS_PER_WINDOW: usize = 4;

@@ -11,9 +11,9 @@ use crate::backup::catalog::Chain;
 use crate::backup::choice;
 use crate::backup::store::{BackupKind, is_archived};
 use crate::error::{Error, Result};
+use crate::runtime::environment;
 use crate::telemetry::metrics::backups::StoreProblem;
 use crate::util::backoff::Backoff;
-use crate::util::environment;
 
 /// A chain ends once its log is larger than both its base and this, or has this many segments. That bounds the time of a restore.
 const CHAIN_BYTES_MIN: u64 = 256 << 20;

@@ -16,9 +16,9 @@ use crate::config::BackupLocation;
 use crate::config::paths::absolute;
 use crate::error::{Error, Result};
 use crate::member::Member;
+use crate::runtime::environment;
 use crate::storage::files::write_whole;
 use crate::telemetry::metrics::backups::StoreProblem;
-use crate::util::environment;
 use crate::util::shortage::if_usable;
 
 /// The file in a member's directory with the path of the directory in which it has seen the shipped log. After a restart, a store that

@@ -22,7 +22,7 @@ use crate::backup::store::{BackupInfo, BackupStore, is_archived, is_missing};
 use crate::error::{Error, Result};
 use crate::proto::internal::fork::Consent;
 use crate::proto::internal::{Fork, TimelinePoint};
-use crate::util::environment;
+use crate::runtime::environment;
 
 /// The stored part of the member's own timeline.
 pub(super) struct Stored {

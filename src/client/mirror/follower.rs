@@ -33,8 +33,8 @@ use crate::client::{EventKind, RETRY_BACKOFF, WatchMessage, Watcher, first_key, 
 use crate::error::{Error, ErrorKind, Result};
 use crate::proto::KeyValue;
 use crate::proto::etcdserverpb::{RangeRequest, WatchCreateRequest};
+use crate::runtime::environment;
 use crate::state::mvcc::replica::{Replica, ReplicaLoader, size_of_pair};
-use crate::util::environment;
 use crate::util::sync::{read, write};
 use crate::util::timetable::{POLL_SLOT, until_poll_slot};
 

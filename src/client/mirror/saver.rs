@@ -16,8 +16,8 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use super::file::{self, MirrorFile, Stamp};
 use super::{LocalCopy, Mirror, Shared, Source};
 use crate::error::{Error, Result};
+use crate::runtime::environment;
 use crate::storage::files::{DirLock, lock_dir, when_unlocked};
-use crate::util::environment;
 use crate::util::log_limiter::LogLimiter;
 use crate::util::sync::{lock, read};
 

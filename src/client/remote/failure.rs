@@ -4,9 +4,9 @@ use h2::Reason;
 use tonic::{Code, ConnectError, Status};
 
 use crate::api::services::OTHER_CLUSTER;
+use crate::budget::pressure::{NOT_RECEIVED, SHORT_OF_MEMORY};
 use crate::client::READ_ONLY;
 use crate::error::{ApplyError, BEHIND, Error};
-use crate::util::pressure::{NOT_RECEIVED, SHORT_OF_MEMORY};
 
 #[derive(Debug)]
 pub(super) enum CallFailure {

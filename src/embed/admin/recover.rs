@@ -20,7 +20,7 @@ use crate::proto::recovery::SurveyRequest;
 use crate::recovery::driver::{self, Observation, Transport};
 use crate::recovery::plan::{Action, Choice, Plan};
 use crate::recovery::report::{Outline, RecoverySide, RecoverySource};
-use crate::util::executor::with_runtime;
+use crate::runtime::executor::with_runtime;
 
 /// Maximum URLs in one invitation. The rest follow in the next.
 const INVITED_MAX: usize = 256;

@@ -44,10 +44,10 @@ use crate::embed::config::{Backend, EmbedConfig};
 use crate::error::{Error, Result};
 use crate::proto::node::{Origin, RecordFile, RestoreSource};
 use crate::recovery::server_dir::ServerDir;
+use crate::runtime::environment;
 use crate::storage::files::lock_dir;
 use crate::storage::replace::{Parts, RESTORING};
 use crate::telemetry::status::unix_ms;
-use crate::util::environment;
 use crate::util::shortage::if_usable;
 
 /// Maximum clusters that a restored one replaces, through repeated recoveries. Beyond it the nodes of the oldest no longer join by

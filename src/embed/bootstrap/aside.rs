@@ -14,11 +14,11 @@ use super::paxos::NodeId;
 use super::state_file;
 use crate::error::{Error, Result};
 use crate::recovery::server_dir::ServerDir;
+use crate::runtime::environment;
 use crate::storage::dir::identity_in;
 use crate::storage::files::{list_with_prefix, make_dir, remove_tree, rename_within, sync_dir};
 use crate::storage::kind::NODE_SERVER;
 use crate::storage::replace::OLD;
-use crate::util::environment;
 use crate::util::shortage::if_usable;
 
 pub(super) const ASIDE: &str = "removed-";

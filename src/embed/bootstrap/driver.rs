@@ -32,7 +32,7 @@ use super::restoration::{LocalRestore, Participant, RestoreTask, Verdict};
 use super::saver::Saver;
 use crate::error::{Error, Result};
 use crate::proto::node::{RestoreReport, SeenRecords};
-use crate::util::environment;
+use crate::runtime::environment;
 use crate::util::sync::lock;
 
 /// The time between two ticks of Paxos.

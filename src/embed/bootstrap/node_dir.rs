@@ -25,10 +25,10 @@ use super::wire::from_id;
 use crate::error::{Error, Result};
 use crate::net::tls::{self, NodeKey};
 use crate::proto::node::RecordFile;
+use crate::runtime::environment;
 use crate::storage::dir::identity_in;
 use crate::storage::files::write_whole;
 use crate::storage::kind;
-use crate::util::environment;
 
 /// The directory of a server's data, below the node's directory.
 pub(crate) const SERVER: &str = kind::NODE_SERVER;

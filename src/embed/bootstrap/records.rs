@@ -124,7 +124,7 @@ pub(crate) fn is_local(address: SocketAddr) -> bool {
 /// Whether an entry is an address of this machine. Loopback addresses do not count, because they are used for several nodes on one machine.
 pub(super) fn is_of_this_machine(address: &str) -> bool {
     #[cfg(feature = "simulation")]
-    if crate::util::environment::is_simulated() {
+    if crate::runtime::environment::is_simulated() {
         return false;
     }
     address.parse::<SocketAddr>().is_ok_and(|address| !address.ip().is_loopback() && is_local(address))

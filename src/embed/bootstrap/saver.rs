@@ -7,7 +7,7 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::node_dir::NodeDir;
 use crate::error::{Error, Result};
-use crate::util::threads;
+use crate::runtime::threads;
 
 /// Maximum queued writes. When full, the caller waits.
 const WRITES_MAX: usize = 2;
@@ -38,8 +38,8 @@ impl Saver {
         let (alive, ended) = oneshot::channel();
 
         #[cfg(feature = "simulation")]
-        if crate::util::environment::is_simulated() {
-            tokio::spawn(crate::util::environment::owned(async move {
+        if crate::runtime::environment::is_simulated() {
+            tokio::spawn(crate::runtime::environment::owned(async move {
                 while let Some(Some(write)) = queue.recv().await {
                     write(&dir);
                 }

@@ -30,7 +30,7 @@ use tokio::time::Instant;
 use crate::embed::bootstrap::client::host_port;
 use crate::embed::bootstrap::paxos::{ClusterView, NodeInfo, Role};
 use crate::proto::node::Report;
-use crate::util::environment::{Fault, has_fault};
+use crate::runtime::environment::{Fault, has_fault};
 use crate::util::sync::lock;
 
 /// How long a duplicate must persist before it is a warning. Most copies find out sooner, and need no operator.

@@ -11,8 +11,8 @@ use crate::embed::bootstrap::client::host_port;
 use crate::embed::bootstrap::paxos::{NodeInfo, Role};
 use crate::embed::bootstrap::wire::from_id;
 use crate::proto::node::Assessment;
+use crate::runtime::environment::{Fault, has_fault};
 use crate::telemetry::status::{Clients, NodeWarning, TroubledClient, unix_ms};
-use crate::util::environment::{Fault, has_fault};
 
 /// A larger offset between the clocks of two nodes is a warning.
 const CLOCK_OFFSET_MAX: Duration = Duration::from_secs(2);

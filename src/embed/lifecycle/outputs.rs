@@ -28,9 +28,9 @@ use crate::embed::security::{KeyUse, Security};
 use crate::error::{Error, Result};
 use crate::net::tls::NodeTls;
 use crate::proxy::{Proxy, ProxyPorts};
+use crate::runtime::environment;
 use crate::server::Server;
 use crate::telemetry::metrics::Metrics;
-use crate::util::environment;
 use crate::util::sync::lock;
 
 /// The host's end of the [`Outputs`].

@@ -47,11 +47,11 @@ use crate::embed::security::{KeyUse, Security, check_transport, keep_finished_mo
 use crate::error::{Error, Result};
 use crate::net::tls::{self, Acceptor};
 use crate::proto::node::Origin as ClusterOrigin;
+use crate::runtime::environment;
 use crate::server::{NodeHooks, Origin, Server};
 use crate::storage::files::{free_bytes, when_unlocked_unless};
 use crate::telemetry::metrics::Metrics;
 use crate::telemetry::status::unix_ms;
-use crate::util::environment;
 
 /// How often a starting node checks whether it has its certificate.
 const CERTIFICATE_POLL: Duration = Duration::from_millis(20);

@@ -4,8 +4,8 @@ use crate::embed::bootstrap::paxos::{NodeRequest, NodeResponse, PromotionGrant};
 use crate::embed::cluster::context::NodeContext;
 use crate::embed::cluster::member::promoted_node;
 use crate::member::MemberInfo;
+use crate::runtime::tasks::join_few;
 use crate::server::Server;
-use crate::util::tasks::join_few;
 
 /// Informs the nodes of the selected members, if those are promoted and have not run yet. Returns the members whose node has stored its
 /// promotion.

@@ -22,8 +22,8 @@ use crate::member::MemberInfo;
 use crate::member::membership::promotion::{ineligible, reason};
 use crate::proto::etcdserverpb::Member;
 use crate::proto::peer::{Enlist, Enlisted};
+use crate::runtime::tasks::join_few;
 use crate::server::Server;
-use crate::util::tasks::join_few;
 
 /// How long a removal may take to be applied on this server, and how often that is checked.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(10);

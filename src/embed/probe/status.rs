@@ -8,10 +8,10 @@ use tokio::time::Instant;
 
 use super::server::ServerProbe;
 use crate::proto::etcdserverpb::{Member, StatusResponse};
+use crate::runtime::tasks::join_few;
 use crate::telemetry::status::samples::{RecentSamples, Timed, Totals};
 use crate::telemetry::status::{SERVER_TIMEOUT, ServerAnswer, ServerStatus};
 use crate::util::sync::lock;
-use crate::util::tasks::join_few;
 
 /// Collects the load samples and the server statuses for a client node's status page.
 #[derive(Default)]

@@ -34,11 +34,11 @@ use crate::embed::cluster::context::NodeContext;
 use crate::embed::cluster::pace::Slowdown;
 use crate::member::Member;
 use crate::proto::etcdserverpb::AlarmMember;
+use crate::runtime::tasks::join_few;
 use crate::telemetry::metrics::Counters;
 use crate::telemetry::metrics::node::EndpointFigures;
 use crate::telemetry::status::{Check, LocalHealth, Obstacle};
 use crate::util::sync::lock;
-use crate::util::tasks::join_few;
 
 /// How often the latency of each server is measured.
 const MEASURE_INTERVAL: Duration = Duration::from_secs(2);

@@ -41,7 +41,7 @@ use crate::embed::bootstrap::client::host_port;
 use crate::embed::bootstrap::paxos::NodeId;
 use crate::embed::placement::{Placement, next_move};
 use crate::proto::node::Assessment;
-use crate::util::environment::{Fault, has_fault};
+use crate::runtime::environment::{Fault, has_fault};
 
 /// A longer gap between two observations restarts all timers, because this process was stalled and may have missed messages.
 const GAP_MAX: Duration = Duration::from_secs(5);

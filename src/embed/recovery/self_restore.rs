@@ -36,9 +36,9 @@ use crate::embed::cluster::context::NodeContext;
 use crate::embed::config::EmbedConfig;
 use crate::error::{Error, Result};
 use crate::proto::node::{RestoreReport, RestoreSource};
+use crate::runtime::environment;
 use crate::telemetry::status::unix_ms;
 use crate::util::backoff::Backoff;
-use crate::util::environment;
 
 /// How often the store is surveyed. After [`LONG_WAIT`] the longer interval applies, because each request may cost money.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);

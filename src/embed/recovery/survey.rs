@@ -6,7 +6,7 @@ use crate::embed::cluster::local_server::Failure;
 use crate::proto::node::survey::ServerState;
 use crate::proto::node::{Survey, VoterSet};
 use crate::proto::recovery::{Inventory, SurveyRequest};
-use crate::util::environment;
+use crate::runtime::environment;
 
 /// Describes this node. Its sources are added only on request, because that takes reading its disk and the backup store.
 pub(in crate::embed) async fn answer(node: &NodeContext, request: &SurveyRequest) -> Survey {

@@ -18,9 +18,9 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
+use crate::runtime::environment::scaled;
+use crate::runtime::throttle::{SHARE_MAX, SHARE_MIN};
 use crate::storage::history::TAIL_BYTES_HIGH;
-use crate::util::environment::scaled;
-use crate::util::throttle::{SHARE_MAX, SHARE_MIN};
 
 /// The pressures between which the background's share rises from its minimum to its maximum.
 const SHARE_PRESSURES: (f64, f64) = (0.1, 0.4);

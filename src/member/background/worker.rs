@@ -41,13 +41,13 @@ use tokio::sync::oneshot;
 use super::controller::{Debt, Observation, step_bytes};
 use super::{Control, Requests, WriterEvents};
 use crate::error::{Error, Result};
+use crate::runtime::environment::scaled;
+use crate::runtime::throttle::{IdleDetector, SHARE_MAX, throttled, yield_if_throttled};
 use crate::state::mvcc::Store;
 use crate::storage::history::{RECORD_OVERHEAD, deletion_cost};
 use crate::storage::{Backend, Space};
 use crate::telemetry::metrics::Counters;
-use crate::util::environment::scaled;
 use crate::util::sync::lock;
-use crate::util::throttle::{IdleDetector, SHARE_MAX, throttled, yield_if_throttled};
 
 /// How often the thread checks for work.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -190,7 +190,7 @@ impl Worker {
             let _ = tokio::time::timeout(wait.max(Duration::from_millis(1)), shared.notified.notified()).await;
             let requests = self.wait(Duration::ZERO);
             shared.turns.fetch_add(1, Ordering::Relaxed);
-            crate::util::environment::state_disk().await;
+            crate::runtime::environment::state_disk().await;
             let step_bytes = step_bytes(self.share());
             pause = self.turn(requests, step_bytes);
             shared.turns.fetch_add(1, Ordering::Relaxed);

@@ -12,7 +12,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::util::environment::{Fault, has_fault};
+use crate::runtime::environment::{Fault, has_fault};
 
 /// The result of comparing hashes.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -22,7 +22,7 @@ use super::super::leader_client::{CALL_KINDS, CallActivity, LeaderClient};
 use super::lag::LagDetector;
 use super::outcome::{FailureDetector, Suspects, WaitLimits};
 use crate::proto::stream::Condition;
-use crate::util::environment::{Fault, has_fault};
+use crate::runtime::environment::{Fault, has_fault};
 use crate::util::sync::lock;
 
 /// Requests count as failing after this many election timeouts without an answer or a transfer, but not before [`STALL_MIN`].

@@ -10,7 +10,7 @@ use std::time::Duration;
 use super::super::leadership::can_lead;
 use crate::proto::stream::{Condition, Problem};
 use crate::raft::voters::is_quorum;
-use crate::util::environment::{self, Fault};
+use crate::runtime::environment::{self, Fault};
 
 /// The factor by which the leader's disk delay must exceed a follower's to justify a handover. The margin is needed because the follower's
 /// report is older and less precise.

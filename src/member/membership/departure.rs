@@ -17,7 +17,7 @@ use crate::error::Result;
 use crate::member::context::LEADER_RETRY;
 use crate::proto::stream::MembersRequest;
 use crate::raft::Membership;
-use crate::util::tasks::join_few;
+use crate::runtime::tasks::join_few;
 
 /// How long a notice holds, in election timeouts. A removed member has stopped by then.
 const NOTICE_TIMEOUTS: u32 = 4;

@@ -14,7 +14,7 @@ use crate::error::{Error, Result};
 use crate::member::context::MemberContext;
 use crate::raft::voters::is_only_voter;
 use crate::raft::{Membership, Vote};
-use crate::util::environment::{Fault, has_fault};
+use crate::runtime::environment::{Fault, has_fault};
 
 /// Part of the message with which such a member is stopped.
 pub(crate) const OUTDATED: &str = "its data is older than the cluster's membership";

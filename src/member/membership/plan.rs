@@ -9,7 +9,7 @@ use crate::proto::peer::change_request::Change;
 use crate::raft::members::can_be_stored;
 use crate::raft::voters::{is_only_voter, quorum};
 use crate::raft::{LogId, Membership};
-use crate::util::environment::{Fault, has_fault};
+use crate::runtime::environment::{Fault, has_fault};
 
 /// Maximum lag of a learner at promotion, in addition to etcd's limit of a tenth of the log. The limit exists because the quorum may have
 /// to wait for the missing entries.

@@ -66,7 +66,7 @@ use crate::proto::peer::{Enlist, Enlisted};
 use crate::raft::Membership;
 use crate::raft::members::can_be_stored;
 use crate::raft::voters::quorum;
-use crate::util::environment::{Fault, has_fault};
+use crate::runtime::environment::{Fault, has_fault};
 use crate::util::stopwatch::Stopwatch;
 use crate::util::sync::lock;
 

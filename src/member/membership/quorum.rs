@@ -19,7 +19,7 @@ use super::ClusterMembership;
 use crate::error::{ApplyError, Result};
 use crate::proto::peer::MembersRequest;
 use crate::raft::voters::{is_quorum, is_voter};
-use crate::util::tasks::join_few;
+use crate::runtime::tasks::join_few;
 
 /// How long a member may take to respond. A member that is down refuses the connection immediately, unless its host is down too.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);

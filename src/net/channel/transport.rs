@@ -20,7 +20,7 @@ pub(crate) use simulated::*;
 /// `Unavailable`, with the URL and the reason.
 pub(super) fn connect(connector: &ChannelConnector, url: String) -> BoxFuture<'static, Result<PeerTransport, Status>> {
     #[cfg(feature = "simulation")]
-    if crate::util::environment::is_simulated() {
+    if crate::runtime::environment::is_simulated() {
         let limit = connector.tcp_timeout;
         let timed_out = |_| Err(Status::unavailable("no connection"));
         return async move { tokio::time::timeout(limit, simulated_connection(&url)).await.unwrap_or_else(timed_out) }.boxed();
@@ -57,7 +57,7 @@ mod simulated {
     use tonic::transport::Channel;
 
     use crate::net::channel::ByteStream;
-    use crate::util::environment::process;
+    use crate::runtime::environment::process;
 
     /// A message's prefix: one byte of flags, four of length.
     const PREFIX: usize = 5;

@@ -71,7 +71,7 @@ pub(super) async fn dial(local: &Local, resolver: &Resolver, url: &str, to: u64,
 /// Connects and upgrades; `None` if the upgrade fails.
 async fn connect(local: &Local, resolver: &Resolver, url: &Url, to: u64) -> io::Result<Option<Box<dyn ByteStream>>> {
     #[cfg(feature = "simulation")]
-    if crate::util::environment::is_simulated() {
+    if crate::runtime::environment::is_simulated() {
         let addresses = resolver.resolve(url.server_name()).await?;
         return timeout(local.connector.tcp_timeout, crate::net::channel::transport::simulated_stream(addresses)).await?;
     }

@@ -26,9 +26,9 @@ use crate::net::channel::peer::PeerChannel;
 use crate::proto::RawMessage;
 use crate::proto::peer::MembersRequest;
 use crate::proto::stream::{Condition, Hello, Lane};
+use crate::runtime::environment::{Fault, has_fault};
 use crate::telemetry::metrics::CloseReason;
 use crate::telemetry::metrics::peers::PeerMetrics;
-use crate::util::environment::{Fault, has_fault};
 use crate::util::log_limiter::LogLimiter;
 use crate::util::sync::lock;
 

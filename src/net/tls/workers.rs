@@ -41,7 +41,7 @@ impl Started {
             let jobs = std::iter::from_fn(move || lock(&queue).recv().ok());
             // A panic in a parser fails only its own handshake.
             let work = move || jobs.for_each(|job| drop(std::panic::catch_unwind(std::panic::AssertUnwindSafe(job))));
-            crate::util::threads::spawn("quorate-tls", work)
+            crate::runtime::threads::spawn("quorate-tls", work)
         });
         Ok(Started { jobs, threads: threads.collect::<io::Result<_>>()? })
     }

@@ -26,9 +26,9 @@ use crate::proto::internal::command::Op;
 use crate::proto::internal::{Command, LeaseExpiry};
 use crate::raft::machine::{StateMachine, on_blocking_thread};
 use crate::raft::{Outcome, RaftEntry};
+use crate::runtime::environment;
 use crate::state::mvcc::STEP_KEYS;
 use crate::state::mvcc::watch::FanOut;
-use crate::util::environment;
 use crate::util::sync::lock;
 
 /// Lets Raft's thread run between two steps of a long command. `None` for a command that runs in one step.

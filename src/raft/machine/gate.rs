@@ -25,7 +25,7 @@ use openraft::EntryPayload;
 use super::{Position, PreparedState, StateMachine};
 use crate::error::{Error, Result};
 use crate::raft::{RaftEntry, StoredMembership};
-use crate::util::environment;
+use crate::runtime::environment;
 use crate::util::shortage::outlast;
 use crate::util::sync::lock;
 

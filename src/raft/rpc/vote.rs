@@ -15,8 +15,8 @@ use super::unreachable;
 use crate::proto::peer;
 use crate::raft::network::{MemberClient, PreVotes};
 use crate::raft::{TypeConfig, log_id_from_proto, log_id_to_proto, vote_from_proto, vote_to_proto};
+use crate::runtime::environment::{self, Fault};
 use crate::util::backoff::Backoff;
-use crate::util::environment::{self, Fault};
 use crate::util::sync::lock;
 
 /// The initial delay before asking again for a pre-vote that was refused. The delay doubles, up to a quarter of an election timeout.

@@ -13,8 +13,8 @@ use crate::error::Error;
 use crate::proto::peer::GetSnapshotRequest;
 use crate::raft::network::MemberClient;
 use crate::raft::{LogId, log_id_from_proto};
+use crate::runtime::environment;
 use crate::util::checksum::crc32c;
-use crate::util::environment;
 
 /// Consecutive failures allowed before another member is tried. Each received chunk resets the count.
 const ATTEMPTS: u32 = 5;

@@ -18,9 +18,9 @@ use crate::proto::peer::{InstallSnapshotRequest, PutSnapshotRequest, PutSnapshot
 use crate::raft::machine::snapshots::SnapshotStart;
 use crate::raft::network::MemberClient;
 use crate::raft::{Vote, log_id_to_proto, vote_from_proto, vote_to_proto};
+use crate::runtime::environment;
 use crate::state::snapshot::Trailer;
 use crate::util::checksum::crc32c;
-use crate::util::environment;
 
 /// How long a transfer may make no progress.
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);

@@ -12,11 +12,11 @@ use crate::proto::standalone::{Keep, Peer, Recover, Starting};
 use crate::recovery::driver::{self, Observation, Progress, Transport};
 use crate::recovery::plan::{self, Action, Choice, Participant, Plan, Refusal};
 use crate::recovery::report::{Outline, explain};
+use crate::runtime::tasks::join_few;
 use crate::standalone::decision::evidence_of_quorum;
 use crate::standalone::peers::Answer;
 use crate::storage::replace::MEMBER;
 use crate::util::member_ids;
-use crate::util::tasks::join_few;
 
 /// How long a member may take to list its sources, or to commit a choice.
 const ORDER_TIMEOUT: Duration = Duration::from_secs(30);

@@ -10,7 +10,7 @@
 //! ```
 //!
 //! # Invariants
-//! - The pool's hashing is [throttled](crate::util::throttle), and more so while callers are waiting.
+//! - The pool's hashing is [throttled](crate::runtime::throttle), and more so while callers are waiting.
 //! - The number of concurrent hashes is limited to the number of processors minus one (but at least 1), which leaves a processor for other
 //!   work.
 //! - Each hash has its own salt. Changing a password therefore always produces a new hash, so cached results for the old hash no longer
@@ -30,10 +30,10 @@ use tonic::Code;
 
 use crate::config::BCRYPT_COSTS;
 use crate::error::{ApplyError, Error, Result};
-use crate::util::environment;
+use crate::runtime::environment;
+use crate::runtime::tasks::TaskHandle;
+use crate::runtime::throttle::{SHARE_MAX, SHARE_MIN, throttled};
 use crate::util::sync::lock;
-use crate::util::tasks::TaskHandle;
-use crate::util::throttle::{SHARE_MAX, SHARE_MIN, throttled};
 
 mod bcrypt;
 mod recent;

@@ -29,10 +29,10 @@
 use std::sync::Arc;
 
 use crate::error::{ApplyError, Result};
+use crate::runtime::environment::{Fault, has_fault};
+use crate::runtime::throttle::yield_if_throttled;
 use crate::storage::Revision;
-use crate::util::environment::{Fault, has_fault};
 use crate::util::sync::lock;
-use crate::util::throttle::yield_if_throttled;
 
 use self::kept::KeptRevisions;
 use super::index::KeyIndex;

@@ -11,12 +11,12 @@
 
 use std::sync::Arc;
 
+use crate::budget::memory::Ticket;
 use crate::error::{ApplyError, Result};
 use crate::proto::etcdserverpb::compare::CompareTarget;
 use crate::proto::etcdserverpb::request_op::Request;
 use crate::proto::etcdserverpb::response_op::Response;
 use crate::proto::etcdserverpb::{Compare, RangeRequest, RangeResponse, RequestOp, ResponseOp, TxnRequest, TxnResponse};
-use crate::util::memory::Ticket;
 
 use super::allowance::{Allowance, WALK_WORK, record_work};
 use super::budget::{ANSWER_BYTES_MAX, Budget, PAIR_OVERHEAD_BYTES, PAIRS_UNMEASURED};

@@ -18,11 +18,11 @@ use super::{Pin, PinnedHistory, Store, range};
 use crate::error::Result;
 use crate::proto::diagnostics::{Space, SpaceRow, UsageRequest, UsageResponse};
 use crate::proto::{EncodedKv, leading_key};
+use crate::runtime::throttle::yield_if_throttled;
 use crate::storage::Revision;
 use crate::storage::history::{LazyRecord, RECORD_OVERHEAD};
-use crate::util::heavy_hitters::HeavyHitters;
-use crate::util::key_names::{bounded, prefix_of};
-use crate::util::throttle::yield_if_throttled;
+use crate::telemetry::heavy_hitters::HeavyHitters;
+use crate::telemetry::key_names::{bounded, prefix_of};
 
 /// Maximum prefixes, and maximum rewritten keys, that a scan tracks: under 5 MB each. Beyond it, the smaller half is evicted.
 const TRACKED_MAX: usize = 16_384;

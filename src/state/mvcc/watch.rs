@@ -53,7 +53,7 @@
 //!
 //! # Memory
 //! A published batch and its encoding count once, however many streams send them. A client's step counts as a
-//! [read](crate::util::memory::Ticket) until its events are sent. If it outgrows the free memory, it is dropped, and repeated in its turn.
+//! [read](crate::budget::memory::Ticket) until its events are sent. If it outgrows the free memory, it is dropped, and repeated in its turn.
 //! Synced watches do not wait for those. They fall behind if there is no memory for their events, or for many previous pairs.
 //!
 //! # Invariants

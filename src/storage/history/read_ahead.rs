@@ -6,8 +6,8 @@ use std::thread;
 use bytes::Bytes;
 
 use crate::error::{Error, Result};
+use crate::runtime::threads;
 use crate::storage::Backend;
-use crate::util::threads;
 
 /// The number of values per batch (at most 1 MiB in total), and the number of batches that may be queued for the visitor. When the queue is
 /// full, the reading thread waits.

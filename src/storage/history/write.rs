@@ -19,10 +19,10 @@ use super::read::ReadAhead;
 use super::tail::ChangeSet;
 use super::{History, LogBarrier, PendingBatch, RECORD_OVERHEAD, WriterState, next_revision};
 use crate::error::Result;
+use crate::runtime::throttle::yield_if_throttled;
 use crate::storage::keys::Key;
 use crate::storage::{Revision, WriteBatch};
 use crate::util::sync::{lock, read, write};
-use crate::util::throttle::yield_if_throttled;
 
 /// Maximum number of blocks that are marked or removed per acquisition of the map's lock, which blocks readers.
 const PUBLISH_BLOCKS: usize = 256;

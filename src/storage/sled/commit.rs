@@ -9,11 +9,11 @@ use super::reserve::MARGIN_BYTES;
 use super::values::{POINTER_BYTES, Pointer, Step, StepLimits, belongs_in_file};
 use super::{Sled, freed_bytes};
 use crate::error::{Error, Result};
+use crate::runtime::throttle::yield_if_throttled;
 use crate::storage::WriteBatch;
 use crate::storage::files::free_bytes;
 use crate::storage::space::{WASTE_BYTES_MIN, waste_max};
 use crate::util::sync::lock;
-use crate::util::throttle::yield_if_throttled;
 
 /// With less free space than this, a step frees as much as it can, and moves so little that it counts as a small batch.
 const FREE_BYTES_LOW: u64 = 64 << 20;

@@ -60,12 +60,12 @@ use super::retired::Retired;
 use super::stale_lock::{self, LOCK_PAUSE, LOCK_TRIES};
 use super::watched::WatchedThread;
 use crate::error::{Error, Result};
+use crate::runtime::throttle::yield_if_throttled;
 use crate::storage::damage::{damaged, length_if_existing, retry_read};
 use crate::storage::files::{
     DirLock, check_in_place, failed_sync, free_bytes, list_with_prefix, make_dir, remove_tree, share_dir, sync_dir,
 };
 use crate::system;
-use crate::util::throttle::yield_if_throttled;
 
 /// Size of sled's log segments. A page larger than a quarter of a segment goes to a blob file; see the module docs.
 pub(super) const SEGMENT_BYTES: usize = 2 * 1024 * 1024;

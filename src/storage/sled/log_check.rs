@@ -165,7 +165,7 @@ fn check_segments(file: &File, offsets: &[u64], segment_bytes: usize) -> io::Res
 fn check_segments_in_parallel(file: &File, offsets: &[u64], segment_bytes: usize) -> io::Result<Vec<Segment>> {
     let (first_half, second_half) = offsets.split_at(offsets.len() / 2);
     thread::scope(|scope| {
-        let worker = crate::util::threads::spawn_scoped(scope, "quorate-check", || check_segments(file, second_half, segment_bytes))?;
+        let worker = crate::runtime::threads::spawn_scoped(scope, "quorate-check", || check_segments(file, second_half, segment_bytes))?;
 
         let first = check_segments(file, first_half, segment_bytes);
         let second = worker.join().map_err(|_| io::Error::other("the thread checking the file panicked"))?;

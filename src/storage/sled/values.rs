@@ -33,13 +33,13 @@ pub(super) use self::ledger::{Step, StepLimits};
 pub(super) use self::pointer::{POINTER_BYTES, Pointer};
 use super::retired::remove_or_defer;
 use crate::error::{Error, Result};
+use crate::runtime::throttle::yield_if_throttled;
 use crate::storage::damage::{length_if_existing, retry_read};
 use crate::storage::files::{check_in_place, failed_sync, if_existing, list_with_prefix, make_dir, sync_dir};
 use crate::storage::{VALUE_BYTES_MAX, uncached};
 use crate::system;
 use crate::util::checksum::crc32c;
 use crate::util::sync::{lock, read, write};
-use crate::util::throttle::yield_if_throttled;
 
 mod ledger;
 mod pointer;

@@ -19,8 +19,8 @@ use std::time::Duration;
 
 use ::sled::Db;
 
+use crate::runtime::threads;
 use crate::system;
-use crate::util::threads;
 
 /// The timeout of a flush. A disk of 1 MB/s writes the largest batch in a tenth of this time.
 const TIMEOUT: Duration = Duration::from_secs(300);

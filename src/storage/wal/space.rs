@@ -49,8 +49,8 @@ pub(super) fn spare_name(salt: u64) -> String {
 /// A salt that cannot be guessed outside this process.
 pub(super) fn new_salt(sequence: u64) -> u64 {
     #[cfg(feature = "simulation")]
-    if crate::util::environment::is_simulated() {
-        return crate::util::environment::random();
+    if crate::runtime::environment::is_simulated() {
+        return crate::runtime::environment::random();
     }
     RandomState::new().hash_one(sequence)
 }

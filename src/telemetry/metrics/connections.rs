@@ -10,7 +10,7 @@ use prometheus_client::metrics::MetricType;
 use super::instruments::Counter;
 use super::text::{Page, encode_counter};
 use crate::error::Error;
-use crate::util::environment;
+use crate::runtime::environment;
 use crate::util::log_limiter::LogLimiter;
 use crate::util::shortage::RecentShortage;
 

@@ -1,4 +1,4 @@
-//! The metrics of the [memory for clients](crate::util::memory).
+//! The metrics of the [memory for clients](crate::budget::memory).
 
 use std::fmt;
 
@@ -6,7 +6,7 @@ use prometheus_client::encoding::NoLabelSet;
 use prometheus_client::metrics::MetricType;
 
 use super::text::Page;
-use crate::util::memory::{ClientMemory, Part};
+use crate::budget::memory::{ClientMemory, Part};
 
 const USES: [(&str, &[Part]); 8] = [
     ("state", &[Part::State]),

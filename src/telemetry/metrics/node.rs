@@ -18,9 +18,9 @@ use prometheus_client::encoding::EncodeGaugeValue;
 use prometheus_client::metrics::MetricType;
 
 use super::text::Page;
+use crate::runtime::environment;
 use crate::telemetry::expiry::Expiry;
 use crate::telemetry::status::unix_ms;
-use crate::util::environment;
 use crate::util::sync::lock;
 
 /// The results of this node's probes of one server.

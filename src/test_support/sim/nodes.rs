@@ -17,12 +17,12 @@ use crate::embed::EmbedConfig;
 use crate::embed::simulated::{self, Machine, SimulatedNode};
 use crate::error::{Error, Result};
 use crate::net::channel::ChannelConnector;
+use crate::runtime::environment::{self, Process};
 use crate::server::{OpenMember, Origin, Server};
 use crate::storage::dir::{DataDir, Identity};
 use crate::storage::mem::{Content, Mem};
 use crate::storage::wal::sim::SimDisk;
 use crate::telemetry::status::{NotesSource, StatusSource};
-use crate::util::environment::{self, Process};
 
 mod member_files;
 mod operator;

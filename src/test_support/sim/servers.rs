@@ -16,8 +16,8 @@ use crate::api::{Limits, PipeServer, ServeOptions};
 use crate::backup::{BackupConfig, Backups};
 use crate::config::Config;
 use crate::error::{Error, Result};
+use crate::runtime::environment;
 use crate::server::{DRAIN, Server};
-use crate::util::environment;
 use crate::util::sync::lock;
 
 /// The bytes that a connection buffers in each direction, as the kernel does for a socket.

@@ -8,8 +8,8 @@ use tokio::time::sleep;
 
 use super::*;
 use crate::api::Port;
+use crate::budget::pressure::{NOT_RECEIVED, SHORT_OF_MEMORY};
 use crate::proto::etcdserverpb::{AuthenticateRequest, WatchRequest};
-use crate::util::pressure::{NOT_RECEIVED, SHORT_OF_MEMORY};
 
 const WATCH: &str = "/etcdserverpb.Watch/Watch";
 

@@ -12,8 +12,8 @@ use crate::net::peer::handshake::{self, DialError};
 use crate::net::peer::{Method, unary};
 use crate::proto::peer::MembersRequest;
 use crate::proto::stream::Lane;
+use crate::runtime::tasks::join_few;
 use crate::util::sync::lock;
-use crate::util::tasks::join_few;
 
 /// Minimum time between two dials, regardless of how many calls are waiting for a connection.
 const DIAL_PAUSE: Duration = Duration::from_millis(20);

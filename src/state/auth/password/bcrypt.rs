@@ -12,7 +12,7 @@ use base64::engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig};
 use blowfish::Blowfish;
 
 use crate::config::BCRYPT_COSTS;
-use crate::util::throttle::yield_if_throttled;
+use crate::runtime::throttle::yield_if_throttled;
 
 /// The plaintext that is encrypted with the state derived from the password and salt.
 const PLAIN: &[u8; 24] = b"OrpheanBeholderScryDoubt";

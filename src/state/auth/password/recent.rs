@@ -16,7 +16,7 @@ use std::sync::Mutex;
 use hmac::{Hmac, KeyInit, Mac};
 use sha2::Sha256;
 
-use crate::util::environment;
+use crate::runtime::environment;
 use crate::util::sync::lock;
 
 /// The key of an entry.

@@ -10,11 +10,11 @@
 
 use std::ops::Range;
 
+use crate::runtime::throttle::sort_yielding;
 use crate::state::mvcc::index::KeyIndex;
 use crate::state::mvcc::tree::Bound;
 use crate::state::mvcc::{STEP_KEYS, Store};
 use crate::storage::Revision;
-use crate::util::throttle::sort_yielding;
 
 /// The maximum number of revisions in a list (16 MiB). Beyond it, the later half is left to the next list.
 const KEPT_MAX: usize = if cfg!(any(test, fuzzing)) { 8 } else { 1 << 20 };

@@ -11,6 +11,7 @@ use super::events::{Batch, EVENT_BYTES};
 use super::lookup::Credit;
 use super::queue::EventQueue;
 use super::{EventFilter, WatchLimits};
+use crate::budget::memory::Ticket;
 use crate::error::{Error, Result};
 use crate::proto::{EncodedKv, leading_key};
 use crate::state::mvcc::allowance::Allowance;
@@ -18,7 +19,6 @@ use crate::state::mvcc::intervals::Intervals;
 use crate::state::mvcc::{Event, KeyRange, Store, deleted};
 use crate::storage::Revision;
 use crate::storage::history::LazyRecord;
-use crate::util::memory::Ticket;
 use crate::util::sync::lock;
 
 /// The watches that a catch-up step serves, indexed by key range.

@@ -8,12 +8,12 @@ use bytes::{Bytes, BytesMut};
 use prost::Message;
 use prost::encoding::{WireType, encode_key, encode_varint, encoded_len_varint};
 
+use crate::budget::memory::{Charge, guarded, guess_pair_bytes};
 use crate::error::Result;
 use crate::proto::EncodedKv;
 use crate::state::mvcc::allowance::{Allowance, record_work};
 use crate::state::mvcc::range::InlineBudget;
 use crate::state::mvcc::{Event, KeyRange, Store};
-use crate::util::memory::{Charge, guarded, guess_pair_bytes};
 use crate::util::sync::lock;
 
 /// Bytes charged for each queued batch, in addition to its events.

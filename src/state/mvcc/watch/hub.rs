@@ -16,11 +16,11 @@ use prost::Message;
 use super::events::{BATCH_OVERHEAD, Batch};
 use super::queue::EventQueue;
 use super::{EventFilter, LIMITS, WATCHES_MAX, WatchLimits};
+use crate::budget::memory::{ClientMemory, Part};
 use crate::error::{Error, Result};
 use crate::state::mvcc::intervals::Intervals;
 use crate::state::mvcc::{Committed, Event, KeyRange, Store};
 use crate::telemetry::metrics::Counters;
-use crate::util::memory::{ClientMemory, Part};
 use crate::util::sync::lock;
 
 mod fan_out;

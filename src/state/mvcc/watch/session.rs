@@ -19,15 +19,15 @@ use super::hub::WatchHub;
 use super::lookup::Credit;
 use super::queue::EventQueue;
 use super::{EventFilter, NO_WATCH, TOO_MANY_WATCHES, WATCHES_MAX, sampling};
+use crate::budget::memory::{Account, Charge, Part, Ticket};
 use crate::error::{ApplyError, Error, Result};
 use crate::proto::diagnostics::Load;
 use crate::proto::etcdserverpb::WatchCreateRequest;
 use crate::proto::etcdserverpb::watch_create_request::FilterType;
+use crate::runtime::environment;
 use crate::state::mvcc::allowance::Allowance;
 use crate::state::mvcc::{INLINE_OPS, KeyRange, STEP_KEYS, Store};
 use crate::telemetry::sampler::{ClientId, Sampler};
-use crate::util::environment;
-use crate::util::memory::{Account, Charge, Part, Ticket};
 use crate::util::sync::lock;
 
 /// Maximum number of batch references that one catch-up step adds to the responses of all watches together. Beyond this limit, watches wait

@@ -10,13 +10,13 @@ use prost::Message;
 use super::events::Batch;
 use super::hub::COMMIT_QUEUES;
 use super::{LIMITS, PendingStep, Session, WatchHub, WatchLimits, sampling};
+use crate::budget::memory::{ClientMemory, Part, Ticket};
 use crate::error::Error;
 use crate::proto::etcdserverpb::WatchCreateRequest;
 use crate::state::mvcc::model::both::poll;
 use crate::state::mvcc::{INLINE_OPS, Store};
 use crate::storage::history::HistoryOptions;
 use crate::storage::mem::Mem;
-use crate::util::memory::{ClientMemory, Part, Ticket};
 use crate::util::sync::lock;
 
 pub(crate) fn furnished(limits: WatchLimits) -> (Arc<Mem>, Arc<Store>, Arc<WatchHub>) {

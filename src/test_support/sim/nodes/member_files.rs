@@ -12,13 +12,13 @@ use bytes::Bytes;
 
 use super::super::{Cluster, no_such_member};
 use crate::error::{Error, Result};
+use crate::runtime::environment;
 use crate::storage::dir::{Identity, identity_in};
 use crate::storage::mem::{Content, Mem};
 use crate::storage::sled::Sled;
 use crate::storage::wal::sim::SimDisk;
 use crate::storage::wal::{self, SEGMENT_BYTES, WalOptions, stepper};
 use crate::storage::{Backend, WriteBatch, files};
-use crate::util::environment;
 
 const LOG: &str = "wal";
 const STATE: &str = "state";

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use serde_json::Value;
 
 use super::super::{Cluster, STARTS_MAX, run_in};
-use crate::util::environment::{Process, StoreFault};
+use crate::runtime::environment::{Process, StoreFault};
 
 /// How far a member and its backups have come.
 #[derive(Clone, Copy, Debug)]

@@ -21,8 +21,8 @@ use tokio::time::Instant;
 
 pub use self::backup_store::StoreFault;
 pub(crate) use self::backup_store::reach_store;
+use crate::runtime::tasks::{BoxedOutput, BoxedWork};
 use crate::util::sync::lock;
-use crate::util::tasks::{BoxedOutput, BoxedWork};
 
 mod backup_store;
 
@@ -128,7 +128,7 @@ pub(crate) fn owned<F: Future>(task: F) -> Owned<F> {
 /// Runs blocking work: as a task in a simulation, otherwise on tokio's blocking pool.
 pub(super) fn spawn_work(runtime: &Handle, work: BoxedWork) -> JoinHandle<BoxedOutput> {
     if !is_simulated() {
-        return crate::util::threads::spawn_blocking(runtime, work);
+        return crate::runtime::threads::spawn_blocking(runtime, work);
     }
 
     let work_ms = PROCESS.with_borrow(|process| process.as_ref().map_or(0, |process| process.work_ms.load(Ordering::Relaxed)));

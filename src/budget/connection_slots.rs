@@ -12,7 +12,7 @@
 
 use std::sync::{Arc, Mutex};
 
-use super::sync::lock;
+use crate::util::sync::lock;
 
 /// The least total at which every kind has its reserved slots.
 pub(crate) const SLOTS_MIN: usize = 64;

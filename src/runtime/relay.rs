@@ -20,7 +20,7 @@ use tokio::runtime::Handle;
 use tokio::sync::{oneshot, watch};
 use tokio::time::sleep;
 
-use super::sync::lock;
+use crate::util::sync::lock;
 
 /// Maximum subscribers with a channel, and so possibly a thread, of their own. Further ones share one channel.
 const OWN_CHANNELS_MAX: usize = 16;

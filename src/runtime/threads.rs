@@ -21,8 +21,8 @@ use rustix::io::Errno;
 use tokio::io::AsyncWriteExt;
 use tokio::runtime::{Handle, Runtime};
 
-use super::shortage::RETRY_INTERVAL;
 use super::tasks::{BoxedOutput, BoxedWork};
+use crate::util::shortage::RETRY_INTERVAL;
 
 /// Distinguishes our runtimes from the host's.
 const RUNTIME_NAME: &str = "quorate";

@@ -33,8 +33,8 @@ use std::sync::{Arc, Mutex};
 
 use tokio::sync::{Notify, oneshot};
 
+use crate::budget::pressure::{Pressure, Refusal};
 use crate::error::Result;
-use crate::util::pressure::{Pressure, Refusal};
 use crate::util::sync::lock;
 
 mod queue;

@@ -9,8 +9,8 @@ use tokio::sync::oneshot;
 
 use super::queue::Place;
 use super::{Account, BUFFER_BYTES_MAX, BUFFERS, Charge, HUGE_BYTES, Line, Part, STREAM_BYTES};
+use crate::budget::pressure::Refusal;
 use crate::error::{Error, Result};
-use crate::util::pressure::Refusal;
 use crate::util::sync::lock;
 
 /// A request or a result up to this size never waits.

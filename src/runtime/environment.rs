@@ -128,7 +128,7 @@ mod system {
     use tokio::runtime::Handle;
     use tokio::task::JoinHandle;
 
-    use crate::util::tasks::{BoxedOutput, BoxedWork};
+    use crate::runtime::tasks::{BoxedOutput, BoxedWork};
 
     /// openraft's async runtime.
     pub(crate) type Runtime = openraft_rt_tokio::TokioRuntime;
@@ -174,6 +174,6 @@ mod system {
 
     /// Runs blocking work on tokio's blocking pool.
     pub(super) fn spawn_work(runtime: &Handle, work: BoxedWork) -> JoinHandle<BoxedOutput> {
-        crate::util::threads::spawn_blocking(runtime, work)
+        crate::runtime::threads::spawn_blocking(runtime, work)
     }
 }

@@ -16,7 +16,7 @@ use std::borrow::Borrow;
 use std::collections::HashMap;
 use std::hash::Hash;
 
-use super::throttle::{sort_yielding, yield_if_throttled};
+use crate::runtime::throttle::{sort_yielding, yield_if_throttled};
 
 pub(crate) struct HeavyHitters<K, V> {
     /// Each value, with an upper bound of its key's weight.
