@@ -2,12 +2,13 @@
 
 use std::sync::mpsc;
 
+use futures_util::FutureExt;
 use harness::until;
 use tokio::time::sleep;
 
 use super::*;
 use crate::net::peer::DUPLICATE;
-use crate::proto::etcdserverpb::{PutRequest, RequestOp, TxnRequest};
+use crate::proto::etcdserverpb::{DeleteRangeRequest, LeaseGrantRequest, PutRequest, RequestOp, TxnRequest};
 use crate::proto::internal::Command;
 use crate::proto::internal::command::Op;
 use crate::proto::peer::AppendRequest;
@@ -222,5 +223,21 @@ async fn txn_that_is_encoded_on_another_thread_is_applied_once() {
     for (member, revision) in cluster.running().iter().zip(2..) {
         let response = member.txn(Caller::host(), txn_of_puts(0..INLINE_OPS + 1)).await.unwrap();
         assert_eq!((response.header.unwrap().revision, response.responses.len()), (revision, INLINE_OPS + 1));
+    }
+}
+
+#[tokio::test]
+async fn member_that_sheds_its_clients_refuses_grants_and_large_responses() {
+    let (_cluster, members) = start_cluster(LONG_TIMEOUT_MS).await;
+    let follower = &members[1];
+    // The member's own check would end the shedding.
+    let _paused = pause(follower);
+    follower.ctx.set_shedding(true);
+
+    let grant = follower.lease_grant(LeaseGrantRequest { ttl: 60, id: 0 }).map(Result::unwrap_err);
+    let delete = DeleteRangeRequest { key: "a".into(), range_end: "z".into(), prev_kv: true };
+    let delete = follower.delete_range(Caller::host(), delete).map(Result::unwrap_err);
+    for refusal in [grant.now_or_never(), delete.now_or_never()] {
+        assert_eq!(refusal.unwrap().to_string(), Error::behind().to_string());
     }
 }

@@ -1,12 +1,16 @@
 //! Copies of a member's data directory.
 
 use std::process::Command;
+use std::time::Duration;
 
 use harness::TIMEOUT;
-use harness::in_process::{config, ports, put, start_all, stop_all};
+use harness::in_process::{config, ports, put, single_member_config, start_all, stop_all};
 use harness::nodes::get;
 use harness::ports::{free_port, url};
 use quorate::Server;
+
+/// Time for a member to sync its state and to purge its log, if it were going to.
+const PURGE_DELAY: Duration = Duration::from_secs(15);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn copy_stops_while_its_original_runs_and_serves_afterwards() {
@@ -43,4 +47,23 @@ async fn copy_stops_while_its_original_runs_and_serves_afterwards() {
     assert_eq!(get(&moved.client(), "key").await.as_deref(), Some("after the copy"));
     servers.push(moved);
     stop_all(servers).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
+async fn copy_of_a_sole_member_starts_although_its_log_was_taken_later() {
+    let dir = tempfile::tempdir().unwrap();
+    let [original, copy] = ["original", "copy"].map(|name| dir.path().join(name));
+
+    for (part, value, delay) in [("", "first", Duration::ZERO), ("member/wal", "last", PURGE_DELAY)] {
+        let server = Server::start(single_member_config(&original)).await.unwrap();
+        put(&server.client(), "key", value).await;
+        tokio::time::sleep(delay).await;
+        server.shutdown().await.unwrap();
+        harness::run(Command::new("cp").arg("-aT").args([original.join(part), copy.join(part)]));
+    }
+
+    let server = Server::start(single_member_config(&copy)).await.unwrap();
+    assert_eq!(get(&server.client(), "key").await.as_deref(), Some("last"));
+    server.shutdown().await.unwrap();
 }
