@@ -262,6 +262,10 @@ impl BucketClient {
                 return Err(Error::io("list", self.path(folder), io::Error::other(why)));
             }
             if is_last || is_beyond {
+                if objects.len() > limit / 5 * 4 {
+                    let folder = self.path(folder);
+                    tracing::warn!(folder = %folder.display(), limit, "the bucket will soon have too many objects to list; keep fewer backups");
+                }
                 return Ok(objects);
             }
         }
