@@ -4,14 +4,17 @@ use std::path::Path;
 use std::time::Duration;
 
 use harness::bucket::{Fault, Store};
-use harness::nodes::{configs, get, put, start, until_writable};
+use harness::nodes::{configs, get, places, put, start, until_writable};
 use harness::secure::Pki;
 use harness::{TIMEOUT, eventually, until, until_some};
 use quorate::Server;
 use quorate::backup::{BackupConfig, RestoreOptions, StoreOptions};
+use quorate::embed::admin::Admin;
 use quorate::embed::{EmbedConfig, Node, Token};
 
 const KEPT_BACKUPS: usize = 2000;
+const TIMELINES: usize = 20;
+const SEGMENTS_OF_A_DAY: usize = 86_400 / 5;
 
 fn has_warning(node: &Node, id: &str) -> bool {
     node.health_json()["warnings"].as_array().unwrap().iter().any(|warning| warning["id"] == id)
@@ -35,6 +38,33 @@ async fn save(config: &EmbedConfig, key: &'static str) {
     node.shutdown().await.unwrap();
 }
 
+/// Restores the store's latest state as the successor of its cluster.
+fn restore(store: &Store, config: &EmbedConfig) {
+    let mut options = RestoreOptions::new("");
+    options.latest = true;
+    options.rejoin = true;
+    quorate::embed::restore_with(store.url(), config, &options).unwrap();
+}
+
+/// Saves the key `before` and a day of segments. Then loses and restores the node until the store has `count` timelines.
+async fn add_timelines(store: &Store, config: &EmbedConfig, count: usize) {
+    store.set_pages(1000, Duration::ZERO);
+    save(config, "before").await;
+    let node = start(config).await.unwrap();
+    store.add_earlier_log(SEGMENTS_OF_A_DAY).await;
+    node.shutdown().await.unwrap();
+
+    for _ in 1..count {
+        std::fs::remove_dir_all(&config.data_dir).unwrap();
+        restore(store, config);
+        save(config, "restored").await;
+    }
+}
+
+fn reads_of(store: &Store, suffix: &str) -> usize {
+    store.requests().iter().filter(|request| request.starts_with("GET") && request.ends_with(suffix)).count()
+}
+
 /// Copies the first base to the names of earlier backups, and slows the store down.
 fn age(store: &Store) {
     let base = store.objects().into_iter().find(|name| name.ends_with(".base")).unwrap();
@@ -49,12 +79,8 @@ fn age(store: &Store) {
 /// Returns the settings of a stopped server with only a schedule, whose successor has written to the store.
 async fn replaced_server(dir: &Path, store: &Store) -> EmbedConfig {
     let [mut old, new] = ["old", "new"].map(|name| with_bucket(&dir.join(name), store));
-    save(&old, "before").await;
-
-    let mut options = RestoreOptions::new("");
-    options.latest = true;
-    options.rejoin = true;
-    quorate::embed::restore_with(store.url(), &new, &options).unwrap();
+    add_timelines(store, &old, 1).await;
+    restore(store, &new);
     save(&new, "after").await;
 
     let backup = old.backup.as_mut().unwrap();
@@ -69,17 +95,47 @@ async fn self_restore_reads_each_kept_backup_once() {
     let dir = tempfile::tempdir().unwrap();
     let store = Store::start();
     let mut config = with_bucket(dir.path(), &store);
-    save(&config, "before").await;
+    add_timelines(&store, &config, TIMELINES).await;
     age(&store);
 
     std::fs::remove_dir_all(&config.data_dir).unwrap();
     config.auto_restore = true;
     save(&config, "after").await;
-    let reads = store.requests().iter().filter(|request| request.ends_with(".backup")).count();
+    let reads = reads_of(&store, ".backup");
     assert!((KEPT_BACKUPS..KEPT_BACKUPS + 20).contains(&reads), "{reads}");
 
     let node = Node::supervise(config).await.unwrap();
     assert_eq!(get(node.client(), "before").await.unwrap(), "saved");
+    node.shutdown().await.unwrap();
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn recovery_reads_each_kept_backup_once_and_no_earlier_segment() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = Store::start();
+    let config = with_bucket(dir.path(), &store);
+    add_timelines(&store, &config, 2).await;
+
+    let mut survivor = harness::nodes::config(dir.path(), 1, places(1)[0], config.join.clone());
+    survivor.backup = config.backup.clone();
+    let server = start(&config).await.unwrap();
+    let client = Node::supervise(survivor.clone()).await.unwrap();
+    put(client.client(), "joined", "").await;
+    server.shutdown().await.unwrap();
+    age(&store);
+
+    let segments_before = reads_of(&store, ".log");
+    survivor.join = vec![format!("127.0.0.1:{}", survivor.peer_port)];
+    let admin = Admin::new(&survivor).unwrap();
+    eventually("the recovery", 3 * TIMEOUT, async || admin.recover(&admin.plan_recovery().await?).await).await;
+    assert_eq!(get(client.client(), "before").await.unwrap(), "saved");
+    client.shutdown().await.unwrap();
+
+    let reads = reads_of(&store, ".backup");
+    assert!((KEPT_BACKUPS..KEPT_BACKUPS + 20).contains(&reads), "{reads}");
+    let reads = reads_of(&store, ".log") - segments_before;
+    assert!(reads < 100, "{reads}");
 }
 
 #[tokio::test]
@@ -93,6 +149,7 @@ async fn replaced_server_finds_its_successor_among_kept_backups() {
     let node = Node::supervise(old).await.unwrap();
     until("the writes stop", async || has_warning(&node, "diverged")).await;
     node.client().put("stale", "").await.unwrap_err();
+    node.shutdown().await.unwrap();
 }
 
 #[tokio::test]
@@ -111,6 +168,7 @@ async fn check_for_a_successor_is_finished_once_the_store_answers() {
     until("the checks are rarer than the backups", async || failures() >= 4).await;
     store.set(Fault::None);
     until("the writes stop", async || has_warning(&node, "diverged")).await;
+    node.shutdown().await.unwrap();
 }
 
 #[tokio::test]

@@ -243,6 +243,8 @@ fn answer(stream: TcpStream, state: &Mutex<State>) -> std::io::Result<()> {
     if fault == Fault::Distant {
         std::thread::sleep(Duration::from_millis(100));
     }
+    // Dropping the store waits for this thread, and may block the runtime of a client that has yet to send.
+    stream.set_read_timeout(Some(crate::TIMEOUT))?;
     let mut reader = BufReader::new(stream.try_clone()?);
     let mut line = String::new();
     reader.read_line(&mut line)?;
