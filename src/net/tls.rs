@@ -96,6 +96,14 @@ pub(crate) fn connector_without_verification(names: FileNames, files: &TlsFiles)
     Connector::open(Settings::of_client(names, files, true)?)
 }
 
+/// Like [`connector`], for a proxy. It never presents a certificate with a common name: after such a renewal it keeps the previous one.
+///
+/// # Errors
+/// As [`connector`].
+pub(crate) fn anonymous_connector(names: FileNames, files: &TlsFiles, trusts_any_server: bool) -> Result<Connector> {
+    Connector::open(Settings::of_client(names, files, trusts_any_server)?.anonymous())
+}
+
 /// The certificates in the system's trust store.
 ///
 /// # Errors
@@ -122,12 +130,6 @@ pub(crate) fn system_verifier() -> Result<Option<std::sync::Arc<dyn rustls::clie
     }
     let trusted = Some(chain::TrustedCertificates::new(certificates));
     Ok(Some(std::sync::Arc::new(verify::ServerVerifier { trusted, domain: None, allowed: Default::default() })))
-}
-
-/// The common name of the first certificate in a file; `None` if it cannot be read.
-pub(crate) fn common_name_in(path: &std::path::Path) -> Option<String> {
-    let blocks = pem_file::blocks(&std::fs::read(path).ok()?);
-    certificate::common_name(blocks.iter().find(|block| block.tag() == "CERTIFICATE")?.contents())
 }
 
 /// Whether a certificate in the file `chain` names a certificate in the file `authorities` as its issuer. No signature is verified.

@@ -11,8 +11,8 @@ use super::{Proxy, ProxyPorts};
 use crate::api::Listener;
 use crate::client::{Client, Mirror, MirrorSaver, Registration, RemoteOptions};
 use crate::config::{ProxyConfig, Url};
-use crate::error::{Error, Result};
-use crate::net::tls::{self, Tls};
+use crate::error::Result;
+use crate::net::tls::Tls;
 use crate::proto::etcdserverpb::{Member, MemberListResponse};
 use crate::runtime::executor::{Executor, with_runtime};
 use crate::server::bind_all;
@@ -51,14 +51,11 @@ impl GrpcProxy {
     async fn listen(mut config: ProxyConfig, executor: Executor) -> Result<GrpcProxy> {
         config.validate()?;
         config.resolve_paths();
-        if let Some(name) = config.tls.cert.as_deref().and_then(tls::common_name_in).filter(|name| !name.is_empty()) {
-            let why = "the store would authenticate every caller as that user; use a certificate without a Common Name";
-            return Err(Error::Config(format!("cert has non empty Common Name ({name}): {why}")));
-        }
         let options = RemoteOptions {
             follow_members: !config.auto_sync_interval.is_zero(),
             member_list_interval: config.auto_sync_interval,
             skip_verify: config.insecure_skip_tls_verify,
+            is_certificate_anonymous: true,
             ..RemoteOptions::default().with_tls(config.tls.clone())
         };
         let store = Client::remote(endpoints(&config).await?, options)?;
@@ -143,7 +140,7 @@ async fn discover(config: &ProxyConfig) -> Result<Vec<Url>> {
 
 #[cfg(not(feature = "dns"))]
 async fn discover(_: &ProxyConfig) -> Result<Vec<Url>> {
-    Err(Error::Config("discovery-srv needs the cargo feature `dns`".into()))
+    Err(crate::Error::Config("discovery-srv needs the cargo feature `dns`".into()))
 }
 
 /// The proxies that MemberList returns in place of the members, so that clients that sync their endpoints from the member list keep using a

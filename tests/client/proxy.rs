@@ -374,5 +374,8 @@ async fn name_in_a_renewed_certificate_is_not_lent_to_callers() {
     crate::admin::add_user(&root, "root", []).await;
     root.auth_enable().await.unwrap();
     root.get("key").await.unwrap();
-    assert_eq!(remote(&[url(proxy.client_addrs()[0])]).get("key").await.unwrap_err().kind(), ErrorKind::PermissionDenied);
+
+    // `etcdctl endpoint health` takes this error for a healthy store, but not "user name is empty".
+    let refusal = remote(&[url(proxy.client_addrs()[0])]).get("key").await.unwrap_err();
+    assert_eq!(refusal.to_string(), "etcdserver: permission denied");
 }

@@ -129,6 +129,8 @@ pub struct RemoteOptions {
     pub(crate) epochs: Option<Epochs>,
     /// A TLS connector to use instead of the files in `tls`.
     pub(crate) connector: Option<crate::net::tls::Connector>,
+    /// Refuses a client certificate with a common name, also a renewed one.
+    pub(crate) is_certificate_anonymous: bool,
     /// The interval between member list requests if `follow_members` is set.
     pub(crate) member_list_interval: Duration,
 }
@@ -152,10 +154,10 @@ impl RemoteOptions {
         RemoteOptions { username: username.into(), password: Secret::new(password), ..self }
     }
 
-    /// Whether a server may take a user name from this client's certificate. A file without a name may get one when it is renewed.
+    /// Whether a server may take a user name from this client's certificate.
     pub(super) fn may_have_named_certificate(&self) -> bool {
         let is_of_own_ca = self.connector.is_some() && self.tls.is_empty();
-        self.tls.cert.is_some() || is_of_own_ca
+        !self.is_certificate_anonymous && (self.tls.cert.is_some() || is_of_own_ca)
     }
 
     /// # Errors
@@ -188,6 +190,7 @@ impl Default for RemoteOptions {
             cluster: None,
             epochs: None,
             connector: None,
+            is_certificate_anonymous: false,
             member_list_interval: Duration::from_secs(30),
         }
     }

@@ -31,8 +31,8 @@ pub(crate) fn connector_without_verification(names: FileNames, files: &TlsFiles)
     connector(names, files)
 }
 
-pub(crate) fn common_name_in(_: &std::path::Path) -> Option<String> {
-    None
+pub(crate) fn anonymous_connector(names: FileNames, files: &TlsFiles, _: bool) -> Result<Connector> {
+    connector(names, files)
 }
 
 pub(crate) fn names_issuer(_: &std::path::Path, _: &std::path::Path) -> bool {

@@ -54,6 +54,7 @@ pub(super) struct Settings {
     files: TransportSecurity,
     /// Whether to accept any server certificate. Needed when servers generate their own certificates, which cannot be verified.
     trusts_any_server: bool,
+    is_anonymous: bool,
     /// With `discovery-srv` and the system's CAs, a member's certificate may name the domain instead of its host, as in etcd.
     domain: Option<String>,
     allowed: AllowedNames,
@@ -82,6 +83,7 @@ impl Settings {
             names: None,
             files: files.clone(),
             trusts_any_server: false,
+            is_anonymous: false,
             domain: Some(config.discovery.srv.clone()).filter(|domain| !domain.is_empty() && files.trusted_ca_file.is_none()),
             allowed: AllowedNames { names: files.allowed_cn.clone(), hosts: files.allowed_hostname.clone() },
             versions: versions.map(|(_, version)| version).collect(),
@@ -117,6 +119,11 @@ impl Settings {
     /// Overrides the names of the file settings.
     pub fn with_names(self, names: FileNames) -> Settings {
         Settings { names: Some(names), ..self }
+    }
+
+    /// Refuses an own certificate that has a common name.
+    pub fn anonymous(self) -> Settings {
+        Settings { is_anonymous: true, ..self }
     }
 
     /// Uses a generated key pair. On the peer plane, any certificate is then accepted, because the other members also generate their own.
@@ -265,6 +272,12 @@ impl Settings {
         let cert = cert.ok_or_else(|| missing(cert_name))?;
         let key = key.ok_or_else(|| missing(key_name))?;
         let chain = self.certificates(cert_name, cert)?;
+        if self.is_anonymous
+            && let Some(name) = chain.first().and_then(|first| certificate::common_name(first)).filter(|name| !name.is_empty())
+        {
+            let why = "the store would authenticate every caller as that user; use a certificate without a Common Name";
+            return Err(Error::Config(format!("cert has non empty Common Name ({name}): {why}")));
+        }
         if let Some((from, until)) = chain.first().and_then(|first| certificate::validity(first)) {
             let now = SystemTime::now();
             if now > until {

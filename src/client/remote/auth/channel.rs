@@ -81,6 +81,9 @@ impl AuthConnector {
         options.validate()?;
         let tls = match options {
             _ if options.connector.is_some() => options.connector.clone(),
+            _ if options.is_certificate_anonymous && options.tls.cert.is_some() => {
+                Some(tls::anonymous_connector(FILE_NAMES, &options.tls, options.skip_verify)?)
+            }
             RemoteOptions { skip_verify: true, .. } => Some(tls::connector_without_verification(FILE_NAMES, &options.tls)?),
             _ if options.tls.is_empty() => None,
             _ => Some(tls::connector(FILE_NAMES, &options.tls)?),
