@@ -13,7 +13,9 @@ impl Config {
     /// # Errors
     /// `Config` if the setting is invalid.
     pub(crate) fn token_setting(&self) -> Result<TokenSetting<'_>> {
-        TokenSetting::parse(&self.auth_token).map_err(|why| invalid("auth-token", format!("{:?}", self.auth_token), why))
+        // The options are not quoted, because one may hold a secret in the place of its file.
+        let kind = self.auth_token.split([',', '=']).next().unwrap_or_default();
+        TokenSetting::parse(&self.auth_token).map_err(|why| invalid("auth-token", format!("{kind:?}"), why))
     }
 
     pub(super) fn validate_access(&self) -> Result<()> {

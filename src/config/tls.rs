@@ -191,7 +191,8 @@ impl TransportSecurity {
         for ((name, path), (other_name, other)) in [(cert, key), (key, cert), (client_cert, client_key), (client_key, client_cert)] {
             if let (Some(path), None) = (path, other) {
                 let expected = format!("set {}, too: KeyFile and CertFile must both be present", named(other_name));
-                return Err(invalid(&named(name), path.display(), expected));
+                let path = path.to_string_lossy();
+                return Err(invalid(&named(name), if path.contains("PRIVATE KEY") { "set to a key" } else { &path }, expected));
             }
         }
         if !self.allowed_cn.is_empty() && !self.allowed_hostname.is_empty() {

@@ -52,7 +52,7 @@ impl<'a> TokenSetting<'a> {
         for part in parts {
             match part.split_once('=') {
                 Some((name, value)) if !value.contains('=') && options.insert(name, value).is_none() => {}
-                _ => return Err(wrong(&format!("{part:?}: write each option once, as name=value"))),
+                pair => return Err(wrong(&format!("{:?}: write each option once, as name=value", pair.map_or(part, |(name, _)| name)))),
             }
         }
         match kind {
@@ -125,7 +125,7 @@ mod tests {
             ("jwt,sign-method=HS256,pub-key=a", "missing key data"),
             ("jwt,sign-method=RS256,pub-key=a,ttl=5", "invalid auth options: ttl must be"),
             ("jwt,sign-method", r#"invalid auth options: "sign-method": write each"#),
-            ("jwt,sign-method=RS256,pub-key=a,pub-key=b", r#"invalid auth options: "pub-key=b": write each"#),
+            ("jwt,sign-method=RS256,pub-key=a,pub-key=b", r#"invalid auth options: "pub-key": write each"#),
             ("simple,x=y=z", "invalid auth options"),
         ] {
             let why = TokenSetting::parse(text).unwrap_err();

@@ -310,7 +310,10 @@ fn errors_quote_no_misplaced_secret() {
 
     let key = format!("-----BEGIN PRIVATE KEY-----\n{SECRET}");
     let url = format!("http://user:{SECRET}@127.0.0.1:0");
-    let cases: [(&[&str], &str, &str, &str); 8] = [
+    let cases: [(&[&str], &str, &str, &str); 11] = [
+        (&[], "ETCD_AUTH_TOKEN", &format!("jwt,sign-method=HS256,priv-key={SECRET}"), "priv-key"),
+        (&[], "ETCD_AUTH_TOKEN", &format!("jwt,sign-method=HS256,priv-key={SECRET}=="), "priv-key"),
+        (&["--peer-trusted-ca-file=a"], "ETCD_PEER_KEY_FILE", &key, "is set to a key"),
         (&[], "ETCD_CONFIG_FILE", "variables", "plain text"),
         (&[], "ETCD_LISTEN_CLIENT_URLS", &url, "ETCD_LISTEN_CLIENT_URLS"),
         (&["--listen-client-urls=https://127.0.0.1:0", "--key-file=a"], "ETCD_CERT_FILE", &key, "is set to a key"),

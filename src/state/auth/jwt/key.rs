@@ -89,6 +89,8 @@ impl<'a> KeyFile<'a> {
     fn read(option: &str, path: &'a str) -> Result<KeyFile<'a>> {
         match read_up_to(Path::new(path), KEY_BYTES_MAX) {
             Err(err) => {
+                // The setting may hold the secret itself.
+                let path = if option == "priv-key" && !Path::new(path).exists() { "not a file" } else { path };
                 Err(Error::io("read", path, err)
                     .unless_shortage(|err| invalid(option, path, format_args!("the file cannot be read: {err}"))))
             }
