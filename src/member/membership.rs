@@ -290,8 +290,8 @@ impl ClusterMembership {
         }
 
         let deadline = self.ctx.deadline();
-        let _one = self.ctx.by(deadline, self.one_change.lock()).await?;
         let began = Instant::now();
+        let _one = self.ctx.by(deadline, self.one_change.lock()).await?;
         loop {
             if Instant::now() >= deadline {
                 return Err(Error::Timeout);

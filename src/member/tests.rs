@@ -7,6 +7,7 @@ use harness::until;
 use tokio::time::sleep;
 
 use super::*;
+use crate::error::ApplyError;
 use crate::net::peer::DUPLICATE;
 use crate::proto::etcdserverpb::{DeleteRangeRequest, LeaseGrantRequest, PutRequest, RequestOp, TxnRequest};
 use crate::proto::internal::Command;
@@ -240,4 +241,22 @@ async fn member_that_sheds_its_clients_refuses_grants_and_large_responses() {
     for refusal in [grant.now_or_never(), delete.now_or_never()] {
         assert_eq!(refusal.unwrap().to_string(), Error::behind().to_string());
     }
+}
+
+#[tokio::test]
+async fn leadership_moves_only_to_a_member_that_still_responds() {
+    let (_cluster, members) = start_cluster(LONG_TIMEOUT_MS).await;
+    put(&members[2]).await.unwrap();
+    let term = members[0].leadership.term();
+    let _paused = pause(&members[2]);
+    // Lets its last responses arrive.
+    sleep(Duration::from_secs(1)).await;
+
+    let moving = members[0].transfer.move_leader_when_ready(members[2].ctx.id());
+    let refused = tokio::time::timeout(Duration::from_millis(LONG_TIMEOUT_MS / 2), moving).await.unwrap();
+    assert!(matches!(refused, Err(Error::Apply(ApplyError::TimeoutLeaderTransfer))), "{refused:?}");
+    put(&members[0]).await.unwrap();
+    assert_eq!(members[0].leadership.term(), term);
+
+    members[0].transfer.move_leader_when_ready(members[1].ctx.id()).await.unwrap();
 }

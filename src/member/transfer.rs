@@ -168,11 +168,23 @@ impl LeadershipTransfer {
         }
     }
 
-    /// As [`move_leader`](Self::move_leader), but first waits briefly for the target to be ready. A leader that was just
-    /// elected may not have heard from it yet.
+    /// As [`move_leader`](Self::move_leader), but first waits briefly for the target to be ready, and to respond once more. A leader that
+    /// was just elected may not have heard from it yet, and a transfer to a member that has just died would stop all writes.
     pub async fn move_leader_when_ready(&self, to: u64) -> Result<()> {
-        let deadline = Instant::now() + self.ctx.settling_timeout();
-        while matches!(self.check_transferee(to), Err(Error::Apply(ApplyError::TimeoutLeaderTransfer))) && Instant::now() < deadline {
+        let began = Instant::now();
+        let has_responded = || {
+            let waited = began.elapsed();
+            self.ctx.leadership.contact(&self.ctx.raft.metrics().borrow_watched(), to).ago.is_some_and(|ago| ago <= waited)
+        };
+        loop {
+            match self.check_transferee(to) {
+                Ok(()) if has_responded() => break,
+                Ok(()) | Err(Error::Apply(ApplyError::TimeoutLeaderTransfer)) => {}
+                Err(err) => return Err(err),
+            }
+            if began.elapsed() >= self.ctx.settling_timeout() + self.ctx.options.heartbeat {
+                return Err(ApplyError::TimeoutLeaderTransfer.into());
+            }
             self.ctx.pause(LEADER_RETRY).await?;
         }
         self.move_leader(to).await
