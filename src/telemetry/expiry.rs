@@ -2,9 +2,6 @@
 
 use std::time::{Duration, SystemTime};
 
-use super::status::NodeWarning;
-use super::status::format::time;
-
 /// A certificate is reported in the last tenth of its lifetime, which tools that renew it do not reach, and for 30 days at most.
 const LIFETIME_DIVISOR: u32 = 10;
 const NOTICE_MAX: Duration = Duration::from_secs(30 * 24 * 3600);
@@ -25,14 +22,6 @@ impl Expiry {
 
     pub fn needs_renewal(&self, now: SystemTime) -> bool {
         now + self.notice() >= self.valid_until
-    }
-
-    pub fn warning(&self, now: SystemTime) -> Option<NodeWarning> {
-        let describe = |verb| format!("a certificate in {} {verb} at {}", self.name, time(self.valid_until));
-        if now > self.valid_until {
-            return Some(NodeWarning::CertificateExpired(describe("expired")));
-        }
-        self.needs_renewal(now).then(|| NodeWarning::CertificateExpiring(describe("expires")))
     }
 }
 

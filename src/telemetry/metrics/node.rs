@@ -20,8 +20,8 @@ use prometheus_client::metrics::MetricType;
 use super::text::Page;
 use crate::runtime::environment;
 use crate::telemetry::expiry::Expiry;
-use crate::telemetry::status::unix_ms;
 use crate::util::sync::lock;
+use crate::util::unix_time;
 
 /// The results of this node's probes of one server.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -213,7 +213,7 @@ fn encode_expiries(page: &mut Page<'_>, expiries: &[Expiry]) -> fmt::Result {
         expiries.iter().try_for_each(|expiry| family.encode_family(&[("setting", expiry.name.as_str())])?.encode_gauge(&value(expiry)))
     };
     gauge("quorate_certificate_expiry_timestamp_seconds", "When a certificate in use expires", |it| {
-        (unix_ms(it.valid_until) / 1000) as i64
+        unix_time::since_epoch(it.valid_until).as_secs() as i64
     })?;
     gauge("quorate_certificate_expiring", "Whether a certificate in use expires soon, or has expired", |it| {
         it.needs_renewal(SystemTime::now()).into()

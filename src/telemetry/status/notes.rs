@@ -2,8 +2,11 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::SystemTime;
 
+use super::format::time;
 use super::{ServerStatus, Status};
+use crate::telemetry::expiry::Expiry;
 
 /// Returns a node's current notes.
 pub(crate) type NotesSource = Arc<dyn Fn() -> NodeNotes + Send + Sync>;
@@ -96,6 +99,16 @@ pub(crate) enum NodeWarning {
     ListOutdated(String),
     /// A change of the servers is due or in progress.
     ServersChanging(String),
+}
+
+impl Expiry {
+    pub fn warning(&self, now: SystemTime) -> Option<NodeWarning> {
+        let describe = |verb| format!("a certificate in {} {verb} at {}", self.name, time(self.valid_until));
+        if now > self.valid_until {
+            return Some(NodeWarning::CertificateExpired(describe("expired")));
+        }
+        self.needs_renewal(now).then(|| NodeWarning::CertificateExpiring(describe("expires")))
+    }
 }
 
 impl NodeWarning {
