@@ -77,8 +77,11 @@ const HEADER_BYTES: u64 = 132 << 10;
 /// Maximum number of objects under the prefix. Beyond this limit, listing fails, because the prefix must also be in use for other data.
 const OBJECTS_MAX: usize = 100_000;
 
-/// Maximum requests in flight for one reader, each with a thread and a connection. At 100 ms each, 2000 heads then take 3 s.
-const REQUESTS_MAX: usize = 64;
+/// Maximum requests in flight for one reader, each with a thread and a connection. At 100 ms each, a full chain of segments then takes 3 s.
+const REQUESTS_MAX: usize = 128;
+
+/// The same for the heads of backups, which a running node reads too, beside its host's work. 2000 of them take 3 s.
+const HEAD_REQUESTS_MAX: usize = 64;
 
 /// The objects that a listing takes at a time: one page at most stores.
 const LIST_BATCH: usize = 1000;
@@ -409,7 +412,7 @@ impl BackupStore for Bucket {
         // The prefix is followed by a digit.
         let objects = self.client.list("", PREFIX..&format!("{PREFIX}{AFTER_DIGITS}"), OBJECTS_MAX)?;
         let backups = objects.into_iter().filter_map(|(name, bytes)| BackupInfo::of_name(&name, self.client.path(&name), bytes));
-        self.heads.complete(backups.collect(), REQUESTS_MAX, |backup| {
+        self.heads.complete(backups.collect(), HEAD_REQUESTS_MAX, |backup| {
             if backup.bytes == 0 {
                 return Ok(None);
             }
