@@ -165,10 +165,7 @@ impl BackupMaker {
                 },
                 () = self.until_missed(&schedule, due), if may_have_missed => true,
             };
-            if let Some(member) = self.member.get().and_then(Weak::upgrade).filter(|_| self.is_shared() && self.is_on_duty()) {
-                // A check that fails must not stop the backups.
-                let _ = tokio::time::timeout(STORE_CHECK_TIMEOUT, async { self.await_verdict(&member, &self.list().await?).await }).await;
-            }
+            let needs_check = !self.check_for_successor().await;
 
             after = environment::now();
             has_failed = false;
@@ -184,7 +181,7 @@ impl BackupMaker {
                 has_failed = true;
                 continue;
             };
-            has_failed = self.attempt(BackupKind::Regular).await.is_err();
+            has_failed = self.attempt(BackupKind::Regular, needs_check).await.is_err();
             made = self.activity().made;
             // Skip scheduled times that passed during the backup.
             after = environment::now();
@@ -199,6 +196,13 @@ impl BackupMaker {
             Source::Leader(member) => member.leadership.is_leader() && !member.controls().is_fenced(),
             Source::Node { leads, .. } => leads.as_ref().is_some_and(|leads| leads()),
         }
+    }
+
+    /// Lets a successor in a shared store stop this cluster. Returns whether the check was completed.
+    async fn check_for_successor(&self) -> bool {
+        let Some(member) = self.member.get().and_then(Weak::upgrade).filter(|_| self.is_shared() && self.is_on_duty()) else { return true };
+        let check = async { self.await_verdict(&member, &self.list().await?).await };
+        matches!(tokio::time::timeout(STORE_CHECK_TIMEOUT, check).await, Ok(Ok(())))
     }
 
     /// Waits for the verdict of the member's arbiter, if one of the `stored` backups claims its cluster. A successor with writes stops the
@@ -260,16 +264,17 @@ impl BackupMaker {
     /// Creates a backup, after waiting for any backup in progress.
     pub async fn back_up(&self, kind: BackupKind) -> Result<BackupInfo> {
         let _making = self.making.lock().await;
-        self.attempt(kind).await
+        self.attempt(kind, false).await
     }
 
-    /// Creates a backup and reports the result. The caller holds `making`.
-    async fn attempt(&self, kind: BackupKind) -> Result<BackupInfo> {
+    /// Creates a backup and reports the result. The caller holds `making`. With `needs_check`, the check for a successor is repeated once
+    /// the store responds.
+    async fn attempt(&self, kind: BackupKind, needs_check: bool) -> Result<BackupInfo> {
         let mut begun = environment::now();
         self.activity().is_running = true;
         // Reset the flag even if this future is dropped.
         let _running = Running(self);
-        let mut made = self.make(begun, kind).await;
+        let mut made = self.make(begun, kind, needs_check).await;
         let deadline = tokio::time::Instant::now() + LOCKED_TIMEOUT;
         let mut has_waited = false;
         while let Err(Failure::Other(error @ Error::Locked { .. })) = &made
@@ -285,13 +290,13 @@ impl BackupMaker {
             has_waited = true;
             tokio::time::sleep(LOCKED_POLL).await;
             begun = environment::now();
-            made = self.make(begun, kind).await;
+            made = self.make(begun, kind, needs_check).await;
         }
 
         for _ in 0..RESTARTS_MAX {
             let Err(Failure::Interrupted(error @ Error::Unavailable(_))) = &made else { break };
             tracing::warn!(%error, "restarting the backup");
-            made = self.make(begun, kind).await;
+            made = self.make(begun, kind, needs_check).await;
         }
         let made = made.map_err(|(Failure::Interrupted(error) | Failure::Other(error))| error);
 
@@ -324,9 +329,14 @@ impl BackupMaker {
         made
     }
 
-    async fn make(&self, begun: SystemTime, kind: BackupKind) -> Result<BackupInfo, Failure> {
+    async fn make(&self, begun: SystemTime, kind: BackupKind, needs_check: bool) -> Result<BackupInfo, Failure> {
         let store = self.store.clone();
         let mut writer = self.blocking(move || store.create(begun, kind)).await?;
+        // A check that keeps failing must not stop the backups.
+        if needs_check && self.check_for_successor().await && !self.is_on_duty() {
+            return Err(Error::Failed("this server no longer leads, or its cluster has a successor".into()).into());
+        }
+
         // Read the revision before the backup begins, so that concurrent writes cannot make the backup look outdated.
         let min_revision = format::committed(&self.client).await?.revision;
         let mut source = self.client.backup().await?;

@@ -163,12 +163,13 @@ async fn check_for_a_successor_is_finished_once_the_store_answers() {
     let node = start(&old).await.unwrap();
     put(node.client(), "stale", "").await;
 
-    // Right after a failed backup, so that the store does not return in the middle of one.
+    // The store returns between the failed check of a backup and its upload.
     let failures = || node.metrics().counters.backups.failed.get();
     until("the checks are rarer than the backups", async || failures() >= 4).await;
-    store.set(Fault::None);
+    store.set(Fault::DeniedUntilBackup);
     until("the writes stop", async || has_warning(&node, "diverged")).await;
     node.shutdown().await.unwrap();
+    assert_eq!(store.objects().iter().find(|name| name.ends_with(".backup")), None);
 }
 
 #[tokio::test]

@@ -44,6 +44,8 @@ pub enum Fault {
     Damage,
     /// Refuses every request, with the client's secret in the response.
     Denied,
+    /// As `Denied`, until a backup begins by looking for the result of the last one.
+    DeniedUntilBackup,
     /// Refuses to read any object.
     Frozen,
     /// Refuses uploads without a checksum, as a bucket with Object Lock does.
@@ -306,7 +308,9 @@ fn answer(stream: TcpStream, state: &Mutex<State>) -> std::io::Result<()> {
         let error = format!("<Error><Code>{code}</Code><Message>{message}</Message></Error>");
         return reply(&stream, status, &[], error.as_bytes(), method != "HEAD");
     }
-    if fault == Fault::Denied {
+    if fault == Fault::DeniedUntilBackup && method == "HEAD" && key.contains("last-try") {
+        lock(state).fault = None;
+    } else if matches!(fault, Fault::Denied | Fault::DeniedUntilBackup) {
         let quoted = format!("<Error><Code>SignatureDoesNotMatch</Code><Sent>{SECRET}</Sent></Error>");
         return reply(&stream, "403 Forbidden", &[], quoted.as_bytes(), method != "HEAD");
     }
