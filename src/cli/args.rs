@@ -64,6 +64,10 @@ fn describe(mut error: clap::Error) -> String {
         if word == "gateway" {
             return "etcd's command gateway is not supported: use grpc-proxy, or put a TCP load balancer in front".into();
         }
+        // The value may be a secret.
+        if let Some((name, _)) = word.split_once('=').filter(|_| word.starts_with(char::is_uppercase)) {
+            return format!("unexpected argument '{}=...'; set a variable before the program's name", name.escape_debug());
+        }
         if boolean(word).is_ok() {
             return format!("unexpected argument '{word}'; a boolean flag is set with --flag={word}");
         }

@@ -310,7 +310,9 @@ fn errors_quote_no_misplaced_secret() {
 
     let key = format!("-----BEGIN PRIVATE KEY-----\n{SECRET}");
     let url = format!("http://user:{SECRET}@127.0.0.1:0");
-    let cases: [(&[&str], &str, &str, &str); 11] = [
+    let cases: [(&[&str], &str, &str, &str); 13] = [
+        (&["embed", &format!("KV_TOKEN={SECRET}")], "JOIN", "127.0.0.1", "set a variable before"),
+        (&["backup", "list", "gs://bucket"], "GOOGLE_SERVICE_ACCOUNT", &format!("{{\"private_key\":\"{SECRET}\"}}"), "is set to a key"),
         (&[], "ETCD_AUTH_TOKEN", &format!("jwt,sign-method=HS256,priv-key={SECRET}"), "priv-key"),
         (&[], "ETCD_AUTH_TOKEN", &format!("jwt,sign-method=HS256,priv-key={SECRET}=="), "priv-key"),
         (&["--peer-trusted-ca-file=a"], "ETCD_PEER_KEY_FILE", &key, "is set to a key"),

@@ -106,6 +106,9 @@ fn check(canonical: &str, value: &str, allows_http: bool) -> Result<(), String> 
         "aws_region" | "aws_default_region" | "azure_storage_account_name" if format!("https://a.{value}").parse::<Uri>().is_err() => {
             Err(format!("is {value:?}; it must be valid as part of a host name"))
         }
+        "google_service_account" | "google_application_credentials" if value.trim_start().starts_with('{') => {
+            Err("is set to a key; save that in a file, and set the file's path".into())
+        }
         // These have several lines.
         "google_service_account_key" | "proxy_ca_certificate" => Ok(()),
         _ if value.contains(char::is_control) => Err("contains a line break or another control character; remove it".into()),
