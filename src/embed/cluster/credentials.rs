@@ -42,15 +42,22 @@ impl Record {
         let mut issued: Vec<_> = self.unrevoked_credentials(now).collect();
         issued.retain(|(_, entry)| Duration::from_millis(entry.expires_ms.saturating_sub(entry.created_ms)) > TEMPORARY_LIFETIME);
         issued.sort_by_key(|(_, entry)| entry.expires_ms);
-        let last_by_name: BTreeMap<_, _> = issued.iter().map(|(id, entry)| (&entry.name, *id)).collect();
+        let last_by_name: BTreeMap<_, _> = issued.iter().map(|(id, entry)| (&entry.name, (*id, entry.created_ms))).collect();
 
-        issued.iter().filter(|(id, entry)| last_by_name.get(&entry.name) == Some(id)).find_map(|(id, entry)| {
-            let [valid_from, valid_until] =
-                [entry.created_ms, entry.expires_ms].map(|ms| SystemTime::UNIX_EPOCH + Duration::from_millis(ms));
+        issued.iter().find_map(|(id, entry)| {
+            let (last_id, last_created_ms) = *last_by_name.get(&entry.name)?;
+            let [valid_from, valid_until, last_created] =
+                [entry.created_ms, entry.expires_ms, last_created_ms].map(|ms| SystemTime::UNIX_EPOCH + Duration::from_millis(ms));
             let expiry = Expiry { name: entry.name.clone(), valid_from, valid_until };
+            // Unnamed credentials may have unrelated holders, so only those issued during the report count as a renewal.
+            if last_id != *id && (!entry.name.is_empty() || expiry.needs_renewal(last_created)) {
+                return None;
+            }
+
+            let name = if entry.name.is_empty() { String::new() } else { format!(" {:?}", entry.name) };
             let verb = if now > valid_until { "expired" } else { "expire" };
             let is_near = expiry.needs_renewal(now) && now < valid_until + expiry.notice();
-            is_near.then(|| format!("the credentials {:?} with the id {id} {verb} at {}", expiry.name, time(valid_until)))
+            is_near.then(|| format!("the credentials{name} with the id {id} {verb} at {}", time(valid_until)))
         })
     }
 }
@@ -131,6 +138,9 @@ mod tests {
 
         assert_eq!([330, 340, 370, 400].map(|day| is_reported(&[issued(1, 366)], day)), [false, true, true, false]);
         assert!(!is_reported(&[issued(1, 366), issued(339, 700)], 340));
+        let far_apart = [issued(1, 366), issued(100, 700)];
+        assert!(is_reported(&far_apart, 340));
+        assert!(!is_reported(&far_apart.map(|entry| Credentials { name: "admin".into(), ..entry }), 340));
         assert!(!is_reported(&[Credentials { is_revoked: true, ..issued(1, 366) }], 340));
         assert!(!is_reported(&[issued(339, 340)], 340));
     }
