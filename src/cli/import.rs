@@ -109,9 +109,15 @@ pub(super) fn parse_import(
         return Ok(Action::Restore(Box::new(command)));
     }
 
-    let SettingsReview { settings, refused, ignored } = review_settings(&etcd_flags, env, read_file);
+    let SettingsReview { settings, refused, mut ignored } = review_settings(&etcd_flags, env, read_file);
+    let data_dir = settings.config.effective_data_dir();
+    let is_copy = files::resolved(&etcd_dir) != files::resolved(&data_dir);
+    if is_copy && !etcd_flags.is_empty() {
+        ignored.push(format!("with these flags a member uses {}, not the directory that was checked; see --data-dir", data_dir.display()));
+    }
+
     let mut options = command.options;
-    apply_etcd_settings(&mut options, settings, &etcd_dir);
+    apply_etcd_settings(&mut options, settings, &etcd_dir, is_copy);
     Ok(Action::Backup(BackupCommand::CheckImport { etcd_dir, options: Box::new(options), refused, ignored, json: flags.json }))
 }
 
@@ -148,9 +154,8 @@ fn review_settings(
 }
 
 /// Applies the settings of etcd that affect a conversion: its WAL directory and its learner limit.
-fn apply_etcd_settings(options: &mut RestoreOptions, settings: ServerSettings, etcd_dir: &Path) {
+fn apply_etcd_settings(options: &mut RestoreOptions, settings: ServerSettings, etcd_dir: &Path, is_copy: bool) {
     // A copy of the directory may have its own WAL, while the flags name that of the original.
-    let is_copy = files::resolved(etcd_dir) != files::resolved(&settings.config.effective_data_dir());
     let has_own_wal = is_copy && has_segments(&etcd_dir.join("member/wal"));
     if !has_own_wal && options.etcd_wal_dir.is_none() {
         options.etcd_wal_dir = settings.config.wal_dir;
@@ -226,6 +231,7 @@ mod tests {
         let BackupCommand::CheckImport { refused, ignored, json: true, .. } = from_file else { panic!("not a check with JSON") };
         assert!(matches!(&refused[..], [text] if text.contains("proxy")), "{refused:?}");
         assert!(ignored.iter().any(|text| text.contains("nmae")), "{ignored:?}");
+        assert!(ignored.iter().any(|text| text.contains("uses default.etcd, not the directory")), "{ignored:?}");
     }
 
     #[test]
