@@ -223,8 +223,11 @@ impl Maintenance {
     pub async fn compact_for_space(self: Arc<Self>, quota: u64) {
         // The least usage since the last such compaction. If current values fill the quota, a further one helps only after some growth.
         let mut least_used = 0;
+        let mut is_still_full = false;
         loop {
-            self.ctx.next_tick(SPACE_POLL_INTERVAL).await;
+            if !std::mem::take(&mut is_still_full) {
+                self.ctx.next_tick(SPACE_POLL_INTERVAL).await;
+            }
             let used = self.ctx.store().history().live_bytes();
             least_used = used.min(least_used);
 
@@ -232,8 +235,12 @@ impl Maintenance {
             let threshold = (quota / 100 * COMPACTION_PERCENT).max(least_used.midpoint(quota));
             let needs_space = used > threshold || !self.ctx.machine.quota_alarms().is_empty();
             let is_compacting = compacted > *self.background.compacted().borrow();
-            if needs_space && !is_compacting && self.compact_as_leader(newest - (newest - compacted) / 2).await {
+            let revision = newest - (newest - compacted) / 2;
+            if needs_space && !is_compacting && self.compact_as_leader(revision).await {
                 least_used = used;
+                // The large revisions may be the newest, and writes are refused until those are gone.
+                let _ = self.background.compacted().wait_for(|done| *done >= revision).await;
+                is_still_full = self.ctx.store().history().live_bytes() > quota / 100 * DISARM_PERCENT;
             }
         }
     }
