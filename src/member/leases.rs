@@ -363,7 +363,7 @@ impl LeaseKeeper {
                 // The checkpoints are queued before any of these leases can be renewed, because a renewal undoes the checkpoint. If the
                 // queue is full, the checkpoints are due again after another interval.
                 let op = (!checkpoints.is_empty()).then_some(Op::LeaseCheckpoints(LeaseCheckpoints { term, checkpoints }));
-                let stored = op.and_then(|op| self.queue.try_enqueue(Command { id: 0, op: Some(op), ..Command::default() }).ok());
+                let stored = op.and_then(|op| self.queue.try_enqueue(Command::of(op)).ok());
                 (expired, stored, term)
             };
             if let Some(stored) = stored
@@ -376,8 +376,8 @@ impl LeaseKeeper {
             // The expiries are proposed together, so that they share one entry and one sync. They apply only in this term: a leader of
             // another term may have renewed the leases, and a queued command may end up in a later term in which this member leads again.
             let revoked = expired.into_iter().map(|id| {
-                let op = Some(Op::LeaseExpiry(LeaseExpiry { id, term }));
-                self.queue.propose(Command { id: 0, op, ..Command::default() }, self.ctx.deadline())
+                let op = Op::LeaseExpiry(LeaseExpiry { id, term });
+                self.queue.propose(Command::of(op), self.ctx.deadline())
             });
             for result in futures_util::future::join_all(revoked).await {
                 match result {

@@ -330,7 +330,7 @@ mod tests {
 
     #[test]
     fn response_size_is_estimated_from_reads() {
-        let of = |op| response_bytes(&Command { id: 0, op: Some(op), ..Command::default() }, 100);
+        let of = |op| response_bytes(&Command::of(op), 100);
         let put = |prev_kv| PutRequest { prev_kv, ..PutRequest::default() };
         assert_eq!((of(Op::Put(put(false))), of(Op::Put(put(true)))), (0, 100));
         let get = |range_end: &'static str, count_only| {

@@ -165,7 +165,7 @@ impl ClusterMembership {
                 return;
             }
 
-            let command = Command { id: 0, op: Some(Op::MemberAttributes(own.clone())), ..Command::default() };
+            let command = Command::of(Op::MemberAttributes(own.clone()));
             match self.proposer.propose_own(command).await {
                 Ok(_) => is_proposed = true,
                 Err(err) => {

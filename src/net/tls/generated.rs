@@ -83,9 +83,8 @@ fn is_valid(cert: &Path, now: SystemTime) -> Result<bool> {
 
 #[cfg(test)]
 mod tests {
-    use std::time::UNIX_EPOCH;
-
     use std::os::unix::fs::PermissionsExt;
+    use std::time::UNIX_EPOCH;
 
     use super::*;
 

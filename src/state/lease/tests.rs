@@ -310,7 +310,7 @@ proptest! {
                         Some(lease) => {
                             lease.expiry = lease.expiry.max(now + Duration::from_secs(lease.ttl as u64));
                             lease.refreshed = now;
-lease.is_promoted = false;
+                            lease.is_promoted = false;
                             Ok(Renewal::Renewed { ttl: lease.ttl, clear_checkpoint: lease.offered || lease.remaining_ttl > 0 })
                         }
                     };
@@ -334,7 +334,7 @@ lease.is_promoted = false;
                         let full = if lease.remaining_ttl > 0 { lease.remaining_ttl } else { lease.ttl };
                         lease.expiry = now + Duration::from_secs(full as u64) + extend;
                         (lease.refreshed, lease.retry, lease.offered) = (now, None, false);
-lease.is_promoted = true;
+                        lease.is_promoted = true;
                     }
                 }
                 Op::Demote => {
