@@ -61,6 +61,7 @@
 //! | `owner` | who owns the files that root creates |
 //! | `format`, `segment`, `heartbeat` | the contents of a backup, and of the objects of the shipped log |
 //! | `catalog`, `listing` | the backups and logs that a store has; their verification |
+//! | `heads`, `parallel` | the cache of the heads of backups; overlapping requests to a store |
 //! | `choice`, `replay` | chooses a backup and its log for a restore; applies that log |
 //! | `reader`, `ends` | reads a store that may hang; its part in a recovery |
 //! | `watch` | tells whether the clusters that write to a store have stopped |

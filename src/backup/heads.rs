@@ -1,7 +1,8 @@
 //! The cache of the heads of backups. A listing needs the head of every backup, and an old store has thousands.
 //!
 //! # Invariants
-//! - Backups are immutable, so an intact head is read once. An unreadable one is tried again by each listing.
+//! - Backups are immutable, so an intact head is read once, except that each new reader of a bucket checks the newest of each timeline
+//!   again. An unreadable one is tried again by each listing.
 //! - The cache holds only the backups of the last listing.
 
 use std::collections::{BTreeMap, BTreeSet};
