@@ -20,9 +20,7 @@
 //! # Ok::<(), quorate::Error>(())
 //! ```
 
-#[cfg(feature = "tls")]
-use std::path::Path;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use super::validate::invalid;
 use super::{Config, Url};
@@ -191,8 +189,8 @@ impl TransportSecurity {
         for ((name, path), (other_name, other)) in [(cert, key), (key, cert), (client_cert, client_key), (client_key, client_cert)] {
             if let (Some(path), None) = (path, other) {
                 let expected = format!("set {}, too: KeyFile and CertFile must both be present", named(other_name));
-                let path = path.to_string_lossy();
-                return Err(invalid(&named(name), if path.contains("PRIVATE KEY") { "set to a key" } else { &path }, expected));
+                let shown = if is_private_key(path) { "set to a key".into() } else { path.to_string_lossy() };
+                return Err(invalid(&named(name), shown, expected));
             }
         }
         if !self.allowed_cn.is_empty() && !self.allowed_hostname.is_empty() {
@@ -201,6 +199,11 @@ impl TransportSecurity {
         }
         Ok(())
     }
+}
+
+/// Whether a setting holds a key instead of the path of its file. No message may quote it then.
+pub(crate) fn is_private_key(path: &Path) -> bool {
+    path.to_string_lossy().contains("PRIVATE KEY")
 }
 
 impl Config {

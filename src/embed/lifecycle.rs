@@ -145,7 +145,7 @@ pub(super) async fn run(mut config: EmbedConfig, control: &Control, started: &mu
         result = supervisor.run() => result,
         never = outputs.probe_store() => match never {},
         never = membership::serve_host(|| outputs.report.facts().node.upgrade(), requests) => match never {},
-        never = tls.follow_expiry(|expiries| outputs.report.set(|facts| facts.expiries = expiries)) => match never {},
+        never = tls.follow_expiry(|| true, |expiries| outputs.report.set(|facts| facts.expiries = expiries)) => match never {},
         never = keeper.run() => match never {},
         never = timer => match never {},
     };

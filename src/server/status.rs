@@ -7,6 +7,7 @@ use futures_util::future::BoxFuture;
 
 use super::leader_log::LeaderLog;
 use crate::api::Api;
+use crate::config::Url;
 use crate::member::Member;
 use crate::net::tls::Tls;
 use crate::runtime::environment;
@@ -74,7 +75,10 @@ impl MemberStatus {
         if self.notes.is_some() {
             return std::future::pending().await;
         }
-        tls.follow_expiry(|expiries| self.metrics.counters.node.set_expiries(move || expiries.clone())).await
+
+        let is_tls = |url: &String| url.parse::<Url>().is_ok_and(|url| url.is_tls());
+        let has_tls_peers = || self.api.members().iter().flat_map(|member| &member.peer_urls).any(is_tls);
+        tls.follow_expiry(has_tls_peers, |expiries| self.metrics.counters.node.set_expiries(move || expiries.clone())).await
     }
 
     fn update_access(&self, health: &LocalHealth) -> WriteAccess {

@@ -215,3 +215,29 @@ async fn expired_certificate_is_reported_until_it_is_renewed_in_both_modes() {
         assert_eq!(has_warning(&node, "certificate-expired"), is_expired);
     }
 }
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn expired_peer_certificate_is_reported_only_while_a_peer_has_tls() {
+    let pki = Pki::new();
+    let dir = pki.dir.path();
+    let mut config = pki.server(dir);
+    let (cert, key) = pki.ca.sign_expired("peer", &["127.0.0.1"]).write(dir, "peer");
+    config.peer_transport_security.cert_file = Some(cert);
+    config.peer_transport_security.key_file = Some(key);
+    config.listen_peer_urls = vec!["http://127.0.0.1:0".parse().unwrap()];
+    let server = Server::start(config).await.unwrap();
+    let has_gauge = |setting: &str, value: u8| {
+        server.metrics().text().contains(&format!("quorate_certificate_expiring{{setting=\"{setting}\"}} {value}"))
+    };
+
+    until("the first report", async || has_gauge("cert-file", 0)).await;
+    assert!(!has_gauge("peer-cert-file", 1));
+
+    let [port, ..] = harness::in_process::ports();
+    let learner = server.client().member_add_learner(&[format!("https://127.0.0.1:{port}").parse().unwrap()]).await.unwrap();
+    until("the peer certificate is reported", async || has_gauge("peer-cert-file", 1)).await;
+
+    server.client().member_remove(learner.id).await.unwrap();
+    until("its report ends", async || !has_gauge("peer-cert-file", 1)).await;
+}

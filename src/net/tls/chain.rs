@@ -76,6 +76,10 @@ impl TrustedCertificates {
         TrustedCertificates { by_subject }
     }
 
+    pub fn iter(&self) -> impl Iterator<Item = &CertificateDer<'static>> {
+        self.by_subject.values().flatten()
+    }
+
     /// The distinct subjects, in DER.
     pub fn subjects(&self) -> impl Iterator<Item = &[u8]> {
         self.by_subject.keys().map(Vec::as_slice)

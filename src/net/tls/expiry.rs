@@ -4,6 +4,7 @@
 //! # Invariants
 //! - The loaded certificates count. A renewal that could not be loaded ends no warning.
 //! - An old CA beside its successor, or beside the issuer of this process's certificate, is not reported.
+//! - The files for peers are not reported while no peer URL has TLS.
 
 use std::convert::Infallible;
 use std::time::{Duration, SystemTime};
@@ -30,15 +31,16 @@ pub(super) fn validities(chain: &[CertificateDer<'_>], trusted: &[CertificateDer
 }
 
 impl Tls {
-    /// Passes the current expiries to `report`, and logs each new warning. Runs until the future is dropped.
-    pub async fn follow_expiry(&self, report: impl Fn(Vec<Expiry>)) -> Infallible {
+    /// Passes the current expiries to `report`, and logs each new warning. The connector counts only while `uses_connector` returns true.
+    /// Runs until the future is dropped.
+    pub async fn follow_expiry(&self, uses_connector: impl Fn() -> bool, report: impl Fn(Vec<Expiry>)) -> Infallible {
+        if self.expiries(true).await.is_empty() {
+            return std::future::pending().await;
+        }
+
         let mut logged = Vec::new();
         loop {
-            let expiries = self.expiries().await;
-            if expiries.is_empty() {
-                return std::future::pending().await;
-            }
-
+            let expiries = self.expiries(uses_connector()).await;
             let warnings: Vec<_> = expiries.iter().filter_map(|expiry| expiry.warning(SystemTime::now())).collect();
             for warning in warnings.iter().filter(|warning| !logged.contains(*warning)) {
                 tracing::warn!("{}; renew it", warning.parts().1);
@@ -51,12 +53,12 @@ impl Tls {
     }
 
     /// The first expiry for each setting.
-    async fn expiries(&self) -> Vec<Expiry> {
+    async fn expiries(&self, uses_connector: bool) -> Vec<Expiry> {
         let mut expiries = Vec::new();
         for acceptor in self.client.iter().chain(&self.peer) {
             expiries.extend(acceptor.expiries().await);
         }
-        if let Some(connector) = &self.connector {
+        if uses_connector && let Some(connector) = &self.connector {
             expiries.extend(connector.expiries().await);
         }
 

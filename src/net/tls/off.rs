@@ -10,6 +10,7 @@ use tokio_util::either::Either;
 use crate::config::tls::FileNames;
 use crate::config::{Config, TlsFiles};
 use crate::error::{Error, Result};
+use crate::telemetry::expiry::Expiry;
 use crate::telemetry::metrics::ClosedConnections;
 
 pub(crate) use identity::{ClientCertificate, NodeIdentity, Subject, Trust};
@@ -59,7 +60,7 @@ impl Tls {
         Ok(None)
     }
 
-    pub async fn follow_expiry(&self, _: impl Fn(Vec<crate::telemetry::expiry::Expiry>)) -> std::convert::Infallible {
+    pub async fn follow_expiry(&self, _: impl Fn() -> bool, _: impl Fn(Vec<Expiry>)) -> std::convert::Infallible {
         std::future::pending().await
     }
 

@@ -19,7 +19,7 @@ use super::key::CertificateKey;
 use super::revocation::RevokedSerials;
 use super::signature::{KeyKind, RSA_BITS_MIN, RSA_HANDSHAKE_BITS_MAX};
 use super::verify::{AllowedNames, ClientVerifier, ServerVerifier};
-use crate::config::tls::{FileNames, cipher_suite};
+use crate::config::tls::{FileNames, cipher_suite, is_private_key};
 use crate::config::{Config, TlsFiles, TlsVersion, TransportSecurity};
 use crate::error::{Error, Result};
 use crate::telemetry::expiry::Expiry;
@@ -164,12 +164,13 @@ impl Settings {
             None => builder.with_no_client_auth(),
         };
         let identity = self.identity("cert-file", "key-file", self.files.cert_file.as_deref(), self.files.key_file.as_deref())?;
-        let mut config = builder.with_cert_resolver(identity);
+        let expiries = self.expiries("cert-file", &identity.cert, verifier.as_ref().map(|verifier| &verifier.trusted));
+        let mut config = builder.with_cert_resolver(Arc::new(SingleCertAndKey::from(identity)));
         config.alpn_protocols = PROTOCOLS.map(<[u8]>::to_vec).to_vec();
         // Disable session resumption, because a certificate that was valid an hour ago may no longer be valid.
         config.session_storage = Arc::new(NoServerSessionStorage {});
         config.send_tls13_tickets = 0;
-        Ok(ServerSide { config: Arc::new(config), verifier, expiries: self.expiries("cert-file", self.files.cert_file.as_deref())? })
+        Ok(ServerSide { config: Arc::new(config), verifier, expiries })
     }
 
     fn client_verifier(&self) -> Result<Arc<ClientVerifier>> {
@@ -190,33 +191,34 @@ impl Settings {
         let builder = ClientConfig::builder_with_provider(self.provider.clone());
         let builder = builder.with_protocol_versions(&self.versions).map_err(|err| self.unusable(&err))?;
         let trusted = (!self.trusts_any_server).then(|| self.trusted()).transpose()?;
-        let verifier = ServerVerifier { trusted, domain: self.domain.clone(), allowed: self.allowed.clone() };
-        let builder = builder.dangerous().with_custom_certificate_verifier(Arc::new(verifier));
         let (cert_name, key_name) =
             if self.files.client_cert_file.is_some() { ("client-cert-file", "client-key-file") } else { ("cert-file", "key-file") };
         let (cert, key) = self.files.client_files();
-        let mut config = if cert.is_some() {
-            builder.with_client_cert_resolver(self.identity(cert_name, key_name, cert, key)?)
-        } else {
-            builder.with_no_client_auth()
+        let identity = cert.is_some().then(|| self.identity(cert_name, key_name, cert, key)).transpose()?;
+        let expiries = self.expiries(cert_name, identity.as_ref().map_or(&[], |identity| &identity.cert), trusted.as_ref());
+
+        let verifier = ServerVerifier { trusted, domain: self.domain.clone(), allowed: self.allowed.clone() };
+        let builder = builder.dangerous().with_custom_certificate_verifier(Arc::new(verifier));
+        let mut config = match identity {
+            Some(identity) => builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(identity))),
+            None => builder.with_no_client_auth(),
         };
         config.alpn_protocols = PROTOCOLS.iter().take(1).map(|name| name.to_vec()).collect();
         config.resumption = Resumption::disabled();
-        Ok(ClientSide { config: Arc::new(config), expiries: self.expiries(cert_name, cert)? })
+        Ok(ClientSide { config: Arc::new(config), expiries })
     }
 
-    /// The expiries of a certificate file and of its CA. Generated certificates are not verified, and have none.
-    fn expiries(&self, cert_name: &str, cert: Option<&Path>) -> Result<Vec<Expiry>> {
+    /// The expiries of a loaded chain, and of its CA if that is from a file. Generated certificates are not verified, and have none.
+    fn expiries(&self, cert_name: &str, chain: &[CertificateDer<'_>], trusted: Option<&TrustedCertificates>) -> Vec<Expiry> {
         if self.trusts_any_server {
-            return Ok(Vec::new());
+            return Vec::new();
         }
 
-        let files = [(cert_name, cert), ("trusted-ca-file", self.files.trusted_ca_file.as_deref())];
-        let [chain, trusted] = files.map(|(name, path)| path.map_or(Ok(Vec::new()), |path| self.certificates(name, path)));
-        let found = files.into_iter().zip(super::expiry::validities(&chain?, &trusted?)).filter_map(|((name, _), validity)| {
-            validity.map(|(valid_from, valid_until)| Expiry { name: self.named(name), valid_from, valid_until })
-        });
-        Ok(found.collect())
+        let from_file = trusted.filter(|_| self.files.trusted_ca_file.is_some());
+        let authorities: Vec<_> = from_file.into_iter().flat_map(TrustedCertificates::iter).cloned().collect();
+        let validities = [cert_name, "trusted-ca-file"].into_iter().zip(super::expiry::validities(chain, &authorities));
+        let expiry = |name, (valid_from, valid_until)| Expiry { name: self.named(name), valid_from, valid_until };
+        validities.filter_map(|(name, validity)| Some(expiry(name, validity?))).collect()
     }
 
     /// The operator-facing name of a setting.
@@ -231,7 +233,7 @@ impl Settings {
     }
 
     fn invalid_file(&self, name: &str, path: &Path, problem: impl std::fmt::Display) -> Error {
-        if path.to_string_lossy().contains("PRIVATE KEY") {
+        if is_private_key(path) {
             return Error::Config(format!("{} is set to a key; save that in a file, and set the file's path", self.named(name)));
         }
         Error::Config(format!("{} is {}; {problem}", self.named(name), path.display()))
@@ -267,7 +269,7 @@ impl Settings {
     }
 
     /// Loads a certificate chain and its key.
-    fn identity(&self, cert_name: &str, key_name: &str, cert: Option<&Path>, key: Option<&Path>) -> Result<Arc<SingleCertAndKey>> {
+    fn identity(&self, cert_name: &str, key_name: &str, cert: Option<&Path>, key: Option<&Path>) -> Result<CertifiedKey> {
         let missing = |name: &str| Error::Config(format!("{} is not set", self.named(name)));
         let cert = cert.ok_or_else(|| missing(cert_name))?;
         let key = key.ok_or_else(|| missing(key_name))?;
@@ -301,7 +303,7 @@ impl Settings {
             let problem = format!("it does not match the key in {}, or that key is encrypted", self.named(key_name));
             return Err(self.invalid_file(cert_name, cert, problem));
         };
-        Ok(Arc::new(CertifiedKey::new(chain, Arc::new(private)).into()))
+        Ok(CertifiedKey::new(chain, Arc::new(private)))
     }
 
     /// The certificates in the CA file or, if no CA file is configured, in the system's trust store.
