@@ -328,7 +328,8 @@ impl Backups {
             config.schedule = None;
         }
 
-        let source = Source::Node { leads: node.leads.clone(), expectation: expectation.clone() };
+        let member = node.member.as_ref().map(Arc::downgrade).unwrap_or_default();
+        let source = Source::Node { leads: node.leads.clone(), member, expectation: expectation.clone() };
         let maker = BackupMaker::open(client, config, Some(counters.clone()), source)?;
         counters.backups.begin(environment::now(), None);
         Backups::run(maker)?.supervised(counters, Subject::Node(node, expectation))

@@ -1,7 +1,7 @@
 //! Makes backups, one at a time: on request and when they are due. Removes the expired ones, and reports the results.
 
 use std::future::pending;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::time::{Duration, SystemTime};
 
 use tokio_util::sync::CancellationToken;
@@ -53,7 +53,7 @@ pub(super) enum Source {
     /// A member that shares the store with its peers, and is responsible for it while it leads.
     Leader(Arc<Member>),
     /// An embedded node, which shares the store with the others. Its cluster has a random id.
-    Node { leads: Option<RunsSchedule>, expectation: Option<Arc<Expectation>> },
+    Node { leads: Option<RunsSchedule>, member: Weak<Member>, expectation: Option<Arc<Expectation>> },
 }
 
 #[derive(Default)]
@@ -72,8 +72,6 @@ pub(super) struct BackupMaker {
     pub store: Arc<dyn BackupStore>,
     counters: Option<Arc<Counters>>,
     source: Source,
-    /// The server in this process, if there is one.
-    pub member: OnceLock<Weak<Member>>,
     /// Held during a backup.
     making: tokio::sync::Mutex<()>,
     /// Held while listing, so that an unresponsive store blocks only one thread.
@@ -103,7 +101,6 @@ impl BackupMaker {
             store,
             counters,
             source,
-            member: OnceLock::new(),
             making: Default::default(),
             listing: Default::default(),
             activity: Mutex::new(Activity { last_try, ..Activity::default() }),
@@ -200,7 +197,12 @@ impl BackupMaker {
 
     /// Lets a successor in a shared store stop this cluster. Returns whether the check was completed.
     async fn check_for_successor(&self) -> bool {
-        let Some(member) = self.member.get().and_then(Weak::upgrade).filter(|_| self.is_shared() && self.is_on_duty()) else { return true };
+        let member = match &self.source {
+            Source::Member { .. } => None,
+            Source::Leader(member) => Some(member.clone()),
+            Source::Node { member, .. } => member.upgrade(),
+        };
+        let Some(member) = member.filter(|_| self.is_on_duty()) else { return true };
         let check = async { self.await_verdict(&member, &self.list().await?).await };
         matches!(tokio::time::timeout(STORE_CHECK_TIMEOUT, check).await, Ok(Ok(())))
     }

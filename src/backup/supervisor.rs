@@ -81,7 +81,6 @@ impl Subject {
 
 impl Supervisor {
     pub fn new(maker: Arc<BackupMaker>, counters: Arc<Counters>, subject: Subject) -> Result<Supervisor> {
-        maker.member.get_or_init(|| subject.member().map(Arc::downgrade).unwrap_or_default());
         let shipped = subject.member().zip(maker.config.continuous);
         let shipper = shipped.map(|(member, interval)| Shipper::new(maker.clone(), member.clone(), interval)).transpose()?;
         Ok(Supervisor { maker, counters, subject, shipper })
