@@ -179,9 +179,7 @@ impl ServerCall {
             Poll::Ready(None) => return Err(Status::unknown("EOF").into()),
             Poll::Pending => Box::pin(self.gather(Bytes::new(), copies)).await?,
         };
-        in_flight.received(message.len());
-        fields::check_depth(in_flight.method(), &message)?;
-        Ok(message)
+        accept(message, in_flight)
     }
 
     /// Receives a message that is compressed or spans several frames. `first` is the data received so far.
@@ -200,8 +198,8 @@ impl ServerCall {
 
     /// The next message of a request stream, decompressed and without its prefix; `None` at its end. `buf` holds data that has been
     /// received but not yet returned.
-    pub async fn next_message(&mut self, buf: &mut BytesMut) -> Result<Option<Bytes>, Failure> {
-        Ok(self.next_charged(buf, true, 1).await?.map(|(message, _)| message))
+    pub async fn next_message(&mut self, buf: &mut BytesMut, in_flight: &InFlight) -> Result<Option<Bytes>, Failure> {
+        self.next_charged(buf, true, 1).await?.map(|(message, _)| accept(message, in_flight)).transpose()
     }
 
     /// The next message, with the charge for `copies` of it. In a stream, the timeout starts only at the message's first byte, and a
@@ -330,6 +328,13 @@ impl ServerCall {
         refuse(self.respond, StatusCode::OK, status);
         in_flight.finish(status.code());
     }
+}
+
+/// Counts a received message, and checks that it is safe to decode.
+fn accept(message: Bytes, in_flight: &InFlight) -> Result<Bytes, Failure> {
+    in_flight.received(message.len());
+    fields::check_depth(in_flight.method(), &message)?;
+    Ok(message)
 }
 
 fn unknown_encoding(encoding: &[u8]) -> Status {

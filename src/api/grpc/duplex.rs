@@ -23,7 +23,6 @@ use tonic::Status;
 use super::call::{Failure, ServerCall, by, finish, send_all, unless_reset};
 use super::format::{PREFIX, head, prefix, undecodable};
 use super::{CallFuture, Credentials};
-use crate::api::fields;
 use crate::api::limits::{ConnectionUsage, Payload};
 use crate::api::methods::LEASE_KEEP_ALIVE;
 use crate::budget::memory::Account;
@@ -116,13 +115,9 @@ fn is_renewal(in_flight: &InFlight) -> bool {
 fn requests<M: prost::Message + Default + 'static>(call: Arc<tokio::sync::Mutex<ServerCall>>, in_flight: Arc<InFlight>) -> Requests<M> {
     let requests = stream::try_unfold((call, in_flight, BytesMut::new()), |(call, in_flight, mut buf)| async move {
         // The lock is never contended, and must not yield: that would split the responses into small batches.
-        let message = tokio::task::coop::unconstrained(call.lock()).await.next_message(&mut buf).await;
+        let message = tokio::task::coop::unconstrained(call.lock()).await.next_message(&mut buf, &in_flight).await;
         match message {
-            Ok(Some(message)) => {
-                in_flight.received(message.len());
-                fields::check_depth(in_flight.method(), &message)?;
-                Ok(Some((M::decode(message).map_err(undecodable)?, (call, in_flight, buf))))
-            }
+            Ok(Some(message)) => Ok(Some((M::decode(message).map_err(undecodable)?, (call, in_flight, buf)))),
             Ok(None) if buf.is_empty() => Ok(None),
             Ok(None) => Err(Status::unknown("unexpected EOF")),
             Err(Failure::Status(status)) => Err(status),

@@ -30,7 +30,6 @@ use super::CallFuture;
 use super::call::{Failure, RequestHandler, ServerCall, by, finish, send_unless_stalled, unless_reset, wait_for_room};
 use super::format::{PREFIX, frame, head, undecodable};
 use super::stats::CallStats;
-use crate::api::fields;
 use crate::api::intercept::RequestTap;
 use crate::api::limits::{ConnectionUsage, Payload};
 use crate::api::request_keys::RequestKeys;
@@ -122,7 +121,7 @@ where
         let served = async {
             let mut buf = BytesMut::new();
             loop {
-                let next = call.next_message(&mut buf);
+                let next = call.next_message(&mut buf, &in_flight);
                 let message = match &tap {
                     Some(tap) => match unless_ended(Box::pin(tapped(next, &**tap)), &mut end).await? {
                         Either::Left(message) => message,
@@ -136,9 +135,7 @@ where
 
                 let Some(message) = message else { break };
                 let received = message.len();
-                in_flight.received(received);
                 let began = stats.is_sampling().then(|| in_flight.elapsed());
-                fields::check_depth(in_flight.method(), &message)?;
                 let request = Req::decode(message).map_err(undecodable)?;
                 let response = unless_ended(unless_reset(pin!(handler(request)), |cx| send.poll_reset(cx)), &mut end).await?;
                 if let Some(began) = began {
