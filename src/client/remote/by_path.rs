@@ -135,3 +135,28 @@ calls! {
     role_get(AuthRoleGetRequest) -> AuthRoleGetResponse: ROLE_GET;
     role_list(AuthRoleListRequest) -> AuthRoleListResponse: ROLE_LIST;
 }
+
+#[cfg(test)]
+mod tests {
+    use std::convert::Infallible;
+
+    use http_body::Frame;
+    use http_body_util::StreamBody;
+    use tonic::codec::Codec;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn stream_without_trailers_fails_after_its_messages() {
+        for (has_trailers, expected) in [(true, vec![Ok(())]), (false, vec![Ok(()), Err(tonic::Code::Unavailable)])] {
+            let empty_message = Frame::data(Bytes::from_static(&[0; 5]));
+            let frames = std::iter::once(empty_message).chain(has_trailers.then(|| Frame::trailers(http::HeaderMap::new())));
+            let body = StreamBody::new(stream::iter(frames.map(Ok::<_, Infallible>)));
+
+            // No version of tonic asks for the status of a request stream.
+            let responses = Streaming::new_request(ProstCodec::<(), ()>::default().decoder(), body, None, None);
+            let outcomes: Vec<_> = until_trailers(responses).map_err(|status| status.code()).collect().await;
+            assert_eq!(outcomes, expected);
+        }
+    }
+}
