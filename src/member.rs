@@ -58,6 +58,7 @@ use crate::storage::wal::Wal;
 use crate::telemetry::metrics::Counters;
 use crate::telemetry::sampler::Sampler;
 use crate::util::sync::lock;
+use crate::util::unix_time;
 
 use catch_up_queue::CatchUpQueue;
 use context::MemberContext;
@@ -534,8 +535,7 @@ impl WriterEvents for StorageEvents {
     }
 
     fn compacted(&self) {
-        let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
-        self.compacted_at.store(now.as_secs(), Ordering::Relaxed);
+        self.compacted_at.store(unix_time::since_epoch(SystemTime::now()).as_secs(), Ordering::Relaxed);
     }
 
     fn full(&self) {

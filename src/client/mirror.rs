@@ -40,6 +40,7 @@ use crate::state::mvcc::replica::Replica;
 use crate::state::mvcc::{Pin, Store};
 use crate::util::backoff::Backoff;
 use crate::util::sync::{lock, read};
+use crate::util::unix_time;
 
 mod access;
 mod file;
@@ -554,7 +555,7 @@ impl Shared {
     }
 
     fn confirm(&self, at: SystemTime) {
-        self.confirmed.store(at.duration_since(UNIX_EPOCH).map_or(0, |since| since.as_micros() as u64), Ordering::Release);
+        self.confirmed.store(unix_time::since_epoch(at).as_micros() as u64, Ordering::Release);
         self.updated.send_replace(());
     }
 
