@@ -42,6 +42,8 @@ pub(crate) mod in_process;
 mod renewals;
 mod services;
 mod standalone;
+#[cfg(test)]
+mod tests;
 mod watch;
 
 pub use crate::config::ProxyConfig;

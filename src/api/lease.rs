@@ -1,8 +1,10 @@
 //! The Lease service.
 
+use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use crate::budget::memory::Account;
 use crate::error::{ApplyError, Error, Result};
 use crate::proto::etcdserverpb::{
     LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse, LeaseLeasesResponse, LeaseRevokeRequest,
@@ -16,6 +18,10 @@ use super::Api;
 
 /// How often a request for the keys of a lease polls while a long write is changing them.
 const MOVING_KEYS_POLL_INTERVAL: Duration = Duration::from_millis(5);
+
+/// The estimated memory for listing one lease, and for listing and encoding one of its keys.
+const LISTED_LEASE_BYTES: usize = 48;
+const LISTED_KEY_BYTES: usize = 128;
 
 impl Api {
     pub async fn lease_grant(&self, caller: &Caller, request: LeaseGrantRequest) -> Result<LeaseGrantResponse> {
@@ -42,13 +48,27 @@ impl Api {
         Ok(LeaseKeepAliveResponse { header, id, ttl })
     }
 
-    pub async fn time_to_live(&self, caller: &Caller, request: LeaseTimeToLiveRequest) -> Result<LeaseTimeToLiveResponse> {
+    /// With an `account`, a long list of keys waits for its memory.
+    pub async fn time_to_live(
+        &self,
+        caller: &Caller,
+        request: LeaseTimeToLiveRequest,
+        account: Option<&Account>,
+    ) -> Result<LeaseTimeToLiveResponse> {
         self.check_known(caller)?;
         if request.keys {
             self.member.auth().check_lease_read(caller, request.id, &lock(&self.member.machine.lessor))?;
         }
         self.member.reads.barrier().await?;
         let remaining = self.member.leases.remaining(request.id).await?;
+
+        let _admitted = match account.filter(|_| request.keys) {
+            Some(account) => {
+                let keys = lock(&self.member.machine.lessor).keys(request.id).map_or(0, BTreeSet::len);
+                account.admit_read(keys * LISTED_KEY_BYTES).await?
+            }
+            None => None,
+        };
         let found = loop {
             if let Some(found) = self.settled_time_to_live(caller, &request) {
                 break found?;
@@ -79,10 +99,16 @@ impl Api {
     }
 
     /// Lists the leases that this member knows. As in etcd, no other member is consulted, so it works without a quorum but may miss the
-    /// newest leases. The caller needs the permission to read the keys of every lease.
-    pub async fn leases(&self, caller: &Caller) -> Result<LeaseLeasesResponse> {
-        let header = Some(self.member.header_now());
+    /// newest leases. The caller needs the permission to read the keys of every lease. With an `account`, a long list waits for its memory.
+    pub async fn leases(&self, caller: &Caller, account: Option<&Account>) -> Result<LeaseLeasesResponse> {
         self.check_known(caller)?;
+        let count = lock(&self.member.machine.lessor).len();
+        let _admitted = match account {
+            Some(account) => account.admit_read(count * LISTED_LEASE_BYTES).await?,
+            None => None,
+        };
+
+        let header = Some(self.member.header_now());
         let is_admin = self.check_admin(caller).is_ok();
 
         // Walk by id, because a renewal between two steps changes the order of the expiries.

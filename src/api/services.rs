@@ -109,9 +109,14 @@ pub(crate) fn router(api: &Api, slow: Duration, metrics: &Arc<Metrics>) -> Resul
         .unary(LEASE, "LeaseGrant", api, |api, call, request| async move { api.lease_grant(&call.caller, request).await })
         .unary(LEASE, "LeaseRevoke", api, |api, call, request| async move { api.lease_revoke(call.caller, request).await })
         .unary(LEASE, "LeaseTimeToLive", api, |api, call, request| async move {
-            api.time_to_live(&call.caller, request).await.map_err(|err| api.leaderless(err))
+            api.time_to_live(&call.caller, request, Some(call.account())).await.map_err(|err| api.leaderless(err))
         })
-        .unary(LEASE, "LeaseLeases", api, |api, call, _: LeaseLeasesRequest| async move { api.leases(&call.caller).await })
+        .unary(
+            LEASE,
+            "LeaseLeases",
+            api,
+            |api, call, _: LeaseLeasesRequest| async move { api.leases(&call.caller, Some(call.account())).await },
+        )
         .bidi_stream(LEASE, "LeaseKeepAlive", api, |api, credentials, request| async move {
             let caller = if api.member.machine.is_auth_enabled() { credentials.caller(&api.member)? } else { Caller::host() };
             api.keep_alive(&caller, request).await.map_err(|err| api.leaderless(err))

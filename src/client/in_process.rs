@@ -179,7 +179,7 @@ impl InProcess {
     pub async fn lease_time_to_live(&self, id: i64) -> Result<Option<LeaseTime>> {
         let request = etcdserverpb::LeaseTimeToLiveRequest { id, keys: true };
         let call = HostCall::without_key(self, methods::LEASE_TIME_TO_LIVE, &request);
-        let lease = self.as_caller(request, |caller, request| async move { self.api().time_to_live(&caller, request).await }).await;
+        let lease = self.as_caller(request, |caller, request| async move { self.api().time_to_live(&caller, request, None).await }).await;
         let lease = call.end(lease)?;
         Ok((lease.ttl >= 0).then_some(LeaseTime { granted: lease.granted_ttl, remaining: lease.ttl, keys: lease.keys }))
     }
@@ -187,7 +187,7 @@ impl InProcess {
     pub async fn leases(&self) -> Result<Vec<i64>> {
         let call = HostCall::without_key(self, methods::LEASE_LEASES, &());
         self.member().reads.barrier().await?;
-        Ok(call.end(self.api().leases(&self.caller()).await)?.leases.into_iter().map(|lease| lease.id).collect())
+        Ok(call.end(self.api().leases(&self.caller(), None).await)?.leases.into_iter().map(|lease| lease.id).collect())
     }
 
     pub async fn alarm(&self, request: AlarmRequest) -> Result<AlarmResponse> {

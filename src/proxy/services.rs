@@ -16,8 +16,7 @@ use crate::api::maintenance::BACKUP;
 use crate::api::methods::{self, CallKind};
 use crate::api::services::OTHER_CLUSTER;
 use crate::api::{Admission, CallInfo, MESSAGE_OVERHEAD, Responses, Router, STREAM_STALL, status};
-use crate::budget::memory::{Charge, Part, guess_pair_bytes};
-use crate::budget::pressure::Refusal;
+use crate::budget::memory::{Charge, guess_pair_bytes};
 use crate::client::{Client, READ_ONLY};
 use crate::config::Config;
 use crate::error::{ApplyError, Error, Result};
@@ -95,7 +94,7 @@ pub(super) fn router(proxy: &Arc<Proxy>, config: &Config, metrics: &Arc<Metrics>
         })
         .unary(KV, "Compact", proxy, |proxy, call, request| async move { proxy.caller(&call).compact_with(request).await })
         .server_stream(KV, "RangeStream", Some(STREAM_STALL), proxy, |proxy, call, request| async move {
-            proxy.range_stream(proxy.caller(&call), request).await
+            proxy.range_stream(call, request).await
         })
         .duplex("etcdserverpb.Watch", "Watch", proxy, super::watch::open)
         .unary(
@@ -215,7 +214,7 @@ impl Proxy {
         let pairs = range_pairs(request, &listed_keys);
         let bytes = guess_pair_bytes(pairs);
         if bytes > 0 && request.serializable && self.mirror.as_ref().is_some_and(|mirror| self.caller(call).is_mirrored(mirror, request)) {
-            return call.account().admit_call(Part::of_read(bytes), bytes, Refusal::Reads).await.map(Some);
+            return call.account().admit_read(bytes).await;
         }
         call.account().reserve_result(pairs).await
     }
@@ -277,7 +276,8 @@ impl Proxy {
         })
     }
 
-    async fn range_stream(&self, client: Client, request: RangeRequest) -> Result<Responses<RawMessage>> {
+    async fn range_stream(&self, call: CallInfo, request: RangeRequest) -> Result<Responses<RawMessage>> {
+        let client = self.caller(&call);
         let is_mirrored = request.serializable && self.mirror.as_ref().is_some_and(|mirror| client.is_mirrored(mirror, &request));
         let may_lag = request.serializable && self.written.load(Ordering::Relaxed) > 0;
         if !(is_mirrored || may_lag || client.has_namespace() || self.orders_reads || client.is_store_lost()) {
@@ -286,8 +286,14 @@ impl Proxy {
         }
 
         // The proxy has to inspect or change this read, so it serves a Range, and sends that as a stream of one response.
-        let response = self.range(client, request).await?;
-        Ok(stream::iter([Ok(RawMessage::of(&RangeStreamResponse { range_response: Some(response) }))]).boxed())
+        let reserved = self.admit_range(&call, &request).await?;
+        let response = RawMessage::of(&RangeStreamResponse { range_response: Some(self.range(client, request).await?) });
+        // The response may have to wait for its connection, and counts as unread only after that.
+        let take = async move {
+            drop(reserved);
+            Ok(response)
+        };
+        Ok(stream::once(take).boxed())
     }
 
     async fn time_to_live(&self, client: Client, request: LeaseTimeToLiveRequest) -> Result<RawMessage> {

@@ -1,7 +1,9 @@
 //! Tests that a running member counts its state, its reads and its connections in one budget.
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 
+use futures_util::future::try_join_all;
 use harness::until;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -12,7 +14,10 @@ use crate::api::Port;
 use crate::budget::memory::{ClientMemory, Part};
 use crate::config::{Budget, Config, MEMORY_LIMIT_MIN, Url};
 use crate::proto::etcdserverpb::kv_client::KvClient;
-use crate::proto::etcdserverpb::{DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest, request_op};
+use crate::proto::etcdserverpb::lease_client::LeaseClient;
+use crate::proto::etcdserverpb::{
+    DeleteRangeRequest, LeaseLeasesRequest, LeaseTimeToLiveRequest, PutRequest, RangeRequest, RequestOp, TxnRequest, request_op,
+};
 use crate::storage::{history, wal};
 
 fn everything() -> RangeRequest {
@@ -83,12 +88,16 @@ async fn health_warns_while_keys_leave_too_little_memory() {
     server.shutdown().await.unwrap();
 }
 
+fn connect(addr: SocketAddr) -> Channel {
+    Endpoint::from_shared(format!("http://{addr}")).unwrap().connect_lazy()
+}
+
 /// Writes 20 values of 10 kB, and connects to the client port.
 async fn fill(server: &Server) -> KvClient<Channel> {
     for number in 0..20u8 {
         server.client().put(format!("key{number:02}"), vec![number; 10_000]).await.unwrap();
     }
-    KvClient::new(Endpoint::from_shared(format!("http://{}", server.client_addrs()[0])).unwrap().connect_lazy())
+    KvClient::new(connect(server.client_addrs()[0]))
 }
 
 #[tokio::test]
@@ -115,6 +124,34 @@ async fn large_reads_wait_while_their_memory_is_used_up() {
     let (list, txn, ()) = tokio::join!(lister.range(everything()), reader.txn(txn), meanwhile);
     assert_eq!(list.unwrap().into_inner().kvs.len(), 20);
     assert!(prost::Message::encoded_len(txn.unwrap().get_ref()) > 200_000);
+    server.shutdown().await.unwrap();
+}
+
+#[tokio::test]
+async fn only_long_lists_of_leases_and_of_their_keys_wait() {
+    const COUNT: usize = 1000;
+    let (_dir, server, budget) = start(|_| {}).await;
+    let client = server.client();
+    let mut leases = LeaseClient::new(connect(server.client_addrs()[0]));
+    let id = client.lease_grant(0, 1000).await.unwrap().id;
+    let others = budget.memory.charge(Part::Reads, MEMORY_LIMIT_MIN);
+    leases.lease_leases(LeaseLeasesRequest {}).await.unwrap();
+    leases.lease_time_to_live(LeaseTimeToLiveRequest { id, keys: true }).await.unwrap();
+
+    try_join_all((1..COUNT).map(|_| client.lease_grant(0, 1000))).await.unwrap();
+    let put = async |number: usize| client.key(number.to_string()).put_with_lease("", id).await;
+    try_join_all((0..COUNT).map(put)).await.unwrap();
+
+    let [mut lister, mut reader] = [leases.clone(), leases.clone()];
+    let meanwhile = async {
+        until("both wait", async || budget.memory.waiting(Part::Reads) == 2).await;
+        leases.lease_time_to_live(LeaseTimeToLiveRequest { id, keys: false }).await.unwrap();
+        drop(others);
+    };
+    let with_keys = reader.lease_time_to_live(LeaseTimeToLiveRequest { id, keys: true });
+    let (list, lease, ()) = tokio::join!(lister.lease_leases(LeaseLeasesRequest {}), with_keys, meanwhile);
+    assert_eq!(list.unwrap().into_inner().leases.len(), COUNT);
+    assert_eq!(lease.unwrap().into_inner().keys.len(), COUNT);
     server.shutdown().await.unwrap();
 }
 

@@ -78,6 +78,14 @@ impl Account {
         self.admit(part, bytes).await
     }
 
+    /// Waits for the turn of a call whose read has a known size, unless that is small.
+    pub async fn admit_read(&self, bytes: usize) -> Result<Option<Charge>> {
+        if bytes <= SMALL_BYTES {
+            return Ok(None);
+        }
+        Box::pin(self.admit_call(Part::of_read(bytes), bytes, Refusal::Reads)).await.map(Some)
+    }
+
     /// Waits until a call may ask a quorum for a result with this many pairs.
     pub async fn reserve_result(&self, pairs: usize) -> Result<Option<Charge>> {
         match guess_pair_bytes(pairs) {
