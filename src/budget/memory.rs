@@ -6,10 +6,11 @@
 //! - *Standing* memory lasts as long as its client likes, so waiting for it is pointless, and it is [refused](ClientMemory::try_charge).
 //!   All its parts count in one sum. Watches are refused first, and short calls last, which is their reserve.
 //! - *Buffers* are freed by progress, so large work [waits](Ticket) for them in a [fair queue](queue), before it begins. They get half of
-//!   the memory that is left, because they are copied on their way, and an allocator keeps the peak of each thread.
+//!   the memory that is left after the growth of busy connections, because they are copied on their way, and an allocator keeps the peak
+//!   of each thread.
 //!
 //! ```text
-//! pool 164 MiB, state 14, standing 10: buffers get 70
+//! pool 164 MiB, state 14, watches 10: buffers get 70
 //! lists of 20 MiB    a b c d run, since each found less than 70 in use; e and f wait
 //! a get of 20 kB     runs at once: it is small
 //! a put of 1 MB      runs at once: uploads always have a quarter of the 70
@@ -21,7 +22,8 @@
 //!   read, and the slow reader of a huge result starves no get.
 //! - Work is admitted whenever its kind is below that limit, whatever its size. So each kind exceeds its limit by one piece of work at
 //!   most, beyond a [reserve](MODEST_BYTES), and work that is larger than the pool runs too.
-//! - A waiter holds no buffer of the kind that it waits for. The transport evicts holders that make no progress.
+//! - A call takes its buffers in one order: upload, read or result, conversion. It never waits for a kind that it holds, or for an earlier
+//!   one, so there is no cycle. The transport evicts holders that make no progress.
 //! - Clients keep a quarter of the pool, however large the state is. The member then exceeds its limit, and health warns.
 //!
 //! # Caveats
@@ -77,6 +79,8 @@ pub(crate) enum Part {
     Reads,
     /// The same, beyond [`HUGE_BYTES`].
     HugeReads,
+    /// Large results that are converted to JSON as a whole, for a WebSocket. Further ones wait.
+    Conversions,
     /// Results that wait for their connection to take further responses.
     Unencoded,
     /// Encoded responses that clients have not read. Beyond the limit, each connection gets its responses one at a time.
@@ -88,10 +92,11 @@ pub(crate) enum Part {
 }
 
 const STANDING: [Part; 6] = [Part::Idle, Part::Keys, Part::Waiters, Part::Connections, Part::Requests, Part::Streams];
-const BUFFERS: [Part; 7] = [Part::Uploads, Part::Results, Part::Reads, Part::HugeReads, Part::Unencoded, Part::Responses, Part::Events];
+const BUFFERS: [Part; 8] =
+    [Part::Uploads, Part::Results, Part::Reads, Part::HugeReads, Part::Conversions, Part::Unencoded, Part::Responses, Part::Events];
 
 /// The parts that work waits for.
-const QUEUED: [Part; 4] = [Part::Uploads, Part::Reads, Part::Results, Part::HugeReads];
+const QUEUED: [Part; 5] = [Part::Uploads, Part::Reads, Part::Results, Part::HugeReads, Part::Conversions];
 
 /// More than any single value or ordinary page takes.
 const HUGE_BYTES: usize = 4 << 20;
@@ -196,7 +201,9 @@ impl ClientMemory {
     /// The memory for all buffers together.
     fn for_buffers(&self) -> usize {
         let for_clients = self.for_clients();
-        for_clients.saturating_sub(self.total(&STANDING) + self.used(Part::Windows)).max(for_clients / 8) / 2
+        // A busy connection outgrows its estimate, because h2 keeps the buffers of its largest frames. No call is refused for that.
+        let growth = self.used(Part::Connections) / 2 + self.used(Part::Windows);
+        for_clients.saturating_sub(self.total(&STANDING) + growth).max(for_clients / 8) / 2
     }
 
     /// The current limit of a kind of buffer.

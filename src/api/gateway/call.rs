@@ -138,10 +138,10 @@ impl Call {
             return Err(Status::resource_exhausted(format!("grpc: received message larger than max ({len} vs. {RESPONSE_MAX})")));
         }
 
-        // A large message waits for the memory of its JSON. It queues like an upload, because the handler holds the memory of a read.
+        // A large message waits for the memory of its JSON. The handler may still hold that of an upload and of a read.
         let mut admitted = None;
         if len > PIECE_BYTES {
-            let admission = self.usage.account.admit(Part::Uploads, len * super::JSON_EXPANSION);
+            let admission = self.usage.account.admit(Part::Conversions, len * super::JSON_EXPANSION);
             admitted = Some(drive(&mut self.driver, admission).await.map_err(status)?);
         }
         let mut reply = self.read(PREFIX + len).await?;

@@ -251,6 +251,20 @@ async fn large_request_waits_for_memory() {
     assert_eq!(tokio::join!(call(&server, "/v3/kv/put", &large), meanwhile).0.0, 200);
 }
 
+/// Uploads may be waiting for the memory of this very response.
+#[tokio::test]
+async fn large_response_over_websocket_waits_only_for_other_conversions() {
+    let server = start(Access::default()).await;
+    let memory = &server.limits.memory;
+    let [_uploads, conversions] = [Part::Uploads, Part::Conversions].map(|part| memory.charge(part, memory.limit(part)));
+    let mut socket = open_websocket(TcpStream::connect(server.addr).await.unwrap(), "/v3/kv/range").await;
+    socket.send(SocketMessage::text(r#"{"key":"bWli","limit":1}"#)).await.unwrap();
+    server.until(|server| server.limits.memory.waiting(Part::Conversions) == 1).await;
+
+    drop(conversions);
+    assert!(socket.next().await.unwrap().unwrap().len() > MIB);
+}
+
 #[tokio::test]
 async fn large_response_is_rejected_over_websocket() {
     let server = start(Access::default()).await;

@@ -18,13 +18,21 @@ impl ClientMemory {
 fn state_and_standing_memory_shrink_the_buffers() {
     let memory = Arc::new(ClientMemory::new(164 * MIB));
     memory.set_state(14 * MIB);
-    let _connections = memory.charge(Part::Connections, 10 * MIB);
+    let _watches = memory.charge(Part::Idle, 10 * MIB);
     assert_eq!([Part::Uploads, Part::Reads, Part::Events].map(|part| memory.limit(part)), [70 * MIB; 3]);
     assert!(!memory.is_low());
 
     memory.set_state(1000 * MIB);
     assert!(memory.is_low());
     assert_eq!(memory.room(Part::Streams), 31 * MIB);
+}
+
+#[test]
+fn growth_of_connections_shrinks_only_the_buffers() {
+    let memory = Arc::new(ClientMemory::new(160 * MIB));
+    let _connections = memory.charge(Part::Connections, 40 * MIB);
+    assert_eq!(memory.limit(Part::Reads), 50 * MIB);
+    assert_eq!(memory.room(Part::Streams), 120 * MIB);
 }
 
 #[test]

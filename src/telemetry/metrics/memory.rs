@@ -8,7 +8,7 @@ use prometheus_client::metrics::MetricType;
 use super::text::Page;
 use crate::budget::memory::{ClientMemory, Part};
 
-const USES: [(&str, &[Part]); 8] = [
+const USES: [(&str, &[Part]); 9] = [
     ("state", &[Part::State]),
     ("connections", &[Part::Connections, Part::Windows]),
     ("watches", &[Part::Idle, Part::Keys]),
@@ -16,7 +16,16 @@ const USES: [(&str, &[Part]); 8] = [
     ("uploads", &[Part::Uploads]),
     ("results", &[Part::Results]),
     ("reads", &[Part::Reads, Part::HugeReads, Part::Unencoded, Part::Responses]),
+    ("conversions", &[Part::Conversions]),
     ("events", &[Part::Events]),
+];
+
+const QUEUES: [(&str, Part); 5] = [
+    ("uploads", Part::Uploads),
+    ("results", Part::Results),
+    ("reads", Part::Reads),
+    ("huge_reads", Part::HugeReads),
+    ("conversions", Part::Conversions),
 ];
 
 pub(super) fn encode(page: &mut Page<'_>, memory: &ClientMemory) -> fmt::Result {
@@ -29,7 +38,7 @@ pub(super) fn encode(page: &mut Page<'_>, memory: &ClientMemory) -> fmt::Result 
     }
 
     let mut family = page.family("quorate_memory_waiters", "Large work that waits for memory", MetricType::Gauge)?;
-    for (label, part) in [("uploads", Part::Uploads), ("results", Part::Results), ("reads", Part::Reads), ("huge_reads", Part::HugeReads)] {
+    for (label, part) in QUEUES {
         family.encode_family(&[("use", label)])?.encode_gauge(&(memory.waiting(part) as i64))?;
     }
 
