@@ -13,6 +13,7 @@ use super::local::LocalBackend;
 use super::remote::RemoteBackend;
 use super::{Client, Gate, Mirror, Watcher};
 use crate::api::methods::Method;
+use crate::budget::memory::Account;
 use crate::error::{ApplyError, Result};
 use crate::proto::RawMessage;
 use crate::proto::etcdserverpb::{
@@ -93,9 +94,9 @@ impl Client {
     }
 
     /// Creates a watch on a mirror, if the mirror has the keys and all callers may see them. Also returns the mirror's revision.
-    pub(crate) async fn watch_from(&self, mirror: &Mirror, request: &WatchCreateRequest) -> Option<(Watcher, i64)> {
+    pub(crate) async fn watch_from(&self, mirror: &Mirror, request: &WatchCreateRequest, account: Account) -> Option<(Watcher, i64)> {
         let request = self.namespace.as_ref().map_or_else(|| request.clone(), |namespace| namespace.watch(request.clone()));
-        mirror.watch_publicly(self, request).await
+        mirror.watch_publicly(self, request, account).await
     }
 
     /// Builds a response header with the given revision. The IDs are those of the in-process member, or of the member that responded last.

@@ -21,7 +21,7 @@ use tonic::Status;
 use super::Proxy;
 use crate::api::watch::REPORT_REWINDS;
 use crate::api::{OpenedStream, Requests, status};
-use crate::budget::memory::{Charge, ClientMemory};
+use crate::budget::memory::{Account, Charge};
 use crate::client::{Client, WatchMessage, Watcher};
 use crate::error::{ApplyError, Error, Result};
 use crate::proto::etcdserverpb::watch_request::RequestUnion;
@@ -55,7 +55,7 @@ pub(super) fn open(proxy: &Arc<Proxy>, opened: OpenedStream<WatchRequest>) -> Bo
     let stream = WatchStream {
         proxy: proxy.clone(),
         client: proxy.client_for(&opened.credentials),
-        memory: opened.account.memory,
+        account: opened.account,
         requires_leader: opened.headers.get("hasleader").is_some_and(|value| value == "true"),
         requests: Some(opened.requests),
         creations: FuturesOrdered::new(),
@@ -86,7 +86,7 @@ type Created = Result<(Watcher, i64, bool)>;
 struct WatchStream {
     proxy: Arc<Proxy>,
     client: Client,
-    memory: Arc<ClientMemory>,
+    account: Account,
     requires_leader: bool,
     /// `None` once the caller has closed its side.
     requests: Option<Requests<WatchRequest>>,
@@ -161,8 +161,8 @@ impl WatchStream {
         match request {
             RequestUnion::CreateRequest(request) => {
                 // The fields are copied, because a slice would keep the whole message in memory.
-                let charge = self.memory.try_charge_watch(request.key.len() + request.range_end.len() + size_of_val(&request.filters[..]));
-                let charged = charge.map(|charge| {
+                let key_bytes = request.key.len() + request.range_end.len() + size_of_val(&request.filters[..]);
+                let charged = self.account.memory.try_charge_watch(key_bytes).map(|charge| {
                     let key = Bytes::copy_from_slice(&request.key);
                     let range_end = Bytes::copy_from_slice(&request.range_end);
                     (WatchCreateRequest { key, range_end, ..request }, charge)
@@ -170,9 +170,10 @@ impl WatchStream {
 
                 let proxy = self.proxy.clone();
                 let client = self.client.clone();
+                let account = self.account.clone();
                 self.creations.push_back(Box::pin(async move {
                     let (request, charge) = charged?;
-                    Ok((request.clone(), charge, create(&proxy, &client, request).await))
+                    Ok((request.clone(), charge, create(&proxy, &client, request, account).await))
                 }));
             }
             RequestUnion::CancelRequest(cancel) if self.states.contains_key(&cancel.watch_id) => {
@@ -288,10 +289,10 @@ impl WatchStream {
     }
 }
 
-async fn create(proxy: &Proxy, client: &Client, request: WatchCreateRequest) -> Created {
+async fn create(proxy: &Proxy, client: &Client, request: WatchCreateRequest, account: Account) -> Created {
     if let Some(mirror) = &proxy.mirror {
         proxy.await_own_writes(client).await;
-        if let Some((watcher, revision)) = client.watch_from(mirror, &request).await {
+        if let Some((watcher, revision)) = client.watch_from(mirror, &request, account).await {
             return Ok((watcher, revision, true));
         }
     }

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use futures_util::future::BoxFuture;
 
 use super::{LocalCopy, Mirror};
+use crate::budget::memory::Account;
 use crate::client::events::{confirm_creation, message_of};
 use crate::client::resume::{Cursor, SeenHistory};
 use crate::client::watch::CachedWatch;
@@ -30,8 +31,13 @@ struct CopyWatch {
 
 impl Mirror {
     /// Creates a watch for a proxy's caller, and also returns the mirror's revision. The keys must include the namespace. Returns `None` if
-    /// the request has to go to the store.
-    pub(in crate::client) async fn watch_publicly(&self, client: &Client, request: WatchCreateRequest) -> Option<(Watcher, i64)> {
+    /// the request has to go to the store. Large events wait for their memory in `account`.
+    pub(in crate::client) async fn watch_publicly(
+        &self,
+        client: &Client,
+        request: WatchCreateRequest,
+        account: Account,
+    ) -> Option<(Watcher, i64)> {
         let copy = self.shared.copy()?;
         if !self.covers(&first_key(&request.key), &request.range_end) {
             return None;
@@ -50,6 +56,8 @@ impl Mirror {
         let mut session = copy.replica.watch();
         session.create(&cursor.request);
         confirm_creation(&mut session).ok()?;
+        // The account comes after the creation, because the proxy has counted the watch itself.
+        let session = session.copying(account);
         let watch = Box::new(CopyWatch { mirror: self.clone(), client: client.clone(), copy, session, held: None, is_draining: false });
         Some((Watcher::cached(client.backend.clone(), client.namespace.clone(), cursor, watch, public), public))
     }

@@ -19,7 +19,7 @@ use super::hub::WatchHub;
 use super::lookup::Credit;
 use super::queue::EventQueue;
 use super::{EventFilter, NO_WATCH, TOO_MANY_WATCHES, WATCHES_MAX, sampling};
-use crate::budget::memory::{Account, Charge, Part, Ticket};
+use crate::budget::memory::{Account, Charge, Part, SMALL_BYTES, Ticket};
 use crate::error::{ApplyError, Error, Result};
 use crate::proto::diagnostics::Load;
 use crate::proto::etcdserverpb::WatchCreateRequest;
@@ -99,12 +99,14 @@ pub(crate) struct Session {
     turn: bool,
     /// See [`counted`](Self::counted).
     account: Option<Account>,
+    /// See [`copying`](Self::copying).
+    copies_events: bool,
     /// Set once there was no memory for a new watch.
     refusal: Option<Error>,
     /// The wait for the memory of the next step, which is expected to need as much as the last. The lock only keeps the session `Sync`.
     admission: Option<Mutex<BoxFuture<'static, Result<Ticket>>>>,
     step_bytes: usize,
-    /// Counts the events of the last step until they are sent, and the previous pairs that are about to be read.
+    /// Counts the events of the last step or copy until they are sent, and the previous pairs that are about to be read.
     step_charge: Option<Charge>,
     prev_charge: Option<Charge>,
     sampler: Option<Arc<Sampler>>,
@@ -203,6 +205,7 @@ impl Session {
             encoding: None,
             closer: None,
             account: None,
+            copies_events: false,
             refusal: None,
             admission: None,
             step_bytes: 0,
@@ -233,6 +236,12 @@ impl Session {
     pub fn counted(mut self, account: Account) -> Self {
         self.account = Some(account);
         self
+    }
+
+    /// Like [`counted`](Self::counted), for an owner that copies the published events, instead of sending their shared encoding.
+    pub fn copying(mut self, account: Account) -> Self {
+        self.copies_events = true;
+        self.counted(account)
     }
 
     /// Reports the session's watches and events to the samples of `sampler`, as those of `client`.
@@ -493,7 +502,7 @@ impl Session {
         self.turn = !self.turn;
         let queued = if behind && self.turn { None } else { self.queue.pop() };
         if let Some((id, batches)) = queued {
-            if self.reserve_previous_pairs(id, &batches) {
+            if self.reserve_copy(id, &batches) && self.reserve_previous_pairs(id, &batches) {
                 self.answer(id, batches, 0);
             } else if let Some(first) = batches.first() {
                 lock(&self.queue.state).rewind(id, first.revision);
@@ -519,6 +528,20 @@ impl Session {
             cx.waker().wake_by_ref();
         }
         ready!(self.poll_answer(cx)).transpose().map_or(Poll::Pending, Poll::Ready)
+    }
+
+    /// Returns whether there is memory for the owner's [copy](Self::copying) of these published events.
+    fn reserve_copy(&mut self, id: i64, batches: &[Arc<Batch>]) -> bool {
+        let Some(account) = self.account.as_ref().filter(|_| self.copies_events) else { return true };
+        let wants_pairs = self.watchers.get(&id).is_some_and(|watcher| watcher.prev_kv);
+        let pair_bytes = |batch: &Batch| batch.prepared_bytes().filter(|_| wants_pairs).unwrap_or(0);
+        let bytes = batches.iter().map(|batch| batch.memory_bytes() + pair_bytes(batch)).sum();
+        if bytes <= SMALL_BYTES {
+            return true;
+        }
+
+        self.step_charge = account.try_admit(Part::of_read(bytes), bytes);
+        self.step_charge.is_some()
     }
 
     /// Returns whether there is memory for the previous pairs of these published events. The first session reserves it for all.
