@@ -1,8 +1,9 @@
 //! The Lease service.
 
-use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
+
+use bytes::Bytes;
 
 use crate::budget::memory::Account;
 use crate::error::{ApplyError, Error, Result};
@@ -19,9 +20,8 @@ use super::Api;
 /// How often a request for the keys of a lease polls while a long write is changing them.
 const MOVING_KEYS_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// The estimated memory for listing one lease, and for listing and encoding one of its keys.
-const LISTED_LEASE_BYTES: usize = 48;
-const LISTED_KEY_BYTES: usize = 128;
+/// The estimated memory for listing one lease, or one of its keys besides the key's own bytes.
+const LISTED_BYTES: usize = 48;
 
 impl Api {
     pub async fn lease_grant(&self, caller: &Caller, request: LeaseGrantRequest) -> Result<LeaseGrantResponse> {
@@ -64,8 +64,9 @@ impl Api {
 
         let _admitted = match account.filter(|_| request.keys) {
             Some(account) => {
-                let keys = lock(&self.member.machine.lessor).keys(request.id).map_or(0, BTreeSet::len);
-                account.admit_read(keys * LISTED_KEY_BYTES).await?
+                let listed = |key: &Bytes| key.len() + LISTED_BYTES;
+                let bytes = lock(&self.member.machine.lessor).keys(request.id).into_iter().flatten().map(listed).sum();
+                account.admit_read(bytes).await?
             }
             None => None,
         };
@@ -104,7 +105,7 @@ impl Api {
         self.check_known(caller)?;
         let count = lock(&self.member.machine.lessor).len();
         let _admitted = match account {
-            Some(account) => account.admit_read(count * LISTED_LEASE_BYTES).await?,
+            Some(account) => account.admit_read(count * LISTED_BYTES).await?,
             None => None,
         };
 

@@ -40,7 +40,7 @@ use crate::util::sync::lock;
 
 /// Maximum number of leases; further grants fail with `database space exceeded`. The quota does not count leases, and each takes about 700
 /// bytes of memory.
-const LEASES_MAX: usize = if cfg!(test) { 100 } else { 4_000_000 };
+const LEASES_MAX: usize = if cfg!(test) { 1000 } else { 4_000_000 };
 
 /// Maximum number of leases revoked per round. Other expired leases wait for the next round.
 const REVOKE_MAX: usize = 1000;

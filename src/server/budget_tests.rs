@@ -129,7 +129,7 @@ async fn large_reads_wait_while_their_memory_is_used_up() {
 
 #[tokio::test]
 async fn only_long_lists_of_leases_and_of_their_keys_wait() {
-    const COUNT: usize = 1000;
+    const COUNT: usize = 700;
     let (_dir, server, budget) = start(|_| {}).await;
     let client = server.client();
     let mut leases = LeaseClient::new(connect(server.client_addrs()[0]));
@@ -139,8 +139,7 @@ async fn only_long_lists_of_leases_and_of_their_keys_wait() {
     leases.lease_time_to_live(LeaseTimeToLiveRequest { id, keys: true }).await.unwrap();
 
     try_join_all((1..COUNT).map(|_| client.lease_grant(0, 1000))).await.unwrap();
-    let put = async |number: usize| client.key(number.to_string()).put_with_lease("", id).await;
-    try_join_all((0..COUNT).map(put)).await.unwrap();
+    client.key("k".repeat(40_000)).put_with_lease("", id).await.unwrap();
 
     let [mut lister, mut reader] = [leases.clone(), leases.clone()];
     let meanwhile = async {
@@ -151,7 +150,7 @@ async fn only_long_lists_of_leases_and_of_their_keys_wait() {
     let with_keys = reader.lease_time_to_live(LeaseTimeToLiveRequest { id, keys: true });
     let (list, lease, ()) = tokio::join!(lister.lease_leases(LeaseLeasesRequest {}), with_keys, meanwhile);
     assert_eq!(list.unwrap().into_inner().leases.len(), COUNT);
-    assert_eq!(lease.unwrap().into_inner().keys.len(), COUNT);
+    assert_eq!(lease.unwrap().into_inner().keys.len(), 1);
     server.shutdown().await.unwrap();
 }
 
