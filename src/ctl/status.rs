@@ -154,6 +154,14 @@ mod tests {
     }
 
     #[test]
+    fn expired_certificate_of_a_member_that_is_cut_off_is_shown() {
+        let cut_off = report("a", false, &[("no-quorum", "critical"), ("certificate-expired", "critical")]);
+        let status = ClusterStatus::from_answers(vec![cut_off, report("b", true, &[("server-away", "warning")])]).unwrap();
+        let ids: Vec<_> = status.combined.problems.iter().map(|(problem, _)| problem.id.as_str()).collect();
+        assert_eq!(ids, ["certificate-expired", "server-away"]);
+    }
+
+    #[test]
     fn problem_of_another_node_is_added_once() {
         let stale = [("mirror-stale", "warning")];
         let status =

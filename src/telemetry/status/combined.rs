@@ -112,8 +112,10 @@ impl Combined {
                 }
 
                 let is_cause = basis.problems.iter().any(|known| known.is_effect_of(&problem));
+                // An expired certificate is no effect of being cut off, and may be the reason.
+                let is_other_side = is_cut_off && problem.id != "certificate-expired";
                 let is_known = problems.iter().any(|(known, _)| (&known.id, &known.title) == (&problem.id, &problem.title));
-                if is_cause || !(is_cut_off || is_known) {
+                if is_cause || !(is_other_side || is_known) {
                     problems.push((problem, Some(other.name.clone())));
                 }
             }
