@@ -67,6 +67,7 @@ use std::path::Path;
 
 use clap::ArgMatches;
 
+use crate::config::tls::is_private_key;
 use crate::config::{Config, StandaloneOptions};
 use crate::error::{Error, Result};
 use args::{Matched, match_args, required, utf8};
@@ -84,6 +85,8 @@ pub use status::StatusCommand;
 pub use test_server::TestServerCommand;
 pub use tracing_config::TracingConfig;
 pub(crate) use yaml::{PlainEntry, plain_entries};
+
+pub(crate) const CONFIG_FILE_IS_KEY: &str = "the configuration file is set to a key; set the path of a YAML or JSON file";
 
 /// Maximum size of a configuration file: 1 MiB. [`read_config_file`] and [`parse`] reject a larger file.
 pub const CONFIG_FILE_BYTES_MAX: usize = 1024 * 1024;
@@ -286,6 +289,7 @@ fn read_settings(
     let mut variables = etcd_variables(env)?;
     let file_variable = variables.remove("ETCD_CONFIG_FILE");
     match config_file.or(file_variable) {
+        Some(path) if is_private_key(Path::new(&path)) => return Err(Error::Config(CONFIG_FILE_IS_KEY.into())),
         Some(path) => {
             notes.push(Note::info(format!(
                 "loaded server configuration, other configuration command line flags and environment variables will be ignored if provided: {path}"

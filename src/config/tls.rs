@@ -201,9 +201,18 @@ impl TransportSecurity {
     }
 }
 
+/// The length of the shortest private key, that of Ed25519, in base64.
+const ENCODED_KEY_BYTES_MIN: usize = 64;
+
 /// Whether a setting holds a key instead of the path of its file. No message may quote it then.
 pub(crate) fn is_private_key(path: &Path) -> bool {
-    path.to_string_lossy().contains("PRIVATE KEY")
+    let text = path.to_string_lossy();
+    let text = text.trim();
+
+    // The body of a PEM file begins with `M`, and the whole file in base64, as in a Kubernetes Secret, with `LS0t`.
+    let is_base64 = text.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte.is_ascii_whitespace() || b"+/=".contains(&byte));
+    let is_encoded = is_base64 && text.len() >= ENCODED_KEY_BYTES_MIN && (text.starts_with('M') || text.starts_with("LS0t"));
+    (is_encoded || text.contains("PRIVATE KEY")) && !path.exists()
 }
 
 impl Config {

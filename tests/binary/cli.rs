@@ -298,7 +298,7 @@ fn full_log_file_is_rotated() {
 
 #[test]
 fn errors_quote_no_misplaced_secret() {
-    const SECRET: &str = "hunter2-never-shown";
+    const SECRET: &str = "hunter2NeverShown";
     let dir = tempfile::tempdir().unwrap();
     std::fs::write(dir.path().join("variables"), format!("NAME=a\nPASSWORD={SECRET}\n")).unwrap();
     let store = harness::bucket::Store::start();
@@ -309,8 +309,13 @@ fn errors_quote_no_misplaced_secret() {
     let bucket: Vec<_> = bucket.collect();
 
     let key = format!("-----BEGIN PRIVATE KEY-----\n{SECRET}");
+    let [encoded_key, key_body] = ["LS0tLS1CRUdJTi", "MC4CAQAwBQYDK2Vw\n"].map(|start| format!("{start}{SECRET:A<64}"));
     let url = format!("http://user:{SECRET}@127.0.0.1:0");
-    let cases: [(&[&str], &str, &str, &str); 13] = [
+    let cases: [(&[&str], &str, &str, &str); 17] = [
+        (&["--peer-trusted-ca-file=a"], "ETCD_PEER_KEY_FILE", &encoded_key, "is set to a key"),
+        (&["--listen-client-urls=https://127.0.0.1:0", "--key-file=a"], "ETCD_CERT_FILE", &key_body, "is set to a key"),
+        (&[], "ETCD_CONFIG_FILE", &key, "is set to a key"),
+        (&["embed"], "KV_CONFIG_FILE", &key, "is set to a key"),
         (&["embed", &format!("KV_TOKEN={SECRET}")], "JOIN", "127.0.0.1", "set a variable before"),
         (&["backup", "list", "gs://bucket"], "GOOGLE_SERVICE_ACCOUNT", &format!("{{\"private_key\":\"{SECRET}\"}}"), "is set to a key"),
         (&[], "ETCD_AUTH_TOKEN", &format!("jwt,sign-method=HS256,priv-key={SECRET}"), "priv-key"),

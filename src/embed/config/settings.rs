@@ -287,6 +287,10 @@ impl EmbedConfig {
 
     #[cfg(feature = "cli")]
     fn read_file(&mut self, path: &Path) -> Result<()> {
+        if crate::config::tls::is_private_key(path) {
+            return Err(Error::Config(crate::cli::CONFIG_FILE_IS_KEY.into()));
+        }
+
         let about = |why: &dyn std::fmt::Display| Error::Config(format!("{} cannot be used as configuration file: {why}", path.display()));
         let bytes = crate::cli::read_config_file(path).map_err(|err| about(&err))?;
         let text = String::from_utf8(bytes).map_err(|_| about(&"it is not UTF-8"))?;
