@@ -60,7 +60,6 @@ impl Api {
             self.member.auth().check_lease_read(caller, request.id, &lock(&self.member.machine.lessor))?;
         }
         self.member.reads.barrier().await?;
-        let remaining = self.member.leases.remaining(request.id).await?;
 
         let _admitted = match account.filter(|_| request.keys) {
             Some(account) => {
@@ -70,6 +69,7 @@ impl Api {
             }
             None => None,
         };
+        let remaining = self.member.leases.remaining(request.id).await?;
         let found = loop {
             if let Some(found) = self.settled_time_to_live(caller, &request) {
                 break found?;
