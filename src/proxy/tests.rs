@@ -1,9 +1,11 @@
 //! Tests that a proxy's calls share the pool of memory.
 
+use std::path::Path;
 use std::sync::Arc;
 
 use futures_util::{StreamExt, stream};
 use harness::until;
+use tonic::Streaming;
 use tonic::transport::{Channel, Endpoint};
 
 use super::GrpcProxy;
@@ -13,7 +15,7 @@ use crate::error::ApplyError;
 use crate::proto::etcdserverpb::kv_client::KvClient;
 use crate::proto::etcdserverpb::watch_client::WatchClient;
 use crate::proto::etcdserverpb::watch_request::RequestUnion;
-use crate::proto::etcdserverpb::{RangeRequest, WatchCreateRequest, WatchRequest};
+use crate::proto::etcdserverpb::{DeleteRangeRequest, RangeRequest, WatchCreateRequest, WatchRequest, WatchResponse};
 use crate::testing::{Fault, TestServer};
 
 /// Starts a proxy with the lowest memory limit, and connects to it.
@@ -52,23 +54,38 @@ async fn lists_wait_for_memory_even_if_they_are_streamed() {
     proxy.shutdown().await;
 }
 
+/// Starts a proxy that mirrors all keys, and opens a watch on its mirror.
+async fn watch_mirror(
+    server: &TestServer,
+    dir: &Path,
+    watch: WatchCreateRequest,
+) -> (GrpcProxy, Channel, Arc<ClientMemory>, Streaming<WatchResponse>) {
+    let mut config = ProxyConfig { mirror: vec![String::new()], mirror_max_bytes: 10 << 20, ..ProxyConfig::default() };
+    config.server.data_dir = Some(dir.into());
+    let (proxy, channel, memory) = start(server, config).await;
+    until("the mirror is ready", async || is_mirrored(server, &channel, 0).await).await;
+
+    let create = WatchRequest { request_union: Some(RequestUnion::CreateRequest(watch)) };
+    let requests = stream::iter([create]).chain(stream::pending());
+    let mut responses = WatchClient::new(channel.clone()).max_decoding_message_size(usize::MAX).watch(requests).await.unwrap().into_inner();
+    assert!(responses.message().await.unwrap().unwrap().created);
+    (proxy, channel, memory, responses)
+}
+
+/// Whether the proxy answers a read at this revision without the store.
+async fn is_mirrored(server: &TestServer, channel: &Channel, revision: i64) -> bool {
+    server.inject(Fault::fail(ApplyError::NotCapable).method("Range").prefix("probe").count(1_000_000)).unwrap();
+    let probe = RangeRequest { key: "probe".into(), serializable: true, revision, ..RangeRequest::default() };
+    let answer = KvClient::new(channel.clone()).range(probe).await;
+    server.clear_faults();
+    answer.is_ok()
+}
+
 #[tokio::test]
 async fn only_large_events_of_the_mirror_wait_for_memory() {
     let server = TestServer::start().await.unwrap();
     let dir = tempfile::tempdir().unwrap();
-    let mut config = ProxyConfig { mirror: vec![String::new()], ..ProxyConfig::default() };
-    config.server.data_dir = Some(dir.path().into());
-    let (proxy, channel, memory) = start(&server, config).await;
-
-    // The watch is forwarded unless the mirror is ready, and only the mirror can answer this read.
-    server.inject(Fault::fail(ApplyError::NotCapable).method("Range").prefix("probe").count(1_000_000)).unwrap();
-    let probe = RangeRequest { key: "probe".into(), serializable: true, ..RangeRequest::default() };
-    until("the mirror answers", async || KvClient::new(channel.clone()).range(probe.clone()).await.is_ok()).await;
-    server.clear_faults();
-
-    let create = WatchRequest { request_union: Some(RequestUnion::CreateRequest(WatchCreateRequest::key("key"))) };
-    let mut responses = WatchClient::new(channel).watch(stream::iter([create]).chain(stream::pending())).await.unwrap().into_inner();
-    assert!(responses.message().await.unwrap().unwrap().created);
+    let (proxy, _, memory, mut responses) = watch_mirror(&server, dir.path(), WatchCreateRequest::key("key")).await;
 
     let others = memory.charge(Part::Reads, MEMORY_LIMIT_MIN);
     server.client().put("key", "small").await.unwrap();
@@ -80,5 +97,35 @@ async fn only_large_events_of_the_mirror_wait_for_memory() {
     let events = responses.message().await.unwrap().unwrap().events;
     assert_eq!(Vec::from_iter(events.iter().map(|event| event.kv.as_ref().unwrap().decode().unwrap().mod_revision)), [revision]);
     until("its memory is released", async || memory.used(Part::Reads) == 0).await;
+    proxy.shutdown().await;
+}
+
+#[tokio::test]
+async fn watch_that_waits_beyond_the_history_of_the_mirror_gets_its_previous_values_from_the_store() {
+    const KEYS: usize = 6;
+    let server = TestServer::start().await.unwrap();
+    let client = server.client();
+    for number in 0..KEYS {
+        client.put(format!("large/{number}"), vec![0; 1 << 20]).await.unwrap();
+    }
+    let dir = tempfile::tempdir().unwrap();
+    let watch = WatchCreateRequest { prev_kv: true, ..WatchCreateRequest::prefix("large/") };
+    let (proxy, channel, memory, mut responses) = watch_mirror(&server, dir.path(), watch).await;
+
+    // The store compacts the revision at which the watch has started.
+    client.put("other", "").await.unwrap();
+    let before = client.put("other", "").await.unwrap().header.unwrap().revision;
+    until("the mirror has that write", async || is_mirrored(&server, &channel, before).await).await;
+    client.compact(before).await.unwrap();
+
+    let others = [Part::Reads, Part::HugeReads].map(|part| memory.charge(part, MEMORY_LIMIT_MIN));
+    client.delete_with(DeleteRangeRequest::prefix("large/")).await.unwrap();
+    until("the events wait", async || memory.waiting(Part::Reads) + memory.waiting(Part::HugeReads) == 1).await;
+    until("the mirror has dropped the values", async || !is_mirrored(&server, &channel, before).await).await;
+    drop(others);
+
+    let response = responses.message().await.unwrap().unwrap();
+    assert!(!response.canceled, "{response:?}");
+    assert_eq!(response.events.iter().filter(|event| event.prev_kv.is_some()).count(), KEYS);
     proxy.shutdown().await;
 }

@@ -1,7 +1,8 @@
 //! A proxy's watch that is served from its mirror.
 //!
-//! The watch is forwarded to the store if the mirror's history no longer has the next revision, if the mirror switches to a new copy, or if
-//! the caller [may not see](super::access) an event. The mirror itself ends a watch as compacted only after a restore.
+//! The watch is forwarded to the store if the mirror's history no longer has the next revision or its previous values, if the mirror
+//! switches to a new copy, or if the caller [may not see](super::access) an event. The mirror itself ends a watch as compacted only after
+//! a restore.
 
 use std::future::poll_fn;
 use std::sync::Arc;
@@ -18,6 +19,9 @@ use crate::error::Result;
 use crate::proto::etcdserverpb::WatchCreateRequest;
 use crate::state::mvcc::watch::{Session, WatchAnswer};
 
+/// The id of a session's only watch.
+const WATCH_ID: i64 = 0;
+
 struct CopyWatch {
     mirror: Mirror,
     client: Client,
@@ -27,6 +31,10 @@ struct CopyWatch {
     held: Option<WatchMessage>,
     /// Whether the copy was retired, and has been asked for its final progress.
     is_draining: bool,
+    /// Whether the copy can provide no further message.
+    has_ended: bool,
+    /// A revision up to which all events have been delivered, from the last time that the watch was behind.
+    delivered: Option<i64>,
 }
 
 impl Mirror {
@@ -58,7 +66,16 @@ impl Mirror {
         confirm_creation(&mut session).ok()?;
         // The account comes after the creation, because the proxy has counted the watch itself.
         let session = session.copying(account);
-        let watch = Box::new(CopyWatch { mirror: self.clone(), client: client.clone(), copy, session, held: None, is_draining: false });
+        let watch = Box::new(CopyWatch {
+            mirror: self.clone(),
+            client: client.clone(),
+            copy,
+            session,
+            held: None,
+            is_draining: false,
+            has_ended: false,
+            delivered: None,
+        });
         Some((Watcher::cached(client.backend.clone(), client.namespace.clone(), cursor, watch, public), public))
     }
 }
@@ -67,9 +84,18 @@ impl CopyWatch {
     /// The next response of the copy; `None` once it is retired.
     async fn next_answer(&mut self) -> Result<Option<WatchAnswer>> {
         loop {
+            let answer = poll_fn(|cx| {
+                let answer = self.session.poll_next(cx);
+                if answer.is_pending()
+                    && let Some(next) = self.session.next_revision(WATCH_ID)
+                {
+                    self.delivered = Some(self.session.store().revision().min(next - 1));
+                }
+                answer
+            });
             tokio::select! {
                 biased;
-                answer = poll_fn(|cx| self.session.poll_next(cx)) => return answer.map(Some),
+                answer = answer => return answer.map(Some),
                 () = self.copy.retired.cancelled() => {}
             }
             if std::mem::replace(&mut self.is_draining, true) || self.copy.invalidated.is_cancelled() {
@@ -84,8 +110,16 @@ impl CopyWatch {
     async fn next_public(&mut self) -> Result<Option<WatchMessage>> {
         // The message waits in `held`, so that it is not lost if this future is dropped during the access check.
         if self.held.is_none() {
-            let answer = self.next_answer().await?;
-            self.held = answer.filter(|answer| !answer.canceled).map(|answer| message_of(answer, self.session.store())).transpose()?;
+            let Some(answer) = self.next_answer().await?.filter(|answer| !answer.canceled) else { return Ok(None) };
+            let with_previous = answer.batches.first().filter(|_| answer.prev_kv).map(|batch| batch.revision);
+            let message = message_of(answer, self.session.store())?;
+
+            // The copy drops the values that a large write has replaced long before the store does.
+            if let Some(first) = with_previous.filter(|first| *first <= self.session.store().revisions().1) {
+                self.delivered = Some(first - 1);
+                return Ok(None);
+            }
+            self.held = Some(message);
         }
 
         // Only events show keys, so other messages need no check.
@@ -100,13 +134,20 @@ impl CopyWatch {
 impl CachedWatch for CopyWatch {
     fn next(&mut self) -> BoxFuture<'_, Result<Option<WatchMessage>>> {
         Box::pin(async {
-            let message = self.next_public().await?;
+            if !self.has_ended
+                && let Some(message) = self.next_public().await?
+            {
+                return Ok(Some(message));
+            }
+            self.has_ended = true;
+
             // After a restore the watch cannot continue at the store, because the history that it has seen is gone.
-            if message.is_none() && self.copy.invalidated.is_cancelled() {
+            if self.copy.invalidated.is_cancelled() {
                 let revision = self.mirror.revision().unwrap_or_else(|_| self.revision());
                 return Ok(Some(WatchMessage::Compacted { revision }));
             }
-            Ok(message)
+            // This moves the cursor beyond the watch's last event, which the store may have compacted.
+            Ok(self.delivered.take().map(|revision| WatchMessage::Progress { revision }))
         })
     }
 

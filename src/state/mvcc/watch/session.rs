@@ -250,6 +250,11 @@ impl Session {
         self.sampler = Some(sampler.clone());
     }
 
+    /// The revision that a watch reads next, if it is behind.
+    pub fn next_revision(&self, id: i64) -> Option<i64> {
+        lock(&self.queue.state).behind.get(&id).copied()
+    }
+
     /// The number of responses waiting to be polled. The caller stops reading requests while this number is high.
     pub fn backlog(&self) -> usize {
         self.answers.len()
@@ -502,7 +507,8 @@ impl Session {
         self.turn = !self.turn;
         let queued = if behind && self.turn { None } else { self.queue.pop() };
         if let Some((id, batches)) = queued {
-            if self.reserve_copy(id, &batches) && self.reserve_previous_pairs(id, &batches) {
+            let has_memory = if self.copies_events { self.reserve_copy(id, &batches) } else { self.reserve_previous_pairs(id, &batches) };
+            if has_memory {
                 self.answer(id, batches, 0);
             } else if let Some(first) = batches.first() {
                 lock(&self.queue.state).rewind(id, first.revision);
@@ -532,9 +538,13 @@ impl Session {
 
     /// Returns whether there is memory for the owner's [copy](Self::copying) of these published events.
     fn reserve_copy(&mut self, id: i64, batches: &[Arc<Batch>]) -> bool {
-        let Some(account) = self.account.as_ref().filter(|_| self.copies_events) else { return true };
+        let Some(account) = &self.account else { return true };
         let wants_pairs = self.watchers.get(&id).is_some_and(|watcher| watcher.prev_kv);
-        let pair_bytes = |batch: &Batch| batch.prepared_bytes().filter(|_| wants_pairs).unwrap_or(0);
+        let pair_bytes = |batch: &Batch| match batch.prepared_bytes() {
+            Some(bytes) if wants_pairs => bytes,
+            None if wants_pairs && batch.is_long(&self.store) => batch.prev_reservation(),
+            _ => 0,
+        };
         let bytes = batches.iter().map(|batch| batch.memory_bytes() + pair_bytes(batch)).sum();
         if bytes <= SMALL_BYTES {
             return true;
