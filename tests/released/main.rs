@@ -26,6 +26,9 @@ mod api_956dc452;
 #[rustfmt::skip]
 #[path = "79720290/api.rs"]
 mod api_79720290;
+#[rustfmt::skip]
+#[path = "b1dccc7f/api.rs"]
+mod api_b1dccc7f;
 mod host;
 mod member;
 mod samples;

@@ -716,3 +716,18 @@ async fn rollback_on_a_client_remembers_the_earlier_one() {
     check_data(&user, &expected).await;
     harness::eventually("a put", WAIT_TIMEOUT, async || put(&user, "new").await).await;
 }
+
+// ---- b1dccc7f
+
+#[tokio::test]
+async fn rewritten_lock_is_in_the_directory_and_in_the_backups() {
+    let (dir, expected) = unpack_from("b1dccc7f", "locked", "locked");
+    let mut member = start(dir.path(), "locked", "127.83.0.131", &[]);
+    let user = anonymous(&mut member).await;
+    check_data(&user, &expected).await;
+    check_members(&user, &expected).await;
+    put(&user, "new").await.unwrap();
+
+    let mut restored = restore_with(&current(), &dir.path().join("kept"), &["--latest"], dir.path(), "127.83.0.132").unwrap();
+    check_data(&anonymous(&mut restored).await, &expected).await;
+}

@@ -26,7 +26,8 @@ const SETTINGS: &str = concat!(
     include_str!("d30f3fc/settings.txt"),
     include_str!("25196a08/settings.txt"),
     include_str!("956dc452/settings.txt"),
-    include_str!("79720290/settings.txt")
+    include_str!("79720290/settings.txt"),
+    include_str!("b1dccc7f/settings.txt")
 );
 
 /// How long a recording collects a cluster's metrics.
@@ -254,9 +255,10 @@ async fn paths_metrics_and_json() {
         include_str!("38afa7a/outputs.txt"),
         include_str!("d30f3fc/outputs.txt"),
         include_str!("25196a08/outputs.txt"),
-        include_str!("956dc452/outputs.txt")
+        include_str!("956dc452/outputs.txt"),
+        include_str!("79720290/outputs.txt")
     );
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released/79720290/outputs.txt");
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released/b1dccc7f/outputs.txt");
     let is_recording = std::env::var_os("RECORD").is_some();
     let recorded = earlier.to_owned() + &std::fs::read_to_string(&path).unwrap();
     let began = Instant::now();

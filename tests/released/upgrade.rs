@@ -31,6 +31,7 @@ const BIN_D30F3FC: &str = "QUORATE_RELEASED_D30F3FC_BIN";
 const BIN_25196A08: &str = "QUORATE_RELEASED_25196A08_BIN";
 const BIN_956DC452: &str = "QUORATE_RELEASED_956DC452_BIN";
 const BIN_79720290: &str = "QUORATE_RELEASED_79720290_BIN";
+const BIN_B1DCCC7F: &str = "QUORATE_RELEASED_B1DCCC7F_BIN";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs the released binary: set QUORATE_RELEASED_BIN"]
@@ -134,13 +135,31 @@ async fn three_nodes_from_79720290() {
     three_nodes(BIN_79720290, "127.83.20").await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs the released binary: set QUORATE_RELEASED_B1DCCC7F_BIN"]
+async fn three_members_from_b1dccc7f() {
+    three_members(BIN_B1DCCC7F, "127.83.21").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs the released binary: set QUORATE_RELEASED_B1DCCC7F_BIN"]
+async fn three_auto_members_from_b1dccc7f() {
+    three_auto_members(BIN_B1DCCC7F, "127.83.22").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs the released binary: set QUORATE_RELEASED_B1DCCC7F_BIN"]
+async fn three_nodes_from_b1dccc7f() {
+    three_nodes(BIN_B1DCCC7F, "127.83.23").await;
+}
+
 /// Whether a release can read the directories that this build has used. The earlier ones refuse a state with value files.
 fn can_go_back(variable: &str) -> bool {
-    [BIN_D30F3FC, BIN_25196A08, BIN_956DC452, BIN_79720290].contains(&variable)
+    [BIN_D30F3FC, BIN_25196A08, BIN_956DC452, BIN_79720290, BIN_B1DCCC7F].contains(&variable)
 }
 
 fn has_continuous_backups(variable: &str) -> bool {
-    [BIN_25196A08, BIN_956DC452, BIN_79720290].contains(&variable)
+    [BIN_25196A08, BIN_956DC452, BIN_79720290, BIN_B1DCCC7F].contains(&variable)
 }
 
 fn start_member(program: &Path, dir: &Path, subnet: &str, at: usize, flags: &[&str]) -> Member {
