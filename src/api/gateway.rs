@@ -16,7 +16,7 @@
 //! | | |
 //! |---|---|
 //! | errors | `{"code":3,"message":"etcdserver: key is not provided"}`, with the HTTP status that corresponds to the code |
-//! | response streams | one `{"result":..}` per line, and a final `{"error":..}` if the stream fails |
+//! | response streams | one `{"result":..}` per line and HTTP chunk, and a final `{"error":..}` if the stream fails |
 //! | request streams | consecutive JSON values. An invalid value closes the request stream, but not the response stream |
 //! | headers | [`metadata`] |
 //! | WebSocket | [`websocket`] |
@@ -32,8 +32,9 @@
 //!   [open-ended](Route::is_open_ended) calls. The others are answered, unless the transport finds that the client has gone.
 //!
 //! # Caveats
-//! - A response of more than [`PIECE_BYTES`] is [printed](printer) as it arrives. If the call fails midway, the
-//!   JSON is truncated and followed by the error. Over WebSocket, one beyond [`RESPONSE_MAX`](call::RESPONSE_MAX) is rejected.
+//! - A response of more than [`PIECE_BYTES`] is [printed](printer) as it arrives. If the call fails midway, the JSON is truncated and
+//!   followed by the error.
+//! - A chunk of HTTP/1.1 begins with its length, so the JSON of a stream's message is [collected](Framing) in memory first.
 //! - A gateway call costs more than a gRPC call, because its messages are converted and pass through a second connection.
 //! - The error message for a value of the wrong type differs from etcd's.
 
@@ -46,15 +47,15 @@ use futures_util::StreamExt;
 use futures_util::stream;
 use h2::SendStream;
 use http::header::{CONTENT_TYPE, LOCATION, WWW_AUTHENTICATE};
-use http::{HeaderName, HeaderValue, Method, Request, Response, StatusCode};
+use http::{HeaderName, HeaderValue, Method, Request, Response, StatusCode, Version};
 use tokio::sync::Semaphore;
 use tokio_util::task::AbortOnDropHandle;
 use tonic::{Code, Status};
 
-use super::PipeServer;
 use super::body::{EndOfInput, PIECE, RequestBody, ResponseBody};
-use super::grpc::{MESSAGE_OVERHEAD, send_all};
+use super::grpc::{MESSAGE_OVERHEAD, PREFIX, send_all};
 use super::limits::{ConnectionUsage, Payload};
+use super::{PipeServer, status};
 use crate::budget::memory::{Charge, Part, guarded};
 use crate::error::Result;
 
@@ -91,9 +92,14 @@ const JSON: HeaderValue = HeaderValue::from_static("application/json");
 const METADATA: (HeaderName, HeaderValue) =
     (HeaderName::from_static("grpc-metadata-content-type"), HeaderValue::from_static("application/grpc"));
 
-/// A request extension: each part of the response body must be a whole JSON value, so a message that needs several parts is rejected.
+/// How a message beyond [`PIECE_BYTES`] is divided into the parts of a response body. A request may choose this by an extension.
 #[derive(Clone, Copy)]
-struct WholeMessages;
+enum Framing {
+    /// Each piece is sent as soon as it is printed.
+    Pieces,
+    /// The message is one part. A message beyond the limit is rejected.
+    Whole { bytes_max: usize },
+}
 
 /// Serves the paths under `/v3/`.
 pub(crate) struct Gateway {
@@ -146,12 +152,19 @@ impl Gateway {
     }
 
     async fn respond(&self, route: &Route, request: Request<RequestBody>, usage: &Arc<ConnectionUsage>) -> Response<ResponseBody> {
-        let allows_large = request.extensions().get::<WholeMessages>().is_none();
-        match self.call(route, request, usage).await.map(|call| call.with_large_messages(allows_large)) {
-            Ok(call) if route.returns_stream() => self.stream(route, call, usage).await,
-            Ok(call) => self.message(route, call, usage).await.unwrap_or_else(|status| failed(&status)),
-            Err(status) => failed(&status),
-        }
+        let framing = match request.extensions().get() {
+            Some(framing) => *framing,
+            // Each part becomes one chunk, and clients such as etcd3gw take each chunk of a stream for one message.
+            None if route.returns_stream() && request.version() == Version::HTTP_11 => Framing::Whole { bytes_max: usize::MAX },
+            None => Framing::Pieces,
+        };
+        let call = match self.call(route, request, usage).await {
+            Ok(call) => call,
+            Err(status) => return failed(&status),
+        };
+
+        let printing = Printing { call, route: route.clone(), usage: usage.clone(), permits: self.permits.clone(), framing, large: None };
+        if route.returns_stream() { printing.stream().await } else { printing.message().await.unwrap_or_else(|status| failed(&status)) }
     }
 
     async fn call(&self, route: &Route, request: Request<RequestBody>, usage: &Arc<ConnectionUsage>) -> Result<Call, Status> {
@@ -178,14 +191,28 @@ impl Gateway {
         };
         Call::start(&self.server, usage, &path, metadata, send).await
     }
+}
 
+/// Converts the responses of a call to consecutive parts of an HTTP body.
+struct Printing {
+    call: Call,
+    route: Route,
+    usage: Arc<ConnectionUsage>,
+    permits: Arc<Semaphore>,
+    framing: Framing,
+    /// Set while a large message is being printed: its printer, the number of bytes left to read, and the memory accounting for the
+    /// printer's buffer.
+    large: Option<(Printer, usize, Charge)>,
+}
+
+impl Printing {
     /// Responds with the call's single message.
-    async fn message(&self, route: &Route, mut call: Call, usage: &Arc<ConnectionUsage>) -> Result<Response<ResponseBody>, Status> {
-        if let Some(len) = call.next_large().await? {
-            let mut printing = Printing::new(route, call, usage, &self.permits);
-            printing.begin_large(len);
-            return printing.respond().await;
+    async fn message(mut self) -> Result<Response<ResponseBody>, Status> {
+        if self.call.peek_large().await?.is_some() {
+            return self.respond().await;
         }
+
+        let Printing { mut call, route, usage, permits, .. } = self;
         let reply = call.next().await?.ok_or_else(|| Status::internal("the call has no response"))?;
         // The status comes last.
         while call.next().await?.is_some() {}
@@ -195,7 +222,7 @@ impl Gateway {
             usage.room(Payload::Response).await;
             held = Some(usage.hold(Payload::Response, reply.message.len() * JSON_EXPANSION));
         }
-        let json = print(&self.permits, route, reply).await?;
+        let json = print(&permits, &route, reply).await?;
         let mut response = Response::new(ResponseBody::Whole { bytes: json.into(), held });
         response.headers_mut().insert(CONTENT_TYPE, JSON);
         response.headers_mut().extend([METADATA]);
@@ -204,34 +231,13 @@ impl Gateway {
 
     /// Streams the call's messages as they arrive. The response head waits for the first message, because an early error sets the HTTP
     /// status.
-    async fn stream(&self, route: &Route, call: Call, usage: &Arc<ConnectionUsage>) -> Response<ResponseBody> {
-        Printing::new(route, call, usage, &self.permits).respond().await.unwrap_or_else(|status| {
+    async fn stream(self) -> Response<ResponseBody> {
+        self.respond().await.unwrap_or_else(|status| {
             let mut response = Response::new(ResponseBody::whole(error_line(&status)));
             *response.status_mut() = http_status(status.code());
             response.headers_mut().insert(CONTENT_TYPE, JSON);
             response
         })
-    }
-}
-
-/// Converts the responses of a call to consecutive parts of an HTTP body.
-struct Printing {
-    call: Call,
-    route: Route,
-    usage: Arc<ConnectionUsage>,
-    permits: Arc<Semaphore>,
-    /// Set while a large message is being printed: its printer, the number of bytes left to read, and the memory accounting for the
-    /// printer's buffer.
-    large: Option<(Printer, usize, Charge)>,
-}
-
-impl Printing {
-    fn new(route: &Route, call: Call, usage: &Arc<ConnectionUsage>, permits: &Arc<Semaphore>) -> Printing {
-        Printing { call, route: route.clone(), usage: usage.clone(), permits: permits.clone(), large: None }
-    }
-
-    fn begin_large(&mut self, len: usize) {
-        self.large = Some((Printer::new(self.route.output(), len), len, self.usage.account.charge(Part::Reads, 0)));
     }
 
     /// # Errors
@@ -252,11 +258,42 @@ impl Printing {
         Ok(response)
     }
 
-    /// Returns the next part of the body: a line of a stream, or a chunk of a large message. Returns `None` once the call has succeeded.
+    /// Returns the next part of the body. Returns `None` once the call has succeeded.
     async fn next(&mut self) -> Result<Option<Bytes>, Status> {
+        if let Framing::Whole { bytes_max } = self.framing
+            && let Some(len) = self.call.peek_large().await?
+        {
+            if len > bytes_max {
+                return Err(Status::resource_exhausted(format!("grpc: received message larger than max ({len} vs. {bytes_max})")));
+            }
+            return self.join_pieces(len).await.map(Some);
+        }
+        Ok(self.next_piece().await?.map(|piece| self.usage.counted_unless_small(Payload::Message, piece.into())))
+    }
+
+    /// Prints a large message of `len` bytes as one part. It keeps its turn until it is sent, so slow readers cannot pile up such parts.
+    async fn join_pieces(&mut self, len: usize) -> Result<Bytes, Status> {
+        let mut charge = self.call.drive(self.usage.account.admit(Part::Conversions, len * JSON_EXPANSION)).await.map_err(status)?;
+        let mut json = Vec::with_capacity(charge.bytes());
+        while let Some(piece) = self.next_piece().await? {
+            json.extend(piece);
+            charge.resize(charge.bytes().max(json.len()));
+            if self.large.is_none() {
+                break;
+            }
+        }
+
+        json.shrink_to_fit();
+        charge.resize(json.len());
+        Ok(guarded(json.into(), charge))
+    }
+
+    /// Prints a small message, or the next piece of a large one.
+    async fn next_piece(&mut self) -> Result<Option<Vec<u8>>, Status> {
         let is_beginning = self.large.is_none();
-        if is_beginning && let Some(len) = self.call.next_large().await? {
-            self.begin_large(len);
+        if is_beginning && let Some(len) = self.call.peek_large().await? {
+            self.call.read(PREFIX).await?;
+            self.large = Some((Printer::new(self.route.output(), len), len, self.usage.account.charge(Part::Reads, 0)));
         }
         let json = match self.large.take() {
             Some((mut printer, left, mut counted)) => {
@@ -274,13 +311,12 @@ impl Printing {
         };
 
         if !self.route.returns_stream() {
-            return Ok(Some(self.usage.counted(Payload::Message, json.into())));
+            return Ok(Some(json));
         }
-        // A stream's message is wrapped in a line. Only its first part opens that, and only its last part closes it.
+        // A stream's message is wrapped in a line. Only its first piece opens that, and only its last piece closes it.
         let before: &[u8] = if is_beginning { b"{\"result\":" } else { b"" };
         let after: &[u8] = if self.large.is_none() { b"}\n" } else { b"" };
-        let line = [before, &escape_html(json), after].concat();
-        Ok(Some(self.usage.counted_unless_small(Payload::Message, line.into())))
+        Ok(Some([before, &escape_html(json), after].concat()))
     }
 }
 

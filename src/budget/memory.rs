@@ -79,7 +79,7 @@ pub(crate) enum Part {
     Reads,
     /// The same, beyond [`HUGE_BYTES`].
     HugeReads,
-    /// Large results that are converted to JSON as a whole, for a WebSocket. Further ones wait.
+    /// Large results that are converted to JSON as a whole, for a stream or a WebSocket, until they are sent. Further ones wait.
     Conversions,
     /// Results that wait for their connection to take further responses.
     Unencoded,

@@ -15,7 +15,7 @@
 //! # Invariants
 //! - No task is spawned. A caller that does not poll for the next response applies backpressure to the handler, like a client that does not
 //!   read.
-//! - At most [`RESPONSE_MAX`] bytes of a response are in memory, and they count against the memory limits until they are serialized.
+//! - A response is read in pieces of at most [`PIECE_BYTES`], which count against the memory limits until they are serialized.
 
 use std::convert::Infallible;
 use std::future::{Future, poll_fn};
@@ -31,15 +31,11 @@ use http::header::{CONTENT_TYPE, TE};
 use http::{HeaderMap, HeaderValue, Request, Uri};
 use tonic::{Code, Status};
 
+use super::super::PipeServer;
 use super::super::grpc::PREFIX;
 use super::super::limits::ConnectionUsage;
-use super::super::{PipeServer, status};
 use super::printer::PIECE_BYTES;
 use crate::budget::memory::{Charge, Part};
-
-/// Maximum size of a response that is read whole. Serializing a response takes several times as much memory, especially with many short
-/// keys, so all but those for a WebSocket are read in [chunks](Call::next_large) from [`PIECE_BYTES`] on.
-pub(super) const RESPONSE_MAX: usize = 16 << 20;
 
 /// Bytes in flight in each direction of a pipe.
 const PIPE_BYTES: usize = 64 << 10;
@@ -55,8 +51,6 @@ pub(super) struct Call {
     driver: Driver,
     state: State,
     usage: Arc<ConnectionUsage>,
-    /// Whether a large message may be read in chunks.
-    allows_large: bool,
 }
 
 enum State {
@@ -119,45 +113,32 @@ impl Call {
             let _ = join3(served, connection, send).await;
             future::pending().await
         });
-        Ok(Call { driver, state: State::Head(response), usage: usage.clone(), allows_large: true })
+        Ok(Call { driver, state: State::Head(response), usage: usage.clone() })
     }
 
-    /// Sets whether [`next_large`](Self::next_large) reports large messages. If it does not, [`next`](Self::next) reads them whole.
-    pub fn with_large_messages(self, allows_large: bool) -> Call {
-        Call { allows_large, ..self }
+    /// Awaits a future while the call goes on.
+    pub async fn drive<T>(&mut self, future: impl Future<Output = T>) -> T {
+        drive(&mut self.driver, future).await
     }
 
-    /// The next message of the response; `None` when the call has succeeded.
+    /// The next message of the response, which must not be [large](Self::peek_large); `None` when the call has succeeded.
     ///
     /// # Errors
-    /// The status of a call that has failed; ResourceExhausted if the message is larger than [`RESPONSE_MAX`].
+    /// The status of a call that has failed.
     pub async fn next(&mut self) -> Result<Option<Reply>, Status> {
         let Some(len) = self.next_len().await? else { return Ok(None) };
-        if len > RESPONSE_MAX {
-            self.state = State::Done;
-            return Err(Status::resource_exhausted(format!("grpc: received message larger than max ({len} vs. {RESPONSE_MAX})")));
-        }
-
-        // A large message waits for the memory of its JSON. The handler may still hold that of an upload and of a read.
-        let mut admitted = None;
-        if len > PIECE_BYTES {
-            let admission = self.usage.account.admit(Part::Conversions, len * super::JSON_EXPANSION);
-            admitted = Some(drive(&mut self.driver, admission).await.map_err(status)?);
-        }
         let mut reply = self.read(PREFIX + len).await?;
-        reply._counted = admitted.unwrap_or(reply._counted);
         reply.message.advance(PREFIX);
         Ok(Some(reply))
     }
 
-    /// Waits for the next message. If it is large, returns its size; the caller must then [`read`](Self::read)
-    /// that many bytes.
+    /// Waits for the next message, and returns its size if it is large. Serializing a message takes several times its size, so the caller
+    /// must [`read`](Self::read) a large one in pieces, beginning with its prefix.
     ///
     /// # Errors
     /// The status of a call that has failed.
-    pub async fn next_large(&mut self) -> Result<Option<usize>, Status> {
-        let Some(len) = self.next_len().await?.filter(|len| self.allows_large && *len > PIECE_BYTES) else { return Ok(None) };
-        self.read(PREFIX).await.map(|_| Some(len))
+    pub async fn peek_large(&mut self) -> Result<Option<usize>, Status> {
+        Ok(self.next_len().await?.filter(|len| *len > PIECE_BYTES))
     }
 
     /// The next `len` bytes of the response.

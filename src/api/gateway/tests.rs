@@ -263,6 +263,7 @@ async fn large_response_over_websocket_waits_only_for_other_conversions() {
 
     drop(conversions);
     assert!(socket.next().await.unwrap().unwrap().len() > MIB);
+    server.until(|server| server.limits.memory.used(Part::Conversions) == 0).await;
 }
 
 #[tokio::test]

@@ -36,7 +36,7 @@ use tokio_tungstenite::tungstenite::{Error, Message};
 
 use super::super::grpc::STREAM_STALL;
 use super::super::limits::ConnectionUsage;
-use super::{Gateway, PIECE, ResponseBody, WholeMessages};
+use super::{Framing, Gateway, PIECE, ResponseBody};
 use crate::api::upgrade::{Session, switching_to};
 use crate::telemetry::metrics::CloseReason;
 use crate::util::silence::unless_silent;
@@ -44,6 +44,9 @@ use crate::util::silence::unless_silent;
 /// Maximum size of a client message, which is buffered before it can be counted against the memory limits. Larger requests must use plain
 /// HTTP.
 const MESSAGE_BYTES_MAX: usize = 64 << 10;
+
+/// Maximum size of a response message, whose JSON is in memory as a whole. A larger one is rejected.
+const RESPONSE_BYTES_MAX: usize = 16 << 20;
 
 /// Size of the read buffer, which even an idle session holds.
 const READ_BUFFER_BYTES: usize = 4 << 10;
@@ -95,7 +98,8 @@ pub(in crate::api) fn upgrade<B>(
         headers.insert(SEC_WEBSOCKET_PROTOCOL, HeaderValue::from_static(BEARER));
     }
 
-    let mut call = Request::builder().method(Method::POST).uri(request.uri().clone()).extension(WholeMessages);
+    let mut call =
+        Request::builder().method(Method::POST).uri(request.uri().clone()).extension(Framing::Whole { bytes_max: RESPONSE_BYTES_MAX });
     if let (Some(headers), Some(token)) = (call.headers_mut(), authorization(request.headers())) {
         headers.insert(AUTHORIZATION, token);
     }
