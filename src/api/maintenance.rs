@@ -127,7 +127,7 @@ impl Api {
     pub(super) async fn snapshot(&self, caller: &Caller, headers: &HeaderMap) -> Result<Responses<SnapshotResponse>> {
         self.check_admin(caller)?;
         let permit = self.snapshots.clone().try_acquire_owned().map_err(|_| ApplyError::TooManyRequests)?;
-        // Embedded nodes, including those of the first release, send the cluster header instead of the backup header.
+        // Nodes of release 0.1.0 send the cluster header instead of the backup header.
         let is_backup = headers.contains_key(BACKUP) || headers.contains_key(CLUSTER);
         let mut backup = match is_backup {
             true => self.backup(caller, false).await?,

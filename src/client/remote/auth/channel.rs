@@ -14,6 +14,8 @@ use tonic::codegen::Service;
 use tonic::transport::Channel;
 
 use super::{Credentials, TokenVersion};
+use crate::api::maintenance::BACKUP;
+use crate::api::methods::SNAPSHOT;
 use crate::client::remote::activity::Activity;
 use crate::client::remote::options::{FILE_NAMES, RemoteOptions};
 use crate::client::remote::server_identity::ServerIdentity;
@@ -158,7 +160,9 @@ impl Service<Request<Body>> for AuthChannel {
         if let Some(token) = self.forwarded.as_ref().map_or_else(|| self.credentials.token(), |caller| caller.token.clone()) {
             request.headers_mut().insert(TOKEN, token);
         }
-        if let Some(cluster) = &self.cluster {
+        // Members answer a Snapshot that names their cluster with a native backup. The connection's cluster was checked before the call.
+        let is_etcd_snapshot = request.uri().path() == SNAPSHOT.path && !request.headers().contains_key(BACKUP);
+        if !is_etcd_snapshot && let Some(cluster) = &self.cluster {
             request.headers_mut().insert(CLUSTER, cluster.clone());
         }
         let response = self.channel.call(request);
