@@ -38,7 +38,7 @@ mod fields;
 #[cfg_attr(not(feature = "gateway"), path = "api/gateway/off.rs")]
 pub(crate) mod gateway;
 mod grpc;
-mod health;
+pub(crate) mod health;
 pub(crate) mod http;
 pub(crate) mod intercept;
 pub(crate) mod kv;

@@ -29,6 +29,7 @@ use http::HeaderValue;
 use tokio_util::sync::CancellationToken;
 
 use crate::api::http::{Access, Checks, ExtraPaths, Http, StatusPage, Versions};
+use crate::api::services::add_reflection;
 use crate::api::{App, Credentials, Limits, Listener, Port, ServeOptions, Serving};
 use crate::client::{Client, Mirror};
 use crate::config::{Config, ETCD_VERSION, STORAGE_VERSION};
@@ -54,8 +55,8 @@ use standalone::Proxies;
 pub(crate) struct Proxy {
     client: Client,
     mirror: Option<Mirror>,
-    /// If set, MemberList returns these proxies instead of the cluster's members.
-    proxies: Option<Proxies>,
+    member_list: MemberList,
+    metrics: Arc<Metrics>,
     /// Whether all callers are in this process. Calls without a token then use the credentials of `client`.
     is_for_host: bool,
     orders_reads: bool,
@@ -68,13 +69,22 @@ pub(crate) struct Proxy {
     stop: CancellationToken,
 }
 
+/// The answer to MemberList. Clients may replace their endpoints by the client URLs in it.
+enum MemberList {
+    Members,
+    /// The members, and this further client URL.
+    MembersWith(String),
+    Proxies(Box<Proxies>),
+}
+
 impl Proxy {
     /// Creates a proxy that forwards through `client`.
     pub fn new(client: Client, mirror: Option<Mirror>) -> Proxy {
         Proxy {
             client,
             mirror,
-            proxies: None,
+            member_list: MemberList::Members,
+            metrics: Metrics::of_client(),
             is_for_host: false,
             orders_reads: false,
             written: AtomicI64::new(0),
@@ -84,9 +94,14 @@ impl Proxy {
         }
     }
 
-    /// Adds a node's own paths and its status page.
-    pub fn with_node_pages(self, paths: ExtraPaths, status: Arc<dyn StatusSource>) -> Proxy {
-        Proxy { node_pages: Some((paths, status)), ..self }
+    /// Adds a node's own paths and its status page, and counts in the node's metrics.
+    pub fn with_node_pages(self, paths: ExtraPaths, status: Arc<dyn StatusSource>, metrics: Arc<Metrics>) -> Proxy {
+        Proxy { node_pages: Some((paths, status)), metrics, ..self }
+    }
+
+    /// Adds the proxy's URL to the member list, so that clients which follow that list keep using the proxy.
+    pub fn advertising(self, url: String) -> Proxy {
+        Proxy { member_list: MemberList::MembersWith(url), ..self }
     }
 
     fn client_for(&self, credentials: &Credentials) -> Client {
@@ -102,11 +117,9 @@ impl Proxy {
     /// `Failed` if a service cannot be built.
     pub fn serve(self, config: &Config, listeners: Vec<Listener>, monitoring: Vec<Listener>) -> Result<ProxyPorts> {
         let proxy = Arc::new(self);
-        let metrics = Metrics::of_client();
-        let mirror = proxy.mirror.clone();
-        metrics.counters.node.set_mirror_age(move || mirror.as_ref().map(Mirror::age));
+        let metrics = &proxy.metrics;
 
-        let grpc = Arc::new(services::router(&proxy, config, &metrics));
+        let grpc = Arc::new(add_reflection(services::router(&proxy, config))?);
         let http = || {
             let versions = Versions { server: ETCD_VERSION, cluster: STORAGE_VERSION, storage: STORAGE_VERSION };
             let own_metrics = metrics.clone();

@@ -2,63 +2,68 @@
 //!
 //! A member is not serving while it rejects most requests: as a learner, while it sheds its clients, and while it is quarantined.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::StreamExt;
-use tonic::Code;
+use futures_util::stream::{self, BoxStream};
+use tokio_util::sync::CancellationToken;
+use tonic::Status;
 
-use crate::error::{Error, Result};
+use super::grpc::Router;
 use crate::member::Member;
 use crate::proto::health::health_check_response::ServingStatus;
-use crate::proto::health::{HealthCheckRequest, HealthCheckResponse, HealthListResponse};
+use crate::proto::health::{HealthCheckRequest, HealthCheckResponse, HealthListRequest, HealthListResponse};
 use crate::telemetry::status::Check;
 
-use super::Api;
-use super::grpc::Responses;
+const HEALTH: &str = "grpc.health.v1.Health";
 
 /// How often a watch polls for the changes of which the member does not notify it.
 const WATCH_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-fn response(member: &Member) -> HealthCheckResponse {
-    let is_serving = member.local_health().obstacle(Check::Serving).is_none();
-    HealthCheckResponse { status: if is_serving { ServingStatus::Serving } else { ServingStatus::NotServing } as i32 }
+/// The current status, and then every change.
+type Statuses = BoxStream<'static, ServingStatus>;
+
+/// Adds the service to the router of a member or a proxy. Its watches end at `stop`.
+pub(crate) fn add_methods(router: Router, stop: &CancellationToken, statuses: Arc<dyn Fn() -> Statuses + Send + Sync>) -> Router {
+    router
+        .unary(HEALTH, "Check", &statuses, |statuses, _, request: HealthCheckRequest| async move {
+            if request.service.is_empty() { Ok(current(statuses()).await) } else { Err(Status::not_found("unknown service")) }
+        })
+        .unary(HEALTH, "List", &statuses, |statuses, _, _: HealthListRequest| async move {
+            Ok::<_, Status>(HealthListResponse { statuses: [(String::new(), current(statuses()).await)].into() })
+        })
+        .server_stream(HEALTH, "Watch", None, &(statuses, stop.clone()), |(statuses, stop), _, request: HealthCheckRequest| async move {
+            let statuses = if request.service.is_empty() { statuses() } else { constant(ServingStatus::ServiceUnknown) };
+            let responses = statuses.map(|status| Ok(HealthCheckResponse { status: status.into() }));
+            Ok::<_, Status>(responses.take_until(stop.cancelled_owned()).boxed())
+        })
 }
 
-impl Api {
-    pub(super) fn health_check(&self, request: &HealthCheckRequest) -> Result<HealthCheckResponse> {
-        if !request.service.is_empty() {
-            return Err(Error::Refused { code: Code::NotFound as i32, message: "unknown service".into() });
-        }
-        Ok(response(&self.member))
-    }
+async fn current(mut statuses: Statuses) -> HealthCheckResponse {
+    HealthCheckResponse { status: statuses.next().await.unwrap_or_default().into() }
+}
 
-    pub(super) fn health_list(&self) -> HealthListResponse {
-        HealthListResponse { statuses: [(String::new(), response(&self.member))].into() }
-    }
+pub(crate) fn constant(status: ServingStatus) -> Statuses {
+    stream::iter([status]).chain(stream::pending()).boxed()
+}
 
-    /// Streams the current state, then every change.
-    pub(super) fn health_watch(&self, request: &HealthCheckRequest) -> Responses<HealthCheckResponse> {
-        let stop = self.stop.clone().cancelled_owned();
-        if !request.service.is_empty() {
-            let unknown = HealthCheckResponse { status: ServingStatus::ServiceUnknown as i32 };
-            let forever = futures_util::stream::pending();
-            return futures_util::stream::iter([Ok(unknown)]).chain(forever).take_until(stop).boxed();
-        }
-        let states = futures_util::stream::unfold((self.member.clone(), None), |(member, last)| async move {
-            let mut health = member.health();
-            let mut shedding = member.shedding();
-            loop {
-                let now = response(&member);
-                if last != Some(now) {
-                    return Some((Ok(now), (member, Some(now))));
-                }
-                tokio::select! {
-                    changed = health.changed() => changed.ok()?,
-                    changed = shedding.changed() => changed.ok()?,
-                    () = tokio::time::sleep(WATCH_POLL_INTERVAL) => {}
-                }
+pub(super) fn of_member(member: Arc<Member>) -> Statuses {
+    let statuses = stream::unfold((member, None), |(member, last)| async move {
+        let mut health = member.health();
+        let mut shedding = member.shedding();
+        loop {
+            let is_serving = member.local_health().obstacle(Check::Serving).is_none();
+            let now = if is_serving { ServingStatus::Serving } else { ServingStatus::NotServing };
+            if last != Some(now) {
+                return Some((now, (member, Some(now))));
             }
-        });
-        states.take_until(stop).boxed()
-    }
+            tokio::select! {
+                changed = health.changed() => changed.ok()?,
+                changed = shedding.changed() => changed.ok()?,
+                () = tokio::time::sleep(WATCH_POLL_INTERVAL) => {}
+            }
+        }
+    });
+    statuses.boxed()
 }

@@ -137,11 +137,13 @@ pub(super) async fn range(member: Arc<Member>, mut call: CallInfo, request: Rang
     Ok(MaybeStreamed::Streamed(Streamed { len, count: tail.count, chunks: head.chain(chunks).boxed() }))
 }
 
+pub(crate) fn check_range_stream(request: &RangeRequest) -> Result<()> {
+    range::check(request)?;
+    unsupported_in_stream(request).map_or(Ok(()), |text| Err(Error::Refused { code: Code::Unimplemented as i32, message: text.into() }))
+}
+
 pub(super) async fn range_stream(member: Arc<Member>, mut call: CallInfo, request: RangeRequest) -> Result<Responses<RangeStreamResponse>> {
-    range::check(&request)?;
-    if let Some(unsupported) = unsupported_in_stream(&request) {
-        return Err(Error::Refused { code: Code::Unimplemented as i32, message: unsupported.into() });
-    }
+    check_range_stream(&request)?;
     let answer = read(&member, &mut call, &request).await?;
     Ok(chunks(member, answer, CHUNK_KEYS, usize::MAX, |chunk| RangeStreamResponse { range_response: Some(chunk) }).boxed())
 }

@@ -16,7 +16,6 @@ use crate::net::peer::unary::CLUSTER;
 use crate::proto::etcdserverpb::{
     DefragmentRequest, DefragmentResponse, HashRequest, LeaseLeasesRequest, MoveLeaderResponse, SnapshotRequest, StatusRequest, TxnRequest,
 };
-use crate::proto::health::{HealthCheckRequest, HealthListRequest};
 use crate::proto::{FILE_DESCRIPTOR_SET, RawMessage};
 use crate::state::auth::Caller;
 use crate::telemetry::metrics::Metrics;
@@ -24,7 +23,7 @@ use crate::telemetry::metrics::Metrics;
 use super::cluster::check_learner;
 use super::grpc::{MESSAGE_OVERHEAD, Router, STREAM_STALL, undecodable};
 use super::watch::{WatchStream, admit_with_first_leader, requires_leader};
-use super::{Api, auth, diagnostics, fields, kv, permissions, status};
+use super::{Api, auth, diagnostics, fields, health, kv, permissions, status};
 
 /// Prefix of the error for a call addressed to another cluster. The call was not executed.
 pub(crate) const OTHER_CLUSTER: &str = "this member belongs to another cluster";
@@ -51,7 +50,7 @@ static REFLECTION: LazyLock<Result<Routes>> = LazyLock::new(|| {
 });
 
 /// Adds server reflection. Each request becomes a call of its own to tonic's service.
-fn add_reflection(mut router: Router) -> Result<Router> {
+pub(crate) fn add_reflection(mut router: Router) -> Result<Router> {
     const METHOD: &str = "ServerReflectionInfo";
     for service in ["grpc.reflection.v1.ServerReflection", "grpc.reflection.v1alpha.ServerReflection"] {
         let path = PathAndQuery::try_from(format!("/{service}/{METHOD}")).map_err(Error::failed)?;
@@ -74,7 +73,6 @@ pub(crate) fn router(api: &Api, slow: Duration, metrics: &Arc<Metrics>) -> Resul
     const LEASE: &str = "etcdserverpb.Lease";
     const CLUSTER: &str = "etcdserverpb.Cluster";
     const MAINTENANCE: &str = "etcdserverpb.Maintenance";
-    const HEALTH: &str = "grpc.health.v1.Health";
     let max_txn_ops = api.member.options.max_txn_ops;
     let ending = api.clone();
     let api = &Arc::new(api.clone());
@@ -140,12 +138,9 @@ pub(crate) fn router(api: &Api, slow: Duration, metrics: &Arc<Metrics>) -> Resul
         .unary(MAINTENANCE, "Downgrade", api, |api, call, request| async move { api.downgrade(&call.caller, request).await })
         .server_stream(MAINTENANCE, "Snapshot", Some(STREAM_STALL), api, |api, call, _: SnapshotRequest| async move {
             api.snapshot(&call.caller, &call.headers).await
-        })
-        .unary(HEALTH, "Check", api, |api, _, request| async move { api.health_check(&request) })
-        .unary(HEALTH, "List", api, |api, _, _: HealthListRequest| async move { Ok::<_, Error>(api.health_list()) })
-        .server_stream(HEALTH, "Watch", None, api, |api, _, request: HealthCheckRequest| async move {
-            Ok::<_, Error>(api.health_watch(&request))
         });
+    let member = api.member.clone();
+    let router = health::add_methods(router, &api.stop, Arc::new(move || health::of_member(member.clone())));
     add_reflection(auth::add_methods(router, api))
 }
 

@@ -75,6 +75,14 @@ impl Client {
         self.gate.as_deref().is_some_and(Gate::refuses_reads)
     }
 
+    /// Whether no member with a leader serves the watches. A node knows that from its probes, and any other client from its streams.
+    pub(crate) fn are_watches_cut_off(&self) -> bool {
+        match (&self.gate, &self.backend) {
+            (None, ClientBackend::Remote(remote)) => remote.are_watches_cut_off(),
+            _ => self.is_store_lost(),
+        }
+    }
+
     /// Whether a mirror has all keys of a request.
     pub(crate) fn is_mirrored(&self, mirror: &Mirror, request: &RangeRequest) -> bool {
         match &self.namespace {

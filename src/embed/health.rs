@@ -38,6 +38,7 @@ use super::probe::status::ClientStatus;
 use super::reconcile::ReplacementStatus;
 use crate::api::http::{Checks, ExtraPaths, Http, StatusPage, Versions};
 use crate::api::{App, Limits, Listener, Port, ServeOptions, Serving};
+use crate::budget::memory::ClientMemory;
 use crate::client::{Mirror, Router};
 use crate::config::{Config, ETCD_VERSION, STORAGE_VERSION};
 use crate::embed::cluster::context::NodeContext;
@@ -49,7 +50,7 @@ use crate::runtime::environment;
 use crate::telemetry::expiry::Expiry;
 use crate::telemetry::metrics::node::WriteAccess;
 use crate::telemetry::metrics::{Metrics, TEXT_TYPE};
-use crate::telemetry::status::{LocalHealth, NodeNotes, NodeRole, NodeWarning, Readiness, Status, StatusSource, unix_ms};
+use crate::telemetry::status::{LocalHealth, NodeNotes, NodeRole, NodeWarning, Readiness, Shortage, Status, StatusSource, unix_ms};
 use crate::util::sync::lock;
 
 mod compat;
@@ -64,6 +65,8 @@ pub(super) struct Report {
     foreign_clusters: watch::Receiver<Vec<ForeignCluster>>,
     pub replacement: ReplacementStatus,
     pub client_status: ClientStatus,
+    /// The pool that the local endpoint and the server share.
+    memory: Arc<ClientMemory>,
     facts: Mutex<NodeFacts>,
 }
 
@@ -134,8 +137,10 @@ impl Report {
             foreign_clusters,
             replacement: ReplacementStatus::new(config.replace_after),
             client_status: ClientStatus::default(),
+            memory: config.server.budget().memory,
             facts: Mutex::default(),
         });
+        report.facts().metrics.set_memory(&report.memory);
         report.export_warnings(&report.facts().metrics);
         report
     }
@@ -151,6 +156,13 @@ impl Report {
 
         let report = Arc::downgrade(self);
         metrics.counters.node.set_expiries(move || report.upgrade().map(|report| report.facts().expiries).unwrap_or_default());
+    }
+
+    /// Returns a handle that counts in `metrics`, and whose scrapes show the metrics of the node's current role.
+    pub fn with_current_metrics(self: &Arc<Self>, metrics: &Metrics) -> Arc<Metrics> {
+        // The host's registry may outlive the node, and must not keep its server open.
+        let report = Arc::downgrade(self);
+        metrics.following(move || Some(report.upgrade()?.facts().metrics))
     }
 
     /// The paths that a node adds to those of etcd.
@@ -216,6 +228,7 @@ impl Report {
             older.map(NodeWarning::OlderCluster),
             backend_switch.map(NodeWarning::BackendSwitched),
             server_failure.map(NodeWarning::ServerFailed),
+            self.memory.pressure.is_recent().then(|| NodeWarning::MemoryPressure("calls wait for memory, or are refused".into())),
             mirror.and_then(|mirror| match mirror.failure() {
                 Some(err) => Some(NodeWarning::MirrorFailed(err.to_string())),
                 None => mirror.staleness().map(NodeWarning::MirrorStale),
@@ -365,6 +378,8 @@ impl StatusSource for Report {
             let backups = metrics.counters.backups.state(at);
             let mut health = store.as_ref().map(LocalHealth::from_status).unwrap_or_default();
             health.is_quorum_full = node.upgrade().is_some_and(|node| node.is_quorum_full());
+            health.shortage =
+                metrics.counters.shortage().current().map(|cause| Shortage { cause: cause.to_string(), blocks_writes: false });
             Status { at, name: self.name.clone(), role, health, access, servers, store, backups, samples, notes: self.notes() }
         })
     }

@@ -253,9 +253,7 @@ impl Node {
     /// The metrics of this node's server, or of its client if the node has no server. The host can read them or add them to its own
     /// registry. They follow the node through changes of its role; the counters start again with each server.
     pub fn metrics(&self) -> Arc<Metrics> {
-        // The host's registry may outlive the node, and must not keep its server open.
-        let report = Arc::downgrade(&self.running.report);
-        self.running.report.facts().metrics.following(move || Some(report.upgrade()?.facts().metrics))
+        self.running.report.with_current_metrics(&self.running.report.facts().metrics)
     }
 
     /// Backs up the server that this node reads from into [`EmbedConfig::backup`]'s directory. This works on any node. The backup continues

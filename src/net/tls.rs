@@ -141,6 +141,16 @@ pub(crate) fn names_issuer(chain: &std::path::Path, authorities: &std::path::Pat
     chain.iter().any(|issued| authorities.iter().any(|authority| authority.subject() == issued.issuer()))
 }
 
+/// Whether the certificate in a file lists the name `localhost`, but not this loopback address.
+pub(crate) fn lists_only_localhost(chain: &std::path::Path, address: std::net::IpAddr) -> bool {
+    let blocks = pem_file::blocks(&std::fs::read(chain).unwrap_or_default());
+    let lists = |name: rustls::pki_types::ServerName<'_>| {
+        let verify = |parsed: rustls::server::ParsedCertificate<'_>| rustls::client::verify_server_name(&parsed, &name);
+        blocks.iter().any(|block| (&rustls::pki_types::CertificateDer::from(block.contents())).try_into().and_then(verify).is_ok())
+    };
+    "localhost".try_into().is_ok_and(lists) && !lists(address.into())
+}
+
 /// Creates the peer acceptor and connector for a node without a server. Both use the peer settings of `config`, as the node's server will
 /// later. `names` are the names of the file settings, for error messages.
 ///

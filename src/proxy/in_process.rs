@@ -20,7 +20,6 @@ use crate::api::{Limits, PipeServer, ServeOptions};
 use crate::client::Client;
 use crate::config::Config;
 use crate::net::channel::{CONNECTION_WINDOW, STREAM_WINDOW};
-use crate::telemetry::metrics::Metrics;
 
 /// The capacity of the pipe in each direction. Beyond it, the writer waits.
 const PIPE_BYTES: usize = 256 << 10;
@@ -29,9 +28,8 @@ const PIPE_BYTES: usize = 256 << 10;
 pub(crate) fn channel(client: Client, config: &Config) -> Channel {
     let proxy = Arc::new(Proxy { is_for_host: true, ..Proxy::new(client, None) });
     let options = ServeOptions { max_concurrent_streams: config.max_concurrent_streams, keepalive: config.grpc_keepalive() };
-    let metrics = Metrics::of_client();
-    let server = pipe_server(Arc::new(services::router(&proxy, config, &metrics)));
-    let connector = PipeConnector { server, limits: Limits::new(options, metrics.closed_connections()) };
+    let server = pipe_server(Arc::new(services::router(&proxy, config)));
+    let connector = PipeConnector { server, limits: Limits::new(options, proxy.metrics.closed_connections()) };
 
     Endpoint::from_static("http://localhost")
         .initial_stream_window_size(STREAM_WINDOW)

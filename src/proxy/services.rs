@@ -11,11 +11,11 @@ use prost::Message;
 use tonic::metadata::MetadataMap;
 use tonic::{Code, Status};
 
-use super::Proxy;
+use super::{MemberList, Proxy};
 use crate::api::maintenance::BACKUP;
 use crate::api::methods::{self, CallKind};
 use crate::api::services::OTHER_CLUSTER;
-use crate::api::{Admission, CallInfo, MESSAGE_OVERHEAD, Responses, Router, STREAM_STALL, status};
+use crate::api::{Admission, CallInfo, MESSAGE_OVERHEAD, Responses, Router, STREAM_STALL, health, kv, status};
 use crate::budget::memory::{Charge, guess_pair_bytes};
 use crate::client::{Client, READ_ONLY};
 use crate::config::Config;
@@ -24,15 +24,13 @@ use crate::net::peer::unary::CLUSTER as CLUSTER_HEADER;
 use crate::proto::RawMessage;
 use crate::proto::etcdserverpb::request_op::Request;
 use crate::proto::etcdserverpb::{
-    LeaseTimeToLiveRequest, LeaseTimeToLiveResponse, RangeRequest, RangeResponse, RangeStreamResponse, ResponseHeader, TxnRequest,
-    TxnResponse,
+    LeaseTimeToLiveRequest, LeaseTimeToLiveResponse, MemberListRequest, MemberListResponse, RangeRequest, RangeResponse,
+    RangeStreamResponse, ResponseHeader, TxnRequest, TxnResponse,
 };
 use crate::proto::health::health_check_response::ServingStatus;
-use crate::proto::health::{HealthCheckRequest, HealthCheckResponse};
 use crate::server::concurrency::{Endpoint, add_waiting_methods};
 use crate::state::mvcc::response_size::{delete_pairs, range_pairs, txn_pairs};
 use crate::state::mvcc::txn;
-use crate::telemetry::metrics::Metrics;
 
 const KV: &str = "etcdserverpb.KV";
 const LEASE: &str = "etcdserverpb.Lease";
@@ -59,11 +57,11 @@ fn listed_keys(_key: &Bytes, range_end: &Bytes) -> usize {
     if range_end.is_empty() { 0 } else { LIST_PAIRS }
 }
 
-pub(super) fn router(proxy: &Arc<Proxy>, config: &Config, metrics: &Arc<Metrics>) -> Router {
+pub(super) fn router(proxy: &Arc<Proxy>, config: &Config) -> Router {
     let limit = config.max_request_bytes + MESSAGE_OVERHEAD;
     let stop = proxy.stop.clone();
     // Do not log slow requests: Lock and Campaign calls may wait indefinitely, and the store logs slow requests itself.
-    let mut router = Router::new(limit, Duration::MAX, metrics.clone())
+    let mut router = Router::new(limit, Duration::MAX, proxy.metrics.clone())
         .guard(|_, headers, _| match headers.contains_key(CLUSTER_HEADER) {
             // The caller is a node that mistakes this node for a server. Refuse the call, or two former servers could forward it to each
             // other forever.
@@ -104,11 +102,9 @@ pub(super) fn router(proxy: &Arc<Proxy>, config: &Config, metrics: &Arc<Metrics>
             |proxy, call, request| async move { proxy.time_to_live(proxy.caller(&call), request).await },
         )
         .duplex(LEASE, "LeaseKeepAlive", proxy, super::renewals::open)
-        .unary(CLUSTER, "MemberList", proxy, |proxy, call, request| async move {
-            match &proxy.proxies {
-                Some(proxies) => Ok(RawMessage::of(&proxies.list().await)),
-                None => proxy.caller(&call).forward(methods::MEMBER_LIST, request).await,
-            }
+        .unary(CLUSTER, "MemberList", proxy, |proxy, call, request| async move { proxy.member_list(proxy.caller(&call), request).await })
+        .unary(MAINTENANCE, "Alarm", proxy, |proxy, call, request| async move {
+            proxy.caller(&call).forward(methods::ALARM.with_kind(CallKind::of_alarm(&request)), RawMessage::of(&request)).await
         })
         .server_stream(MAINTENANCE, "Snapshot", Some(STREAM_STALL), proxy, |proxy, call, request| async move {
             let mut metadata = MetadataMap::new();
@@ -116,10 +112,9 @@ pub(super) fn router(proxy: &Arc<Proxy>, config: &Config, metrics: &Arc<Metrics>
                 .as_mut()
                 .extend(call.headers.iter().filter(|(name, _)| *name == BACKUP).map(|(name, value)| (name.clone(), value.clone())));
             proxy.caller(&call).forward_stream(methods::SNAPSHOT, request, &metadata).await
-        })
-        .unary("grpc.health.v1.Health", "Check", proxy, |_, _, _: HealthCheckRequest| async {
-            Ok::<_, Error>(HealthCheckResponse { status: ServingStatus::Serving as i32 })
         });
+    // Like a member without a leader, a proxy without its store still serves some reads.
+    router = health::add_methods(router, &proxy.stop, Arc::new(|| health::constant(ServingStatus::Serving)));
 
     router = if proxy.client.is_of_embedded_node() {
         // A forwarded call would end with the server at which it waits. Here it fails over, as the host's own locks do.
@@ -286,6 +281,7 @@ impl Proxy {
         }
 
         // The proxy has to inspect or change this read, so it serves a Range, and sends that as a stream of one response.
+        kv::check_range_stream(&request)?;
         let reserved = self.admit_range(&call, &request).await?;
         let response = RawMessage::of(&RangeStreamResponse { range_response: Some(self.range(client, request).await?) });
         // The response may have to wait for its connection, and counts as unread only after that.
@@ -294,6 +290,27 @@ impl Proxy {
             Ok(response)
         };
         Ok(stream::once(take).boxed())
+    }
+
+    async fn member_list(&self, client: Client, request: MemberListRequest) -> Result<RawMessage> {
+        let method = methods::MEMBER_LIST.with_kind(methods::MEMBER_LIST.kind.linearizable(request.linearizable));
+        let forwarded = client.forward(method, RawMessage::of(&request));
+        let url = match &self.member_list {
+            MemberList::Members => return forwarded.await,
+            MemberList::Proxies(proxies) => return Ok(RawMessage::of(&proxies.list().await)),
+            MemberList::MembersWith(url) => url,
+        };
+
+        // The member that has answered gets the URL, because tools expect its status there. Clients skip learners and unstarted members.
+        let mut list = MemberListResponse::decode(forwarded.await?.0).map_err(Error::failed)?;
+        let answering = list.header.unwrap_or_default().member_id;
+        let serving = list.members.iter_mut().filter(|member| !member.is_learner && !member.client_urls.is_empty());
+        if let Some(member) = serving.min_by_key(|member| member.id != answering)
+            && !member.client_urls.contains(url)
+        {
+            member.client_urls.push(url.clone());
+        }
+        Ok(RawMessage::of(&list))
     }
 
     async fn time_to_live(&self, client: Client, request: LeaseTimeToLiveRequest) -> Result<RawMessage> {

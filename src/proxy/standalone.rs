@@ -7,7 +7,7 @@ use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use serde_json::{Value, json};
 
-use super::{Proxy, ProxyPorts};
+use super::{MemberList, Proxy, ProxyPorts};
 use crate::api::Listener;
 use crate::client::{Client, Mirror, MirrorSaver, Registration, RemoteOptions};
 use crate::config::{ProxyConfig, Url};
@@ -82,7 +82,9 @@ impl GrpcProxy {
         let proxies = (!config.advertise_client_url.is_empty()).then(|| Proxies::new(&config, client.clone()));
         let registration = proxies.as_ref().and_then(|proxies| proxies.register(config.resolver_ttl));
         let orders_reads = config.serializable_ordering;
-        let proxy = Proxy { proxies, orders_reads, ..Proxy::new(client, mirror) };
+        let member_list = proxies.map(Box::new).map_or(MemberList::Members, MemberList::Proxies);
+        let proxy = Proxy { member_list, orders_reads, ..Proxy::new(client, mirror.clone()) };
+        proxy.metrics.counters.node.set_mirror_age(move || mirror.as_ref().map(Mirror::age));
         let ports = proxy.serve(&config.server, listeners, monitoring)?;
         tracing::info!(address = ?addrs, "started gRPC proxy");
         Ok(GrpcProxy { ports, addrs, saver, registration, _executor: executor })

@@ -62,6 +62,7 @@ pub(super) fn open(proxy: &Arc<Proxy>, opened: OpenedStream<WatchRequest>) -> Bo
         held: None,
         messages: SelectAll::new(),
         states: BTreeMap::new(),
+        compacted: BTreeMap::new(),
         next_id: 0,
         responses: VecDeque::new(),
         progress: StreamProgress::new(opened.headers.contains_key(REPORT_REWINDS)),
@@ -77,7 +78,7 @@ struct WatchState {
     watcher: Arc<Mutex<Watcher>>,
     abort: AbortHandle,
     is_local: bool,
-    _charge: [Charge; 2],
+    charge: [Charge; 2],
 }
 
 /// The result of creating a watch: the watcher, the revision for the response, and whether the watch is local.
@@ -97,6 +98,8 @@ struct WatchStream {
     /// The messages of all watches, each with its watch's id.
     messages: SelectAll<BoxStream<'static, (i64, Result<WatchMessage>)>>,
     states: BTreeMap<i64, WatchState>,
+    /// As at a member, a compacted watch keeps its id until the caller cancels it.
+    compacted: BTreeMap<i64, [Charge; 2]>,
     next_id: i64,
     /// Responses waiting to be sent. They all result from a single client request or watcher message.
     responses: VecDeque<WatchResponse>,
@@ -111,7 +114,7 @@ impl WatchStream {
     /// Handles requests and the watchers' messages until there is a response to send.
     async fn next(&mut self) -> Result<WatchResponse, Status> {
         loop {
-            if self.requires_leader && self.client.is_store_lost() {
+            if self.requires_leader && self.client.are_watches_cut_off() {
                 return Err(status(ApplyError::NoLeader.into()));
             }
             if let Some(response) = self.responses.pop_front() {
@@ -148,6 +151,10 @@ impl WatchStream {
         }
     }
 
+    fn has_watch(&self, id: i64) -> bool {
+        self.states.contains_key(&id) || self.compacted.contains_key(&id)
+    }
+
     fn response(&self, watch_id: i64, revision: i64) -> WatchResponse {
         WatchResponse { header: self.client.header(revision), watch_id, ..WatchResponse::default() }
     }
@@ -176,7 +183,7 @@ impl WatchStream {
                     Ok((request.clone(), charge, create(&proxy, &client, request, account).await))
                 }));
             }
-            RequestUnion::CancelRequest(cancel) if self.states.contains_key(&cancel.watch_id) => {
+            RequestUnion::CancelRequest(cancel) if self.has_watch(cancel.watch_id) => {
                 self.end(WatchResponse { canceled: true, ..self.response(cancel.watch_id, self.revision()) });
             }
             RequestUnion::CancelRequest(_) => {}
@@ -209,10 +216,10 @@ impl WatchStream {
 
     fn finish_creation(&mut self, request: WatchCreateRequest, charge: [Charge; 2], created: Created) -> Result<(), Status> {
         let created = match created {
-            Ok(_) if request.watch_id != 0 && self.states.contains_key(&request.watch_id) => {
+            Ok(_) if request.watch_id != 0 && self.has_watch(request.watch_id) => {
                 Err(Error::Config("mvcc: duplicate watch ID provided on the WatchStream".into()))
             }
-            Ok(_) if self.states.len() >= WATCHES_MAX => Err(Error::Config(TOO_MANY_WATCHES.into())),
+            Ok(_) if self.states.len() + self.compacted.len() >= WATCHES_MAX => Err(Error::Config(TOO_MANY_WATCHES.into())),
             created => created,
         };
         let (watcher, revision, is_local) = match created {
@@ -223,7 +230,7 @@ impl WatchStream {
         // The ID 0 asks the server to choose one.
         let mut id = request.watch_id;
         if id == 0 {
-            id = (self.next_id..).find(|id| !self.states.contains_key(id)).unwrap_or_default();
+            id = (self.next_id..).find(|id| !self.has_watch(*id)).unwrap_or_default();
             self.next_id = id + 1;
         }
 
@@ -232,15 +239,21 @@ impl WatchStream {
         let polled = watcher.clone();
         let (messages, abort) = stream::abortable(stream::poll_fn(move |cx| lock(&polled).poll_next_unpin(cx)));
         self.messages.push(messages.map(move |message| (id, message)).boxed());
-        self.states.insert(id, WatchState { request, watcher, abort, is_local, _charge: charge });
+        self.states.insert(id, WatchState { request, watcher, abort, is_local, charge });
         self.responses.push_back(WatchResponse { created: true, ..self.response(id, revision) });
         Ok(())
     }
 
     /// Removes a watch, and sends its last response. A pending progress request no longer waits for this watch.
     fn end(&mut self, last: WatchResponse) {
-        let Some(state) = self.states.remove(&last.watch_id) else { return };
-        state.abort.abort();
+        self.compacted.remove(&last.watch_id);
+        if let Some(state) = self.states.remove(&last.watch_id) {
+            state.abort.abort();
+            if last.compact_revision != 0 {
+                self.compacted.insert(last.watch_id, state.charge);
+            }
+        }
+
         let answer = self.progress.remove(last.watch_id);
         self.responses.push_back(last);
         self.send_progress(answer);
@@ -264,7 +277,7 @@ impl WatchStream {
             }
             Ok(WatchMessage::Compacted { .. }) => {
                 self.progress.record_compaction(id, revision);
-                self.end(WatchResponse { compact_revision: revision, ..canceled });
+                self.end(WatchResponse { compact_revision: revision, header: self.client.header(0), ..canceled });
             }
             // The token was rejected when the watch was recreated after a failover. Close the stream, so that the caller opens a new stream
             // with a new token.

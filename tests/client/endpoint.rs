@@ -2,11 +2,15 @@
 
 use std::time::Duration;
 
-use harness::{eventually, free_addresses};
+use harness::raw::http_get;
+use harness::secure::Pki;
+use harness::watch::WatchStream;
+use harness::{Clients, eventually, free_addresses};
 use quorate::client::{RemoteOptions, Secret, TlsFiles, WatchMessage};
 use quorate::embed::{Access, Backend, EmbedConfig, Node, TlsMode, Token};
 use quorate::proto::authpb::Permission;
 use quorate::proto::etcdserverpb::kv_client::KvClient;
+use quorate::proto::etcdserverpb::watch_request::RequestUnion;
 use quorate::proto::etcdserverpb::{RangeRequest, WatchCreateRequest};
 use quorate::testing::{Fault, TestCluster, TestNodes, TestOptions, TestServer, TestTls};
 use quorate::{ApplyError, Client, ErrorKind, Url};
@@ -47,6 +51,66 @@ async fn endpoint_shows_the_full_keys_of_a_namespace() {
     put(&caller, "app/a/1", "x").await;
     until_mirrored(node.mirror().unwrap(), "a/", "a/1=x").await;
     assert_eq!(read_stale(&caller, "app/a/").await.unwrap(), "app/a/1=x");
+    node.shutdown().await.unwrap();
+}
+
+#[tokio::test]
+async fn member_list_has_a_url_of_the_endpoint_that_its_callers_can_use() {
+    let cluster = TestCluster::start(3).await.unwrap();
+    let pki = Pki::new();
+    for (origin, names) in [
+        ("http://127.0.0.1", None),
+        ("https://127.0.0.1", Some(&["localhost", "127.0.0.1"][..])),
+        ("https://localhost", Some(&["localhost"])),
+    ] {
+        let dir = tempfile::tempdir().unwrap();
+        let mut config = node_config(&cluster, &dir).0.with_client_port(harness::ports::free_port());
+        config.listen_ip = None;
+        let mut options = RemoteOptions::default();
+        if let Some(names) = names {
+            let (cert, key) = pki.ca.sign("node", names).write(pki.dir.path(), "node");
+            config.tls = pki.client_files().with_cert(cert).with_key(key);
+            options = pki.options();
+        }
+        let endpoint = format!("{origin}:{}", config.client_port);
+        let node = Node::supervise(config).await.unwrap();
+
+        let caller = Client::remote(&endpoint, options).unwrap();
+        let is_listed = async || {
+            let answering = caller.member_status().await.ok()?.header?.member_id;
+            let mut expected = cluster.client().member_list().await.ok()?;
+            expected.iter_mut().find(|member| member.id == answering)?.client_urls.push(endpoint.clone());
+            (caller.member_list().await.ok()? == expected).then_some(())
+        };
+        harness::until_some(&format!("{endpoint} is listed"), is_listed).await;
+        node.shutdown().await.unwrap();
+    }
+}
+
+#[tokio::test]
+async fn shortage_at_the_endpoint_shows_in_the_nodes_metrics_and_health() {
+    let server = TestServer::start().await.unwrap();
+    let dir = tempfile::tempdir().unwrap();
+    let (config, endpoint) = node_config(&server, &dir);
+    let node = Node::supervise(config.with_memory_limit(128 << 20)).await.unwrap();
+    let get = |path| http_get(&endpoint.to_string(), path).unwrap();
+    until_answered_locally(&node).await;
+    assert!(!get("/v1/health").contains("memory-pressure"));
+
+    let mut stream = WatchStream::open(&Clients::connect(&endpoint.to_string()).await.watch).await;
+    for _ in 0..64 {
+        stream.send(RequestUnion::CreateRequest(WatchCreateRequest::key("a/".repeat(500_000)))).await;
+    }
+    stream.until(TIMEOUT, |_| false).await;
+
+    for page in [node.health_json().to_string(), get("/status.json")] {
+        assert!(page.contains("memory-pressure"), "{page}");
+    }
+    for page in [node.metrics().text(), get("/metrics"), get("/proxy/metrics")] {
+        let value = |name| page.lines().find_map(|line| line.strip_prefix(name)?.trim().parse::<u64>().ok()).unwrap();
+        assert!(value("quorate_memory_pool_bytes") < 128 << 20);
+        assert!(value(r#"quorate_requests_refused_total{reason="watches"}"#) > 0);
+    }
     node.shutdown().await.unwrap();
 }
 

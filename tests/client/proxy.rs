@@ -2,6 +2,7 @@
 
 use futures_util::TryStreamExt;
 use harness::eventually;
+use harness::watch::Watch;
 use quorate::cli::{Invocation, parse_invocation};
 use quorate::client::{ListUpdate, WatchMessage};
 use quorate::proto::etcdserverpb::kv_client::KvClient;
@@ -74,6 +75,27 @@ async fn every_service_is_forwarded_across_a_failover() {
     assert!(client.member_status().await.unwrap().leader != 0 && client.backup_to(&mut Vec::new()).await.unwrap() > 0);
     assert_eq!(client.compact(written + 100).await.unwrap_err().kind(), ErrorKind::FutureRevision);
     running.proxy.shutdown().await;
+}
+
+#[tokio::test]
+async fn only_watches_that_require_a_leader_end_with_the_store() {
+    let cluster = TestServer::start().await.unwrap();
+    let running = start(&cluster, &["--mirror=a/"]).await;
+    until_local(&cluster, &running, "").await;
+    let open = async |key, wants_leader| Watch::confirmed(channel(&running.url).await, WatchCreateRequest::key(key), wants_leader).await;
+    let demanding = [open("a/mirrored", true).await, open("forwarded", true).await];
+    let mut patient = open("forwarded", false).await;
+
+    cluster.stop_member(0).await.unwrap();
+    for mut watch in demanding {
+        assert_eq!(within(watch.answers.message()).await.unwrap_err().message(), "etcdserver: no leader");
+    }
+
+    cluster.start_member(0).await.unwrap();
+    harness::nodes::put(cluster.client(), "forwarded", "").await;
+    assert!(!within(patient.answers.message()).await.unwrap().unwrap().events.is_empty());
+    let mut watcher = running.client.prefix("a/").watch().unwrap();
+    within(watcher.started()).await.unwrap();
 }
 
 #[tokio::test]

@@ -56,8 +56,10 @@ impl Mirror {
             return None;
         }
 
+        // The previous values of the first events belong to the revision before them.
+        let oldest = (request.start_revision - i64::from(request.prev_kv)).max(0);
         // Reads see this revision too, so a caller that watches and then lists misses nothing.
-        let public = copy.admit(&self.shared, request.start_revision, client.is_store_lost()).await?;
+        let public = copy.admit(&self.shared, oldest, client.is_store_lost()).await?;
         let start = if request.start_revision == 0 { public + 1 } else { request.start_revision };
         let cursor = Cursor::new(request.with_start_revision(start), SeenHistory::default());
 

@@ -58,6 +58,9 @@ const CONFIRMATION_AGE_MAX: Duration = Duration::from_secs(6);
 /// After a stream that has lasted this long, the delays between attempts start again.
 const STABLE_AFTER: Duration = Duration::from_secs(1);
 
+/// Watches that have been without a stream for this long are cut off. A failover with an election takes less.
+const CUT_OFF_AFTER: Duration = Duration::from_secs(5);
+
 /// Maximum requests waiting for the connection, and maximum history checks in flight. Further ones wait in the engine.
 const REQUESTS_MAX: usize = 256;
 const CHECKS_MAX: usize = 16;
@@ -75,6 +78,8 @@ struct WatchStream {
 struct SharedEngine {
     engine: Mutex<Engine>,
     has_work: Notify,
+    /// The first failure since the last response.
+    failed_at: Mutex<Option<Instant>>,
 }
 
 impl SharedEngine {
@@ -97,6 +102,13 @@ pub(in crate::client) struct RemoteWatch {
 }
 
 impl RemoteBackend {
+    /// Whether the stream of this caller, or that of the client's own watches, keeps failing.
+    pub(in crate::client) fn are_watches_cut_off(&self) -> bool {
+        let caller = self.forwarded.as_ref().map(|forwarded| forwarded.token.clone());
+        let failed_at = |key| *lock(&lock(&self.shared.watch_streams.0).get(key)?.upgrade()?.shared.failed_at);
+        [&caller, &None].into_iter().filter_map(failed_at).any(|since| since.elapsed() >= CUT_OFF_AFTER)
+    }
+
     /// Starts or continues a watch. If `is_notified` is set, it gets a progress notification every few seconds while the store changes.
     pub(in crate::client) fn watch(&self, cursor: Cursor, is_notified: bool) -> RemoteWatch {
         let caller = self.forwarded.as_ref().map(|forwarded| forwarded.token.clone());
@@ -185,6 +197,7 @@ impl Driver {
         let mut token_retries = 0;
         loop {
             while !lock(&self.shared.engine).is_active() {
+                *lock(&self.shared.failed_at) = None;
                 if timers.timeout(None, self.shared.has_work.notified()).await.is_err() {
                     return;
                 }
@@ -199,6 +212,9 @@ impl Driver {
                 }
             };
 
+            if needs_pause {
+                lock(&self.shared.failed_at).get_or_insert_with(Instant::now);
+            }
             lock(&self.shared.engine).restart();
             if began.elapsed() > STABLE_AFTER {
                 backoff.reset();
@@ -294,6 +310,7 @@ impl Driver {
                 response = responses.next() => match response {
                     Some(Ok(response)) => {
                         *token_retries = 0;
+                        *lock(&self.shared.failed_at) = None;
                         if !response.events.is_empty() {
                             self.remote.epochs().note_events(baseline, &response.header.unwrap_or_default());
                         }

@@ -44,15 +44,21 @@ pub(in crate::embed) async fn open(config: &EmbedConfig, own_ca: Option<&NodeTls
         None => None,
     };
 
+    // Clients verify the advertised host against the certificate.
+    let certificate = server.client_transport_security.cert_file.as_ref();
+    let needs_name = certificate.is_some_and(|file| tls::lists_only_localhost(file, address.ip()));
+    let host = if needs_name { format!("localhost:{}", address.port()) } else { address.to_string() };
+    let requires_tls = if own_ca.is_some() { config.is_tls() } else { acceptor.is_some() };
+
     let listener = Listener::tcp(address, config.shares_client_port()).await.map_err(|err| err.of_setting("KV_CLIENT_PORT"))?;
     let listener = match acceptor {
-        Some(acceptor) if own_ca.is_some() && !config.is_tls() => listener.with_optional_tls(acceptor),
+        Some(acceptor) if !requires_tls => listener.with_optional_tls(acceptor),
         Some(acceptor) => listener.with_tls(acceptor),
         None => listener,
     };
 
     tracing::info!(%address, "serving the etcd API to this machine");
-    proxy.serve(&server, vec![listener], Vec::new())
+    proxy.advertising(node_url(&host, requires_tls)).serve(&server, vec![listener], Vec::new())
 }
 
 /// The endpoint's TLS settings with an external etcd. If this node uses a client certificate for etcd, the endpoint's callers need one too.

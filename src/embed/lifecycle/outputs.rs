@@ -196,7 +196,8 @@ impl Outputs {
     pub async fn open_endpoint(&self, config: &EmbedConfig, own_ca: Option<&NodeTls>) -> Result<Option<ProxyPorts>> {
         let Some(mirror) = self.publisher.gate.mirror() else { return Ok(None) };
         let proxy = Proxy::new(self.store()?.gated(self.publisher.gate.clone()), Some(mirror));
-        endpoint::open(config, own_ca, proxy.with_node_pages(self.report.paths(), self.report.clone())).await.map(Some)
+        let metrics = self.report.with_current_metrics(&self.client_metrics);
+        endpoint::open(config, own_ca, proxy.with_node_pages(self.report.paths(), self.report.clone(), metrics)).await.map(Some)
     }
 
     /// Whether the node's client uses the server in this process.
@@ -282,6 +283,9 @@ impl Outputs {
 
         metrics.counters.node.set_bootstrapping(false);
         self.report.export_warnings(&metrics);
+        if server.is_some() {
+            metrics.closed_connections().include(self.client_metrics.closed_connections());
+        }
         {
             let mut published = lock(&self.publisher.counters);
             metrics.counters.node.inherit_write_access(&published.node);

@@ -40,6 +40,10 @@ pub(crate) fn names_issuer(_: &std::path::Path, _: &std::path::Path) -> bool {
     false
 }
 
+pub(crate) fn lists_only_localhost(_: &std::path::Path, _: std::net::IpAddr) -> bool {
+    false
+}
+
 pub(crate) fn peers(names: FileNames, _: &Config) -> Result<(Acceptor, Connector)> {
     connector(names, &TlsFiles::default()).map(|connector| match connector {})
 }

@@ -3,12 +3,13 @@
 //! A connection that its peer closes is not counted, nor is one that ends because the server stops.
 
 use std::fmt;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
+use prometheus_client::encoding::NoLabelSet;
 use prometheus_client::metrics::MetricType;
 
 use super::instruments::Counter;
-use super::text::{Page, encode_counter};
+use super::text::Page;
 use crate::error::Error;
 use crate::runtime::environment;
 use crate::util::log_limiter::LogLimiter;
@@ -74,11 +75,17 @@ pub(crate) struct ClosedConnections {
     /// For each reason, a counter and the limiter of its log line.
     reasons: [(Counter, LogLimiter); CloseReason::ALL.len()],
     shortage: Arc<RecentShortage>,
+    included: OnceLock<Arc<ClosedConnections>>,
 }
 
 impl ClosedConnections {
     pub(super) fn new(shortage: Arc<RecentShortage>) -> ClosedConnections {
         ClosedConnections { shortage, ..ClosedConnections::default() }
+    }
+
+    /// Adds the counts of a node's own ports, which outlive its servers, to the exported ones.
+    pub fn include(&self, others: Arc<ClosedConnections>) {
+        let _ = self.included.set(others);
     }
 
     /// Logs that a listener has failed to accept a connection, and reports a shortage to the member's health.
@@ -117,8 +124,11 @@ impl ClosedConnections {
 
     pub(super) fn encode(&self, page: &mut Page<'_>) -> fmt::Result {
         let mut family = page.family("quorate_connections_closed", "Connections that this server has closed", MetricType::Counter)?;
-        let mut counters = CloseReason::ALL.iter().zip(&self.reasons);
-        counters.try_for_each(|(reason, (counter, _))| encode_counter(&mut family, &[("reason", reason.label())], counter))
+        CloseReason::ALL.iter().try_for_each(|reason| {
+            let count = |closed: &ClosedConnections| closed.reasons[*reason as usize].0.get();
+            let total = count(self) + self.included.get().map_or(0, |others| count(others));
+            family.encode_family(&[("reason", reason.label())])?.encode_counter::<NoLabelSet, u64, u64>(&total, None)
+        })
     }
 }
 

@@ -74,6 +74,7 @@ pub(crate) enum NodeWarning {
     StoreOpen(String),
     /// The root password that is set does not log in.
     PasswordRefused(String),
+    MemoryPressure(String),
     MirrorFailed(String),
     MirrorStale(String),
     /// A setting keeps the reading of an earlier release.
@@ -125,6 +126,7 @@ impl NodeWarning {
             NodeWarning::DiskFull(text) => ("disk-full", text),
             NodeWarning::StoreOpen(text) => ("store-open", text),
             NodeWarning::PasswordRefused(text) => ("password-refused", text),
+            NodeWarning::MemoryPressure(text) => ("memory-pressure", text),
             NodeWarning::MirrorFailed(text) => ("mirror-failed", text),
             NodeWarning::MirrorStale(text) => ("mirror-stale", text),
             NodeWarning::SettingMisread(text) => ("setting-misread", text),

@@ -120,6 +120,10 @@ fn node_problem(node: &str, role: NodeRole, found: &NodeWarning) -> Problem {
         NodeWarning::BackendSwitched(_) => {
             warning(id, "The backend was switched", detail, "Migrate the keys, or switch `KV_BACKEND` back.")
         }
+        NodeWarning::MemoryPressure(_) => {
+            let action = "If this lasts, raise `KV_MEMORY_LIMIT`, or reduce the load of the programs that use this node's local endpoint.";
+            warning(id, format!("Clients of {node} are waiting for memory"), detail, action)
+        }
         NodeWarning::MirrorFailed(_) => {
             let action = "Raise `KV_MIRROR_MAX_BYTES`, narrow `KV_MIRROR`, or let the node's user read these prefixes.";
             warning(id, "This node's mirror is not updated", detail, action)
@@ -246,6 +250,7 @@ impl Status {
             NodeWarning::NotRedundant(_) => has_server_problem,
             // The server of an abandoned restore must never start.
             NodeWarning::ServerFailed(_) => self.notes.warnings.iter().any(|it| matches!(it, NodeWarning::RestoreAbandoned(_))),
+            NodeWarning::MemoryPressure(_) => self.health.is_short_of_memory,
             NodeWarning::JoinUnreachable(_) => self.awaits_choice(),
             _ => false,
         };
@@ -475,12 +480,13 @@ impl Status {
 
     fn shortage_problem(&self) -> Option<Problem> {
         let shortage = self.health.shortage.as_ref()?;
+        let kind = if matches!(self.role, NodeRole::Member | NodeRole::Server) { "Server" } else { "Node" };
         let found = warning(
             "shortage",
-            format!("Server {} is short of file descriptors, threads or connections", self.name),
+            format!("{kind} {} is short of file descriptors, threads or connections", self.name),
             format!("Reason: {}.", shortage.cause),
             "Raise the limits of its process, such as `LimitNOFILE` and `TasksMax` under systemd, or the setting that the reason names, \
-             or find out what uses them up. The server resumes automatically (docs/limits.md).",
+             or find out what uses them up. The process resumes automatically (docs/limits.md).",
         );
         Some(Problem { severity: if shortage.blocks_writes { Severity::Critical } else { Severity::Warning }, ..found })
     }
