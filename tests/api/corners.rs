@@ -1,29 +1,33 @@
 //! Compares real etcd with the member under test in cases that random requests do not reach: expiring leases, responses too large for one
 //! message, requests at the size limits, long-lived streams, and responses that are not about keys.
 //!
-//! Each test is a script that records what it observes; the output must be the same for both members.
+//! Each test is a script that records what it observes; the output must be the same for both members, through every door.
 
 use std::time::Duration;
 
 use harness::build::*;
+use harness::doors::{Door, Store};
 use harness::pb::watch_request::RequestUnion;
 use harness::pb::*;
 use harness::watch::WatchStream;
-use harness::{Clients, Kind, Member, raw, render, until};
+use harness::{Clients, Kind, raw, render, until};
 use tokio_stream::wrappers::ReceiverStream;
 
-use crate::{compare, is_old, note, quorate};
+use crate::{assert_outputs, compare, compare_at, is_old, note, outputs, quorate};
 
 /// Runs a script that uses features new in etcd 3.7 on the member under test, and on the reference if it is 3.7 or later. The output
 /// must equal `expected`, which was recorded from etcd 3.7.4.
-async fn expect(expected: &str, script: impl AsyncFn(&mut Member, &mut String)) {
+async fn expect(doors: &[Door], expected: &str, script: impl AsyncFn(&mut Store, &mut String)) {
     let etcd = harness::optional_reference().map(|reference| Kind::Etcd(reference.etcd)).filter(|etcd| !is_old(etcd));
     for kind in etcd.into_iter().chain(quorate()) {
-        let mut process = Member::start(kind, &[]).await;
-        let mut out = String::new();
-        script(&mut process, &mut out).await;
-        assert_eq!(out.trim(), expected.trim(), "{:?}", process.kind);
+        let doors = if kind.is_etcd() { &[Door::Port] } else { doors };
+        assert_outputs(expected, &outputs(kind, doors, &script).await);
     }
+}
+
+/// The doors for scripts about gRPC itself.
+fn grpc_doors() -> Vec<Door> {
+    Door::ALL.into_iter().filter(|door| *door != Door::Json).collect()
 }
 
 async fn put_note(c: &mut Clients, out: &mut String, request: PutRequest) {
@@ -35,8 +39,8 @@ async fn put_note(c: &mut Clients, out: &mut String, request: PutRequest) {
 #[tokio::test]
 #[ignore = "needs etcd: set QUORATE_REFERENCE_DIR"]
 async fn leases_expire() {
-    compare(async |process, out| {
-        let mut c = process.clients().await;
+    compare(async |store, out| {
+        let mut c = store.clients().await;
         let mut stream = WatchStream::open(&c.watch).await;
         stream.create(WatchCreateRequest { prev_kv: true, ..watch("", "\0", 0) }).await;
         for (id, ttl) in [(1, 15), (2, 25), (3, 100_000)] {
@@ -65,6 +69,10 @@ async fn leases_expire() {
     .await;
 }
 
+async fn own_id(c: &mut Clients) -> u64 {
+    c.maintenance.status(StatusRequest {}).await.expect("a status").into_inner().header.expect("a header").member_id
+}
+
 async fn contents(c: &mut Clients) -> String {
     render::outcome(c.kv.range(everything()).await, |r| render::range(r, &everything()))
 }
@@ -73,17 +81,16 @@ async fn contents(c: &mut Clients) -> String {
 #[tokio::test]
 #[ignore = "needs etcd: set QUORATE_REFERENCE_DIR"]
 async fn leases_and_keys_survive_a_restart() {
-    compare(async |process, out| {
-        let mut c = process.clients().await;
+    compare(async |store, out| {
+        let mut c = store.clients().await;
         for id in [5, -7, i64::MAX] {
             c.lease.lease_grant(LeaseGrantRequest { id, ttl: 100_000 }).await.expect("a grant");
             c.kv.put(PutRequest { lease: id, ..put(&format!("key of {id}"), "") }).await.expect("a put");
         }
         c.kv.delete_range(delete("key of 5", "")).await.expect("a delete");
         c.kv.compact(CompactionRequest { revision: 4, physical: true }).await.expect("a compaction");
-        process.kill();
-        process.launch().await;
-        let mut c = process.clients().await;
+        store.restart().await;
+        let mut c = store.clients().await;
         note!(out, "{}", contents(&mut c).await);
         for id in [5, -7, i64::MAX] {
             let request = LeaseTimeToLiveRequest { id, keys: true };
@@ -103,8 +110,8 @@ async fn leases_and_keys_survive_a_restart() {
 #[tokio::test]
 #[ignore = "needs etcd: set QUORATE_REFERENCE_DIR"]
 async fn watches_of_big_events() {
-    compare(async |process, out| {
-        let mut c = process.clients().await;
+    compare(async |store, out| {
+        let mut c = store.clients().await;
         for i in 0..6 {
             let request = PutRequest { key: format!("k{i}").into(), value: blob(700_000), ..Default::default() };
             put_note(&mut c, out, request).await;
@@ -135,14 +142,16 @@ async fn watches_of_big_events() {
 #[tokio::test]
 #[ignore = "needs etcd: set QUORATE_REFERENCE_DIR"]
 async fn sizes() {
-    compare(async |process, out| {
-        let mut c = process.clients().await;
+    compare(async |store, out| {
+        let mut c = store.clients().await;
         let big = |size| PutRequest { key: "big".into(), value: blob(size), ..Default::default() };
         // Includes the largest size that every etcd accepts and the smallest that every etcd rejects. Between the two, the outcome depends
         // on the member ID.
-        for size in [1_000_000, 1_500_000, 1_572_837, 1_572_841, 1_900_000, 2_097_000, 2_097_200, 3_000_000] {
+        for size in [1_000_000, 1_500_000, 1_572_837, 1_572_841, 1_900_000, 2_097_000, 2_097_200] {
             put_note(&mut c, out, big(size)).await;
         }
+        let refusal = c.kv.put(big(3_000_000)).await.expect_err("the message is too large");
+        note!(out, "{}", render::error(&refusal).replace("max (", "max\nlarger than max: ("));
         put_note(&mut c, out, PutRequest { ignore_value: true, ..big(1_600_000) }).await;
         put_note(&mut c, out, PutRequest { lease: 77, ..big(1_600_000) }).await;
         put_note(&mut c, out, PutRequest { key: "".into(), ..big(1_600_000) }).await;
@@ -167,8 +176,8 @@ async fn sizes() {
 #[tokio::test]
 #[ignore = "needs etcd: set QUORATE_REFERENCE_DIR"]
 async fn long_lived_keep_alive_stream() {
-    compare(async |process, out| {
-        let mut c = process.clients().await;
+    compare(async |store, out| {
+        let mut c = store.clients().await;
         for id in [1, 2] {
             c.lease.lease_grant(LeaseGrantRequest { id, ttl: 1000 * id }).await.expect("a grant");
         }
@@ -194,8 +203,8 @@ async fn long_lived_keep_alive_stream() {
 #[tokio::test]
 #[ignore = "needs etcd: set QUORATE_REFERENCE_DIR"]
 async fn watch_streams() {
-    compare(async |process, out| {
-        let mut c = process.clients().await;
+    compare(async |store, out| {
+        let mut c = store.clients().await;
         let mut stream = WatchStream::open(&c.watch).await;
         stream.send_empty().await;
         stream.send(RequestUnion::CancelRequest(WatchCancelRequest { watch_id: 12 })).await;
@@ -236,8 +245,8 @@ async fn watch_streams() {
 #[tokio::test]
 #[ignore = "needs etcd: set QUORATE_REFERENCE_DIR"]
 async fn watches_from_compacted_revisions() {
-    compare(async |process, out| {
-        let mut c = process.clients().await;
+    compare(async |store, out| {
+        let mut c = store.clients().await;
         for i in 0..5 {
             c.kv.put(put("a", &i.to_string())).await.expect("a put");
         }
@@ -280,8 +289,8 @@ async fn watches_from_compacted_revisions() {
 #[tokio::test]
 #[ignore = "needs etcd: set QUORATE_REFERENCE_DIR"]
 async fn watches_from_future_revisions() {
-    compare(async |process, out| {
-        let mut c = process.clients().await;
+    compare(async |store, out| {
+        let mut c = store.clients().await;
         let mut stream = WatchStream::open(&c.watch).await;
         stream.create(watch("", "\0", 5)).await;
         stream.create(WatchCreateRequest { prev_kv: true, ..watch("a", "", 4) }).await;
@@ -305,12 +314,12 @@ async fn watches_from_future_revisions() {
 #[tokio::test]
 #[ignore = "needs etcd: set QUORATE_REFERENCE_DIR"]
 async fn maintenance() {
-    compare(async |process, out| {
-        let mut c = process.clients().await;
+    compare(async |store, out| {
+        let mut c = store.clients().await;
         c.kv.put(put("a", "1")).await.expect("a put");
         let members = c.cluster.member_list(MemberListRequest { linearizable: false }).await.expect("a list").into_inner();
-        let own = members.members[0].id;
-        note!(out, "{}", render::members(&members, &process.name));
+        let own = own_id(&mut c).await;
+        note!(out, "Cluster.MemberList: {:?} {}", render::members(&members, &store.name), members.members[0].id == own);
         note!(out, "{}", members.header.as_ref().is_some_and(|h| h.member_id == own));
 
         let status = c.maintenance.status(StatusRequest {}).await.expect("a status").into_inner();
@@ -352,8 +361,8 @@ async fn maintenance() {
 #[tokio::test]
 #[ignore = "needs etcd: set QUORATE_REFERENCE_DIR"]
 async fn unknown_methods() {
-    compare(async |process, out| {
-        let c = process.clients().await;
+    compare_at(&grpc_doors(), async |store, out| {
+        let c = store.clients().await;
         for path in ["/etcdserverpb.KV/Nothing", "/etcdserverpb.Maintenance/Nothing", "/nothing/Nothing", "/nothing.at.all/Nothing"] {
             let answer = raw::unary(&c.channel, path, bytes::Bytes::new()).await;
             note!(out, "{path}: {:?}", answer.map(|_| ()).map_err(|s| render::error(&s)));
@@ -375,9 +384,9 @@ async fn unknown_methods() {
 #[tokio::test]
 #[ignore = "needs etcd: set QUORATE_REFERENCE_DIR"]
 async fn alarms() {
-    compare(async |process, out| {
-        let mut c = process.clients().await;
-        let own = c.cluster.member_list(MemberListRequest::default()).await.expect("a list").into_inner().members[0].id;
+    compare(async |store, out| {
+        let mut c = store.clients().await;
+        let own = own_id(&mut c).await;
         for key in ["a", "b", "c"] {
             c.kv.put(put(key, "1")).await.expect("a put");
         }
@@ -449,9 +458,8 @@ async fn alarms() {
         // An alarm survives a restart.
         let on = AlarmRequest { action: 1, member_id: own, alarm: 1 };
         note!(out, "{}", render::outcome(c.maintenance.alarm(on).await, render::alarm));
-        process.kill();
-        process.launch().await;
-        let mut c = process.clients().await;
+        store.restart().await;
+        let mut c = store.clients().await;
         note!(out, "{}", render::outcome(c.maintenance.alarm(AlarmRequest::default()).await, render::alarm));
         note!(out, "{}", render::outcome(c.kv.put(put("a", "3")).await, render::put));
     })
@@ -475,8 +483,8 @@ no key: InvalidArgument etcdserver: key is not provided
 unknown order: InvalidArgument etcdserver: invalid sort option
 of the future: OutOfRange etcdserver: mvcc: required revision is a future revision
 "#;
-    expect(expected, async |process, out| {
-        let mut c = process.clients().await;
+    expect(&grpc_doors(), expected, async |store, out| {
+        let mut c = store.clients().await;
         for (at, key) in ["a", "b", "c", "d"].into_iter().enumerate() {
             c.kv.put(put(key, &at.to_string())).await.expect("a put");
         }
@@ -532,8 +540,8 @@ larger than a message: ResourceExhausted grpc: received message after decompress
 renewed 1: 1000
 renewed 2: 0
 "#;
-    expect(expected, async |process, out| {
-        let c = process.clients().await;
+    expect(&grpc_doors(), expected, async |store, out| {
+        let c = store.clients().await;
         let gzip = tonic::codec::CompressionEncoding::Gzip;
         let mut kv = c.kv.clone().send_compressed(gzip).accept_compressed(gzip);
         let big = |size: usize| PutRequest { key: "big".into(), value: vec![b'x'; size].into(), ..Default::default() };
@@ -574,8 +582,8 @@ true "3.6.0"
 2 : 3.7
 false ""
 "#;
-    expect(expected, async |process, out| {
-        let mut c = process.clients().await;
+    expect(&Door::ALL, expected, async |store, out| {
+        let mut c = store.clients().await;
         let status = async |c: &mut Clients| c.maintenance.status(StatusRequest {}).await.expect("a status").into_inner();
         // A new etcd determines its storage version during its first seconds.
         until("the storage version", async || status(&mut c).await.storage_version == "3.7.0").await;

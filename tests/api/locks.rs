@@ -32,8 +32,7 @@ struct Services {
 type Locking = JoinHandle<Result<Response<LockResponse>, Status>>;
 
 impl Services {
-    async fn of(process: &Member) -> Services {
-        let etcd = process.clients().await;
+    fn of(etcd: Clients) -> Services {
         let (locks, elections) = (LockClient::new(etcd.channel.clone()), ElectionClient::new(etcd.channel.clone()));
         Services { etcd, locks, elections }
     }
@@ -107,8 +106,8 @@ fn key_of(name: &str, lease: i64, rev: i64) -> Option<LeaderKey> {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs etcd: set QUORATE_REFERENCE_DIR"]
 async fn locks_match_etcd() {
-    compare(async |process, out| {
-        let mut s = Services::of(process).await;
+    compare(async |store, out| {
+        let mut s = Services::of(store.clients().await);
         s.grant(&[7, -7, 0xab]).await;
         note!(out, "without a lease that exists: {}", s.lock("l", 99).await);
         note!(out, "free: {}", s.lock("l", 7).await);
@@ -145,8 +144,8 @@ async fn locks_match_etcd() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs etcd: set QUORATE_REFERENCE_DIR"]
 async fn lock_without_a_lease_gets_one() {
-    compare(async |process, out| {
-        let mut s = Services::of(process).await;
+    compare(async |store, out| {
+        let mut s = Services::of(store.clients().await);
         let locked = s.locks.lock(LockRequest { name: "l".into(), lease: 0 }).await.unwrap().into_inner();
         let held = s.queue("l").await;
         assert!(held.len() == 1 && held[0].key == locked.key && held[0].key == format!("l/{:x}", held[0].lease), "{held:?}");
@@ -159,8 +158,8 @@ async fn lock_without_a_lease_gets_one() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs etcd: set QUORATE_REFERENCE_DIR"]
 async fn elections_match_etcd() {
-    compare(async |process, out| {
-        let mut s = Services::of(process).await;
+    compare(async |store, out| {
+        let mut s = Services::of(store.clients().await);
         s.grant(&[7, 0xab]).await;
         note!(out, "no leader: {}", s.leader("e").await);
         note!(out, "without a lease that exists: {}", s.campaign("e", 99, "v").await);
@@ -220,7 +219,7 @@ async fn elections_match_etcd() {
 async fn candidate_with_revoked_lease_is_not_elected() {
     let Some(kind) = quorate() else { return };
     let process = Member::start(kind, &[]).await;
-    let mut s = Services::of(&process).await;
+    let mut s = Services::of(process.clients().await);
     s.grant(&[7, 9]).await;
     s.campaign("e", 7, "a").await;
     let rev = s.queue("e").await[0].create_revision;
@@ -239,7 +238,7 @@ async fn candidate_with_revoked_lease_is_not_elected() {
 async fn canceled_calls_leave_no_key() {
     let Some(kind) = quorate() else { return };
     let process = Member::start(kind, &[]).await;
-    let mut s = Services::of(&process).await;
+    let mut s = Services::of(process.clients().await);
     s.grant(&[7, 9, 11]).await;
     s.lock("l", 7).await;
     let held = s.queue("l").await;
@@ -263,7 +262,7 @@ async fn canceled_calls_leave_no_key() {
 async fn waiting_calls_fail_on_shutdown() {
     let Some(kind) = quorate() else { return };
     let mut process = Member::start(kind, &[]).await;
-    let mut s = Services::of(&process).await;
+    let mut s = Services::of(process.clients().await);
     s.grant(&[7, 9]).await;
     s.lock("l", 7).await;
     let waiting = s.wait_for_lock("l", 9, 2).await;

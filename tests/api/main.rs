@@ -4,6 +4,7 @@
 mod auth;
 mod corners;
 mod differential;
+mod doors;
 mod etcdctl;
 mod gateway;
 mod killers;
@@ -11,7 +12,9 @@ mod locks;
 mod seeds;
 mod trio;
 
-use harness::{Kind, Member, Version};
+use futures_util::future::join_all;
+use harness::doors::{Door, Store};
+use harness::{Kind, Version};
 
 /// Appends a line to the output of a script.
 macro_rules! note {
@@ -36,14 +39,43 @@ fn is_old(kind: &Kind) -> bool {
     release < vec![3, 7]
 }
 
-/// Runs a script on the reference etcd and on the member under test, and compares the output.
-async fn compare(script: impl AsyncFn(&mut Member, &mut String)) {
-    let (mut expected, mut found) = (String::new(), String::new());
-    for (kind, out) in [(Kind::Etcd(harness::reference().etcd), &mut expected), (Kind::subject(), &mut found)] {
-        script(&mut Member::start(kind, &[]).await, out).await;
-    }
-    assert!(expected == found, "the members differ\nETCD:\n{expected}\nFOUND:\n{found}");
+/// Runs a script on the reference etcd, and through each door of the program under test, and compares the outputs.
+async fn compare(script: impl AsyncFn(&mut Store, &mut String)) {
+    compare_at(&Door::ALL, script).await;
+}
+
+async fn compare_at(doors: &[Door], script: impl AsyncFn(&mut Store, &mut String)) {
+    let doors = if quorate().is_some() { doors } else { &[Door::Port] };
+    let etcd = Kind::Etcd(harness::reference().etcd);
+    let (expected, found) = tokio::join!(outputs(etcd, &[Door::Port], &script), outputs(Kind::subject(), doors, &script));
+    assert_outputs(&expected[0].1, &found);
+}
+
+/// Runs a script through each door, on a new store.
+async fn outputs(kind: Kind, doors: &[Door], script: &impl AsyncFn(&mut Store, &mut String)) -> Vec<(Door, String)> {
+    let run = async |&door: &Door| {
+        let mut out = String::new();
+        script(&mut Store::start(kind.clone(), door).await, &mut out).await;
+        (door, out)
+    };
+    join_all(doors.iter().map(run)).await
+}
+
+/// A line may differ only if it begins with an RPC that the manual [lists](Door::differences) for its door.
+fn assert_outputs(expected: &str, outputs: &[(Door, String)]) {
     if std::env::var_os("QUORATE_PRINT").is_some() {
         println!("{expected}");
     }
+
+    let mut report = String::new();
+    for (door, found) in outputs {
+        let intended = door.differences();
+        let [expected, found] = [expected, found].map(|output| output.trim().lines().chain(["(the end)"]));
+        for (expected, found) in expected.zip(found) {
+            if expected != found && !expected.split_once(": ").is_some_and(|(rpc, _)| intended.contains(&rpc)) {
+                note!(report, "{door:?}\n  expected: {expected}\n  found:    {found}");
+            }
+        }
+    }
+    assert!(report.is_empty(), "the answers differ\n{report}");
 }

@@ -1,24 +1,22 @@
-//! Every method applies the same permissions over gRPC, as JSON, in the process and through the proxy.
+//! Every method applies the same permissions at every door, and in the process.
 
 use std::collections::BTreeSet;
 
-use futures_util::stream::{self, StreamExt};
-use harness::http1;
+use futures_util::future::join_all;
+use harness::doors::Door;
+use harness::raw;
 use harness::users::User;
-use prost_reflect::{DescriptorPool, DynamicMessage, MethodDescriptor};
+use prost_reflect::MethodDescriptor;
 use quorate::client::Secret;
-use quorate::proto::FILE_DESCRIPTOR_SET;
 use quorate::proto::authpb::Permission;
 use quorate::proto::authpb::permission::Type;
-use quorate::proto::etcdserverpb::{AlarmRequest, RangeRequest, TxnRequest, WatchResponse};
-use quorate::proxy::{GrpcProxy, ProxyConfig};
+use quorate::proto::etcdserverpb::{AlarmRequest, RangeRequest, TxnRequest};
 use quorate::{Client, Url};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tonic::transport::Channel;
-use tonic::{Request, Status};
+use tonic::{Code, Request};
 
 use self::Needs::{Keys, Login, Nothing, Root};
-use crate::{channel, start_member, url, with_client_port, within};
+use crate::{start_member, url, with_client_port, within};
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Needs {
@@ -29,58 +27,58 @@ enum Needs {
     Root,
 }
 
-/// Each method with its rule, its path below `/v3/` and a request. The requests are harmless: many fail once they are admitted.
-const RULES: &[(&str, Needs, &str, &str)] = &[
-    ("Range", Keys, "kv/range", r#"{"key":$KEY}"#),
-    ("RangeStream", Keys, "", r#"{"key":$KEY}"#),
-    ("Put", Keys, "kv/put", r#"{"key":$KEY}"#),
-    ("DeleteRange", Keys, "kv/deleterange", r#"{"key":$KEY}"#),
-    ("Txn", Keys, "kv/txn", r#"{"success":[{"request_range":{"key":$KEY}}]}"#),
-    ("Compact", Root, "kv/compaction", r#"{"revision":99999}"#),
-    ("Watch", Keys, "watch", r#"{"create_request":{"key":$KEY}}"#),
-    ("LeaseGrant", Login, "lease/grant", r#"{"ID":1,"TTL":600}"#),
-    ("LeaseRevoke", Keys, "lease/revoke", r#"{"ID":$LEASE}"#),
-    ("LeaseKeepAlive", Keys, "lease/keepalive", r#"{"ID":$LEASE}"#),
-    ("LeaseTimeToLive", Keys, "lease/timetolive", r#"{"ID":$LEASE,"keys":true}"#),
-    ("LeaseLeases", Root, "lease/leases", "{}"),
-    ("MemberAdd", Root, "cluster/member/add", r#"{"peerURLs":["$PEER"]}"#),
-    ("MemberRemove", Root, "cluster/member/remove", r#"{"ID":7}"#),
-    ("MemberUpdate", Root, "cluster/member/update", r#"{"ID":7,"peerURLs":["$PEER"]}"#),
-    ("MemberList", Login, "cluster/member/list", "{}"),
-    ("MemberPromote", Root, "cluster/member/promote", r#"{"ID":7}"#),
-    ("Alarm", Login, "maintenance/alarm", "{}"),
-    ("Alarm", Root, "maintenance/alarm", r#"{"action":"DEACTIVATE"}"#),
-    ("Status", Login, "maintenance/status", "{}"),
-    ("Defragment", Root, "maintenance/defragment", "{}"),
-    ("Hash", Root, "maintenance/hash", "{}"),
-    ("HashKV", Root, "maintenance/hashkv", "{}"),
-    ("Snapshot", Root, "maintenance/snapshot", "{}"),
-    ("MoveLeader", Root, "maintenance/transfer-leadership", r#"{"targetID":7}"#),
-    ("Downgrade", Root, "maintenance/downgrade", r#"{"version":"1.0"}"#),
-    ("AuthEnable", Root, "auth/enable", "{}"),
-    ("AuthDisable", Root, "auth/disable", "{}"),
-    ("AuthStatus", Nothing, "auth/status", "{}"),
-    ("Authenticate", Nothing, "auth/authenticate", r#"{"name":"narrow","password":"narrow"}"#),
-    ("UserAdd", Root, "auth/user/add", r#"{"name":"root","password":"x"}"#),
-    ("UserGet", Root, "auth/user/get", r#"{"name":"other"}"#),
-    ("UserList", Root, "auth/user/list", "{}"),
-    ("UserDelete", Root, "auth/user/delete", r#"{"name":"other"}"#),
-    ("UserChangePassword", Root, "auth/user/changepw", r#"{"name":"other","password":"x"}"#),
-    ("UserGrantRole", Root, "auth/user/grant", r#"{"user":"other","role":"other"}"#),
-    ("UserRevokeRole", Root, "auth/user/revoke", r#"{"name":"other","role":"other"}"#),
-    ("RoleAdd", Root, "auth/role/add", r#"{"name":"narrow"}"#),
-    ("RoleGet", Root, "auth/role/get", r#"{"role":"other"}"#),
-    ("RoleList", Root, "auth/role/list", "{}"),
-    ("RoleDelete", Root, "auth/role/delete", r#"{"role":"other"}"#),
-    ("RoleGrantPermission", Root, "auth/role/grant", r#"{"name":"other","perm":{"key":$KEY}}"#),
-    ("RoleRevokePermission", Root, "auth/role/revoke", r#"{"role":"other","key":$KEY}"#),
-    ("Lock", Keys, "lock/lock", r#"{"name":$KEY,"lease":7}"#),
-    ("Unlock", Keys, "lock/unlock", r#"{"key":$KEY}"#),
-    ("Campaign", Keys, "election/campaign", r#"{"name":$KEY,"lease":7}"#),
-    ("Proclaim", Keys, "election/proclaim", r#"{"leader":{"name":$KEY,"key":$KEY,"rev":1,"lease":7}}"#),
-    ("Leader", Keys, "election/leader", r#"{"name":$KEY}"#),
-    ("Observe", Keys, "election/observe", r#"{"name":$KEY}"#),
-    ("Resign", Keys, "election/resign", r#"{"leader":{"name":$KEY,"key":$KEY,"rev":1,"lease":7}}"#),
+/// Each method with its rule and a request. The requests are harmless: many fail once they are admitted.
+const RULES: &[(&str, Needs, &str)] = &[
+    ("Range", Keys, r#"{"key":$KEY}"#),
+    ("RangeStream", Keys, r#"{"key":$KEY}"#),
+    ("Put", Keys, r#"{"key":$KEY}"#),
+    ("DeleteRange", Keys, r#"{"key":$KEY}"#),
+    ("Txn", Keys, r#"{"success":[{"request_range":{"key":$KEY}}]}"#),
+    ("Compact", Root, r#"{"revision":99999}"#),
+    ("Watch", Keys, r#"{"create_request":{"key":$KEY}}"#),
+    ("LeaseGrant", Login, r#"{"ID":1,"TTL":600}"#),
+    ("LeaseRevoke", Keys, r#"{"ID":$LEASE}"#),
+    ("LeaseKeepAlive", Keys, r#"{"ID":$LEASE}"#),
+    ("LeaseTimeToLive", Keys, r#"{"ID":$LEASE,"keys":true}"#),
+    ("LeaseLeases", Root, "{}"),
+    ("MemberAdd", Root, r#"{"peerURLs":["$PEER"]}"#),
+    ("MemberRemove", Root, r#"{"ID":7}"#),
+    ("MemberUpdate", Root, r#"{"ID":7,"peerURLs":["$PEER"]}"#),
+    ("MemberList", Login, "{}"),
+    ("MemberPromote", Root, r#"{"ID":7}"#),
+    ("Alarm", Login, "{}"),
+    ("Alarm", Root, r#"{"action":"DEACTIVATE"}"#),
+    ("Status", Login, "{}"),
+    ("Defragment", Root, "{}"),
+    ("Hash", Root, "{}"),
+    ("HashKV", Root, "{}"),
+    ("Snapshot", Root, "{}"),
+    ("MoveLeader", Root, r#"{"targetID":7}"#),
+    ("Downgrade", Root, r#"{"version":"1.0"}"#),
+    ("AuthEnable", Root, "{}"),
+    ("AuthDisable", Root, "{}"),
+    ("AuthStatus", Nothing, "{}"),
+    ("Authenticate", Nothing, r#"{"name":"narrow","password":"narrow"}"#),
+    ("UserAdd", Root, r#"{"name":"root","password":"x"}"#),
+    ("UserGet", Root, r#"{"name":"other"}"#),
+    ("UserList", Root, "{}"),
+    ("UserDelete", Root, r#"{"name":"other"}"#),
+    ("UserChangePassword", Root, r#"{"name":"other","password":"x"}"#),
+    ("UserGrantRole", Root, r#"{"user":"other","role":"other"}"#),
+    ("UserRevokeRole", Root, r#"{"name":"other","role":"other"}"#),
+    ("RoleAdd", Root, r#"{"name":"narrow"}"#),
+    ("RoleGet", Root, r#"{"role":"other"}"#),
+    ("RoleList", Root, "{}"),
+    ("RoleDelete", Root, r#"{"role":"other"}"#),
+    ("RoleGrantPermission", Root, r#"{"name":"other","perm":{"key":$KEY}}"#),
+    ("RoleRevokePermission", Root, r#"{"role":"other","key":$KEY}"#),
+    ("Lock", Keys, r#"{"name":$KEY,"lease":7}"#),
+    ("Unlock", Keys, r#"{"key":$KEY}"#),
+    ("Campaign", Keys, r#"{"name":$KEY,"lease":7}"#),
+    ("Proclaim", Keys, r#"{"leader":{"name":$KEY,"key":$KEY,"rev":1,"lease":7}}"#),
+    ("Leader", Keys, r#"{"name":$KEY}"#),
+    ("Observe", Keys, r#"{"name":$KEY}"#),
+    ("Resign", Keys, r#"{"leader":{"name":$KEY,"key":$KEY,"rev":1,"lease":7}}"#),
 ];
 
 /// A key with its base64, and a lease with a key below it.
@@ -95,9 +93,7 @@ struct Target {
 const TARGETS: [Target; 2] = [Target { key: "a", encoded: "\"YQ==\"", lease: 1 }, Target { key: "b", encoded: "\"Yg==\"", lease: 2 }];
 
 fn methods() -> Vec<MethodDescriptor> {
-    let pool = DescriptorPool::decode(FILE_DESCRIPTOR_SET).unwrap();
-    let services = pool.services().filter(|service| !["grpc.", "quorate."].iter().any(|own| service.full_name().starts_with(own)));
-    services.flat_map(|service| service.methods().collect::<Vec<_>>()).collect()
+    raw::METHODS.iter().filter(|method| !["grpc.", "quorate."].iter().any(|own| method.full_name().starts_with(own))).cloned().collect()
 }
 
 /// The refusal in the text of an outcome.
@@ -105,47 +101,13 @@ fn refusal(outcome: &str) -> Option<&'static str> {
     ["user name is empty", "permission denied", "invalid auth token"].into_iter().find(|text| outcome.contains(text))
 }
 
-/// The name of the gRPC code in an outcome over gRPC or as JSON.
-fn code(outcome: &str) -> String {
-    let after = |text| outcome.split_once(text).map(|(_, rest)| rest.split([',', '}']).next().unwrap());
-    let number = after(r#""code":"#).map_or(0, |number| number.parse().unwrap());
-    after("Status { code: ").map_or_else(|| format!("{:?}", tonic::Code::from_i32(number)), Into::into)
-}
-
-async fn over_grpc(channel: &Channel, token: &str, method: &MethodDescriptor, json: &str) -> String {
-    async fn first<T: prost::Message + Default + 'static>(
-        channel: &Channel,
-        token: &str,
-        method: &MethodDescriptor,
-        json: &str,
-    ) -> Result<Option<T>, Status> {
-        let message = DynamicMessage::deserialize(method.input(), &mut serde_json::Deserializer::from_str(json)).unwrap();
-        let stays_open = stream::pending().take(method.is_client_streaming().into());
-        let mut request = Request::new(stream::iter([message]).chain(stays_open));
-        if !token.is_empty() {
-            request.metadata_mut().insert("token", token.parse().unwrap());
-        }
-        let path = format!("/{}/{}", method.parent_service().full_name(), method.name()).parse().unwrap();
-        let mut grpc = tonic::client::Grpc::new(channel.clone());
-        grpc.ready().await.unwrap();
-        grpc.streaming(request, path, tonic_prost::ProstCodec::default()).await?.into_inner().message().await
+/// The code of a call, and the text of its error or of its first response.
+async fn call(channel: &Channel, token: &str, method: &MethodDescriptor, json: &str) -> (Code, String) {
+    let request = Request::new(raw::from_json(method.input(), json));
+    match within(async { raw::call(channel, method, token, request).await?.message().await }).await {
+        Ok(response) => (Code::Ok, String::from_utf8_lossy(&response.unwrap()).into_owned()),
+        Err(status) => (status.code(), status.message().to_owned()),
     }
-    match method.name() {
-        "Watch" => format!("{:?}", first::<WatchResponse>(channel, token, method, json).await),
-        _ => format!("{:?}", first::<()>(channel, token, method, json).await),
-    }
-}
-
-/// Returns the response up to the end of its first line of JSON, because a stream may never end.
-async fn over_http(endpoint: &Url, token: &str, path: &str, json: &str) -> String {
-    let mut socket = tokio::net::TcpStream::connect(endpoint.to_string().trim_start_matches("http://")).await.unwrap();
-    let authorization = if token.is_empty() { String::new() } else { format!("\r\nAuthorization: {token}") };
-    socket.write_all(http1::encode(&format!("POST /v3/{path} HTTP/1.1\r\nHost: a{authorization}"), json).as_bytes()).await.unwrap();
-    let mut response = Vec::new();
-    while !response.windows(2).any(|end| end == b"}\n") && socket.read_buf(&mut response).await.unwrap() > 0 {}
-    let response = String::from_utf8_lossy(&response).into_owned();
-    assert!(response.contains('{'), "{path}: {response}");
-    response
 }
 
 /// `None` if the client has no such call.
@@ -239,19 +201,13 @@ async fn every_entrance_applies_the_rule() {
     host.role_grant_permission("narrow", permission).await.unwrap();
     let peer: Url = host.member_list().await.unwrap()[0].peer_urls[0].parse().unwrap();
 
-    let endpoint = &url(server.client_addrs()[0]);
-    let mut config = ProxyConfig::default();
-    config.endpoints = vec![endpoint.clone()];
-    config.server.listen_client_urls = vec![url(([127, 0, 0, 1], 0).into())];
-    config.advertise_client_url.clear();
-    let proxy = GrpcProxy::start(config).await.unwrap();
-    let direct = channel(endpoint).await;
-    let proxied = channel(&url(proxy.client_addrs()[0])).await;
+    prepare(host).await;
+    let doors = join_all(Door::STANDALONE.map(|door| door.open(server.client_addrs()[0], None))).await;
+    let channels: Vec<Channel> = doors.iter().map(|door| door.channel()).collect();
+    let direct = &channels[0];
 
     let methods = methods();
-    let mut calls = 0;
-    let mut differences = Vec::new();
-    for &(name, needs, path, template) in RULES {
+    for &(name, needs, template) in RULES {
         let method = methods.iter().find(|method| method.name() == name).unwrap();
         for (user, target) in ["", "narrow", "root"].into_iter().flat_map(|user| TARGETS.map(|target| (user, target))) {
             let json = template.replace("$KEY", target.encoded).replace("$LEASE", &target.lease.to_string());
@@ -262,33 +218,30 @@ async fn every_entrance_applies_the_rule() {
                 (Keys, _) if target == TARGETS[0] => None,
                 _ => Some("permission denied"),
             };
-            let mut codes = BTreeSet::new();
-            for entrance in ["gRPC", "JSON", "process", "proxy"] {
-                prepare(host).await;
-                let login = if user.is_empty() { User::nobody(&direct) } else { User::log_in(&direct, user, user).await.unwrap() };
-                let token = login.token.text();
-                let outcome = within(async {
-                    match entrance {
-                        "gRPC" => Some(over_grpc(&direct, token, method, &json).await),
-                        "proxy" => Some(over_grpc(&proxied, token, method, &json).await),
-                        "JSON" if !path.is_empty() => Some(over_http(endpoint, token, path, &json).await),
-                        "process" if !user.is_empty() => in_process(&host.as_user(user).unwrap(), name, &json, target, &peer).await,
-                        _ => None,
-                    }
-                });
-                if let Some(outcome) = outcome.await {
-                    assert_eq!(refusal(&outcome), expected, "{name} {json} by {user:?} through {entrance}: {outcome:.300}");
-                    let is_unknown = outcome.contains("code: Unimplemented") || outcome.contains(r#""message":"Not Found""#);
-                    assert!(!is_unknown, "{name} through {entrance}: {outcome:.300}");
-                    codes.extend((entrance != "process").then(|| code(&outcome)));
-                    calls += 1;
+
+            let mut first_code = None;
+            for (door, channel) in Door::STANDALONE.into_iter().zip(&channels) {
+                // Without a token, a channel has its node's login. A proxy lists itself, and does not ask the store.
+                if !door.offers(name) || (door, user) == (Door::EtcdChannel, "") || (door, name) == (Door::Proxy, "MemberList") {
+                    continue;
                 }
+                prepare(host).await;
+                let login = if user.is_empty() { User::nobody(direct) } else { User::log_in(direct, user, user).await.unwrap() };
+                let (code, text) = call(channel, login.token.text(), method, &json).await;
+
+                let context = format!("{name} {json} by {user:?} through {door:?}: {text:.300}");
+                assert_eq!(refusal(&text), expected, "{context}");
+                assert_ne!(code, Code::Unimplemented, "{context}");
+                assert_eq!(code, *first_code.get_or_insert(code), "{context}");
             }
-            differences.extend((codes.len() > 1).then(|| format!("{name} {json} by {user:?}: {codes:?}")));
+
+            prepare(host).await;
+            if !user.is_empty()
+                && let Some(text) = within(in_process(&host.as_user(user).unwrap(), name, &json, target, &peer)).await
+            {
+                assert_eq!(refusal(&text), expected, "{name} {json} by {user:?} in the process: {text}");
+            }
         }
     }
-    assert!(differences.is_empty(), "{differences:#?}");
-    println!("{} methods, {calls} calls", methods.len());
-    proxy.shutdown().await;
     server.shutdown().await.unwrap();
 }

@@ -37,7 +37,7 @@ impl Clients {
         Clients::over(Endpoint::from_shared(url.to_owned()).expect("a valid URL").connect_timeout(connect_timeout).connect_lazy(), url)
     }
 
-    fn over(channel: Channel, url: &str) -> Clients {
+    pub(crate) fn over(channel: Channel, url: &str) -> Clients {
         Clients {
             kv: KvClient::new(channel.clone()).max_decoding_message_size(usize::MAX),
             watch: WatchClient::new(channel.clone()).max_decoding_message_size(usize::MAX),

@@ -6,6 +6,7 @@
 //! | members of quorate or etcd as processes | [`Member`], [`Cluster`] |
 //! | embedded nodes as processes | [`Fleet`] |
 //! | requests, and comparison of responses | [`Client`], [`Clients`], [`watch`], [`generate`], [`render`] |
+//! | the same calls as JSON, through a proxy, or through a node | [`doors`] |
 //! | members or embedded nodes in the test's process | [`in_process`], [`nodes`] |
 //! | faults and load | [`Network`], [`gate`], [`disk`], [`Probe`], [`load`], [`maintenance`] |
 //! | refused descriptors and threads, and interrupted calls | [`shortages`] |
@@ -58,6 +59,7 @@ mod cluster;
 mod command;
 pub mod disk;
 mod dns;
+pub mod doors;
 pub mod etcd_tools;
 mod eventually;
 mod fleet;

@@ -1,15 +1,20 @@
 //! Calls with raw bytes instead of a typed message, for requests that no client library would send.
 
+use std::sync::LazyLock;
+
 use bytes::{Buf, BufMut, Bytes};
+use futures_util::{StreamExt, stream};
+use prost::Message;
+use prost_reflect::{DescriptorPool, DynamicMessage, MessageDescriptor, MethodDescriptor};
 use tonic::codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder};
 use tonic::transport::Channel;
-use tonic::{Request, Response, Status};
+use tonic::{Request, Response, Status, Streaming};
 
 use crate::http1;
 
 /// Passes messages through unchanged.
 #[derive(Default, Clone, Copy)]
-struct RawCodec;
+pub(crate) struct RawCodec;
 
 impl Codec for RawCodec {
     type Encode = Bytes;
@@ -58,7 +63,7 @@ pub async fn unary_late(
 ) -> Result<Response<Bytes>, Status> {
     let mut grpc = tonic::client::Grpc::new(channel.clone());
     grpc.ready().await.map_err(|e| Status::unavailable(e.to_string()))?;
-    let mut request = Request::new(futures_util::stream::once(async move {
+    let mut request = Request::new(stream::once(async move {
         before.await;
         message
     }));
@@ -77,6 +82,34 @@ pub async fn streaming(channel: &Channel, path: &'static str, messages: Vec<Byte
         answers.push(answer);
     }
     Ok(answers)
+}
+
+/// All methods of a client port, except those of server reflection.
+pub static METHODS: LazyLock<Vec<MethodDescriptor>> = LazyLock::new(|| {
+    let pool = DescriptorPool::decode(quorate::proto::FILE_DESCRIPTOR_SET).unwrap();
+    pool.services().flat_map(|service| service.methods().collect::<Vec<_>>()).collect()
+});
+
+pub fn path_of(method: &MethodDescriptor) -> String {
+    format!("/{}/{}", method.parent_service().full_name(), method.name())
+}
+
+/// Encodes a message that is given as JSON.
+pub fn from_json(message: MessageDescriptor, json: &str) -> Bytes {
+    let parsed = DynamicMessage::deserialize(message, &mut serde_json::Deserializer::from_str(json));
+    parsed.unwrap_or_else(|err| panic!("{json:.200}: {err}")).encode_to_vec().into()
+}
+
+/// Calls any method with one message, and with a token unless that is empty. A stream of requests stays open.
+pub async fn call(channel: &Channel, method: &MethodDescriptor, token: &str, request: Request<Bytes>) -> Result<Streaming<Bytes>, Status> {
+    let mut request = request.map(|message| stream::iter([message]).chain(stream::pending().take(method.is_client_streaming().into())));
+    if !token.is_empty() {
+        request.metadata_mut().insert("token", token.parse().unwrap());
+    }
+
+    let mut grpc = tonic::client::Grpc::new(channel.clone()).max_decoding_message_size(usize::MAX);
+    grpc.ready().await.map_err(|e| Status::unavailable(e.to_string()))?;
+    grpc.streaming(request, path_of(method).parse().unwrap(), RawCodec).await.map(Response::into_inner)
 }
 
 /// The body of the response to `GET path` over HTTP/1 from the port that also serves gRPC.
