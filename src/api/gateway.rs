@@ -92,13 +92,18 @@ const JSON: HeaderValue = HeaderValue::from_static("application/json");
 const METADATA: (HeaderName, HeaderValue) =
     (HeaderName::from_static("grpc-metadata-content-type"), HeaderValue::from_static("application/grpc"));
 
+/// The size up to which a message is always joined into one part, where that is needed.
+const JOINED_BYTES_MAX: usize = 16 << 20;
+
 /// How a message beyond [`PIECE_BYTES`] is divided into the parts of a response body. A request may choose this by an extension.
 #[derive(Clone, Copy)]
 enum Framing {
     /// Each piece is sent as soon as it is printed.
     Pieces,
-    /// The message is one part. A message beyond the limit is rejected.
-    Whole { bytes_max: usize },
+    /// The message is one part, unless its JSON might take more than half of the pool of memory.
+    Chunks,
+    /// The message is one part. One beyond [`JOINED_BYTES_MAX`] is rejected.
+    WebSocket,
 }
 
 /// Serves the paths under `/v3/`.
@@ -155,7 +160,7 @@ impl Gateway {
         let framing = match request.extensions().get() {
             Some(framing) => *framing,
             // Each part becomes one chunk, and clients such as etcd3gw take each chunk of a stream for one message.
-            None if route.returns_stream() && request.version() == Version::HTTP_11 => Framing::Whole { bytes_max: usize::MAX },
+            None if route.returns_stream() && request.version() == Version::HTTP_11 => Framing::Chunks,
             None => Framing::Pieces,
         };
         let call = match self.call(route, request, usage).await {
@@ -260,13 +265,19 @@ impl Printing {
 
     /// Returns the next part of the body. Returns `None` once the call has succeeded.
     async fn next(&mut self) -> Result<Option<Bytes>, Status> {
-        if let Framing::Whole { bytes_max } = self.framing
+        if self.large.is_none()
             && let Some(len) = self.call.peek_large().await?
         {
-            if len > bytes_max {
-                return Err(Status::resource_exhausted(format!("grpc: received message larger than max ({len} vs. {bytes_max})")));
+            match self.framing {
+                Framing::WebSocket if len > JOINED_BYTES_MAX => {
+                    return Err(Status::resource_exhausted(format!(
+                        "grpc: received message larger than max ({len} vs. {JOINED_BYTES_MAX})"
+                    )));
+                }
+                Framing::Chunks if len > JOINED_BYTES_MAX.max(self.usage.account.memory.bytes() / 2 / JSON_EXPANSION) => {}
+                Framing::Chunks | Framing::WebSocket => return self.join_pieces(len).await.map(Some),
+                Framing::Pieces => {}
             }
-            return self.join_pieces(len).await.map(Some);
         }
         Ok(self.next_piece().await?.map(|piece| self.usage.counted_unless_small(Payload::Message, piece.into())))
     }

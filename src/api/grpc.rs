@@ -28,6 +28,7 @@ use std::collections::BTreeMap;
 use std::future::Future;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -115,6 +116,12 @@ impl CallInfo {
         &self.connection.account
     }
 
+    /// Whether the caller is etcd's Go client in a running program. An etcdctl command about members has a new connection instead.
+    pub fn is_from_go_program(&self) -> bool {
+        let ConnectionUsage { opened, has_used_keys, .. } = &*self.connection;
+        self.headers.contains_key(CLIENT_VERSION) && (has_used_keys.load(Ordering::Relaxed) || opened.elapsed() > ETCDCTL_TIMEOUT)
+    }
+
     /// Identifies the caller again, because the users may have changed while the message was being received.
     ///
     /// # Errors
@@ -182,6 +189,9 @@ pub(crate) enum Admission {
 /// The prefix of the paths of etcd's own methods, and the header in which its clients send their version.
 const CLIENT_PACKAGE: &str = "/etcdserverpb.";
 const CLIENT_VERSION: http::HeaderName = http::HeaderName::from_static("client-api-version");
+
+/// The default timeout of an etcdctl command.
+const ETCDCTL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Maps the path of each method to its handler.
 pub(crate) struct Router {
@@ -448,8 +458,11 @@ impl Router {
         let handler = self.methods.get(method(head.uri.path_and_query()));
         let span = if handler.is_some() && spans::are_enabled() { spans::of_grpc_call(head.uri.path(), &head.headers) } else { None };
         if let Some(handler) = handler
-            && head.uri.path().starts_with(CLIENT_PACKAGE)
+            && let Some(name) = head.uri.path().strip_prefix(CLIENT_PACKAGE)
         {
+            if ["KV/", "Watch/", "Lease/"].iter().any(|service| name.starts_with(service)) {
+                open.usage.has_used_keys.store(true, Ordering::Relaxed);
+            }
             let version = head.headers.get(CLIENT_VERSION).map(|version| version.as_bytes());
             self.metrics.count_client_request(version, !matches!(handler.kind, MethodKind::Unary));
         }

@@ -18,6 +18,7 @@ use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::time::Duration;
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
@@ -202,6 +203,9 @@ pub(super) struct ConnectionUsage {
     pub has_uploaded: AtomicBool,
     arrivals: Arc<Semaphore>,
     certificate: OnceLock<Arc<ClientCertificate>>,
+    pub opened: Instant,
+    /// Whether the client has called the KV, Watch or Lease service.
+    pub has_used_keys: AtomicBool,
 }
 
 impl ConnectionUsage {
@@ -251,6 +255,8 @@ impl ConnectionUsage {
             parked_bytes: AtomicUsize::new(0),
             has_uploaded: AtomicBool::new(false),
             certificate: OnceLock::new(),
+            opened: Instant::now(),
+            has_used_keys: AtomicBool::new(false),
         })
     }
 

@@ -46,7 +46,7 @@ const PROGRESS_JITTER_PERCENT: u32 = 10;
 const LEADERLESS_CHECKS: u32 = 3;
 
 /// Whether the client wants an error when this member knows no leader.
-pub(super) fn requires_leader(headers: &HeaderMap) -> bool {
+pub(crate) fn requires_leader(headers: &HeaderMap) -> bool {
     headers.get("hasleader").is_some_and(|value| value == "true")
 }
 

@@ -51,6 +51,7 @@ use crate::telemetry::expiry::Expiry;
 use crate::telemetry::metrics::node::WriteAccess;
 use crate::telemetry::metrics::{Metrics, TEXT_TYPE};
 use crate::telemetry::status::{LocalHealth, NodeNotes, NodeRole, NodeWarning, Readiness, Shortage, Status, StatusSource, unix_ms};
+use crate::util::shortage::RecentShortage;
 use crate::util::sync::lock;
 
 mod compat;
@@ -67,6 +68,8 @@ pub(super) struct Report {
     pub client_status: ClientStatus,
     /// The pool that the local endpoint and the server share.
     memory: Arc<ClientMemory>,
+    /// The shortages of the local endpoint and of the health port.
+    own_ports: Arc<RecentShortage>,
     facts: Mutex<NodeFacts>,
 }
 
@@ -128,6 +131,7 @@ impl Report {
         foreign_clusters: watch::Receiver<Vec<ForeignCluster>>,
         config: &EmbedConfig,
     ) -> Arc<Report> {
+        let facts = NodeFacts::default();
         let report = Arc::new(Report {
             name: config.hostname.clone(),
             zone: config.zone.clone(),
@@ -138,7 +142,8 @@ impl Report {
             replacement: ReplacementStatus::new(config.replace_after),
             client_status: ClientStatus::default(),
             memory: config.server.budget().memory,
-            facts: Mutex::default(),
+            own_ports: facts.metrics.counters.shortage().clone(),
+            facts: Mutex::new(facts),
         });
         report.facts().metrics.set_memory(&report.memory);
         report.export_warnings(&report.facts().metrics);
@@ -357,8 +362,11 @@ impl StatusSource for Report {
     fn status(&self) -> BoxFuture<'_, Status> {
         Box::pin(async {
             let NodeFacts { role, cluster, status, metrics, node, .. } = self.facts();
+            let shortage = self.own_ports.current().map(|cause| Shortage { cause: cause.to_string(), blocks_writes: false });
             if let Some(server) = status {
-                return server.status().await;
+                let mut status = server.status().await;
+                status.health.shortage = status.health.shortage.or(shortage);
+                return status;
             }
 
             let role = match (role, cluster) {
@@ -378,8 +386,7 @@ impl StatusSource for Report {
             let backups = metrics.counters.backups.state(at);
             let mut health = store.as_ref().map(LocalHealth::from_status).unwrap_or_default();
             health.is_quorum_full = node.upgrade().is_some_and(|node| node.is_quorum_full());
-            health.shortage =
-                metrics.counters.shortage().current().map(|cause| Shortage { cause: cause.to_string(), blocks_writes: false });
+            health.shortage = shortage;
             Status { at, name: self.name.clone(), role, health, access, servers, store, backups, samples, notes: self.notes() }
         })
     }

@@ -11,10 +11,12 @@ use prost::Message;
 use tonic::metadata::MetadataMap;
 use tonic::{Code, Status};
 
+use super::watch::LEADER_CHECK_INTERVAL;
 use super::{MemberList, Proxy};
 use crate::api::maintenance::BACKUP;
 use crate::api::methods::{self, CallKind};
 use crate::api::services::OTHER_CLUSTER;
+use crate::api::watch::requires_leader;
 use crate::api::{Admission, CallInfo, MESSAGE_OVERHEAD, Responses, Router, STREAM_STALL, health, kv, status};
 use crate::budget::memory::{Charge, guess_pair_bytes};
 use crate::client::{Client, READ_ONLY};
@@ -59,7 +61,7 @@ fn listed_keys(_key: &Bytes, range_end: &Bytes) -> usize {
 
 pub(super) fn router(proxy: &Arc<Proxy>, config: &Config) -> Router {
     let limit = config.max_request_bytes + MESSAGE_OVERHEAD;
-    let stop = proxy.stop.clone();
+    let ending = proxy.clone();
     // Do not log slow requests: Lock and Campaign calls may wait indefinitely, and the store logs slow requests itself.
     let mut router = Router::new(limit, Duration::MAX, proxy.metrics.clone())
         .guard(|_, headers, _| match headers.contains_key(CLUSTER_HEADER) {
@@ -68,13 +70,7 @@ pub(super) fn router(proxy: &Arc<Proxy>, config: &Config) -> Router {
             true => Err(Status::failed_precondition(format!("{OTHER_CLUSTER}: this node is not a server"))),
             false => Ok(Admission::Admitted(Default::default())),
         })
-        .stream_end(move |_, _| {
-            let stop = stop.clone();
-            Box::pin(async move {
-                stop.cancelled().await;
-                Error::Stopped
-            })
-        })
+        .stream_end(move |_, headers| Box::pin(ending.clone().stream_end(requires_leader(headers))))
         .unary(KV, "Range", proxy, |proxy, call, request| async move {
             let _reserved = proxy.admit_range(&call, &request).await?;
             proxy.range(proxy.caller(&call), request).await
@@ -102,7 +98,7 @@ pub(super) fn router(proxy: &Arc<Proxy>, config: &Config) -> Router {
             |proxy, call, request| async move { proxy.time_to_live(proxy.caller(&call), request).await },
         )
         .duplex(LEASE, "LeaseKeepAlive", proxy, super::renewals::open)
-        .unary(CLUSTER, "MemberList", proxy, |proxy, call, request| async move { proxy.member_list(proxy.caller(&call), request).await })
+        .unary(CLUSTER, "MemberList", proxy, |proxy, call, request| async move { proxy.member_list(call, request).await })
         .unary(MAINTENANCE, "Alarm", proxy, |proxy, call, request| async move {
             proxy.caller(&call).forward(methods::ALARM.with_kind(CallKind::of_alarm(&request)), RawMessage::of(&request)).await
         })
@@ -168,6 +164,19 @@ impl Endpoint for Proxy {
 impl Proxy {
     fn caller(&self, call: &CallInfo) -> Client {
         self.client_for(&call.credentials())
+    }
+
+    /// Returns when a stream has to end.
+    pub(super) async fn stream_end(self: Arc<Self>, requires_leader: bool) -> Error {
+        let leaderless = async {
+            while !self.client.are_watches_cut_off() {
+                tokio::time::sleep(LEADER_CHECK_INTERVAL).await;
+            }
+        };
+        tokio::select! {
+            () = self.stop.cancelled() => Error::Stopped,
+            () = leaderless, if requires_leader => ApplyError::NoLeader.into(),
+        }
     }
 
     fn note_write(&self, header: &Option<ResponseHeader>) {
@@ -292,7 +301,8 @@ impl Proxy {
         Ok(stream::once(take).boxed())
     }
 
-    async fn member_list(&self, client: Client, request: MemberListRequest) -> Result<RawMessage> {
+    async fn member_list(&self, call: CallInfo, request: MemberListRequest) -> Result<RawMessage> {
+        let client = self.caller(&call);
         let method = methods::MEMBER_LIST.with_kind(methods::MEMBER_LIST.kind.linearizable(request.linearizable));
         let forwarded = client.forward(method, RawMessage::of(&request));
         let url = match &self.member_list {
@@ -301,13 +311,16 @@ impl Proxy {
             MemberList::MembersWith(url) => url,
         };
 
-        // The member that has answered gets the URL, because tools expect its status there. Clients skip learners and unstarted members.
         let mut list = MemberListResponse::decode(forwarded.await?.0).map_err(Error::failed)?;
         let answering = list.header.unwrap_or_default().member_id;
         let serving = list.members.iter_mut().filter(|member| !member.is_learner && !member.client_urls.is_empty());
-        if let Some(member) = serving.min_by_key(|member| member.id != answering)
+        if call.is_from_go_program() {
+            // That client syncs through any URL of its last list. A server's list would make it forget this endpoint for good.
+            serving.for_each(|member| member.client_urls = vec![url.clone()]);
+        } else if let Some(member) = serving.min_by_key(|member| member.id != answering)
             && !member.client_urls.contains(url)
         {
+            // Tools such as `etcdctl defrag --cluster` need the servers. They find the status of the answering member at this URL.
             member.client_urls.push(url.clone());
         }
         Ok(RawMessage::of(&list))

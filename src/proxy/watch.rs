@@ -19,7 +19,7 @@ use tokio::time::{Instant, sleep_until};
 use tonic::Status;
 
 use super::Proxy;
-use crate::api::watch::REPORT_REWINDS;
+use crate::api::watch::{REPORT_REWINDS, requires_leader};
 use crate::api::{OpenedStream, Requests, status};
 use crate::budget::memory::{Account, Charge};
 use crate::client::{Client, WatchMessage, Watcher};
@@ -47,7 +47,7 @@ const CREATIONS_MAX: usize = 1024;
 const CREATE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How often a stream that requires a leader checks whether the store is unreachable, and how often local watches report their progress.
-const LEADER_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+pub(super) const LEADER_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Returns the responses of a new stream.
@@ -56,7 +56,7 @@ pub(super) fn open(proxy: &Arc<Proxy>, opened: OpenedStream<WatchRequest>) -> Bo
         proxy: proxy.clone(),
         client: proxy.client_for(&opened.credentials),
         account: opened.account,
-        requires_leader: opened.headers.get("hasleader").is_some_and(|value| value == "true"),
+        requires_leader: requires_leader(&opened.headers),
         requests: Some(opened.requests),
         creations: FuturesOrdered::new(),
         held: None,

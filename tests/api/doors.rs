@@ -9,7 +9,7 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use futures_util::{StreamExt, TryStreamExt};
 use harness::doors::{Door, Store};
-use harness::pb::{SnapshotRequest, SnapshotResponse, StatusRequest};
+use harness::pb::{MemberListRequest, SnapshotRequest, SnapshotResponse, StatusRequest};
 use harness::secure::Pki;
 use harness::{Clients, Kind, Member, build, raw, render, until};
 use prost::Message;
@@ -96,13 +96,19 @@ impl Run {
     async fn wait_until_deadline(&mut self) {
         let lock = method("Lock.Lock");
         self.call("Lock.Lock", r#"{"name":"eg=="}"#).await.unwrap();
-        let mut request = Request::new(raw::from_json(lock.input(), r#"{"name":"eg==","lease":2}"#));
-        request.set_timeout(Duration::from_millis(500));
+        let mut kv = self.clients.kv.clone();
+        let mut waiter = async || kv.range(build::range("z/2", "")).await.unwrap().into_inner();
+        let before = waiter().await.header.unwrap().revision;
 
-        let status = async { raw::call(&self.clients.channel, lock, "", request).await?.message().await }.await.unwrap_err();
-        // The client's own timer may fire first.
-        assert!([Code::DeadlineExceeded, Code::Cancelled].contains(&status.code()), "{status}");
-        until("the waiter has left", async || self.clients.kv.range(build::range("z/2", "")).await.unwrap().get_ref().count == 0).await;
+        // On a busy machine, the deadline may pass before the call has entered the queue.
+        while waiter().await.header.unwrap().revision == before {
+            let mut request = Request::new(raw::from_json(lock.input(), r#"{"name":"eg==","lease":2}"#));
+            request.set_timeout(Duration::from_millis(500));
+            let status = async { raw::call(&self.clients.channel, lock, "", request).await?.message().await }.await.unwrap_err();
+            // The client's own timer may fire first.
+            assert!([Code::DeadlineExceeded, Code::Cancelled].contains(&status.code()), "{status}");
+        }
+        until("the waiter has left", async || waiter().await.count == 0).await;
     }
 }
 
@@ -143,7 +149,33 @@ async fn run_script(store: &Store, size: usize, out: &mut String) {
     for (rpc, request) in script() {
         note!(out, "{rpc}: {}", run.call(rpc, request).await.unwrap_or_else(|status| render::error(&status)));
     }
+    note!(out, "the members, apart from the endpoint: {}", members(store).await);
     run.wait_until_deadline().await;
+}
+
+/// Checks the URLs that a local endpoint shows to a tool and to a Go program, and prints the rest of the member list.
+async fn members(store: &Store) -> String {
+    let mut clients = store.clients().await;
+    let mut list = clients.cluster.member_list(MemberListRequest::default()).await.unwrap().into_inner();
+    let mut expected = list.members.clone();
+    if matches!(store.door, Door::EtcdEndpoint | Door::ClientEndpoint) {
+        assert_eq!(list.members[0].client_urls.pop().unwrap(), clients.url);
+        expected[0].client_urls = vec![clients.url];
+    }
+
+    let mut sync = Request::new(MemberListRequest::default());
+    sync.metadata_mut().insert("client-api-version", "3.5".parse().unwrap());
+    assert_eq!(clients.cluster.member_list(sync).await.unwrap().into_inner().members, expected);
+    render::members(&list, &store.name)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs etcdctl: set QUORATE_REFERENCE_DIR"]
+async fn etcdctl_finds_the_servers_through_an_endpoint() {
+    let store = Store::start(Kind::subject(), Door::ClientEndpoint).await;
+    let endpoint = store.clients().await.url;
+    let statuses = harness::run(harness::etcd_tools::etcdctl(&endpoint).args(["endpoint", "status", "--cluster"]));
+    assert_eq!(Vec::from_iter(statuses.lines().map(|line| line.starts_with(&endpoint))), [false, true], "{statuses}");
 }
 
 /// Compares the outputs with the first one.

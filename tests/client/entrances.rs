@@ -221,8 +221,8 @@ async fn every_entrance_applies_the_rule() {
 
             let mut first_code = None;
             for (door, channel) in Door::STANDALONE.into_iter().zip(&channels) {
-                // Without a token, a channel has its node's login. A proxy lists itself, and does not ask the store.
-                if !door.offers(name) || (door, user) == (Door::EtcdChannel, "") || (door, name) == (Door::Proxy, "MemberList") {
+                // Without a token, a channel has its node's login.
+                if !door.offers(name) || (door, user) == (Door::EtcdChannel, "") {
                     continue;
                 }
                 prepare(host).await;

@@ -45,9 +45,6 @@ use crate::util::silence::unless_silent;
 /// HTTP.
 const MESSAGE_BYTES_MAX: usize = 64 << 10;
 
-/// Maximum size of a response message, whose JSON is in memory as a whole. A larger one is rejected.
-const RESPONSE_BYTES_MAX: usize = 16 << 20;
-
 /// Size of the read buffer, which even an idle session holds.
 const READ_BUFFER_BYTES: usize = 4 << 10;
 
@@ -98,8 +95,7 @@ pub(in crate::api) fn upgrade<B>(
         headers.insert(SEC_WEBSOCKET_PROTOCOL, HeaderValue::from_static(BEARER));
     }
 
-    let mut call =
-        Request::builder().method(Method::POST).uri(request.uri().clone()).extension(Framing::Whole { bytes_max: RESPONSE_BYTES_MAX });
+    let mut call = Request::builder().method(Method::POST).uri(request.uri().clone()).extension(Framing::WebSocket);
     if let (Some(headers), Some(token)) = (call.headers_mut(), authorization(request.headers())) {
         headers.insert(AUTHORIZATION, token);
     }

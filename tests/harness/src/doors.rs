@@ -88,7 +88,7 @@ impl Door {
                 config.endpoints = vec![url(member)];
                 config.tls = client_files;
                 config.mirror = vec![String::new()];
-                config.advertise_client_url = open.url();
+                config.advertise_client_url.clear();
                 config.server.data_dir = Some(open.home.path().into());
                 config.server.listen_client_urls = vec![url(open.address)];
                 if let Some(pki) = pki {
