@@ -284,7 +284,8 @@ impl Printing {
 
     /// Prints a large message of `len` bytes as one part. It keeps its turn until it is sent, so slow readers cannot pile up such parts.
     async fn join_pieces(&mut self, len: usize) -> Result<Bytes, Status> {
-        let mut charge = self.call.drive(self.usage.account.admit(Part::Conversions, len * JSON_EXPANSION)).await.map_err(status)?;
+        // The call is not polled meanwhile, so no more of the message is buffered.
+        let mut charge = self.usage.account.admit(Part::Conversions, len * JSON_EXPANSION).await.map_err(status)?;
         let mut json = Vec::with_capacity(charge.bytes());
         while let Some(piece) = self.next_piece().await? {
             json.extend(piece);

@@ -119,7 +119,8 @@ impl CallInfo {
     /// Whether the caller is etcd's Go client in a running program. An etcdctl command about members has a new connection instead.
     pub fn is_from_go_program(&self) -> bool {
         let ConnectionUsage { opened, has_used_keys, .. } = &*self.connection;
-        self.headers.contains_key(CLIENT_VERSION) && (has_used_keys.load(Ordering::Relaxed) || opened.elapsed() > ETCDCTL_TIMEOUT)
+        let startup = if self.credentials().token.is_some() { ETCDCTL_STARTUP_WITH_LOGIN } else { ETCDCTL_STARTUP };
+        self.headers.contains_key(CLIENT_VERSION) && (has_used_keys.load(Ordering::Relaxed) || opened.elapsed() > startup)
     }
 
     /// Identifies the caller again, because the users may have changed while the message was being received.
@@ -190,8 +191,9 @@ pub(crate) enum Admission {
 const CLIENT_PACKAGE: &str = "/etcdserverpb.";
 const CLIENT_VERSION: http::HeaderName = http::HeaderName::from_static("client-api-version");
 
-/// The default timeout of an etcdctl command.
-const ETCDCTL_TIMEOUT: Duration = Duration::from_secs(5);
+/// The time from its connection within which etcdctl makes its call.
+const ETCDCTL_STARTUP: Duration = Duration::from_millis(750);
+const ETCDCTL_STARTUP_WITH_LOGIN: Duration = Duration::from_secs(5);
 
 /// Maps the path of each method to its handler.
 pub(crate) struct Router {

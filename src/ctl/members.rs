@@ -111,7 +111,9 @@ pub(super) async fn connect(client: &Client, endpoints: &[Url]) -> Result<(Vec<C
 
     let newest = search.found.values().filter(|member| !member.listed.is_empty()).max_by_key(|member| member.header.revision);
     let listed = newest.map(|member| member.listed.clone()).unwrap_or_default();
-    let remaining = listed.iter().filter(|member| !search.found.contains_key(&member.id));
+    // A local endpoint answers in the name of a member, and lists itself after that member's own URL.
+    let may_be_proxied = |member: &Member| client_urls(member).skip(1).any(|url| endpoints.contains(&url));
+    let remaining = listed.iter().filter(|member| !search.found.contains_key(&member.id) || may_be_proxied(member));
     let further: Vec<Url> = remaining.flat_map(client_urls).filter(|url| !endpoints.contains(url)).collect();
     search.try_urls(client, &further).await?;
 

@@ -174,8 +174,12 @@ async fn members(store: &Store) -> String {
 async fn etcdctl_finds_the_servers_through_an_endpoint() {
     let store = Store::start(Kind::subject(), Door::ClientEndpoint).await;
     let endpoint = store.clients().await.url;
-    let statuses = harness::run(harness::etcd_tools::etcdctl(&endpoint).args(["endpoint", "status", "--cluster"]));
-    assert_eq!(Vec::from_iter(statuses.lines().map(|line| line.starts_with(&endpoint))), [false, true], "{statuses}");
+    // A stalled etcdctl counts as a running program.
+    until("etcdctl shows the server, and then the endpoint", async || {
+        let statuses = harness::run(harness::etcd_tools::etcdctl(&endpoint).args(["endpoint", "status", "--cluster"]));
+        statuses.lines().map(|line| line.starts_with(&endpoint)).eq([false, true])
+    })
+    .await;
 }
 
 /// Compares the outputs with the first one.

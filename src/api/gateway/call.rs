@@ -116,11 +116,6 @@ impl Call {
         Ok(Call { driver, state: State::Head(response), usage: usage.clone() })
     }
 
-    /// Awaits a future while the call goes on.
-    pub async fn drive<T>(&mut self, future: impl Future<Output = T>) -> T {
-        drive(&mut self.driver, future).await
-    }
-
     /// The next message of the response, which must not be [large](Self::peek_large); `None` when the call has succeeded.
     ///
     /// # Errors
