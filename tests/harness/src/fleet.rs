@@ -14,12 +14,12 @@ use serde_json::Value;
 use tempfile::TempDir;
 
 use crate::client::http_get;
-use crate::dns::{NameServer, POOL};
+use crate::dns::{NameServer, POOL, peer_name};
 use crate::host::Host;
 use crate::network::{self, member_ip};
 use crate::{Client, Network, Process, eventually, http1};
 
-const HEALTH_PORT: u16 = 5708;
+pub const HEALTH_PORT: u16 = 5708;
 const EXIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 type Variables = BTreeMap<String, String>;
@@ -113,6 +113,12 @@ impl Fleet {
         self.set_all("JOIN", POOL);
         let records = nodes.iter().map(|node| self.address(*node)).collect();
         self.name_server.get_or_insert_with(|| NameServer::start(&self.hosts, self.dir.path())).set_pool(records);
+    }
+
+    /// A DNS name for the first address of a node's host.
+    pub fn name(&mut self, node: usize) -> String {
+        self.name_server.get_or_insert_with(|| NameServer::start(&self.hosts, self.dir.path()));
+        peer_name(self.nodes[node].host)
     }
 
     /// Gives each of these stopped nodes the address of the next one, and the last node the address of the first.

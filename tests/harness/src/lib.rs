@@ -93,6 +93,7 @@ mod tls_client;
 mod usage;
 pub mod users;
 mod volume;
+pub mod waiters;
 pub mod watch;
 
 pub use client::Client;
@@ -101,7 +102,7 @@ pub use cluster::{Builder, Cluster};
 pub use command::{outcome, run, try_run};
 pub use dns::Dns;
 pub use eventually::{TIMEOUT, eventually, retry, until, until_logged, until_some, until_within};
-pub use fleet::{Fleet, Image};
+pub use fleet::{Fleet, HEALTH_PORT, Image};
 pub use home::Home;
 pub use lease::RenewedLease;
 pub use member::{Member, Refusal};

@@ -3,12 +3,14 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
-use harness::{binary, eventually, run, until_some};
+use harness::{TlsClient, binary, eventually, run, until, until_some};
+use quorate::embed::config::CLIENT_PORT;
 use rand::RngExt;
 use rand::seq::{IndexedRandom, SliceRandom};
 use tokio::time::sleep;
 
-use super::etcd;
+use super::etcd::{self, Route};
+use super::host;
 use super::journal::Report;
 use super::site::{SPARE, Site};
 use crate::supervised::fleet::{command, until_health, until_role, until_writable, wait_until_redundant};
@@ -18,6 +20,8 @@ use crate::supervised::self_restore::until_saved;
 
 /// The delay of a late request. By then its client has given up, and has succeeded at another server.
 const LATE_DELAY: Duration = Duration::from_secs(12);
+
+const LAG: Duration = Duration::from_millis(200);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Event {
@@ -31,13 +35,25 @@ pub enum Event {
     /// A server loses its peers, but not its clients.
     CutPeers,
     SlowLinks,
+    /// A server gets its peers' messages late, so it lags.
+    Lag,
+    /// The store is compacted while a new watch of a host replays old events.
+    CompactAfterListing,
+    /// The key of a held lock is deleted.
+    DeleteLock,
+    /// The hosts start again, and reach the store in another way. Embedded nodes have only addresses and names.
+    Reroute(Route),
     /// The requests of a client arrive long after it has given up.
     LateRequests,
     /// A node is paused or isolated until its leases have expired.
     LongOutage,
     LoseQuorum,
+    /// The server with the most watches crashes. With etcd it is the leader, and the others have forgotten its clients' tokens.
+    LoseBusiest,
 
     Restart,
+    /// A server restarts while Lock calls wait at its port.
+    RestartWithWaiters,
     Drain,
     Reinstall,
     /// A server's disk is reverted to an earlier image.
@@ -63,12 +79,15 @@ pub enum Event {
 
 use Event::*;
 
-pub const FAULTS: &[Event] = &[Crash, PowerLoss, Pause, Isolate, CutLink, CutPeers, SlowLinks];
-pub const NODE_FAULTS: &[Event] = &[Restart];
+pub const FAULTS: &[Event] = &[Crash, PowerLoss, Pause, Isolate, CutLink, CutPeers, SlowLinks, Lag];
+pub const NODE_FAULTS: &[Event] = &[Restart, RestartWithWaiters];
 pub const NODE_DISASTERS: &[Event] = &[
+    CompactAfterListing,
+    DeleteLock,
     LateRequests,
     LongOutage,
     LoseQuorum,
+    LoseBusiest,
     Drain,
     Reinstall,
     RollBack,
@@ -81,7 +100,8 @@ pub const NODE_DISASTERS: &[Event] = &[
     Restore,
     SelfRestore,
 ];
-pub const ETCD_DISASTERS: &[Event] = &[LateRequests, LongOutage, LoseQuorum, RestoreEtcd, RestoreEtcdWithBump];
+pub const ETCD_DISASTERS: &[Event] =
+    &[CompactAfterListing, DeleteLock, LateRequests, LongOutage, LoseQuorum, LoseBusiest, RestoreEtcd, RestoreEtcdWithBump];
 
 impl Site {
     pub async fn inject(&mut self, event: Event) {
@@ -119,11 +139,26 @@ impl Site {
                 self.fleet.network().change_all(|link| link.loss = 0.01);
                 sleep(outage).await;
             }
+            Lag => {
+                servers[1..].iter().for_each(|peer| self.fleet.network().change(*peer, server, |link| link.delay = LAG));
+                sleep(outage).await;
+            }
+            CompactAfterListing => self.order(client, host::COMPACT_ORDER).await,
+            DeleteLock => self.order(if self.hosts.contains(&any) { any } else { client }, host::DELETE_ORDER).await,
+            Reroute(route) => self.reroute(route).await,
             LateRequests => self.delay_requests(client).await,
             LongOutage if self.rng.random() => self.pause(any, LATE_DELAY),
             LongOutage => {
                 self.isolate(any);
                 sleep(LATE_DELAY).await;
+            }
+            LoseBusiest => {
+                sleep(etcd::TOKEN_TTL + outage).await;
+                let busiest = self.busiest(&servers).await;
+                if let Some(etcd) = &self.etcd {
+                    etcd.move_leader(&self.fleet, busiest).await;
+                }
+                self.crash(&[busiest], etcd::TOKEN_TTL).await;
             }
             LoseQuorum => {
                 self.excuse(&self.hosts.clone());
@@ -131,6 +166,7 @@ impl Site {
             }
 
             Restart => self.fleet.restart(any).await,
+            RestartWithWaiters => self.restart_with_waiters(server, servers[1]).await,
             Drain => self.drain(server).await,
             Reinstall => self.reinstall(&[server]),
             RollBack => {
@@ -178,6 +214,53 @@ impl Site {
         }
     }
 
+    async fn busiest(&self, servers: &[usize]) -> usize {
+        let mut loads = Vec::new();
+        for &server in servers {
+            let page = self.fleet.get(server, "/metrics").await.unwrap_or_default().body;
+            loads
+                .push((page.lines().find_map(|line| line.strip_prefix("etcd_debugging_mvcc_watcher_total ")?.parse::<u64>().ok()), server));
+        }
+        loads.into_iter().max().unwrap().1
+    }
+
+    async fn order(&self, node: usize, order: &str) {
+        let file = self.path(&format!("{order}-{node}"));
+        std::fs::write(&file, "").unwrap();
+        until(&format!("n{node} has carried out the order"), async || !file.exists()).await;
+    }
+
+    async fn reroute(&mut self, route: Route) {
+        if let Some(etcd) = &mut self.etcd {
+            self.fleet.kill(&self.hosts);
+            etcd.set_route(&mut self.fleet, &self.hosts, route);
+            return self.fleet.start(&self.hosts);
+        }
+
+        let join = [0, 1, 2].map(|node| if route == Route::Names { self.fleet.name(node) } else { self.fleet.address(node).to_string() });
+        self.fleet.set_all("JOIN", &join.join(","));
+        for node in self.hosts.clone() {
+            self.fleet.restart(node).await;
+            self.until_redundant().await;
+        }
+    }
+
+    async fn restart_with_waiters(&mut self, server: usize, other: usize) {
+        let credentials = tempfile::tempdir().unwrap();
+        command(&self.fleet, &["credentials", credentials.path().to_str().unwrap()]).await;
+        let [server_port, other_port] =
+            [server, other].map(|node| TlsClient::with_credentials((self.fleet.address(node), CLIENT_PORT).into(), credentials.path()));
+
+        // The runtime's threads inherit the operator's network.
+        let runtime = self.fleet.as_operator(|| tokio::runtime::Runtime::new().unwrap());
+        let [waiting_at, observer] = runtime.spawn(async move { [server_port.channel(), other_port.channel()] }).await.unwrap();
+        let left = harness::waiters::left_after(waiting_at, observer, self.fleet.restart(server)).await;
+        runtime.shutdown_background();
+        if left > 0 {
+            self.journal.add_finding(format!("n{server} has stopped, and left the keys of {left} waiters"));
+        }
+    }
+
     async fn crash(&mut self, nodes: &[usize], outage: Duration) {
         self.fleet.kill(nodes);
         sleep(outage).await;
@@ -213,7 +296,10 @@ impl Site {
         let server = until_some("the host reports its server", async || {
             self.until_current(&[client]).await;
             let Report::Current { endpoint, .. } = &self.journal.states[&client].report else { return None };
-            self.fleet.all().into_iter().find(|node| endpoint.contains(&format!("/{}:", self.fleet.address(*node))))
+            // A proxy beside the host does not show its member.
+            let is_named =
+                |node: &usize| [format!("/{}:", self.fleet.address(*node)), format!("/m{node}.")].iter().any(|it| endpoint.contains(it));
+            self.fleet.all().into_iter().find(is_named).or(endpoint.contains("127.0.0.1").then_some(etcd::MEMBERS[0]))
         })
         .await;
 

@@ -8,9 +8,11 @@
 //! - A write whose error says that nothing was done is never applied, and a transaction is applied at most once.
 //! - `Stopped` comes exactly when the node has ended for good.
 //! - A mirror that was readable stays so, and a new one is confirmed.
+//! - Only a restore ends an epoch or a watch that keeps up. Only a restore, an expiry or a lost quorum ends a session or a tenure.
 
 mod leases;
 mod readers;
+mod survivors;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
@@ -21,7 +23,7 @@ use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use harness::lock;
-use quorate::client::{Lock, Registration, Session};
+use quorate::client::{Candidacy, Lock, Registration, Session};
 use quorate::embed::{EmbedConfig, Node};
 use quorate::{Client, Error};
 use tokio::signal::unix::{SignalKind, signal};
@@ -35,8 +37,11 @@ use super::journal::{Entry, Report};
 pub const ARGS: [&str; 4] = ["supervised::continuity::host::program", "--exact", "--ignored", "--nocapture"];
 pub const DIR_VARIABLE: &str = "MODEL_HOST_DIR";
 pub const TTL_VARIABLE: &str = "MODEL_HOST_TTL";
+pub const VOLUMES_VARIABLE: &str = "MODEL_HOST_VOLUMES";
 pub const JOURNAL_FILE: &str = "journal";
 pub const STEP_FILE: &str = "step";
+pub const COMPACT_ORDER: &str = "compact";
+pub const DELETE_ORDER: &str = "delete";
 
 pub const SHARED_LOCK: &str = "locks/shared";
 pub const ELECTION: &str = "scheduler";
@@ -59,6 +64,9 @@ struct Host {
     dir: PathBuf,
     journal: File,
     registration: Registration,
+    /// One for each of the host's volumes, each with a session of its own.
+    candidacies: Vec<Candidacy>,
+    admin: Client,
     state: Mutex<State>,
 }
 
@@ -92,12 +100,27 @@ async fn program() {
     let number = config.hostname[1..].parse().unwrap();
     let id = format!("{}-{}", config.hostname, std::process::id());
     let ttl = harness::setting(TTL_VARIABLE).unwrap() as i64;
-    let node = Node::supervise(config).await.unwrap();
+    let node = Node::supervise(config.clone()).await.unwrap();
     let registration = node.client().register(format!("nodes/{id}"), "", LONG_TTL);
+    let [owner, admin] = ["host", "root"].map(|user| survivors::client_of(&node, &config, user));
+    let mut candidacies = Vec::new();
+    for volume in 0..harness::setting(VOLUMES_VARIABLE).unwrap_or(0) {
+        candidacies.push(owner.candidacy(format!("owners/{id}/{volume}"), "", ttl));
+        // The pause spreads the renewals over time.
+        sleep(Duration::from_millis(10)).await;
+    }
     let journal = File::options().append(true).open(dir.join(JOURNAL_FILE)).unwrap();
-    let host = Host { node, number, id, ttl, dir, journal, registration, state: Mutex::default() };
+    let host = Host { node, number, id, ttl, dir, journal, registration, candidacies, admin, state: Mutex::default() };
 
-    let work = async { tokio::join!(host.inspect(), host.count(), Box::pin(host.keep_leases()), Box::pin(host.keep_readers())) };
+    let work = async {
+        tokio::join!(
+            host.inspect(),
+            host.count(),
+            Box::pin(host.keep_leases()),
+            Box::pin(host.keep_readers()),
+            Box::pin(host.keep_survivors())
+        )
+    };
     tokio::select! {
         _ = work => {}
         _ = terminate.recv() => host.close_sessions().await,

@@ -32,7 +32,7 @@ pub enum Report {
     },
     Stale(String),
     LeaseLost(String),
-    /// An acknowledged write is gone, or a revision has fallen, since this time.
+    /// An acknowledged write is gone, a revision has fallen, or an epoch or a watch has ended, since this time.
     RolledBack {
         subject: String,
         since: SystemTime,
@@ -118,7 +118,7 @@ impl Journal {
                 (self.excused_until.get(&node) < Some(&at)).then(|| format!("the healthy n{node} has lost {holder} at {at:?}"))
             }
             Report::RolledBack { subject, since } => {
-                (self.restored_at < Some(since)).then(|| format!("n{node}: {subject} went back without a restore at {at:?}"))
+                (self.restored_at < Some(since)).then(|| format!("n{node}: {subject} went back or ended without a restore at {at:?}"))
             }
             Report::Violation(text) => Some(format!("n{node}: {text}")),
         }

@@ -25,6 +25,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The number of events between two checks of the queues. Each may take a TTL.
 const QUEUE_CHECK_EVENTS: usize = 15;
 
+/// The logins of all clients during one event, including those of etcdctl. They must not grow with the number of sessions.
+const LOGINS_MAX: u64 = 50;
+
 /// The machine of an embedded fleet that only runs clones.
 pub const SPARE: usize = 4;
 
@@ -46,20 +49,20 @@ pub struct Site {
 
 impl Site {
     /// Three servers and a client, with TLS and continuous backups.
-    pub async fn embedded(ttl: i64) -> Site {
+    pub async fn embedded(ttl: i64, volumes: usize) -> Site {
         let mut site = Site::new(3, (0..SPARE).collect(), ttl);
         let store = site.path("backups");
         std::fs::create_dir(&store).unwrap();
         restore_from(&mut site.fleet, &store);
         site.fleet.set_all("KV_TOKEN", TOKEN);
-        site.start().await
+        site.start(volumes).await
     }
 
     /// Two hosts, and three members of the reference etcd.
-    pub async fn with_etcd(ttl: i64) -> Site {
+    pub async fn with_etcd(ttl: i64, volumes: usize) -> Site {
         let mut site = Site::new(0, vec![3, 4], ttl);
         site.etcd = Some(Etcd::start(&mut site.fleet, &site.hosts).await);
-        site.start().await
+        site.start(volumes).await
     }
 
     /// Five machines, of which the first `listed` are in `JOIN`.
@@ -83,7 +86,9 @@ impl Site {
         Site { fleet, etcd: None, hosts, journal, rng, ttl, step: 0, victims: Vec::new(), replaced_at: None, dir }
     }
 
-    async fn start(mut self) -> Site {
+    /// The last host leads an election for each volume.
+    async fn start(mut self, volumes: usize) -> Site {
+        self.fleet.set(*self.hosts.last().unwrap(), host::VOLUMES_VARIABLE, &volumes.to_string());
         for node in self.hosts.clone() {
             self.install_host(node);
         }
@@ -107,6 +112,7 @@ impl Site {
             print!("{number} at {:.0?}: {event:?}", began.elapsed());
             self.inject(*event).await;
             self.settle().await;
+            self.check_logins().await;
             self.begin_step();
             *counts.entry(*event).or_default() += 1;
             if number % QUEUE_CHECK_EVENTS == 0 || number == events.len() {
@@ -118,6 +124,15 @@ impl Site {
         let [locks, leaders] =
             [host::SHARED_LOCK, host::ELECTION].map(|name| self.journal.holders_since(name, SystemTime::UNIX_EPOCH).len());
         println!("all invariants held through {} events, {locks} lock holders and {leaders} leaders: {counts:?}", events.len());
+    }
+
+    async fn check_logins(&mut self) {
+        let Some(etcd) = &mut self.etcd else { return };
+        let logins = etcd.take_logins(&self.fleet).await;
+        println!("  {logins} logins");
+        if logins > LOGINS_MAX {
+            self.journal.add_finding(format!("one event has caused {logins} logins"));
+        }
     }
 
     /// The keys of lost sessions must expire, or they would block the queues.

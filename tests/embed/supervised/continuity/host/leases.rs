@@ -121,8 +121,11 @@ impl Host {
             let Some(held) = self.checked("lock", session.lock(format!("steps/{:x}/{step}", session.lease())).await).await else {
                 continue;
             };
+            let check = TxnRequest::new().when(held.held_condition());
             lock(&self.state).step_lock = Some((held, step));
             while !session.is_lost() && self.step() == step {
+                // etcd answers a Txn that only compares from one member's state.
+                self.checked("txn", self.client().txn(check.clone()).await).await;
                 sleep(PAUSE / 5).await;
             }
         }
@@ -176,6 +179,9 @@ impl Host {
             return Err(format!("a live session holds the lock {held:?}, but the store has {stored:?}"));
         }
 
+        if self.candidacies.iter().any(|candidacy| candidacy.current().is_none()) {
+            return Err("a volume has no leader".into());
+        }
         let tenure = self.registration.current().ok_or("the host is not registered")?;
         let stored = list(format!("nodes/{}", self.id)).await?.kvs;
         if !stored.iter().any(|kv| kv.value == step.to_string() && kv.lease == tenure.session().lease()) {

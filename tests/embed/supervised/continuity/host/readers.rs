@@ -5,11 +5,12 @@ use std::time::{Duration, SystemTime};
 
 use futures_util::{StreamExt, stream};
 use harness::lock;
+use quorate::ErrorKind;
 use quorate::client::{Change, EventKind, ListUpdate, Mirror, WatchMessage};
 use quorate::proto::KeyValue;
 use quorate::proto::etcdserverpb::watch_client::WatchClient;
 use quorate::proto::etcdserverpb::watch_request::RequestUnion;
-use quorate::proto::etcdserverpb::{WatchCreateRequest, WatchRequest};
+use quorate::proto::etcdserverpb::{RangeRequest, WatchCreateRequest, WatchRequest};
 use tokio::time::sleep;
 
 use super::{END_TIMEOUT, Host, MIRRORED, PAUSE, Report, number_in};
@@ -59,7 +60,9 @@ impl Host {
     async fn watch(&self) {
         loop {
             let mut watcher = self.client().watch(WatchCreateRequest::key(self.heartbeat_key())).unwrap();
+            let since = SystemTime::now();
             let mut last_version = None;
+            let mut last_revision = 0;
             while let Some(Some(message)) = self.checked("watch", watcher.next().await).await {
                 let WatchMessage::Events(events) = message else { continue };
                 for kv in events.into_iter().map(|event| event.kv) {
@@ -67,7 +70,13 @@ impl Host {
                         self.violation(format!("the watch went from version {last} to {kv:?}"));
                     }
                     self.note_heartbeat(WATCH, &kv);
+                    last_revision = kv.mod_revision;
                 }
+            }
+
+            let next = self.client().range(RangeRequest::key(self.heartbeat_key()).with_revision(last_revision + 1)).await;
+            if !next.is_err_and(|err| err.kind() == ErrorKind::Compacted) {
+                self.report_end(WATCH, since).await;
             }
         }
     }
