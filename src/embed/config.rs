@@ -593,6 +593,17 @@ impl EmbedConfig {
         self.known_ip().ok_or_else(unknown)
     }
 
+    /// Derives an unknown address from the names in the JOIN list, as the node's start would. Blocks while it resolves each name once.
+    pub(super) fn resolve_advertised_ip(&mut self) -> Result<()> {
+        if self.advertise_name.is_some() || self.known_ip().is_some() {
+            return Ok(());
+        }
+        let addresses = self.join.iter().filter_map(|name| std::net::ToSocketAddrs::to_socket_addrs(name).ok()).flatten();
+        // Many machines resolve their own name to loopback.
+        self.advertise_ip = addresses.filter_map(source_ip).find(|ip| !ip.is_loopback());
+        self.advertise_ip.map_or(Ok(()), |ip| self.check_ip(ip))
+    }
+
     fn known_ip(&self) -> Option<IpAddr> {
         let address = |entry: &String| {
             let (host, port) = host_and_port(entry, self.peer_port).ok()?;

@@ -95,6 +95,7 @@ pub fn restore_with(file: impl AsRef<Path>, config: &EmbedConfig, options: &Rest
     }
 
     // Report an unknown address before anything is created.
+    config.resolve_advertised_ip()?;
     config.peer_url()?;
     let data_dir = &config.data_dir;
 
@@ -446,7 +447,8 @@ mod tests {
         assert!(!data_dir.exists());
         let etcd = EmbedConfig { backend: Backend::Etcd, addr: vec!["http://127.0.0.1:1".parse().unwrap()], ..EmbedConfig::default() };
         assert!(matches!(restore(&file, &etcd, 0), Err(Error::Config(what)) if what.contains("KV_BACKEND")));
-        let nowhere = EmbedConfig { join: vec!["a".into()], ..config(&data_dir) };
+        // The system resolves this name to loopback, without a name server.
+        let nowhere = EmbedConfig { join: vec!["0x7f000001".into()], ..config(&data_dir) };
         assert!(matches!(restore(&file, &nowhere, 0), Err(Error::Config(what)) if what.contains("ADVERTISE_IP")));
         // A step that fails is undone.
         let good = backup(dir.path());
