@@ -6,11 +6,20 @@
 //! | part | proof that it can find | at the end of its epoch |
 //! |---|---|---|
 //! | a node | it has joined another cluster | |
-//! | a call that needs a quorum | another cluster ID; a lower revision than in a response that preceded the call | |
-//! | a watch | the store lacks the [history](super::resume) that it has delivered | ends with `Compacted` |
+//! | a write, or a linearizable Range | another cluster ID; a lower revision than in a response that preceded the call | |
+//! | a watch | the store lacks a [change or revision](super::resume) that it has delivered | ends with `Compacted` |
 //! | a session | the store has undone one of its [locks or releases](super::session) | is lost |
 //! | a login | its token has a lower log index than the previous one | is repeated |
 //! | a mirror | that of its calls and watches | lists its keys again |
+//!
+//! A healthy etcd gives similar signs, which are therefore no proof:
+//!
+//! | sign | harmless cause |
+//! |---|---|
+//! | a lower revision in a renewal, or in a Txn that only compares | any member answers from its own state |
+//! | a lower revision in a Txn that wrote nothing, or in a get until a range confirms it | the cache of `grpc-proxy --experimental-leasing-prefix` |
+//! | a watch was confirmed at a revision that the store lacks | `grpc-proxy` has merged it with another, and made up the header |
+//! | the store has a change that a watch has not delivered | `grpc-proxy` has merged it while it was catching up |
 //!
 //! # Invariants
 //! - A response without a quorum proves nothing, because its member may lag or belong to an abandoned cluster.
@@ -57,7 +66,7 @@ impl Baseline {
         self.cluster != 0 && ![0, self.cluster].contains(&header.cluster_id)
     }
 
-    fn is_ahead_of(&self, header: &ResponseHeader) -> bool {
+    pub fn is_ahead_of(&self, header: &ResponseHeader) -> bool {
         (1..self.revision).contains(&header.revision)
     }
 }

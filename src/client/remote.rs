@@ -33,13 +33,13 @@ use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::stream::{self, BoxStream};
+use futures_util::stream::BoxStream;
 use futures_util::{StreamExt, TryStreamExt};
 use http::HeaderValue;
 use tokio::runtime::Handle;
 use tokio::time::Instant;
 use tonic::metadata::AsciiMetadataValue;
-use tonic::{Request, Response, Status, Streaming};
+use tonic::{Request, Response, Status};
 
 use super::epoch::{Baseline, Epochs};
 use super::runtime::{RuntimeShutdown, Task, Timers};
@@ -50,14 +50,14 @@ use crate::api::methods::{self, CallKind};
 use crate::config::Url;
 use crate::error::{ApplyError, Error, Result};
 use crate::proto::etcdserverpb::kv_client::KvClient;
-use crate::proto::etcdserverpb::lease_client::LeaseClient;
 use crate::proto::etcdserverpb::maintenance_client::MaintenanceClient;
+use crate::proto::etcdserverpb::response_op::Response as OpResponse;
 use crate::proto::etcdserverpb::{
     AlarmMember, AlarmRequest, AlarmResponse, CompactionRequest, CompactionResponse, DefragmentRequest, DefragmentResponse,
-    DeleteRangeRequest, DeleteRangeResponse, HashKvRequest, HashKvResponse, LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest,
-    LeaseKeepAliveResponse, LeaseLeasesRequest, LeaseLeasesResponse, LeaseRevokeRequest, LeaseRevokeResponse, LeaseTimeToLiveRequest,
-    LeaseTimeToLiveResponse, Member, MemberListRequest, MemberListResponse, PutRequest, PutResponse, RangeRequest, RangeResponse,
-    ResponseHeader, SnapshotRequest, StatusRequest, StatusResponse, TxnRequest, TxnResponse,
+    DeleteRangeRequest, DeleteRangeResponse, HashKvRequest, HashKvResponse, LeaseGrantRequest, LeaseGrantResponse, LeaseLeasesRequest,
+    LeaseLeasesResponse, LeaseRevokeRequest, LeaseRevokeResponse, LeaseTimeToLiveRequest, LeaseTimeToLiveResponse, Member,
+    MemberListRequest, MemberListResponse, PutRequest, PutResponse, RangeRequest, RangeResponse, ResponseHeader, ResponseOp,
+    SnapshotRequest, StatusRequest, StatusResponse, TxnRequest, TxnResponse,
 };
 use crate::util::sync::lock;
 use activity::Activity;
@@ -85,9 +85,6 @@ pub use options::{Endpoints, RemoteOptions, Secret};
 
 /// The pause after a failed request for the member list.
 const MEMBER_LIST_RETRY: Duration = Duration::from_secs(2);
-
-/// How long a renewal waits for the end of its stream.
-const STREAM_END_TIMEOUT: Duration = Duration::from_millis(100);
 
 #[derive(Clone)]
 pub(super) struct RemoteBackend {
@@ -244,7 +241,8 @@ impl RemoteBackend {
     }
 
     fn note_revision(&self, header: &Option<ResponseHeader>) {
-        if let Some(header) = header {
+        // etcd's proxy makes up headers without a cluster, whose revision may lie in the future.
+        if let Some(header) = header.as_ref().filter(|header| header.cluster_id != 0) {
             let mut last = lock(&self.shared.header);
             *last = ResponseHeader { revision: last.revision.max(header.revision), ..*header };
         }
@@ -448,8 +446,26 @@ impl RemoteBackend {
         };
         // Only a linearizable read of the present is proof of the store's revision.
         let before = (kind.needs_leader && request.revision <= 0).then(|| self.epochs().baseline());
-        let response = self.call(kind, request, send).await?;
+        let highest = self.revision();
+        let mut response = self.call(kind, request.clone(), send).await?;
+
+        // etcd's leasing proxy answers a get from its cache, with an old header. It forwards every range.
+        let header = response.header.unwrap_or_default();
+        if request.range_end.is_empty() && before.is_some_and(|before| header.revision < highest || before.is_ahead_of(&header)) {
+            let range_end = [&request.key[..], b"\0"].concat().into();
+            response = self.call(kind, RangeRequest { range_end, ..request }, send).await?;
+        }
         self.note_response(before, &response.header);
+        Ok(response)
+    }
+
+    pub async fn txn(&self, request: TxnRequest) -> Result<TxnResponse> {
+        let before = self.epochs().baseline();
+        let response: TxnResponse = self.request(methods::TXN.with_kind(CallKind::of_txn(&request)), request).await?;
+
+        // Only a write is proof. etcd may answer any other Txn from one member's state, and its proxy from a cache.
+        let is_write = |op: &ResponseOp| matches!(op.response, Some(OpResponse::ResponsePut(_) | OpResponse::ResponseDeleteRange(_)));
+        self.note_response(response.responses.iter().any(is_write).then_some(before), &response.header);
         Ok(response)
     }
 
@@ -458,75 +474,6 @@ impl RemoteBackend {
         let response: LeaseGrantResponse = self.request(methods::LEASE_GRANT, request).await?;
         self.note_response(Some(before), &response.header);
         if response.error.is_empty() { Ok(response) } else { Err(Error::Refused { code: 2, message: response.error }) }
-    }
-
-    pub async fn lease_renew(&self, id: i64) -> Result<LeaseKeepAliveResponse> {
-        let send = |to, id: Request<i64>| async move {
-            let (response, mut rest) = keep_alive(to, id.into_inner()).await?;
-            // Let the stream end instead of resetting it: servers take many resets for an attack. It usually has ended already.
-            let _ = self.timers.timeout(Some(STREAM_END_TIMEOUT), rest.message()).await;
-            Ok(Response::new(response))
-        };
-        let before = self.epochs().baseline();
-        let response = self.call(methods::LEASE_KEEP_ALIVE.kind, id, send).await?;
-        self.epochs().confirm_renewal(before, &response.header.unwrap_or_default());
-        Ok(response)
-    }
-
-    /// Renews a lease that expires soon: see [`renew`].
-    pub async fn lease_renew_urgently(&self, id: i64, timeout: Duration, is_retry: bool) -> Result<i64> {
-        #[derive(Clone)]
-        enum Target {
-            Current(MemberConnection),
-            Endpoint(Url),
-        }
-
-        self.timers.check()?;
-        let connections = &self.shared.connections;
-        // In a retry another call may have reconnected to an unresponsive member, so the current one gets no preference.
-        let current = if is_retry { None } else { connections.current() };
-        let all = || {
-            if let Some(connection) = &current {
-                connections.discard(connection);
-            }
-            connections.endpoints().into_iter().map(Target::Endpoint).collect()
-        };
-
-        let before = self.epochs().baseline();
-        // The current member, until it has answered. Even a refusal shows that it is not silent.
-        let unanswered = &Mutex::new(current.as_ref().map(|connection| connection.url.clone()));
-        let ask = |target: Target| async move {
-            let connection = match target {
-                Target::Current(connection) => connection,
-                Target::Endpoint(url) => connections.additional(&url, &self.timers)?,
-            };
-            let renewal = async {
-                let token_version = connection.channel.authenticate(self.timers.runtime()).await?;
-                let response = keep_alive(connection.clone(), id).await;
-                if let Err(CallFailure::Unauthorized(err)) = response.as_ref().map_err(classify) {
-                    // The next attempt gets a new token.
-                    connection.channel.invalidate_token(token_version, &err);
-                }
-                response
-            };
-            let renewed = connection.silent.run_until_cancelled(renewal).await.ok_or(Error::Timeout)?;
-            lock(unanswered).take_if(|url| *url == connection.url);
-            let (response, _) = renewed.map_err(|status| classify(&status).into_error())?;
-            self.check_cluster(&connection, &response.header)?;
-            self.epochs().confirm_renewal(before, &response.header.unwrap_or_default());
-
-            if let Some(silent) = lock(unanswered).take() {
-                connections.move_to(&connection.url, &[silent]);
-            }
-            connections.keep(connection);
-            Ok(response.ttl.max(0))
-        };
-
-        let renewed = renew::renew_urgently(&self.timers, timeout, current.clone().map(Target::Current), all, ask).await;
-        if renewed.is_err() {
-            connections.discard_additional();
-        }
-        renewed
     }
 
     pub async fn lease_time_to_live(&self, id: i64) -> Result<Option<LeaseTime>> {
@@ -602,7 +549,6 @@ macro_rules! calls {
 calls! {
     put(PutRequest) -> PutResponse: PUT;
     delete_range(DeleteRangeRequest) -> DeleteRangeResponse: DELETE_RANGE;
-    txn(TxnRequest) -> TxnResponse: TXN, CallKind::of_txn;
     compact(CompactionRequest) -> CompactionResponse: COMPACT, CallKind::of_compaction;
     lease_revoke(LeaseRevokeRequest) -> LeaseRevokeResponse: LEASE_REVOKE;
     hash_kv(HashKvRequest) -> HashKvResponse: HASH_KV;
@@ -614,20 +560,8 @@ fn kv(connection: MemberConnection) -> KvClient<AuthChannel> {
     KvClient::new(connection.channel).max_decoding_message_size(usize::MAX)
 }
 
-fn leases(connection: MemberConnection) -> LeaseClient<AuthChannel> {
-    LeaseClient::new(connection.channel).max_decoding_message_size(usize::MAX)
-}
-
 fn maintenance(connection: MemberConnection) -> MaintenanceClient<AuthChannel> {
     MaintenanceClient::new(connection.channel).max_decoding_message_size(usize::MAX)
-}
-
-/// Renews a lease over a keepalive stream that carries a single request. Also returns the rest of the stream.
-async fn keep_alive(connection: MemberConnection, id: i64) -> Result<(LeaseKeepAliveResponse, Streaming<LeaseKeepAliveResponse>), Status> {
-    let request = with_leader(stream::iter([LeaseKeepAliveRequest { id }]));
-    let mut responses = leases(connection).lease_keep_alive(request).await?.into_inner();
-    let response = responses.message().await?.ok_or_else(|| Status::unavailable("the keepalive stream ended without a response"))?;
-    Ok((response, responses))
 }
 
 /// Updates the endpoints from the member list, until the last client is dropped.

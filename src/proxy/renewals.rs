@@ -9,8 +9,8 @@ use futures_util::{FutureExt, StreamExt};
 use tonic::Status;
 
 use super::Proxy;
-use crate::api::watch::requires_leader;
 use crate::api::{OpenedStream, status};
+use crate::error::Error;
 use crate::proto::etcdserverpb::{LeaseKeepAliveRequest, LeaseKeepAliveResponse};
 
 /// Maximum renewals of one stream in flight. Further requests are not read until a response was sent.
@@ -20,14 +20,14 @@ pub(super) fn open(
     proxy: &Arc<Proxy>,
     opened: OpenedStream<LeaseKeepAliveRequest>,
 ) -> BoxStream<'static, Result<LeaseKeepAliveResponse, Status>> {
-    let end = proxy.clone().stream_end(requires_leader(&opened.headers)).boxed().shared();
+    let stop = proxy.stop.clone();
     let proxy = proxy.clone();
     let forward = move |request: Result<LeaseKeepAliveRequest, Status>| {
         let client = proxy.client_for(&opened.credentials);
         async move { client.forward_renewal(request?).await.map_err(status) }.boxed()
     };
 
-    let responses = opened.requests.map(forward).buffered(RENEWALS_MAX).take_until(end.clone());
-    let last = stream::once(async move { end.peek().map(|err| Err(status(err.clone()))) }).filter_map(ready);
+    let responses = opened.requests.map(forward).buffered(RENEWALS_MAX).take_until(stop.clone().cancelled_owned());
+    let last = stream::once(async move { stop.is_cancelled().then(|| Err(status(Error::Stopped))) }).filter_map(ready);
     responses.chain(last).boxed()
 }

@@ -5,6 +5,7 @@ use std::sync::Mutex;
 use std::time::Duration;
 
 use tokio::sync::watch::Receiver;
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::activity::Activity;
@@ -16,6 +17,9 @@ use crate::util::sync::lock;
 
 pub(super) const NO_ENDPOINTS: &str = "no endpoints are known";
 pub(super) const SILENT: &str = "the server does not answer";
+
+/// After a successful renewal, younger spare connections stay open for the other sessions.
+const SPARE_AGE_MAX: Duration = Duration::from_secs(5);
 
 /// A connection to a member.
 #[derive(Clone)]
@@ -56,8 +60,8 @@ struct ConnectionState {
     /// The endpoints from the member list.
     discovered: Vec<Url>,
     current: Option<MemberConnection>,
-    /// Extra connections for sending a request to all members at once; at most one per endpoint.
-    additional: Vec<MemberConnection>,
+    /// The connections for sending a request to all members at once, each with the time of its creation.
+    spares: BTreeMap<Url, (MemberConnection, Instant)>,
     /// The endpoint that failed last. The endpoint after it in the list is tried next.
     failed: Option<Url>,
     /// An endpoint that has answered since. It is tried first instead.
@@ -152,7 +156,6 @@ impl Connections {
     /// Stops using a connection. The next call connects to the following endpoint.
     pub fn discard(&self, connection: &MemberConnection) {
         let mut state = lock(&self.state);
-        state.additional.retain(|other| other.id != connection.id);
         if state.current.as_ref().is_some_and(|current| current.id == connection.id) {
             state.current = None;
             state.note_failure(&connection.url);
@@ -164,7 +167,7 @@ impl Connections {
         let mut state = lock(&self.state);
         state.preferred = Some(answering.clone());
         state.current.take_if(|current| current.url != *answering);
-        state.additional.retain(|other| !silent.contains(&other.url));
+        state.spares.retain(|url, _| !silent.contains(url));
         for url in silent {
             if let Some(signal) = state.silence.remove(url) {
                 signal.cancel();
@@ -172,13 +175,14 @@ impl Connections {
         }
     }
 
-    /// Returns an additional connection to an endpoint. The connection is established lazily, by its first call.
+    /// Returns the spare connection to an endpoint, which its first call establishes. It may hang, so one that is older than `age_max` is
+    /// replaced. Calls in flight keep theirs.
     ///
     /// # Errors
     /// `Unavailable` if the endpoint cannot be used with the options.
-    pub fn additional(&self, url: &Url, timers: &Timers) -> Result<MemberConnection> {
+    pub fn spare(&self, url: &Url, age_max: Duration, timers: &Timers) -> Result<MemberConnection> {
         let mut state = lock(&self.state);
-        if let Some(existing) = state.additional.iter().find(|connection| connection.url == *url) {
+        if let Some((existing, _)) = state.spares.get(url).filter(|(_, created)| created.elapsed() < age_max) {
             return Ok(existing.clone());
         }
         let channel = {
@@ -186,21 +190,19 @@ impl Connections {
             self.connector.lazy(url).map_err(|err| Error::Unavailable(format!("{url}: {err}")))?
         };
         let connection = state.new_connection(url.clone(), channel);
-        state.additional.push(connection.clone());
+        state.spares.insert(url.clone(), (connection.clone(), Instant::now()));
         Ok(connection)
     }
 
-    /// Closes the additional connections. `connection`, which has just worked, becomes the current connection unless there already is one.
-    pub fn keep(&self, connection: MemberConnection) {
+    /// Makes a connection that has just worked the current one, if there is none, or in the place of the `earlier` current one.
+    /// Closes old spare connections.
+    pub fn keep(&self, connection: MemberConnection, earlier: Option<&MemberConnection>) {
         let mut state = lock(&self.state);
-        state.additional.clear();
+        state.spares.retain(|_, (_, created)| created.elapsed() < SPARE_AGE_MAX);
         if !connection.silent.is_cancelled() {
+            state.current.take_if(|current| earlier.is_some_and(|earlier| earlier.id == current.id));
             state.current.get_or_insert(connection);
         }
-    }
-
-    pub fn discard_additional(&self) {
-        lock(&self.state).additional.clear();
     }
 
     /// Returns the current connection, or connects to the next endpoint that accepts a connection. Call this on the client's runtime,

@@ -1,4 +1,4 @@
-//! Urgent renewal of a session's lease.
+//! Renewals of leases. Those of a session are urgent:
 //!
 //! ```text
 //! current member ── answers within the timeout ─────> done
@@ -12,17 +12,142 @@
 //! would cost one timeout per unresponsive member. When they are tried concurrently, no member delays another, and the lease is renewed at
 //! most [`RETRY`] after any member is able to renew it. Renewing a lease twice is harmless. So a session survives an election if the
 //! cluster recovers at least [`RETRY`] plus a round trip before the session is lost.
+//!
+//! # Invariants
+//! - The request to the current member stays in flight while the others are tried, because that member may only be slow.
+//! - All sessions share one spare connection for each endpoint, and its login. Their number affects neither handshakes nor logins.
 
+use std::pin::pin;
+use std::sync::Mutex;
 use std::time::Duration;
 
-use futures_util::future::select_all;
+use futures_util::future::{FusedFuture, select_all};
+use futures_util::{FutureExt, StreamExt, stream};
+use tokio::sync::oneshot;
+use tonic::{Request, Response, Status};
 
-use super::Timers;
+use super::connections::MemberConnection;
+use super::failure::{CallFailure, classify};
+use super::{RemoteBackend, Timers, with_leader};
+use crate::api::methods;
+use crate::client::runtime::Task;
+use crate::config::Url;
 use crate::error::{Error, Result};
+use crate::proto::etcdserverpb::lease_client::LeaseClient;
+use crate::proto::etcdserverpb::{LeaseKeepAliveRequest, LeaseKeepAliveResponse};
+use crate::util::sync::lock;
 
 /// The delay before retrying a member that rejected the renewal or failed. It is short because the lease is about to expire, but long
 /// enough not to overload members that have no leader.
 pub(in crate::client) const RETRY: Duration = Duration::from_millis(100);
+
+/// A forwarded renewal becomes urgent after this long, and this is its timeout then. A proxy does not know when the lease expires.
+const FORWARDED_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// A spare connection gets at least this long for its handshake and its login.
+const SPARE_AGE_MIN: Duration = Duration::from_secs(1);
+
+/// How long the stream of an answered renewal may take to end.
+const STREAM_END_TIMEOUT: Duration = Duration::from_secs(2);
+
+#[derive(Clone)]
+enum Target {
+    Current(MemberConnection),
+    Endpoint(Url),
+}
+
+impl RemoteBackend {
+    pub async fn lease_renew(&self, id: i64) -> Result<LeaseKeepAliveResponse> {
+        let send = |to, id: Request<i64>| async move { self.keep_alive(to, id.into_inner()).await.map(Response::new) };
+        let urgent = async {
+            loop {
+                self.timers.sleep(FORWARDED_TIMEOUT).await?;
+                if let Ok(response) = Box::pin(self.renew_anywhere(id, FORWARDED_TIMEOUT, false)).await {
+                    return Ok::<_, Error>(response);
+                }
+            }
+        };
+
+        let before = self.epochs().baseline();
+        let response = tokio::select! {
+            biased;
+            response = self.call(methods::LEASE_KEEP_ALIVE.kind, id, send) => response?,
+            response = urgent, if self.forwarded.is_some() => response?,
+        };
+        self.epochs().confirm_renewal(before, &response.header.unwrap_or_default());
+        Ok(response)
+    }
+
+    /// Renews a lease that expires soon, and returns its TTL.
+    pub async fn lease_renew_urgently(&self, id: i64, timeout: Duration, is_retry: bool) -> Result<i64> {
+        let before = self.epochs().baseline();
+        let response = self.renew_anywhere(id, timeout, is_retry).await?;
+        self.epochs().confirm_renewal(before, &response.header.unwrap_or_default());
+        Ok(response.ttl.max(0))
+    }
+
+    async fn renew_anywhere(&self, id: i64, timeout: Duration, is_retry: bool) -> Result<LeaseKeepAliveResponse> {
+        self.timers.check()?;
+        let connections = &self.shared.connections;
+        // In a retry another call may have reconnected to an unresponsive member, so the current one gets no preference.
+        let current = &connections.current();
+        let first = current.clone().filter(|_| !is_retry);
+        let all = || connections.endpoints().into_iter().map(Target::Endpoint).collect();
+
+        // The current member, until it has answered. Even a refusal shows that it is not silent.
+        let unanswered = &Mutex::new(first.as_ref().map(|connection| connection.url.clone()));
+        let ask = |target: Target| async move {
+            let connection = match target {
+                Target::Current(connection) => connection,
+                Target::Endpoint(url) => connections.spare(&url, timeout.max(SPARE_AGE_MIN), &self.timers)?,
+            };
+            let renewed =
+                connection.silent.run_until_cancelled(self.log_in_and_renew(connection.clone(), id)).await.ok_or(Error::Timeout)?;
+            lock(unanswered).take_if(|url| *url == connection.url);
+            let response = renewed.map_err(|status| classify(&status).into_error())?;
+            self.check_cluster(&connection, &response.header)?;
+
+            // After an election all members answer at once. The current one is not silent if it is only a moment later.
+            if lock(unanswered).is_some() {
+                self.timers.sleep(RETRY).await?;
+            }
+            if let Some(silent) = lock(unanswered).take() {
+                connections.move_to(&connection.url, &[silent]);
+            }
+            connections.keep(connection, current.as_ref());
+            Ok(response)
+        };
+        renew_urgently(&self.timers, timeout, first.map(Target::Current), all, ask).await
+    }
+
+    async fn log_in_and_renew(&self, mut connection: MemberConnection, id: i64) -> Result<LeaseKeepAliveResponse, Status> {
+        if let Some(forwarded) = &self.forwarded {
+            connection.channel.forward(forwarded.clone());
+        }
+        let token_version = connection.channel.authenticate(self.timers.runtime()).await?;
+        let response = self.keep_alive(connection.clone(), id).await;
+        if let Err(CallFailure::Unauthorized(err)) = response.as_ref().map_err(classify) {
+            // The next attempt gets a new token.
+            connection.channel.invalidate_token(token_version, &err);
+        }
+        response
+    }
+
+    /// Renews a lease over a stream that carries a single request.
+    async fn keep_alive(&self, connection: MemberConnection, id: i64) -> Result<LeaseKeepAliveResponse, Status> {
+        // etcd's proxy abandons a renewal when its stream is half-closed, so that has to wait for the response.
+        let (_open, closed) = oneshot::channel::<()>();
+        let requests = stream::iter([LeaseKeepAliveRequest { id }]).chain(stream::pending()).take_until(closed);
+        let mut responses = LeaseClient::new(connection.channel).lease_keep_alive(with_leader(requests)).await?.into_inner();
+        let response = responses.message().await?.ok_or_else(|| Status::unavailable("the keepalive stream ended without a response"))?;
+
+        // Let the stream end instead of resetting it: servers take many resets for an attack.
+        let timers = self.timers.clone();
+        Task::spawn(self.timers.runtime(), async move { drop(timers.timeout(Some(STREAM_END_TIMEOUT), responses.message()).await) })
+            .detach();
+        Ok(response)
+    }
+}
 
 /// Tries the first member, and then all members concurrently.
 ///
@@ -35,12 +160,10 @@ pub(in crate::client) async fn renew_urgently<M: Clone, T, F: Future<Output = Re
     all: impl FnOnce() -> Vec<M>,
     ask: impl Fn(M) -> F,
 ) -> Result<T> {
-    if let Some(first) = first {
-        match timers.timeout(Some(timeout), ask(first)).await {
-            Ok(Ok(done)) => return Ok(done),
-            Err(Error::Stopped) => return Err(Error::Stopped),
-            Ok(Err(err)) | Err(err) => tracing::debug!(error = %err, "the current member failed to renew a lease; trying all"),
-        }
+    let log = |err: &Error| tracing::debug!(error = %err, "the current member failed to renew a lease; trying all");
+    let mut first = pin!(async { ask(first?).await.inspect_err(log).ok() }.fuse());
+    if let Ok(Some(done)) = timers.timeout(Some(timeout), &mut first).await {
+        return Ok(done);
     }
 
     let ask = &ask;
@@ -59,7 +182,11 @@ pub(in crate::client) async fn renew_urgently<M: Clone, T, F: Future<Output = Re
     if asked.is_empty() {
         return Err(Error::Unavailable("no endpoints are known".into()));
     }
-    timers.timeout(Some(timeout), select_all(asked)).await?.0
+    tokio::select! {
+        biased;
+        Some(done) = &mut first, if !first.is_terminated() => Ok(done),
+        outcome = timers.timeout(Some(timeout), select_all(asked)) => outcome?.0,
+    }
 }
 
 #[cfg(test)]
@@ -96,6 +223,14 @@ mod tests {
             Member::Rejects | Member::Down => return Err(Error::Unavailable("for the test".into())),
         }
         Ok(12)
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn slow_first_member_may_answer_while_the_others_are_tried() {
+        let timers = Timers::new(Handle::current(), RuntimeShutdown::default());
+        let recovery = Instant::now() + Duration::from_secs(3);
+        let renewal = renew_urgently(&timers, Duration::from_secs(2), Some(Member::Waits), || vec![Member::Hangs], |it| ask(it, recovery));
+        assert_eq!(renewal.await.unwrap(), 12);
     }
 
     #[tokio::test(start_paused = true)]

@@ -5,6 +5,7 @@
 //! | when | at |
 //! |---|---|
 //! | it breaks, or the server is silent while a watch is being created | the next member |
+//! | it is refused, unless that happens [`REFUSALS_MAX`] times in a row | the next member |
 //! | its token is rejected | the same member, with a new token |
 //! | its member is silent, or has fallen behind the store | the member that has answered instead |
 //! | the store was replaced | the current member |
@@ -36,7 +37,6 @@ use super::{RemoteBackend, kv, with_leader};
 use crate::api::methods;
 use crate::api::watch::REPORT_REWINDS;
 use crate::client::RETRY_BACKOFF;
-use crate::client::epoch::Epoch;
 use crate::client::events::WatchMessage;
 use crate::client::resume::{Cursor, Engine, HistoryCheck, Inbox, Reaction, WatchId};
 use crate::client::runtime::Task;
@@ -54,6 +54,9 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A linearizable read of at most this age replaces a probe. It exceeds the interval of a mirror's own reads.
 const CONFIRMATION_AGE_MAX: Duration = Duration::from_secs(6);
+
+/// Retries of a refused stream. A balancer that is being reconfigured may give any error for a moment.
+const REFUSALS_MAX: u32 = 4;
 
 /// After a stream that has lasted this long, the delays between attempts start again.
 const STABLE_AFTER: Duration = Duration::from_secs(1);
@@ -195,6 +198,7 @@ impl Driver {
         let timers = &self.remote.timers;
         let mut backoff = RETRY_BACKOFF;
         let mut token_retries = 0;
+        let mut refusals = 0;
         loop {
             while !lock(&self.shared.engine).is_active() {
                 *lock(&self.shared.failed_at) = None;
@@ -205,7 +209,7 @@ impl Driver {
 
             let began = Instant::now();
             let needs_pause = match self.remote.connection().await {
-                Ok(connection) => self.connect(&connection, &mut token_retries).await,
+                Ok(connection) => self.connect(&connection, &mut token_retries, &mut refusals).await,
                 Err(err) => {
                     tracing::debug!(error = %err, "failed to connect for watches");
                     true
@@ -218,6 +222,7 @@ impl Driver {
             lock(&self.shared.engine).restart();
             if began.elapsed() > STABLE_AFTER {
                 backoff.reset();
+                refusals = 0;
             }
             if timers.check().is_err() || (needs_pause && timers.sleep(backoff.next_jittered()).await.is_err()) {
                 return;
@@ -226,7 +231,7 @@ impl Driver {
     }
 
     /// Serves the watches with one stream. Returns whether to pause before the next.
-    async fn connect(&self, connection: &MemberConnection, token_retries: &mut u32) -> bool {
+    async fn connect(&self, connection: &MemberConnection, token_retries: &mut u32, refusals: &mut u32) -> bool {
         let (token, end) = match self.remote.authenticate(connection, CREATE_TIMEOUT).await {
             Ok(Ok(token)) => (Some(token), self.follow(connection, token, token_retries).await),
             Ok(Err(err)) | Err(err @ Error::Stopped) => (None, StreamEnd::Broken(err)),
@@ -241,10 +246,18 @@ impl Driver {
                 tracing::debug!(endpoint = %connection.url, error = %err, "the watch stream broke");
                 self.remote.shared.connections.discard(connection);
             }
-            StreamEnd::Failed(err) if self.remote.may_be_stranger(connection, &err) => self.remote.shared.connections.discard(connection),
+            StreamEnd::Failed(err) if err.is_transient() || self.remote.may_be_stranger(connection, &err) => {
+                self.remote.shared.connections.discard(connection);
+            }
+            StreamEnd::Failed(err) if lock(&self.shared.engine).end_culprit(&err) => {}
+            StreamEnd::Failed(_) if token.is_some() && *refusals < REFUSALS_MAX => {
+                *refusals += 1;
+                self.remote.shared.connections.discard(connection);
+            }
             StreamEnd::Unauthorized(err) if *token_retries < TOKEN_RETRIES_MAX && has_new_token(&err) => *token_retries += 1,
             StreamEnd::Unauthorized(err) | StreamEnd::Failed(err) => {
                 *token_retries = 0;
+                *refusals = 0;
                 lock(&self.shared.engine).fail(&err);
             }
         }
@@ -343,7 +356,8 @@ impl Driver {
         let mut engine = lock(&self.shared.engine);
         match engine.receive(response) {
             Reaction::Continue => {}
-            Reaction::Restored(epoch, revision) => self.note_restore(epoch, revision),
+            Reaction::Diverged(revision) => self.note_divergence(revision),
+            Reaction::Retry(err) => return Some(StreamEnd::Broken(err)),
             Reaction::Unauthorized { error, rejections, .. }
                 if rejections <= TOKEN_RETRIES_MAX && connection.channel.invalidate_token(token, &error) =>
             {
@@ -355,9 +369,9 @@ impl Driver {
     }
 
     async fn check(&self, ids: Vec<WatchId>, check: HistoryCheck) -> (Vec<WatchId>, Result<Option<i64>>) {
-        let divergence = check.find_divergence(self.remote.epochs().current(), |request| self.remote.range(request, usize::MAX)).await;
+        let divergence = check.find_divergence(self.remote.epochs(), |request| self.remote.range(request, usize::MAX)).await;
         if let Ok(Some(revision)) = divergence {
-            self.note_restore(check.epoch, revision);
+            self.note_divergence(revision);
         }
         (ids, divergence)
     }
@@ -365,16 +379,14 @@ impl Driver {
     fn finish_check(&self, ids: Vec<WatchId>, divergence: Result<Option<i64>>) -> Option<StreamEnd> {
         match divergence {
             Err(err) if err.is_transient() || err.kind() == ErrorKind::FutureRevision => return Some(StreamEnd::Broken(err)),
+            Err(err @ Error::Refused { .. }) => return Some(StreamEnd::Failed(err)),
             divergence => lock(&self.shared.engine).finish_check(ids, divergence),
         }
         None
     }
 
-    fn note_restore(&self, epoch: Option<Epoch>, revision: i64) {
-        if let Some(epoch) = epoch {
-            self.remote.epochs().end(epoch, "it lacks changes that a watch has seen");
-        }
-        tracing::warn!(revision, "watches have ended because the store was restored from a backup");
+    fn note_divergence(&self, revision: i64) {
+        tracing::warn!(revision, "watches have ended because the store has another history, as after a restore");
         // The client's revision otherwise only rises.
         lock(&self.remote.shared.header).revision = revision;
     }

@@ -55,8 +55,10 @@ pub(in crate::client) type WatchId = u64;
 #[derive(Debug)]
 pub(in crate::client) enum Reaction {
     Continue,
-    /// The store was restored from a backup during or after this epoch, and has this revision.
-    Restored(Option<Epoch>, i64),
+    /// A watch has ended, because the store's history differs from the one that it has seen. The store has this revision.
+    Diverged(i64),
+    /// The server has failed to create a watch for a passing reason. The driver restarts.
+    Retry(Error),
     /// The server has rejected the stream's user for one watch. The driver [ends](Engine::end) the watch, or restarts with a new token.
     Unauthorized {
         watch: WatchId,
@@ -343,8 +345,9 @@ impl Engine {
         Some(RequestUnion::ProgressRequest(WatchProgressRequest {}))
     }
 
-    /// Handles a definitive error of the whole stream. The remaining watches need a [`restart`](Self::restart).
-    pub fn fail(&mut self, error: &Error) {
+    /// Ends the watch that has caused an error of the whole stream, and returns whether there is one. The remaining watches need a
+    /// [`restart`](Self::restart).
+    pub fn end_culprit(&mut self, error: &Error) -> bool {
         let is_too_large = match error {
             Error::Refused { code, .. } => *code == tonic::Code::OutOfRange as i32,
             other => matches!(other, Error::Apply(ApplyError::RequestTooLarge)),
@@ -353,9 +356,14 @@ impl Engine {
         // One oversized create request fails the whole stream. The error does not name it, but the largest one must be too large.
         let size = |id: &WatchId| self.watches.get(id).map(|watch| watch.cursor.request.encoded_len());
         if is_too_large && let Some(largest) = self.stream.creations.iter().map(|creation| creation.watch).max_by_key(size) {
-            return self.end(largest, Err(error.clone()));
+            self.end(largest, Err(error.clone()));
+            return true;
         }
+        false
+    }
 
+    /// Ends all watches with a definitive error.
+    pub fn fail(&mut self, error: &Error) {
         let ids: Vec<WatchId> = self.watches.keys().copied().collect();
         for id in ids {
             self.end(id, Err(error.clone()));

@@ -11,6 +11,9 @@
 //! | the last put and the last deletion are read at their revisions | delivered events that were lost |
 //! | the watch starts right after its last event, instead of at its position | new events at revisions that had none |
 //!
+//! A change that the watch has *not* seen ends only the watches of that check. It is no proof of a restore, because etcd's proxy can drop
+//! events when it merges a watch that is catching up with another.
+//!
 //! Watches that come from the same source have seen the same history, so they share all checks but the last: one [`HistoryCheck`] of a
 //! few reads. A watch that follows a read of one key, or of an empty range, replays nothing before that read. Its check repeats the read
 //! instead, and is not shared.
@@ -22,7 +25,7 @@
 
 use bytes::Bytes;
 
-use crate::client::epoch::Epoch;
+use crate::client::epoch::{Epoch, Epochs};
 use crate::client::events::{EventKind, WatchEvent, WatchMessage, decode};
 use crate::client::first_key;
 use crate::error::{ErrorKind, Result};
@@ -147,10 +150,14 @@ impl SeenHistory {
         }
     }
 
-    pub fn record_events(&mut self, events: &[WatchEvent]) {
+    fn record_events(&mut self, events: &[WatchEvent]) {
         for (last, kind) in [(&mut self.last_put, EventKind::Put), (&mut self.last_deletion, EventKind::Delete)] {
-            if let Some(event) = events.iter().rfind(|event| event.kind == kind) {
-                *last = Some(Write::new(&event.kv, kind));
+            if let Some(at) = events.iter().rposition(|event| event.kind == kind) {
+                let event = &events[at];
+                // A Txn may put a key and delete all keys from there on. No read shows the first of the two.
+                let is_hidden =
+                    events[at + 1..].iter().any(|it| (it.kv.mod_revision, &it.kv.key) == (event.kv.mod_revision, &event.kv.key));
+                *last = (!is_hidden).then(|| Write::new(&event.kv, kind));
                 self.quiet_after = self.quiet_after.max(event.kv.mod_revision);
                 self.revision = self.revision.max(event.kv.mod_revision);
             }
@@ -166,10 +173,12 @@ impl SeenHistory {
         after_last_event.max(next - REPLAY_REVISIONS_MAX).min(next)
     }
 
-    /// Records events that a resumed watch has read again, and returns whether the watch knew of them.
+    /// Advances past events that a resumed watch has read again, and returns whether the watch knew of them. They are no last writes,
+    /// because the rest of the replay may change their keys again.
     pub fn record_replayed(&mut self, events: &[WatchEvent]) -> bool {
-        let is_known = events.last().is_none_or(|last| last.kv.mod_revision <= self.quiet_after.max(self.listed));
-        self.record_events(events);
+        let last = events.last().map_or(0, |last| last.kv.mod_revision);
+        let is_known = last <= self.quiet_after.max(self.listed);
+        self.quiet_after = self.quiet_after.max(last);
         is_known
     }
 
@@ -200,7 +209,7 @@ impl SeenHistory {
 pub(in crate::client) struct HistoryCheck {
     /// A key that the user may read.
     key: Bytes,
-    pub epoch: Option<Epoch>,
+    epoch: Option<Epoch>,
     cluster: u64,
     revision: i64,
     /// The newest put and the newest deletion.
@@ -230,35 +239,47 @@ impl HistoryCheck {
         self
     }
 
-    /// Returns the store's revision if its history differs, or if `current` is a later epoch.
+    /// Returns the store's revision if its history differs, or if the watches' epoch has ended. Ends that epoch if the difference proves
+    /// a restore.
     ///
     /// # Errors
     /// Those of `read`.
-    pub async fn find_divergence<F>(&self, current: Epoch, read: impl Fn(RangeRequest) -> F) -> Result<Option<i64>>
+    pub async fn find_divergence<F>(&self, epochs: &Epochs, read: impl Fn(RangeRequest) -> F) -> Result<Option<i64>>
     where
         F: Future<Output = Result<RangeResponse>>,
     {
         let request = RangeRequest { key: self.key.clone(), count_only: true, ..RangeRequest::default() };
         let header = read(request).await?.header.unwrap_or_default();
-        let has_ended = self.epoch.is_some_and(|epoch| epoch != current);
+        let restored = || {
+            self.epoch.inspect(|epoch| epochs.end(*epoch, "it lacks changes that a watch has seen"));
+            Ok(Some(header.revision))
+        };
+        let has_ended = self.epoch.is_some_and(|epoch| epoch != epochs.current());
         if has_ended || header.revision < self.revision || (self.cluster != 0 && self.cluster != header.cluster_id) {
-            return Ok(Some(header.revision));
+            return restored();
         }
 
+        let mut has_missed_a_change = false;
         for ExpectedWrite { write, read_at, unchanged_at } in self.writes.iter().flatten() {
-            let mut matches = write.is_last_at(&read, *read_at).await?;
-            if let (None, Some(revision)) = (matches, unchanged_at) {
-                matches = write.is_last_at(&read, *revision).await?;
+            match write.is_last_at(&read, *read_at).await? {
+                Some(true) => continue,
+                Some(false) => return restored(),
+                None => {}
             }
+            if let Some(revision) = unchanged_at {
+                match write.is_last_at(&read, *revision).await? {
+                    Some(true) => continue,
+                    Some(false) => has_missed_a_change = true,
+                    None => {}
+                }
+            }
+
             // A restore may compact all history. The write is then known to be lost only if its key is older than the write.
-            if matches.is_none() {
-                matches = read(write.request(0)).await?.key_values()?.first().map(|kv| kv.mod_revision >= write.revision);
-            }
-            if matches == Some(false) {
-                return Ok(Some(header.revision));
+            if read(write.request(0)).await?.key_values()?.first().is_some_and(|kv| kv.mod_revision < write.revision) {
+                return restored();
             }
         }
-        Ok(None)
+        Ok(has_missed_a_change.then_some(header.revision))
     }
 }
 
@@ -278,13 +299,45 @@ mod tests {
     /// Runs the merged check of two watches, which have seen `a` at 3 and `b` at 5, and the revision 8, against a store.
     fn divergence(revision: i64, compacted: i64, pairs: &[KeyValue]) -> Option<i64> {
         let check = |kv: KeyValue| SeenHistory::of_listing(8, Some(&kv)).check(&WatchCreateRequest::key(&kv.key));
+        run(check(pair("a", 3, "x")).merge(check(pair("b", 5, "y"))), revision, compacted, pairs).0
+    }
+
+    /// Also returns whether the check has ended the epoch.
+    fn run(mut check: HistoryCheck, revision: i64, compacted: i64, pairs: &[KeyValue]) -> (Option<i64>, bool) {
         let read = |request: RangeRequest| {
             let found = pairs.iter().rfind(|kv| kv.key == request.key && (request.revision == 0 || kv.mod_revision <= request.revision));
             let header = Some(ResponseHeader { revision, ..ResponseHeader::default() });
             let response = RangeResponse { header, kvs: found.map(EncodedKv::encode).into_iter().collect(), ..RangeResponse::default() };
             std::future::ready(if (1..compacted).contains(&request.revision) { Err(ApplyError::Compacted.into()) } else { Ok(response) })
         };
-        check(pair("a", 3, "x")).merge(check(pair("b", 5, "y"))).find_divergence(Epoch::default(), read).now_or_never().unwrap().unwrap()
+        let epochs = Epochs::default();
+        let (epoch, ended) = epochs.subscribe();
+        check.epoch = Some(epoch);
+        (check.find_divergence(&epochs, read).now_or_never().unwrap().unwrap(), ended.is_cancelled())
+    }
+
+    fn event(kind: EventKind, kv: KeyValue) -> WatchEvent {
+        WatchEvent { kind, kv, prev_kv: None }
+    }
+
+    #[test]
+    fn half_a_replay_neither_feigns_nor_hides_a_restore() {
+        let listed = [pair("a", 3, "x")];
+        let mut seen = SeenHistory::of_listing(8, listed.first());
+        assert!(seen.record_replayed(&[event(EventKind::Put, pair("deleted since", 5, ""))]));
+        let check = || seen.check(&WatchCreateRequest::prefix(""));
+
+        assert_eq!(run(check(), 10, 8, &listed), (None, false));
+        assert_eq!(run(check(), 10, 0, &[pair("a", 3, "restored")]), (Some(10), true));
+        assert_eq!(run(check(), 10, 8, &[pair("a", 2, "restored")]), (Some(10), true));
+        assert_eq!(run(check(), 10, 8, &[pair("a", 6, "missed")]), (Some(10), false));
+    }
+
+    #[test]
+    fn put_that_its_own_txn_has_deleted_is_no_lost_write() {
+        let mut seen = SeenHistory::default();
+        seen.record_events(&[EventKind::Put, EventKind::Delete].map(|kind| event(kind, pair("a", 5, ""))));
+        assert_eq!(run(seen.check(&WatchCreateRequest::key("a")), 5, 0, &[]), (None, false));
     }
 
     #[test]

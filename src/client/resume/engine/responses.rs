@@ -69,8 +69,13 @@ impl Engine {
         if watch.cursor.start.is_none() {
             watch.wake();
         }
-        watch.cursor.record_creation(header.revision);
-        watch.cursor.seen.cluster = header.cluster_id;
+        // When etcd's proxy merges two watches, it makes up a header with the start revision. The store may never have reached that.
+        if header.cluster_id == 0 && header.revision == start {
+            watch.cursor.record_creation(0);
+        } else {
+            watch.cursor.record_creation(header.revision);
+            watch.cursor.seen.cluster = header.cluster_id;
+        }
         watch.cursor.seen.epoch = watch.cursor.seen.epoch.or(stream.baseline.epoch_of(&header));
         watch.cursor.seen.origin = Origin::Stream(stream.number);
         watch.rejections = 0;
@@ -108,7 +113,12 @@ impl Engine {
         } else if compacted > 0 {
             self.end(id, Ok(WatchMessage::Compacted { revision: compacted }));
         } else {
+            // etcd's proxy makes a read before each creation, and gives the error of that read as the reason.
+            let is_unavailable = response.cancel_reason.starts_with("rpc error: code = Unavailable");
             let error = cancelled(response.created, response.cancel_reason);
+            if response.created && (is_unavailable || (error.is_transient() && error.kind() != ErrorKind::Overloaded)) {
+                return Reaction::Retry(error);
+            }
             if error.kind() == ErrorKind::PermissionDenied {
                 watch.rejections += 1;
                 return Reaction::Unauthorized { watch: id, error, rejections: watch.rejections };
@@ -146,9 +156,8 @@ impl Engine {
         match joined {
             Err(err) => self.end(id, Err(err)),
             Ok((replayed, _)) if !watch.cursor.seen.record_replayed(&replayed) => {
-                let epoch = watch.cursor.seen.epoch;
                 self.end(id, Ok(WatchMessage::Compacted { revision }));
-                return Reaction::Restored(epoch, revision);
+                return Reaction::Diverged(revision);
             }
             Ok((_, events)) if events.is_empty() => {}
             Ok((_, events)) => {

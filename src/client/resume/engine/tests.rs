@@ -191,7 +191,7 @@ fn new_event_at_a_revision_that_had_none_is_a_restore() {
     stream.check(Ok(None));
     assert_eq!(stream.requests(), "a@11");
     stream.confirm(25);
-    assert!(matches!(stream.put("a", 15), Reaction::Restored(_, 15)));
+    assert!(matches!(stream.put("a", 15), Reaction::Diverged(15)));
     assert_eq!(stream.read(a), "compacted:15");
 }
 
@@ -356,7 +356,7 @@ fn oversized_request_ends_only_its_own_watch() {
     let mut stream = Stream::new();
     let watches = [stream.open("a", 10), stream.add("a very long key", 0), stream.add("b", 0)];
     stream.requests();
-    stream.engine.fail(&ApplyError::RequestTooLarge.into());
+    assert!(stream.engine.end_culprit(&ApplyError::RequestTooLarge.into()));
     assert_eq!(watches.map(|id| stream.read(id)), ["", "InvalidRequest", ""]);
     stream.engine.fail(&ApplyError::Corrupt.into());
     assert_eq!(watches.map(|id| stream.read(id)), ["Corrupt", "", "Corrupt"]);
