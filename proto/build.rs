@@ -87,6 +87,7 @@ fn generate() -> Result<(), Box<dyn Error>> {
         .bytes(".")
         .btree_map(".")
         .boxed(".quorate.internal.Command.timeline")
+        .message_attribute(".etcdserverpb.TxnResponse", r#"#[must_use = "the comparisons may have failed"]"#)
         .extern_path(".mvccpb.KeyValue", "crate::proto::EncodedKv")
         .compile_fds(files)?;
     Ok(())

@@ -12,7 +12,7 @@
 //! use quorate::backup::{BackupConfig, Backups, RestoreOptions, restore};
 //!
 //! let server = quorate::Server::start(config.clone()).await?;
-//! server.client().put("volumes/a", "3 replicas").await?;
+//! server.client().key("volumes/a").put("3 replicas").await?;
 //!
 //! let mut backup_config = BackupConfig::new(at("backups"));
 //! backup_config.schedule = Some("0 */12 * * *".into());
@@ -26,7 +26,7 @@
 //! let restored = restore(&backup.path, &RestoreOptions::new(at("data")))?;
 //! assert!(restored.aside.is_some());
 //! let server = quorate::Server::start(config).await?;
-//! assert!(server.client().get("volumes/a").await?.is_some());
+//! assert!(server.client().key("volumes/a").get().await?.is_some());
 //! assert_eq!(server.client().revision(), 1_000_000_002);
 //! # server.shutdown().await?;
 //! # Ok(())

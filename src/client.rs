@@ -5,7 +5,7 @@
 //! | in process | [`Server::client`](crate::Server::client) | are function calls: no socket, no encoding, and they work on any executor |
 //! | remote | [`Client::remote`] | go to the members of a quorate or etcd cluster over gRPC, with failover; with TLS for `https` endpoints, and authentication if the cluster has users |
 //!
-//! Requests and responses are etcd's messages; [`Client::put`], [`Client::get`], [`Client::delete`] and others are shorthands. Errors have
+//! Requests and responses are etcd's messages; [`Client::key`] and [`Client::prefix`] have shorthands for the common ones. Errors have
 //! the same [kinds](crate::ErrorKind) everywhere. A client is cheap to clone. An in-process client may outlive its server; its calls then
 //! fail with [`Error::Stopped`], and neither it nor its watchers, mirrors and backups keep any of the member's files or caches.
 //!
@@ -42,8 +42,8 @@
 //! use quorate::Client;
 //! let here = server.client();
 //! let there = Client::remote(endpoints, Default::default())?; // such as "10.0.0.1:2379,10.0.0.2:2379"
-//! here.put("volumes/a", "3 replicas").await?;
-//! assert_eq!(there.get("volumes/a").await?, here.get("volumes/a").await?);
+//! here.key("volumes/a").put("3 replicas").await?;
+//! assert_eq!(there.key("volumes/a").get().await?, here.key("volumes/a").get().await?);
 //!
 //! let session = there.session(10).await?;
 //! let lock = session.lock("maintenance").await?;
@@ -349,9 +349,9 @@ impl Client {
     /// # let server = quorate::Server::start(config).await?;
     /// # let client = server.client();
     /// let tenant = client.namespaced("tenants/a/");
-    /// tenant.put("volume", "1").await?;
-    /// assert_eq!(tenant.list("").await?.kvs[0].key, "volume");
-    /// assert_eq!(client.list("").await?.kvs[0].key, "tenants/a/volume");
+    /// tenant.key("volume").put("1").await?;
+    /// assert_eq!(tenant.prefix("").list().await?.kvs[0].key, "volume");
+    /// assert_eq!(client.prefix("").list().await?.kvs[0].key, "tenants/a/volume");
     /// # server.shutdown().await?;
     /// # Ok(())
     /// # })
@@ -397,6 +397,7 @@ impl Client {
     }
 
     /// Reads a key; `None` if it does not exist. The read is linearizable: it sees every write that was acknowledged before.
+    /// For a borrowed key, use [`key`](Self::key).
     ///
     /// # Errors
     /// etcd's errors as [`Error::Apply`].
@@ -454,7 +455,7 @@ impl Client {
         }
     }
 
-    /// Deletes a key, and returns whether it existed.
+    /// Deletes a key, and returns whether it existed. For a borrowed key, use [`key`](Self::key).
     ///
     /// # Errors
     /// As [`put`](Self::put).

@@ -23,7 +23,7 @@
 //! assert_eq!(node.role(), Role::Server); // it is the only node in JOIN
 //! let mut availability = node.availability();
 //! availability.wait_for(|now| now.access == Access::ReadWrite).await?;
-//! node.client().put("volumes/a", "3 replicas").await?; // the same on every node
+//! node.client().key("volumes/a").put("3 replicas").await?; // the same on every node
 //! node.shutdown().await?;
 //! # Ok(())
 //! # })

@@ -13,8 +13,8 @@
 //! config.listen_peer_urls.clear();
 //! let server = quorate::Server::start(config).await?;
 //! let client = server.client();
-//! client.put("volumes/a", "3 replicas").await?; // returns once the write is on disk
-//! let volume = client.get("volumes/a").await?.expect("it was just put");
+//! client.key("volumes/a").put("3 replicas").await?; // returns once the write is on disk
+//! let volume = client.key("volumes/a").get().await?.expect("it was just put");
 //! assert_eq!((&volume.value[..], volume.version), (&b"3 replicas"[..], 1));
 //! server.shutdown().await?; // releases ports, files, locks and threads
 //! # Ok(())

@@ -31,7 +31,7 @@ use tokio_util::sync::CancellationToken;
 use crate::api::http::{Access, Checks, ExtraPaths, Http, StatusPage, Versions};
 use crate::api::services::add_reflection;
 use crate::api::{App, Credentials, Limits, Listener, Port, ServeOptions, Serving};
-use crate::client::{Client, Mirror};
+use crate::client::{Client, Mirror, QueueCalls};
 use crate::config::{Config, ETCD_VERSION, STORAGE_VERSION};
 use crate::error::{ErrorKind, Result};
 use crate::proto::etcdserverpb::RangeRequest;
@@ -66,6 +66,7 @@ pub(crate) struct Proxy {
     shown: AtomicI64,
     /// The pages of the node whose endpoint this proxy is.
     node_pages: Option<(ExtraPaths, Arc<dyn StatusSource>)>,
+    queue_calls: QueueCalls,
     stop: CancellationToken,
 }
 
@@ -90,6 +91,7 @@ impl Proxy {
             written: AtomicI64::new(0),
             shown: AtomicI64::new(0),
             node_pages: None,
+            queue_calls: QueueCalls::default(),
             stop: CancellationToken::new(),
         }
     }
@@ -97,6 +99,11 @@ impl Proxy {
     /// Adds a node's own paths and its status page, and counts in the node's metrics.
     pub fn with_node_pages(self, paths: ExtraPaths, status: Arc<dyn StatusSource>, metrics: Arc<Metrics>) -> Proxy {
         Proxy { node_pages: Some((paths, status)), metrics, ..self }
+    }
+
+    /// Lets the node end the Lock and Campaign calls that wait here.
+    pub fn with_queue_calls(self, queue_calls: QueueCalls) -> Proxy {
+        Proxy { queue_calls, ..self }
     }
 
     /// Adds the proxy's URL to the member list, so that clients which follow that list keep using the proxy.

@@ -112,7 +112,7 @@ pub(crate) const DRAIN: Duration = Duration::from_secs(2);
 /// config.listen_client_urls.clear(); // in this process only: no socket at all
 /// config.listen_peer_urls.clear();
 /// let server = quorate::Server::start(config).await?;
-/// server.client().put("greeting", "hello").await?;
+/// server.client().key("greeting").put("hello").await?;
 /// server.shutdown().await?;
 /// # Ok(())
 /// # })
@@ -497,6 +497,8 @@ async fn run(
     let deadline = *lock(&running.deadline);
     let left = |most: Duration| deadline.map_or(most, |deadline| deadline.saturating_duration_since(Instant::now()).min(most));
     if failed.is_ok() {
+        // The handover would interrupt the deletions of the waiters' keys.
+        listeners.queue_calls.stop(DRAIN.min(left(Duration::MAX) / 2)).await;
         opened.member.transfer.leave(left(Duration::from_millis(config.election_timeout_ms / 2))).await;
     }
     let mut cut = Vec::new();

@@ -44,7 +44,7 @@ impl Nodes {
             nodes.push(start(SERVERS).await?);
             for first in (0..keys).step_by(LOAD_BATCH as usize) {
                 let put = |txn: TxnRequest, number| txn.then(PutRequest::new(key(number), value(value_bytes)));
-                nodes[0].client().txn((first..keys.min(first + LOAD_BATCH)).fold(TxnRequest::new(), put)).await?;
+                let _ = nodes[0].client().txn((first..keys.min(first + LOAD_BATCH)).fold(TxnRequest::new(), put)).await?;
             }
             Result::Ok(nodes)
         })?;

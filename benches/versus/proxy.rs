@@ -137,7 +137,7 @@ async fn write_keys(client: &Client, count: usize, value_bytes: usize) -> Result
     let batch = (1_000_000 / value_bytes).min(125);
     for first in (0..count).step_by(batch) {
         let txn = (first..count.min(first + batch)).fold(TxnRequest::new(), |txn, number| txn.then(PutRequest::new(key(number), &value)));
-        client.txn(txn).await?;
+        let _ = client.txn(txn).await?;
     }
     Ok(())
 }

@@ -61,10 +61,10 @@ pub enum Change<T> {
 /// # let client = server.client();
 /// use quorate::client::Change;
 ///
-/// client.put("volumes/a", "1").await?;
+/// client.key("volumes/a").put("1").await?;
 /// let mut changes = client.mirror("volumes/").await?.watch("volumes/");
 /// assert!(matches!(&changes.next().await?[..], [Change::Added(kv)] if kv.value == "1"));
-/// client.put("volumes/a", "2").await?;
+/// client.key("volumes/a").put("2").await?;
 /// assert!(matches!(&changes.next().await?[..], [Change::Updated { old, new }] if old.value == "1" && new.value == "2"));
 /// # Ok(())
 /// # }

@@ -70,6 +70,7 @@ impl Election {
 
 /// Leadership of an election. Dropping it resigns in the background, on a best-effort basis; [`resign`](Self::resign) does so immediately.
 #[derive(Debug)]
+#[must_use = "dropping a leadership resigns"]
 pub struct Leadership {
     entry: QueueEntry,
     /// Concurrent proclamations take turns, because each would make the others retry.
@@ -97,7 +98,8 @@ impl Leadership {
         self.entry.own.held_condition()
     }
 
-    /// The leader's session. Leadership is lost when the session is [lost](Session::lost).
+    /// The leader's session. Leadership is lost when the session is [lost](Session::lost). The tenure of a
+    /// [candidacy](Client::candidacy) also reports a deleted key.
     pub fn session(&self) -> &Session {
         &self.entry.own.session
     }

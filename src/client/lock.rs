@@ -1,16 +1,33 @@
 //! Locks: the first session in a [queue](super::queue) holds the lock.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 
 use super::Result;
-use super::queue::{QueueEntry, SessionQueue};
+use super::queue::{QueueEntry, QueueKey, SessionQueue};
+use super::runtime::Task;
 use super::session::Session;
+use crate::error::Error;
 use crate::proto::etcdserverpb::Compare;
+
+/// The key of a lock is watched only after this long, so that a brief lock costs no further requests.
+const WATCH_DELAY: Duration = Duration::from_millis(100);
 
 /// A held lock, returned by [`Session::lock`]. Dropping it releases the lock in the background, on a best-effort basis;
 /// [`unlock`](Self::unlock) releases it immediately.
-#[derive(Debug)]
-pub struct Lock(QueueEntry);
+#[must_use = "dropping a lock releases it"]
+pub struct Lock {
+    /// Watches the key, to report its deletion.
+    watch: Task,
+    entry: QueueEntry,
+}
+
+impl std::fmt::Debug for Lock {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_tuple("Lock").field(&self.entry).finish()
+    }
+}
 
 impl Session {
     /// Acquires a lock, waiting until it is free. Dropping the future leaves the queue in the background, on a best-effort basis. A future
@@ -49,7 +66,7 @@ impl Session {
     /// # }
     /// ```
     pub async fn lock(&self, name: impl AsRef<[u8]>) -> Result<Lock> {
-        SessionQueue::new(self, name.as_ref()).lead(None).await.map(Lock)
+        SessionQueue::new(self, name.as_ref()).lead(None).await.map(Lock::new)
     }
 
     /// Acquires a lock if it is free and has no waiters. Returns `None` otherwise, including when another task holds it through a clone of
@@ -61,7 +78,7 @@ impl Session {
         let queue = SessionQueue::new(self, name.as_ref());
         let attempt = async move {
             match queue.try_enter().await? {
-                Some((entry, true)) => Ok(Some(Lock(entry))),
+                Some((entry, true)) => Ok(Some(Lock::new(entry))),
                 Some((entry, false)) => entry.leave().await.map(|()| None),
                 None => Ok(None),
             }
@@ -72,25 +89,49 @@ impl Session {
 }
 
 impl Lock {
+    fn new(entry: QueueEntry) -> Lock {
+        let QueueKey { session, key, revision } = entry.own.clone();
+        let lost = entry.lost.clone();
+        let watch = async move {
+            let _ = session.client().sleep(WATCH_DELAY).await;
+            match session.wait_while(&key, |kv| kv.create_revision == revision).await {
+                // The holder is about to drop the lock, and with it any evidence of a restore.
+                Ok(()) => session.audit().check_missing(&key).await,
+                Err(Error::SessionLost | Error::Stopped) => {}
+                Err(err) => tracing::warn!(?key, error = %err, "a lock counts as lost, because its key cannot be read"),
+            }
+            lost.cancel();
+        };
+        Lock { watch: entry.own.session.client().backend.spawn(watch), entry }
+    }
+
+    /// Returns when the lock can no longer be relied on: its session is [lost](Session::lost), its key was deleted, or the user may no
+    /// longer read that key.
+    ///
+    /// Cancel-safe.
+    pub async fn lost(&self) {
+        self.entry.lost.cancelled().await;
+    }
+
     /// The key that represents the lock, as in etcd: the name, a slash, and the lease in hexadecimal.
     pub fn key(&self) -> &Bytes {
-        &self.0.own.key
+        &self.entry.own.key
     }
 
     /// The fencing token: the create revision of the key. Every later holder has a higher revision, so a storage system can fence off stale
     /// holders by rejecting tokens below the highest that it has seen.
     pub fn revision(&self) -> i64 {
-        self.0.own.revision
+        self.entry.own.revision
     }
 
     /// A transaction condition that holds only while the lock is held.
     pub fn held_condition(&self) -> Compare {
-        self.0.own.held_condition()
+        self.entry.own.held_condition()
     }
 
-    /// The session that holds the lock. The lock is lost when the session is [lost](Session::lost).
+    /// The session that holds the lock.
     pub fn session(&self) -> &Session {
-        &self.0.own.session
+        &self.entry.own.session
     }
 
     /// Releases the lock.
@@ -99,6 +140,7 @@ impl Lock {
     /// `SessionLost` if the lock was already lost, in which case another session may have held it meanwhile. Otherwise as
     /// [`Client::txn`](super::Client::txn).
     pub async fn unlock(self) -> Result<()> {
-        self.0.leave().await
+        drop(self.watch);
+        self.entry.leave().await
     }
 }

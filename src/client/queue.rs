@@ -29,6 +29,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use bytes::{BufMut, Bytes, BytesMut};
 use futures_util::TryFutureExt;
 use tokio::sync::oneshot;
+use tokio_util::sync::CancellationToken;
 
 use super::events::{EventKind, WatchMessage, decode};
 use super::key_locks::KeyGuard;
@@ -74,6 +75,8 @@ pub(super) struct QueueEntry {
     /// The store revisions at which the queue was entered, and at which this entry was seen to be first.
     entered_at: i64,
     pub first_at: i64,
+    /// Cancelled when the session is lost, or its audit finds the key deleted.
+    pub lost: CancellationToken,
     /// `None` if the key is not to be deleted when the entry is dropped.
     guard: Option<KeyGuard>,
 }
@@ -201,12 +204,12 @@ impl SessionQueue {
             (own.create_revision, own.mod_revision, own.value)
         };
         let head = first_of(&response, last)?.filter(|head| head.create_revision < revision);
-        session.audit().note_entry(&key, revision);
+        let lost = session.audit().note_entry(&key, revision);
 
         // If a foreign lease already held the lock, an earlier call owns the key: do not delete it on cancellation.
         let is_new = response.succeeded || head.is_some() || !session.is_foreign();
         let own = QueueKey { session, key, revision };
-        let entry = QueueEntry { own, prefix, value, modified, entered_at, first_at: entered_at, guard: is_new.then_some(guard) };
+        let entry = QueueEntry { own, prefix, value, modified, entered_at, first_at: entered_at, lost, guard: is_new.then_some(guard) };
         match &head {
             // This very response may have revealed a restore.
             _ if entry.own.session.is_lost() => return Err(Error::SessionLost),
@@ -262,6 +265,7 @@ impl QueueKey {
 
         let audit = self.session.audit();
         audit.note_leaving(&self.key);
+        let _permit = self.session.release_permit().await;
         let response = self.session.retry(attempt).await.inspect_err(|_| audit.note_unsettled(&self.key))?;
         audit.note_release(&self.key, self.revision);
         Ok((revision_of(&response.header), response.succeeded || may_be_done.load(Ordering::Relaxed)))

@@ -33,17 +33,20 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::TryFutureExt;
 use tokio::runtime::Handle;
+use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
+use tokio_util::task::task_tracker::TaskTrackerToken;
 
 use super::key_locks::KeyLocks;
 use super::runtime::Task;
-use super::{Client, Result, revision_of};
+use super::{Client, QueueCalls, Result, revision_of};
 use crate::error::{ApplyError, Error, ErrorKind};
 use crate::proto::KeyValue;
 use crate::proto::etcdserverpb::{Compare, PutRequest, TxnRequest};
 
 mod audit;
+mod key_watch;
 
 use audit::Audit;
 
@@ -56,6 +59,9 @@ const RENEWAL_RETRY: Duration = Duration::from_millis(100);
 /// The pause after a failed request that is repeated until the session is lost.
 const REQUEST_RETRY: Duration = Duration::from_millis(100);
 
+/// Maximum releases of one session in flight. Further ones wait, so that thousands of dropped locks do not delay a renewal.
+const RELEASES_MAX: usize = 64;
+
 /// How long before the TTL expires the session counts as lost.
 fn margin(ttl: Duration) -> Duration {
     (ttl / 4).clamp(Duration::from_millis(500), Duration::from_secs(5))
@@ -64,6 +70,7 @@ fn margin(ttl: Duration) -> Duration {
 /// A lease that is kept alive while a clone of the session, or a [`Lock`](super::Lock) or [`Leadership`](super::Leadership) that uses it,
 /// exists. After that the lease expires; [`close`](Self::close) revokes it immediately. Created by [`Client::session`].
 #[derive(Clone)]
+#[must_use = "dropping a session lets its lease expire"]
 pub struct Session(Arc<SharedSession>);
 
 struct SharedSession {
@@ -71,8 +78,15 @@ struct SharedSession {
     lease: i64,
     validity: Arc<LeaseValidity>,
     audit: Arc<Audit>,
-    /// Renews the lease until the session is dropped; `None` for a foreign lease.
-    renewer: Option<Task>,
+    owner: LeaseOwner,
+    releases: Semaphore,
+}
+
+enum LeaseOwner {
+    /// The task renews the lease until the session is dropped.
+    Session { _renewer: Task },
+    /// The token lasts until the call and its cleanup have ended, so that a member which stops can wait for both.
+    Foreign { _call: TaskTrackerToken },
 }
 
 impl std::fmt::Debug for Session {
@@ -155,16 +169,18 @@ impl Session {
         let ttl = seconds(ttl);
         validity.extend(sent + ttl - margin(ttl).min(ttl));
 
-        let renewer = Some(client.backend.spawn(maintain(client.clone(), lease, ttl, validity.clone(), audit.clone())));
-        Session(Arc::new(SharedSession { client, lease, validity, audit, renewer }))
+        let owner =
+            LeaseOwner::Session { _renewer: client.backend.spawn(maintain(client.clone(), lease, ttl, validity.clone(), audit.clone())) };
+        Session(Arc::new(SharedSession { client, lease, validity, audit, owner, releases: Semaphore::new(RELEASES_MAX) }))
     }
 
     /// A session for a lease that its owner renews. A missing lease is detected only when a key is attached to it. Several sessions may use
-    /// the same lease; sessions that enter queues share `key_locks`.
-    pub(super) fn of_foreign_lease(client: Client, lease: i64, key_locks: Arc<KeyLocks>) -> Session {
-        let (audit, _) = Audit::new(client.clone(), lease, key_locks);
+    /// the same lease; sessions that enter queues share `calls`.
+    pub(super) fn of_foreign_lease(client: Client, lease: i64, calls: &QueueCalls) -> Session {
+        let (audit, _) = Audit::new(client.clone(), lease, calls.keys.clone());
         let validity = LeaseValidity::new(client.backend.runtime(), Instant::now(), u64::MAX, CancellationToken::new());
-        Session(Arc::new(SharedSession { client, lease, validity, audit, renewer: None }))
+        let owner = LeaseOwner::Foreign { _call: calls.running.token() };
+        Session(Arc::new(SharedSession { client, lease, validity, audit, owner, releases: Semaphore::new(RELEASES_MAX) }))
     }
 
     /// The ID of the lease, for [`PutRequest::lease`](crate::proto::etcdserverpb::PutRequest).
@@ -202,7 +218,12 @@ impl Session {
 
     /// Whether the lease is renewed by its owner rather than by this session.
     pub(super) fn is_foreign(&self) -> bool {
-        self.0.renewer.is_none()
+        matches!(self.0.owner, LeaseOwner::Foreign { .. })
+    }
+
+    /// Waits for the turn of a release.
+    pub(super) async fn release_permit(&self) -> Option<SemaphorePermit<'_>> {
+        self.0.releases.acquire().await.ok()
     }
 
     /// The locks among the tasks that share the session.

@@ -11,6 +11,7 @@ use crate::proto::etcdserverpb::{Compare, DeleteRangeRequest, PutRequest, RangeR
 
 /// The outcome of a conditional write.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[must_use = "the key may not have been written"]
 pub enum Swap {
     /// The key was written at this revision.
     Done {

@@ -15,10 +15,10 @@ use tokio::sync::{oneshot, watch};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::requests::copied;
-use super::{Client, EventKind, RETRY_BACKOFF, Session, WatchMessage, revision_of};
+use super::{Client, RETRY_BACKOFF, Session};
 use crate::error::{Error, Result};
 use crate::proto::KeyValue;
-use crate::proto::etcdserverpb::{Compare, RangeRequest, WatchCreateRequest};
+use crate::proto::etcdserverpb::Compare;
 use crate::util::backoff::Backoff;
 
 /// One uninterrupted period of a [`Registration`], or of a [`Candidacy`]'s leadership.
@@ -236,7 +236,7 @@ impl KeeperTask {
                 if let Some(held_with) = self.held_with {
                     // Do not take the key back from another session, or the two would keep overwriting each other.
                     let is_taken = |kv: &KeyValue| ![0, held_with, session.lease()].contains(&kv.lease);
-                    session.unless_lost(self.wait_while(&session, key, is_taken)).await??;
+                    session.wait_while(key, is_taken).await?;
                 }
                 let value = value.borrow_and_update().clone();
                 let revision = session.put_if(key, value, |_| true).await?.ok_or(Error::SessionLost)?;
@@ -246,7 +246,7 @@ impl KeeperTask {
                 // Each campaign writes twice, so a blocked one is repeated only when its obstacle is gone.
                 let last = self.state.borrow().clone();
                 if let Some(Err(Error::QueueBlocked { key })) = last {
-                    session.unless_lost(self.wait_while(&session, &key, |kv| kv.lease == 0)).await??;
+                    session.wait_while(&key, |kv| kv.lease == 0).await?;
                 }
 
                 self.state.send_replace(None);
@@ -268,7 +268,7 @@ impl KeeperTask {
         let key = &tenure.held_condition.key;
         tokio::select! {
             biased;
-            ended = session.unless_lost(self.wait_while(session, key, |kv| kv.lease == session.lease())) => ended?,
+            ended = session.wait_while(key, |kv| kv.lease == session.lease()) => ended,
             () = self.write_values(&tenure, claim) => Ok(()),
         }
     }
@@ -297,21 +297,5 @@ impl KeeperTask {
             }
         }
         std::future::pending().await
-    }
-
-    /// Returns when a key was deleted, or no longer satisfies a condition.
-    async fn wait_while(&self, session: &Session, key: &Bytes, condition: impl Fn(&KeyValue) -> bool) -> Result<()> {
-        // A watch ends after a compaction or a restore. The key is then read again.
-        loop {
-            let response = session.retry(|| self.client.range(RangeRequest::key(key))).await?;
-            let Some(kv) = response.key_values()?.pop().filter(&condition) else { return Ok(()) };
-            let mut watcher = self.client.watch_after_read(WatchCreateRequest::key(key), revision_of(&response.header), Some(&kv));
-            while let Some(message) = watcher.next().await? {
-                let WatchMessage::Events(events) = message else { continue };
-                if events.iter().any(|event| event.kind == EventKind::Delete || !condition(&event.kv)) {
-                    return Ok(());
-                }
-            }
-        }
     }
 }

@@ -45,6 +45,7 @@ const CONFLICT_PAUSE_MAX: Duration = Duration::from_millis(100);
 /// The result of a transaction.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
+#[must_use = "the value tells the outcome, such as whether a record was created"]
 pub struct Committed<T> {
     /// The value that the last attempt returned.
     pub value: T,
@@ -85,6 +86,20 @@ impl Client {
     ///
     /// The writes are applied exactly once, even if a response is lost. To ensure that, each commit also writes a key under the prefix
     /// `quorate-transaction/`. The server's `max-txn-ops` limits a transaction to 127 keys read and 127 keys written by default.
+    ///
+    /// Write `body` as an async closure without `move`. It can borrow variables, such as a lock, but not change them.
+    ///
+    /// ```
+    /// # async fn example(client: quorate::Client, session: quorate::client::Session) -> quorate::Result<()> {
+    /// let lock = session.lock("maintenance").await?;
+    /// let _ = client.transact(async |transaction| {
+    ///     transaction.require(lock.held_condition());
+    ///     transaction.put("state", "in progress");
+    ///     Ok(())
+    /// }).await?;
+    /// lock.unlock().await
+    /// # }
+    /// ```
     ///
     /// # Errors
     /// The error of `body`; `ConditionFailed`; otherwise as [`txn`](Self::txn). The outcome is unknown only if the store stays unreachable

@@ -308,6 +308,8 @@ impl Supervisor<'_> {
 
         if self.control.stop.is_cancelled() {
             self.limit.deadline = *lock(&self.control.deadline);
+            // Waiting calls need the client to delete their keys.
+            self.outputs.queue_calls.stop(crate::server::DRAIN.min(self.limit.left(Duration::MAX) / 2)).await;
             self.outputs.close();
             self.last_dir = Some(parts.dir.clone());
         } else {

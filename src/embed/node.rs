@@ -184,7 +184,7 @@ impl Node {
     /// servers. Its calls fail once the node has stopped.
     pub fn channel(&self) -> tonic::transport::Channel {
         let _entered = self.running.runtime.enter();
-        proxy::in_process::channel(self.client().clone(), &self.server_config)
+        proxy::in_process::channel(self.client().clone(), self.running.queue_calls.clone(), &self.server_config)
     }
 
     /// The local copy of the prefixes in `KV_MIRROR`, if that is set. It can be read while the store is unreachable, even right after a

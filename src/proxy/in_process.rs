@@ -17,7 +17,7 @@ use tonic::transport::{Channel, Endpoint};
 use super::{Proxy, services};
 use crate::api::transport::pipe_server;
 use crate::api::{Limits, PipeServer, ServeOptions};
-use crate::client::Client;
+use crate::client::{Client, QueueCalls};
 use crate::config::Config;
 use crate::net::channel::{CONNECTION_WINDOW, STREAM_WINDOW};
 
@@ -25,8 +25,8 @@ use crate::net::channel::{CONNECTION_WINDOW, STREAM_WINDOW};
 const PIPE_BYTES: usize = 256 << 10;
 
 /// Returns a channel whose calls go through `client`. Both of its ends run on the current runtime. `config` supplies the limits.
-pub(crate) fn channel(client: Client, config: &Config) -> Channel {
-    let proxy = Arc::new(Proxy { is_for_host: true, ..Proxy::new(client, None) });
+pub(crate) fn channel(client: Client, queue_calls: QueueCalls, config: &Config) -> Channel {
+    let proxy = Arc::new(Proxy { is_for_host: true, queue_calls, ..Proxy::new(client, None) });
     let options = ServeOptions { max_concurrent_streams: config.max_concurrent_streams, keepalive: config.grpc_keepalive() };
     let server = pipe_server(Arc::new(services::router(&proxy, config)));
     let connector = PipeConnector { server, limits: Limits::new(options, proxy.metrics.closed_connections()) };

@@ -114,7 +114,7 @@ pub(super) fn router(proxy: &Arc<Proxy>, config: &Config) -> Router {
 
     router = if proxy.client.is_of_embedded_node() {
         // A forwarded call would end with the server at which it waits. Here it fails over, as the host's own locks do.
-        add_waiting_methods(router, proxy.clone())
+        add_waiting_methods(router, proxy.clone(), &proxy.queue_calls)
     } else {
         router.server_stream(ELECTION, "Observe", None, proxy, |proxy, call, request| async move {
             proxy.caller(&call).forward_stream(methods::OBSERVE, request, &MetadataMap::new()).await
@@ -166,8 +166,8 @@ impl Proxy {
         self.client_for(&call.credentials())
     }
 
-    /// Returns when a stream has to end.
-    pub(super) async fn stream_end(self: Arc<Self>, requires_leader: bool) -> Error {
+    /// Returns when an Observe or a watch of the health has to end. Renewals are always forwarded, because they may still succeed.
+    async fn stream_end(self: Arc<Self>, requires_leader: bool) -> Error {
         let leaderless = async {
             while !self.client.are_watches_cut_off() {
                 tokio::time::sleep(LEADER_CHECK_INTERVAL).await;

@@ -14,8 +14,8 @@ const LOCK: &str = "v3lockpb.Lock";
 const ELECTION: &str = "v3electionpb.Election";
 
 /// Adds the methods of the Lock and Election services to the router of a client port. Each method acts with the permissions of its caller.
-pub(super) fn add_methods(router: Router, api: &Api) -> Router {
-    add_waiting_methods(router, Arc::new(api.clone()))
+pub(super) fn add_methods(router: Router, api: &Api, calls: &QueueCalls) -> Router {
+    add_waiting_methods(router, Arc::new(api.clone()), calls)
         .unary(LOCK, "Unlock", api, |api, call, request| lock::unlock(api.client(call), request))
         .unary(ELECTION, "Proclaim", api, |api, call, request| election::proclaim(api.client(call), request))
         .unary(ELECTION, "Leader", api, |api, call, request| election::leader(api.client(call), request))
@@ -38,8 +38,8 @@ impl Endpoint for Api {
 }
 
 /// Adds the methods that wait for other clients.
-pub(crate) fn add_waiting_methods(router: Router, endpoint: Arc<dyn Endpoint>) -> Router {
-    let state = &(endpoint, QueueCalls::default());
+pub(crate) fn add_waiting_methods(router: Router, endpoint: Arc<dyn Endpoint>, calls: &QueueCalls) -> Router {
+    let state = &(endpoint, calls.clone());
     router
         .unary(LOCK, "Lock", state, |(endpoint, calls), call, request| async move {
             lock::lock(endpoint.client(call), calls, request).await.inspect(|held| endpoint.note_acquired(&held.header))

@@ -17,6 +17,7 @@ use crate::api::http::{Access, Checks, Http, StatusPage, Versions};
 use crate::api::maintenance::SNAPSHOTS_MAX;
 use crate::api::services::router;
 use crate::api::{self, Api, App, ConnectionThreads, Limits, Listener, Port, ServeOptions, Serving};
+use crate::client::QueueCalls;
 use crate::config::{Config, ETCD_VERSION, STORAGE_VERSION, Url};
 use crate::error::Result;
 use crate::member::Member;
@@ -27,6 +28,7 @@ use crate::telemetry::status::LocalHealth;
 /// The open listeners of a member.
 pub(super) struct Listeners {
     pub api: Api,
+    pub queue_calls: QueueCalls,
     pub status: Arc<MemberStatus>,
     pub client_addrs: Vec<SocketAddr>,
     pub peer_addrs: Vec<SocketAddr>,
@@ -79,6 +81,7 @@ struct PortLimits {
 
 /// The services of the ports that are not for peers.
 struct ClientApps {
+    queue_calls: QueueCalls,
     client: App,
     client_http: App,
     monitoring: App,
@@ -153,6 +156,7 @@ impl OpenMember {
         self.member.publish(api.info.client_urls.clone());
         Ok(Listeners {
             api,
+            queue_calls: apps.queue_calls,
             status,
             client_addrs,
             peer_addrs,
@@ -227,7 +231,8 @@ impl OpenMember {
 
     fn client_apps(&self, config: &Config, node: Option<&NodeHooks>, api: &Api, status: &Arc<MemberStatus>) -> Result<ClientApps> {
         let grpc = router(api, config.warning_unary_request_duration, &self.metrics)?;
-        let grpc = Arc::new(concurrency::add_methods(grpc, api).interceptor(api.interceptor.clone()));
+        let queue_calls = QueueCalls::default();
+        let grpc = Arc::new(concurrency::add_methods(grpc, api, &queue_calls).interceptor(api.interceptor.clone()));
         #[cfg(feature = "gateway")]
         let gateway = config
             .enable_grpc_gateway
@@ -246,7 +251,7 @@ impl OpenMember {
 
         let http = self.http(config, node, &[]).with_status(StatusPage::new(status.clone(), None));
         let monitoring = App { http: Some(Arc::new(http)), ..App::default() };
-        Ok(ClientApps { client, client_http, monitoring })
+        Ok(ClientApps { queue_calls, client, client_http, monitoring })
     }
 
     fn peer_app(&self, config: &Config, node: Option<&NodeHooks>, standalone: Option<&StandaloneHooks>, limits: &PortLimits) -> App {

@@ -14,8 +14,9 @@
 //! - A waiting call fails as soon as its lease expires. It outlasts its token, but not its user's password or permissions.
 //!
 //! # Caveats
-//! - A key stays if its member stops, or if the write that creates it has an unknown outcome. It keeps its place, and later holds the lock,
-//!   until its lease ends or calls again. Only the caller knows whether it has acquired that key at another member meanwhile.
+//! - A key stays if its member crashes or stops without a quorum, or if the write that creates it has an unknown outcome. It keeps its
+//!   place, and later holds the lock, until its lease ends or calls again. Only the caller knows whether it has acquired that key at
+//!   another member meanwhile.
 
 use tonic::Code;
 

@@ -41,7 +41,7 @@ async fn check_mirror_changes(client: &Client) -> Changes<KeyValue> {
     put(client, "a/1", "x").await;
     assert_eq!(next(&mut changes, pair).await, "+a/1=x");
     put(client, "b", "elsewhere").await;
-    client.txn(TxnRequest::new().then(PutRequest::new("a/1", "y")).then(PutRequest::new("a/2", "z"))).await.unwrap();
+    let _ = client.txn(TxnRequest::new().then(PutRequest::new("a/1", "y")).then(PutRequest::new("a/2", "z"))).await.unwrap();
     assert_eq!(next(&mut changes, pair).await, "a/1=x>a/1=y +a/2=z");
     assert_eq!(text(&mirror.list("a/").unwrap().value), "a/1=y a/2=z");
     changes
@@ -63,7 +63,7 @@ async fn changes_of_a_mirror_are_net_changes_after_a_restore() {
     let checkpoint = server.checkpoint().await.unwrap();
     let lost =
         TxnRequest::new().then(PutRequest::new("a/1", "lost")).then(DeleteRangeRequest::key("a/2")).then(PutRequest::new("a/3", "lost"));
-    server.client().namespaced("tenant/").txn(lost).await.unwrap();
+    let _ = server.client().namespaced("tenant/").txn(lost).await.unwrap();
     assert_eq!(next(&mut changes, pair).await, "a/1=y>a/1=lost -a/2=z +a/3=lost");
     server.restore(&checkpoint).await.unwrap();
     assert_eq!(next(&mut changes, pair).await, "-a/3=lost a/1=lost>a/1=y +a/2=z");

@@ -162,7 +162,9 @@ async fn restore_without_a_sign_ends_the_sessions_whose_keys_it_has_changed() {
     let is_registered = async || client().get("node").await.is_ok_and(|kv| kv.is_some_and(|kv| kv.value == "new"));
     until("the new value is registered", is_registered).await;
     released.unlock().await.unwrap();
-    let _held = holder.lock("held").await.unwrap();
+    let held = holder.lock("held").await.unwrap();
+    // The holder drops its lock as soon as that is lost, which must not hide the restore from its session.
+    tokio::spawn(async move { held.lost().await });
 
     cluster[0].kill();
     etcd_tools::restore(&cluster[0], &snapshot, &["--bump-revision=1000000", "--mark-compacted"]);

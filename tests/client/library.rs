@@ -329,7 +329,7 @@ async fn operations_are_counted_as_etcd_counts_them() {
     ];
     for (compare, success, failure, expected) in txns {
         let txn = TxnRequest { compare, success, failure };
-        client.txn(txn.clone()).await.unwrap();
+        let _ = client.txn(txn.clone()).await.unwrap();
         assert_eq!(counts.changes(), expected, "{txn:?}");
     }
 

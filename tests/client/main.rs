@@ -26,6 +26,7 @@ mod restores;
 mod runtimes;
 mod security;
 mod streams;
+mod survival;
 mod tenures;
 mod transactions;
 mod watches;

@@ -74,7 +74,7 @@ async fn mirror_over_its_limit_fails_all_reads() {
 async fn mirror_needs_permission_for_its_prefixes_only() {
     let (cluster, alice) = cluster_with_alice([Permission::prefix("a/"), Permission::prefix("c/")]).await;
     let mirror = alice.mirror_with(["c/", "a/", "a/1"], usize::MAX).await.unwrap();
-    cluster.client().txn(TxnRequest::new().then(PutRequest::new("a/1", "1")).then(PutRequest::new("c/1", "1"))).await.unwrap();
+    let _ = cluster.client().txn(TxnRequest::new().then(PutRequest::new("a/1", "1")).then(PutRequest::new("c/1", "1"))).await.unwrap();
     until_mirrored(&mirror, "a/", "a/1=1").await;
     assert_eq!(text(&mirror.list("c/").unwrap().value), "c/1=1");
     assert_eq!(alice.mirror("b/").await.unwrap_err().kind(), ErrorKind::PermissionDenied);
@@ -150,7 +150,7 @@ async fn reader_can_demand_a_maximum_age() {
 async fn pages_are_limited_in_bytes_even_if_large_values_follow_small_ones() {
     let server = TestServer::start().await.unwrap();
     let client = remote(server.endpoints());
-    client.txn((0..100).fold(TxnRequest::new(), |txn, number| txn.then(PutRequest::new(format!("a/{number}"), "")))).await.unwrap();
+    let _ = client.txn((0..100).fold(TxnRequest::new(), |txn, number| txn.then(PutRequest::new(format!("a/{number}"), "")))).await.unwrap();
     for number in 0..10 {
         put(&client, &format!("b/{number}"), &"x".repeat(1 << 20)).await;
     }

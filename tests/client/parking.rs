@@ -65,13 +65,13 @@ pub const SCENARIOS: &[(&str, Scenario)] = scenarios! { |client, name|
         let campaign = async { client.session(TTL).await?.election(name.to_owned()).campaign("").await };
         let (_, leadership) = tokio::try_join!(observer.next(), campaign)?;
         let successor = client.session(TTL).await?.election(name.to_owned());
-        tokio::try_join!(successor.campaign(""), async { leadership.proclaim("1").await.and(leadership.resign().await) })?
+        tokio::try_join!(successor.campaign(""), async { leadership.proclaim("1").await.and(leadership.resign().await) }).map(drop)?
     },
     "lock" => {
         let lock = client.session(TTL).await?.lock(name).await?;
         let waiter = client.session(TTL).await?;
         assert!(waiter.try_lock(name).await?.is_none());
-        tokio::try_join!(waiter.lock(name), async { client.key(name).put("").await.and(lock.unlock().await) })?
+        tokio::try_join!(waiter.lock(name), async { client.key(name).put("").await.and(lock.unlock().await) }).map(drop)?
     },
     "session" => {
         let session = client.session_of(client.lease_grant(0, TTL).await?.id).await?;
@@ -87,7 +87,7 @@ pub const SCENARIOS: &[(&str, Scenario)] = scenarios! { |client, name|
         candidacy.elected().await?;
         candidacy.close().await?
     },
-    "transaction" => client.update(name, |_| Some(vec![1])).await?,
+    "transaction" => client.update(name, |_| Some(vec![1])).await.map(drop)?,
     "hash" => client.hash_kv(put(client, name, "").await).await?,
     "membership" => client.member_update(client.member_list().await?[0].id, &["http://127.0.0.1:1".parse()?]).await?,
     "users" => client.user_add(name, Some(&Secret::new(name))).await?,
@@ -205,7 +205,7 @@ async fn parked_unlock_and_failed_try_lock_leave_the_queue() {
     let mut unlocking = Box::pin(lock.unlock());
     assert!(poll!(&mut unlocking).is_pending());
 
-    within(holder.lock("lock")).await.unwrap();
+    let _ = within(holder.lock("lock")).await.unwrap();
     assert!(trying.await.unwrap().is_none());
 }
 
@@ -223,7 +223,7 @@ async fn parked_read_of_a_transaction_delays_no_other_and_shares_its_revision() 
         assert_eq!(parked.await?.unwrap().value, "new");
         Ok(())
     };
-    within(client.transact(body)).await.unwrap();
+    let _ = within(client.transact(body)).await.unwrap();
 }
 
 /// Repeats a call until it completes, and cancels it after each poll.

@@ -31,7 +31,7 @@ async fn equal_record_with_hashed_collections_is_not_written() {
     for _ in 0..10 {
         assert_eq!(disks.update("a", |_| Some(disk([1, 2]))).await.unwrap().revision, written);
     }
-    disks.update("a", |_| Some(disk([2, 1]))).await.unwrap();
+    let _ = disks.update("a", |_| Some(disk([2, 1]))).await.unwrap();
     assert_eq!(disks.get("a").await.unwrap().unwrap().value.replicas, [2, 1]);
 }
 
@@ -95,7 +95,7 @@ async fn keys_of_transactions_are_not_records() {
     let disks = client.records::<u8>("");
     // A lost response makes the client write its fence too.
     server.inject(Fault::lose_response().method("Txn")).unwrap();
-    disks.create("a", &1).await.unwrap();
+    let _ = disks.create("a", &1).await.unwrap();
     assert_eq!(client.list("").await.unwrap().kvs.len(), 3);
 
     let mut streams = [disks.watch(), server.client().records("disks/").watch(), client.mirror("").await.unwrap().records("").watch()];
@@ -103,7 +103,7 @@ async fn keys_of_transactions_are_not_records() {
         let batch = within(changes.next()).await.unwrap();
         assert!(matches!(batch[..], [Change::Added(_)]), "{batch:?}");
     }
-    disks.update("a", |_| Some(2)).await.unwrap();
+    let _ = disks.update("a", |_| Some(2)).await.unwrap();
     for changes in &mut streams {
         let batch = within(changes.next()).await.unwrap();
         assert!(matches!(batch[..], [Change::Updated { .. }]), "{batch:?}");

@@ -37,7 +37,7 @@ async fn increments_are_applied_exactly_once_despite_lost_responses() {
         let client = server.client().clone();
         tokio::spawn(async move {
             for _ in 0..10 {
-                client.update("counter", increment).await.unwrap();
+                let _ = client.update("counter", increment).await.unwrap();
             }
         })
     });
@@ -55,12 +55,12 @@ async fn fence_fails_commits_in_flight() {
     let committed = client.transact(|transaction| async move {
         transaction.get("a").await?;
         if attempts.fetch_add(1, Ordering::Relaxed) == 0 {
-            client.update("counter", increment).await?;
+            let _ = client.update("counter", increment).await?;
         }
         transaction.put("a", "1");
         Ok(())
     });
-    committed.await.unwrap();
+    let _ = committed.await.unwrap();
     assert_eq!((counter(client).await, attempts.load(Ordering::Relaxed)), (1, 2));
 }
 
@@ -142,7 +142,7 @@ async fn update_keeps_the_lease_and_skips_equal_values() {
 #[tokio::test]
 async fn user_without_access_to_the_marker_can_update() {
     let (cluster, alice) = cluster_with_alice([Permission::key("counter").with_access(permission::Type::Readwrite)]).await;
-    alice.update("counter", increment).await.unwrap();
+    let _ = alice.update("counter", increment).await.unwrap();
     cluster.inject(Fault::lose_response().method("Txn").prefix("counter").count(2)).unwrap();
     assert_eq!(alice.update("counter", increment).await.unwrap_err().kind(), ErrorKind::OutcomeUnknown);
     assert_eq!(alice.update("other", increment).await.unwrap_err().kind(), ErrorKind::PermissionDenied);
@@ -154,11 +154,11 @@ async fn full_store_settles_commits_and_accepts_deletions() {
     let (client, append) = (server.client(), |old: Option<&[u8]>| Some([old.unwrap_or_default(), b"x"].concat()));
     // Like etcd, apply the write that exceeds the quota, but respond with `NoSpace`.
     server.inject(Fault::lose_response_with(quorate::ApplyError::NoSpace).method("Txn")).unwrap();
-    client.update("a", append).await.unwrap();
+    let _ = client.update("a", append).await.unwrap();
     server.set_no_space(true).await.unwrap();
     assert_eq!(client.update("a", append).await.unwrap_err().kind(), ErrorKind::NoSpace);
     assert_eq!(client.get("a").await.unwrap().unwrap().value, "x");
-    client.update("a", |_| None).await.unwrap();
+    let _ = client.update("a", |_| None).await.unwrap();
     assert_eq!(client.get("a").await.unwrap(), None);
 }
 

@@ -33,7 +33,7 @@ async fn unlocked<T>(mut act: impl AsyncFnMut() -> Result<T, Error>) -> T {
 /// Creates a key, retrying on timeouts, because on a busy disk the request may exceed its timeout. Only one attempt creates a revision.
 async fn create(client: &Client, key: String, value: Vec<u8>) {
     let created = harness::in_process::insist_remotely(&key, || client.create(key.clone(), value.clone()));
-    tokio::time::timeout(TIMEOUT, created).await.expect("the key is created in time");
+    let _ = tokio::time::timeout(TIMEOUT, created).await.expect("the key is created in time");
 }
 
 /// Starts a single member in this process. With `is_large`, the member has enough data that a backup needs a multipart upload.

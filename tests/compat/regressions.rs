@@ -630,7 +630,7 @@ async fn put_completes_during_a_long_read_only_txn() {
     (config.max_txn_ops, config.unsafe_no_fsync) = (5000, true);
     let server = Server::start(config).await.unwrap();
     let client = server.client();
-    client.txn(txn((0..5000).map(|number| PutRequest::new(format!("many/{number:04}"), number.to_string()).into()))).await.unwrap();
+    let _ = client.txn(txn((0..5000).map(|number| PutRequest::new(format!("many/{number:04}"), number.to_string()).into()))).await.unwrap();
 
     let greatest = RangeRequest::prefix("many/").with_sort(SortTarget::Value, SortOrder::Descend).with_limit(1);
     let is_reading = || server.metrics().text().lines().any(|line| line == "etcd_mvcc_db_open_read_transactions 1");

@@ -12,11 +12,15 @@
 //! ```
 //!
 //! No deletion names a version that was granted. A holder that calls the same member again therefore writes nothing, as in etcd.
+//! Member B cannot skip its write: an abandoned key looks like a granted one, and A would delete it under its new holder.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use bytes::Bytes;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
 
 use super::{QueueKey, SessionQueue, first_in, head_of, queue_key_of};
 use crate::client::backend::{ClientBackend, Target};
@@ -43,9 +47,26 @@ pub(crate) struct FirstKey {
 #[derive(Clone, Default)]
 pub(crate) struct QueueCalls {
     /// The keys in use. If a call is cancelled and retried with the same lease, the retry waits until the first has tried to leave.
-    keys: Arc<KeyLocks>,
+    pub(in crate::client) keys: Arc<KeyLocks>,
     /// The mod revisions of the keys that were granted last.
     granted: Arc<Mutex<BTreeSet<i64>>>,
+    /// The calls, each until it has been granted or has deleted its key.
+    pub(in crate::client) running: TaskTracker,
+    stopping: CancellationToken,
+}
+
+impl QueueCalls {
+    /// Fails all calls with `Stopped`, and waits up to `limit` until they have left their queues. The store must still be usable.
+    pub async fn stop(&self, limit: Duration) {
+        self.stopping.cancel();
+        self.running.close();
+        if tokio::time::timeout(limit, self.running.wait()).await.is_err() {
+            tracing::warn!(
+                calls = self.running.len(),
+                "failed to delete the keys of waiting locks before the stop; they expire with their leases"
+            );
+        }
+    }
 }
 
 /// Calls for the Lock and Election services of a member, which act for clients that renew their leases themselves.
@@ -57,12 +78,18 @@ impl Client {
     /// `SessionLost` if the key was deleted during the wait; `PermissionDenied` if the caller may no longer read the queue or write its
     /// key; otherwise as [`txn`](Self::txn).
     pub(crate) async fn lead_queue(&self, calls: &QueueCalls, name: &[u8], lease: i64, value: Option<Bytes>) -> Result<FirstKey> {
-        // Without a quorum this read fails. A write might instead stay in the log, and create the key long after the call.
-        let existing = self.get(queue_key_of(name, lease)).await?.map(|kv| kv.mod_revision);
-        let granted = existing.filter(|modified| lock(&calls.granted).contains(modified)).unwrap_or(0);
-
-        let session = Session::of_foreign_lease(self.clone(), lease, calls.keys.clone());
-        let mut entry = SessionQueue { granted, ..SessionQueue::new(&session, name) }.lead(value).await?;
+        let session = Session::of_foreign_lease(self.clone(), lease, calls);
+        let lead = async {
+            // Without a quorum this read fails. A write might instead stay in the log, and create the key long after the call.
+            let existing = self.get(queue_key_of(name, lease)).await?.map(|kv| kv.mod_revision);
+            let granted = existing.filter(|modified| lock(&calls.granted).contains(modified)).unwrap_or(0);
+            SessionQueue { granted, ..SessionQueue::new(&session, name) }.lead(value).await
+        };
+        let mut entry = tokio::select! {
+            biased;
+            () = calls.stopping.cancelled() => return Err(Error::Stopped),
+            entry = lead => entry?,
+        };
 
         // Waiting needs only the permission to read. Its last read has brought this member's users and roles up to date.
         if entry.first_at > entry.entered_at
@@ -82,7 +109,7 @@ impl Client {
 
     /// A foreign lease's key in a queue, identified by its create revision.
     pub(crate) fn queue_key(&self, lease: i64, key: Bytes, revision: i64) -> QueueKey {
-        QueueKey { session: Session::of_foreign_lease(self.clone(), lease, Arc::default()), key, revision }
+        QueueKey { session: Session::of_foreign_lease(self.clone(), lease, &QueueCalls::default()), key, revision }
     }
 
     /// The first key of a queue, and the revision of the store.

@@ -7,8 +7,8 @@
 //! | a new key of a released lock | a request whose outcome was unknown has arrived late | delete the key |
 //! | the old key of a released lock | a restore | end the [epoch](crate::client::epoch) |
 //! | no trace of a held lock | a restore | end the epoch |
-//! | the deletion of a held lock | another client | none: the session's other keys are intact |
-//! | neither a held lock nor recent history | a restore with a bump, or a deletion and a compaction | lose the session |
+//! | the deletion of a held lock | another client | lose that lock; the session's other keys are intact |
+//! | neither a held lock nor recent history | a restore with a bump, or a deletion that was compacted before a watch saw it | lose the session |
 //!
 //! A session that has released a key lists the keys of its lease. Of the held keys it reads only the new ones and the newest other: a
 //! restore that has lost an older one has lost that one too.
@@ -16,6 +16,7 @@
 //! # Invariants
 //! - A key is deleted only if this session may have created it, and only under its [guard](crate::client::key_locks).
 
+use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 
@@ -63,8 +64,9 @@ struct QueueKeys {
     unsettled: BTreeSet<Bytes>,
 }
 
-#[derive(Clone, Copy)]
+#[derive(Clone)]
 struct HeldKey {
+    lost: CancellationToken,
     created: i64,
     /// The revision at which an audit has last seen the key.
     seen_at: Option<i64>,
@@ -77,11 +79,23 @@ impl Audit {
         (Arc::new(Audit { client, lease, epoch, lost: lost.clone(), key_locks, keys: Mutex::default(), renewed: Notify::new() }), lost)
     }
 
-    pub fn note_entry(&self, key: &Bytes, created: i64) {
+    /// Returns a token that is cancelled when the key is found deleted, or the session is lost.
+    pub fn note_entry(&self, key: &Bytes, created: i64) -> CancellationToken {
+        let lost = self.lost.child_token();
         let mut keys = lock(&self.keys);
-        keys.held.insert(key.clone(), HeldKey { created, seen_at: None });
+        keys.held.insert(key.clone(), HeldKey { lost: lost.clone(), created, seen_at: None });
         if keys.released.remove(key) >= Some(created) {
             self.note_restore();
+        }
+        lost
+    }
+
+    /// Notes that a key was deleted, and not lost in a restore.
+    pub fn note_deletion(&self, key: &Bytes, created: i64) {
+        if let Entry::Occupied(held) = lock(&self.keys).held.entry(key.clone())
+            && held.get().created == created
+        {
+            held.remove().lost.cancel();
         }
     }
 
@@ -137,7 +151,7 @@ impl Audit {
             let keys = lock(&self.keys);
             let newest_seen = keys.held.iter().filter(|(_, held)| held.seen_at.is_some()).max_by_key(|(_, held)| held.created);
             let due = keys.held.iter().filter(|(_, held)| held.seen_at.is_none()).chain(newest_seen);
-            (due.map(|(key, held)| (key.clone(), *held)).collect::<Vec<_>>(), !keys.released.is_empty(), !keys.unsettled.is_empty())
+            (due.map(|(key, held)| (key.clone(), held.clone())).collect::<Vec<_>>(), !keys.released.is_empty(), !keys.unsettled.is_empty())
         };
         for (key, held) in held {
             self.check_held(&key, held, verified_at).await?;
@@ -165,6 +179,14 @@ impl Audit {
         Ok(())
     }
 
+    /// Audits a held key at once, because a read has missed it.
+    pub async fn check_missing(&self, key: &Bytes) {
+        let verified_at = lock(&self.keys).verified_at;
+        let Some(held) = lock(&self.keys).held.get(key).cloned() else { return };
+        // After an error, the next audit tries again.
+        let _ = self.check_held(key, held, verified_at).await;
+    }
+
     /// `verified_at` must precede this audit, whose other reads may already be those of a restored store.
     async fn check_held(&self, key: &Bytes, held: HeldKey, verified_at: i64) -> Result<()> {
         let is_same = |now: &HeldKey| now.created == held.created;
@@ -182,10 +204,12 @@ impl Audit {
         match self.read_past(key, held.seen_at.unwrap_or(held.created)).await? {
             Some(created) if created != Some(held.created) => self.note_restore(),
             // A restore that raises the revision compacts everything, whereas a routine compaction leaves the last seconds.
-            None if self.read_past(key, verified_at.max(held.created)).await?.is_none() => {
+            None if self.read_past(key, verified_at.max(held.created)).await?.is_none()
+                && lock(&self.keys).held.get(key).is_some_and(is_same) =>
+            {
                 self.give_up("the key of one of its locks is gone with all recent history, as after a restore");
             }
-            _ => lock(&self.keys).held.retain(|_, now| !is_same(now)),
+            _ => self.note_deletion(key, held.created),
         }
         Ok(())
     }

@@ -10,7 +10,7 @@ use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
 use super::Started;
-use crate::client::{Client, Epochs, Mirror, MirrorSaver, RemoteOptions, Router, RuntimeShutdown};
+use crate::client::{Client, Epochs, Mirror, MirrorSaver, QueueCalls, RemoteOptions, Router, RuntimeShutdown};
 use crate::config::Url;
 use crate::embed::availability::{Access, Availability};
 use crate::embed::bootstrap::node_dir::MIRROR;
@@ -46,12 +46,15 @@ pub(in crate::embed) struct RunningNode {
     pub failed: watch::Receiver<Option<Error>>,
     pub promoted: watch::Receiver<bool>,
     pub requests: mpsc::Sender<HostRequest>,
+    pub queue_calls: QueueCalls,
     pub runtime: Handle,
 }
 
 pub(super) struct Outputs {
     pub report: Arc<Report>,
     pub foreign_clusters: watch::Sender<Vec<ForeignCluster>>,
+    /// The Lock and Campaign calls at the local endpoint and at the channels.
+    pub queue_calls: QueueCalls,
     is_supervised: bool,
     namespace: String,
     publisher: AvailabilityPublisher,
@@ -92,6 +95,7 @@ impl Outputs {
         let outputs = Outputs {
             report,
             foreign_clusters,
+            queue_calls: QueueCalls::default(),
             is_supervised,
             namespace: config.namespace.clone(),
             publisher: AvailabilityPublisher { availability, gate: Arc::default(), counters: Mutex::new(client_metrics.counters.clone()) },
@@ -195,7 +199,7 @@ impl Outputs {
     /// As [`endpoint::open`].
     pub async fn open_endpoint(&self, config: &EmbedConfig, own_ca: Option<&NodeTls>) -> Result<Option<ProxyPorts>> {
         let Some(mirror) = self.publisher.gate.mirror() else { return Ok(None) };
-        let proxy = Proxy::new(self.store()?.gated(self.publisher.gate.clone()), Some(mirror));
+        let proxy = Proxy::new(self.store()?.gated(self.publisher.gate.clone()), Some(mirror)).with_queue_calls(self.queue_calls.clone());
         let metrics = self.report.with_current_metrics(&self.client_metrics);
         endpoint::open(config, own_ca, proxy.with_node_pages(self.report.paths(), self.report.clone(), metrics)).await.map(Some)
     }
@@ -254,6 +258,7 @@ impl Outputs {
                 failed: self.failed.subscribe(),
                 promoted: self.promoted.subscribe(),
                 requests: self.requests.clone(),
+                queue_calls: self.queue_calls.clone(),
                 runtime: Handle::current(),
             }
         });

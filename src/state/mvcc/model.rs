@@ -380,7 +380,7 @@ impl Model {
             Op::Txn(txn) => {
                 let before = draft.state.clone();
                 // etcd checks all puts before the first range.
-                Draft { model: self, state: before.clone(), changes: Vec::new() }.txn(txn, &before, false)?;
+                let _ = Draft { model: self, state: before.clone(), changes: Vec::new() }.txn(txn, &before, false)?;
                 let mut response = draft.txn(txn, &before, true)?;
                 response.header = header(draft.at());
                 Answer::Txn(response)

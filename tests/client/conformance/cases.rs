@@ -182,7 +182,7 @@ pub async fn pages_and_lists_read_one_revision(store: &Store) {
     assert!(matches!(client.pages(sorted), Err(Error::Config(_))));
     // Write more keys than fit in one page.
     for chunk in 0..12 {
-        client.txn(txn((0..100).map(|number| put(&format!("many/{chunk:02}{number:02}"), "x").into()))).await.unwrap();
+        let _ = client.txn(txn((0..100).map(|number| put(&format!("many/{chunk:02}{number:02}"), "x").into()))).await.unwrap();
     }
     assert_eq!(client.list("many/").await.unwrap().kvs.len(), 1200);
 }
@@ -215,7 +215,7 @@ pub async fn watch_delivers_past_and_new_events(store: &Store) {
     assert_eq!(watcher.started().await.unwrap(), from);
     client.put("other", "x").await.unwrap();
     client.delete("k/1").await.unwrap();
-    client.txn(txn([put("k/2", "c").into(), put("k/3", "d").into()])).await.unwrap();
+    let _ = client.txn(txn([put("k/2", "c").into(), put("k/3", "d").into()])).await.unwrap();
     let seen = events(&mut watcher, 5).await;
     let brief: Vec<_> = seen
         .iter()
@@ -277,7 +277,7 @@ pub async fn large_revision_is_reassembled(store: &Store) {
     let mut watcher = client.watch(WatchCreateRequest { prev_kv: true, ..watch("large/", start.max(1)) }).unwrap();
     let text = |round: usize| round.to_string().repeat(70 << 10);
     for round in 0..3 {
-        client.txn(txn((0..20).map(|number| put(&format!("large/{number:02}"), &text(round)).into()))).await.unwrap();
+        let _ = client.txn(txn((0..20).map(|number| put(&format!("large/{number:02}"), &text(round)).into()))).await.unwrap();
     }
     let mut revisions = Vec::new();
     let mut count = 0;

@@ -87,7 +87,7 @@ async fn shows_deletions_replays_and_whole_prefixes() {
         client.put(long.clone(), "").await.unwrap();
         let revision = client.put("session:1", "").await.unwrap().header.unwrap().revision;
         client.put("session:2", "").await.unwrap();
-        client.txn(TxnRequest::new().then(DeleteRangeRequest::prefix("session:"))).await.unwrap();
+        let _ = client.txn(TxnRequest::new().then(DeleteRangeRequest::prefix("session:"))).await.unwrap();
         let mut replay = client.watch(WatchCreateRequest { start_revision: revision, ..WatchCreateRequest::prefix("session:") }).unwrap();
         replay.next().await.unwrap();
     };

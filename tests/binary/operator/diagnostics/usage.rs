@@ -152,7 +152,7 @@ async fn groups_keys_without_slashes_and_accepts_its_own_prefixes() {
     let client = client_of(&member.url(), "");
     for (prefix, count) in [(&b"session:"[..], 100), (b"\xff\\\n/", 50)] {
         let puts = (0..count).map(|number| PutRequest::new([prefix, format!("{number:x}").as_bytes()].concat(), "value").into());
-        client.txn(harness::build::txn(puts)).await.unwrap();
+        let _ = client.txn(harness::build::txn(puts)).await.unwrap();
     }
 
     let all = report(&member.url(), "", "usage");
@@ -175,7 +175,7 @@ async fn finds_the_largest_of_more_prefixes_than_it_tracks() {
     client.put("z/0", "").await.unwrap();
     for txn in 0..TXNS {
         let puts = (0..KEYS).map(|key| PutRequest::new(format!("{txn}-{key}/key"), "value").into());
-        client.txn(harness::build::txn(puts)).await.unwrap();
+        let _ = client.txn(harness::build::txn(puts)).await.unwrap();
     }
     client.put("z/1", vec![0; 1000]).await.unwrap();
 

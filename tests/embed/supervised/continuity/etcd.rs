@@ -145,7 +145,9 @@ impl Etcd {
 
     fn grpc_proxy(&self, program: &Path, address: &str, endpoints: &str) -> Command {
         let mut command = Process::command(program);
-        command.args(["grpc-proxy", "start", "--listen-addr", address, "--endpoints", endpoints]).args(self.tls_flags());
+        command
+            .args(["grpc-proxy", "start", "--listen-addr", address, "--advertise-client-url", address, "--endpoints", endpoints])
+            .args(self.tls_flags());
         command
     }
 

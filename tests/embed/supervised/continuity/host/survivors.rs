@@ -95,7 +95,7 @@ impl Host {
         let session = self.client().session(LONG_TTL).await?;
         let held = session.lock(format!("broken/{:x}", session.lease())).await?;
         self.client().key(held.key()).delete().await?;
-        if timeout(END_TIMEOUT, held.session().lost()).await.is_err() || session.is_lost() {
+        if timeout(END_TIMEOUT, held.lost()).await.is_err() || session.is_lost() {
             self.violation(format!("the deletion of a lock's key must end that lock, and no more: {held:?}"));
         }
         session.close().await

@@ -1,0 +1,74 @@
+//! Waits for the end of a key on which a lock, a tenure or a waiting registration depends.
+//!
+//! Only the key itself ends the wait. After a failed watch the key is read again, so the wait polls for as long as watches fail.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use super::Session;
+use crate::client::backend::Target;
+use crate::client::{EventKind, RETRY_BACKOFF, WatchMessage, revision_of};
+use crate::error::{Error, Result};
+use crate::proto::KeyValue;
+use crate::proto::etcdserverpb::{RangeRequest, WatchCreateRequest};
+
+/// Retries of a read that the store refuses, and of one that a balancer refuses: about 1 s and 20 s. After them the state of the key is
+/// unknown, so its holder has to stop.
+const STORE_REFUSALS_MAX: u32 = 5;
+const BALANCER_REFUSALS_MAX: u32 = 30;
+
+/// How often a key is read while its watch has no stream.
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
+
+impl Session {
+    /// Returns when a key was deleted, or no longer satisfies a condition.
+    ///
+    /// # Errors
+    /// `SessionLost`; the error of a read that keeps being refused.
+    pub(in crate::client) async fn wait_while(&self, key: &Bytes, condition: impl Fn(&KeyValue) -> bool) -> Result<()> {
+        let mut backoff = RETRY_BACKOFF;
+        let mut refusals = 0;
+        loop {
+            match self.retry(|| self.client().range(RangeRequest::key(key))).await {
+                Ok(response) => {
+                    refusals = 0;
+                    let Some(kv) = response.key_values()?.pop().filter(&condition) else { return Ok(()) };
+                    let has_changed = tokio::select! {
+                        biased;
+                        has_changed = self.unless_lost(self.watch_while(&kv, revision_of(&response.header), &condition)) => has_changed?,
+                        () = self.until_watches_are_cut_off() => false,
+                    };
+                    if has_changed {
+                        return Ok(());
+                    }
+                }
+                Err(Error::Apply(_)) if refusals < STORE_REFUSALS_MAX => refusals += 1,
+                Err(Error::Refused { .. }) if refusals < BALANCER_REFUSALS_MAX => refusals += 1,
+                Err(err) => return Err(err),
+            }
+            self.unless_lost(self.client().sleep(backoff.next_jittered())).await??;
+        }
+    }
+
+    async fn until_watches_are_cut_off(&self) {
+        let is_cut_off = || matches!(self.client().backend.target(), Target::Remote(remote) if remote.are_watches_cut_off());
+        while self.client().sleep(POLL_INTERVAL).await.is_ok() && !is_cut_off() {}
+    }
+
+    /// Watches a key that was read at `revision`. Returns false if the watch ends first: after an error, a compaction or a restore.
+    async fn watch_while(&self, kv: &KeyValue, revision: i64, condition: impl Fn(&KeyValue) -> bool) -> bool {
+        let mut watcher = self.client().watch_after_read(WatchCreateRequest::key(&kv.key), revision, Some(kv));
+        while let Ok(Some(message)) = watcher.next().await {
+            let WatchMessage::Events(events) = message else { continue };
+            if events.iter().any(|event| event.kind == EventKind::Delete) {
+                self.audit().note_deletion(&kv.key, kv.create_revision);
+                return true;
+            }
+            if !events.iter().all(|event| condition(&event.kv)) {
+                return true;
+            }
+        }
+        false
+    }
+}
