@@ -10,7 +10,7 @@ use quorate::{Config, Server, client::WatchMessage};
 async fn main() -> quorate::Result<()> {
     let server = Server::start(Config::default().with_data_dir("example.etcd").without_listeners()).await?;
     let client = server.client();
-    client.put("volumes/a", "3 replicas").await?; // returns once the write is on disk
+    client.key("volumes/a").put("3 replicas").await?; // returns once the write is on disk
 
     let mut nodes = client.prefix("nodes/").watch()?;
     let lease = client.lease_grant(0, 2).await?.id;

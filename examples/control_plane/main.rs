@@ -116,11 +116,11 @@ impl ControlPlane {
         for volume in &unplaced {
             let Some((node, count)) = load.iter_mut().min_by_key(|(_, count)| **count) else { break };
             *count += 1;
-            let placed = &Volume { node: Some(node.clone()), ..volume.value.clone() };
-            let written = self.node.client().transact(|transaction| async move {
+            let placed = Volume { node: Some(node.clone()), ..volume.value.clone() };
+            let written = self.node.client().transact(async |transaction| {
                 transaction.require(tenure.held_condition());
                 transaction.require(self.volumes.unchanged(volume));
-                self.volumes.put_in(&transaction, &volume.name, placed)
+                self.volumes.put_in(&transaction, &volume.name, &placed)
             });
             self.mirror.wait_for(written.await?.revision).await?;
         }
