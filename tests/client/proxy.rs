@@ -124,6 +124,22 @@ async fn watch_with_an_expired_token_continues_after_a_failover() {
 }
 
 #[tokio::test]
+async fn renewal_leaves_a_silent_member_even_if_the_others_reject_its_token() {
+    let cluster = TestCluster::start(3).await.unwrap();
+    let running = start(&cluster, &[]).await;
+    let id = running.client.lease_grant(0, 600).await.unwrap().id;
+    let mut leases = LeaseClient::new(channel(&running.url).await);
+    let mut renew =
+        async || leases.lease_keep_alive(tokio_stream::iter([LeaseKeepAliveRequest { id }])).await?.into_inner().message().await;
+
+    // The faults would be used up if the proxy retried the rejected token.
+    cluster.inject(Fault::delay(TIMEOUT).method("LeaseKeepAlive").member(0).count(1000)).unwrap();
+    cluster.inject(Fault::fail(ApplyError::InvalidAuthToken).method("LeaseKeepAlive").count(12)).unwrap();
+    assert_eq!(renew().await.unwrap_err().code(), tonic::Code::Unauthenticated);
+    assert_eq!(eventually("a renewal", TIMEOUT, renew).await.unwrap().ttl, 600);
+}
+
+#[tokio::test]
 async fn lost_write_is_not_repeated() {
     let server = TestServer::start().await.unwrap();
     let running = start(&server, &[]).await;

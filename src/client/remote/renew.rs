@@ -19,6 +19,7 @@
 
 use std::pin::pin;
 use std::sync::Mutex;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use futures_util::future::{FusedFuture, select_all};
@@ -41,8 +42,10 @@ use crate::util::sync::lock;
 /// enough not to overload members that have no leader.
 pub(in crate::client) const RETRY: Duration = Duration::from_millis(100);
 
-/// A forwarded renewal becomes urgent after this long, and this is its timeout then. A proxy does not know when the lease expires.
+/// A forwarded renewal becomes urgent after this long, and this is its timeout then. A proxy does not know when the lease expires, so
+/// it also takes no more than this fraction of the shortest TTL that it has seen.
 const FORWARDED_TIMEOUT: Duration = Duration::from_millis(500);
+const FORWARDED_TIMEOUTS_PER_TTL: u32 = 12;
 
 /// A spare connection gets at least this long for its handshake and its login.
 const SPARE_AGE_MIN: Duration = Duration::from_secs(1);
@@ -59,11 +62,14 @@ enum Target {
 impl RemoteBackend {
     pub async fn lease_renew(&self, id: i64) -> Result<LeaseKeepAliveResponse> {
         let send = |to, id: Request<i64>| async move { self.keep_alive(to, id.into_inner()).await.map(Response::new) };
+        let shortest_ttl = &self.shared.shortest_ttl;
+        let timeout = FORWARDED_TIMEOUT.min(Duration::from_secs(shortest_ttl.load(Relaxed)) / FORWARDED_TIMEOUTS_PER_TTL);
         let urgent = async {
             loop {
-                self.timers.sleep(FORWARDED_TIMEOUT).await?;
-                if let Ok(response) = Box::pin(self.renew_anywhere(id, FORWARDED_TIMEOUT, false)).await {
-                    return Ok::<_, Error>(response);
+                self.timers.sleep(timeout).await?;
+                match Box::pin(self.renew_anywhere(id, timeout, false)).await {
+                    Err(err) if err.is_transient() => {}
+                    outcome => return outcome,
                 }
             }
         };
@@ -74,6 +80,9 @@ impl RemoteBackend {
             response = self.call(methods::LEASE_KEEP_ALIVE.kind, id, send) => response?,
             response = urgent, if self.forwarded.is_some() => response?,
         };
+        if response.ttl > 0 {
+            shortest_ttl.fetch_min(response.ttl.unsigned_abs(), Relaxed);
+        }
         self.epochs().confirm_renewal(before, &response.header.unwrap_or_default());
         Ok(response)
     }
@@ -104,20 +113,24 @@ impl RemoteBackend {
             let renewed =
                 connection.silent.run_until_cancelled(self.log_in_and_renew(connection.clone(), id)).await.ok_or(Error::Timeout)?;
             lock(unanswered).take_if(|url| *url == connection.url);
-            let response = renewed.map_err(|status| classify(&status).into_error())?;
-            self.check_cluster(&connection, &response.header)?;
+            let answer = match renewed.map_err(|status| classify(&status)) {
+                Ok(response) => self.check_cluster(&connection, &response.header).map(|()| Ok(response))?,
+                // This member may have forgotten the token, and only the proxy's caller can log in again. An embedded store has no users.
+                Err(CallFailure::Unauthorized(err)) if self.forwarded.is_some() && self.expected_cluster().is_none() => Err(err),
+                Err(failure) => return Err(failure.into_error()),
+            };
 
             // After an election all members answer at once. The current one is not silent if it is only a moment later.
             if lock(unanswered).is_some() {
-                self.timers.sleep(RETRY).await?;
+                self.timers.sleep(RETRY.min(timeout / 4)).await?;
             }
             if let Some(silent) = lock(unanswered).take() {
                 connections.move_to(&connection.url, &[silent]);
             }
             connections.keep(connection, current.as_ref());
-            Ok(response)
+            Ok(answer)
         };
-        renew_urgently(&self.timers, timeout, first.map(Target::Current), all, ask).await
+        renew_urgently(&self.timers, timeout, first.map(Target::Current), all, ask).await?
     }
 
     async fn log_in_and_renew(&self, mut connection: MemberConnection, id: i64) -> Result<LeaseKeepAliveResponse, Status> {
