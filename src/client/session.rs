@@ -36,11 +36,11 @@ use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
-use tokio_util::task::task_tracker::TaskTrackerToken;
+use tokio_util::task::task_tracker::{TaskTracker, TaskTrackerToken};
 
 use super::key_locks::KeyLocks;
 use super::runtime::Task;
-use super::{Client, QueueCalls, Result, revision_of};
+use super::{Client, Result, revision_of};
 use crate::error::{ApplyError, Error, ErrorKind};
 use crate::proto::KeyValue;
 use crate::proto::etcdserverpb::{Compare, PutRequest, TxnRequest};
@@ -175,11 +175,11 @@ impl Session {
     }
 
     /// A session for a lease that its owner renews. A missing lease is detected only when a key is attached to it. Several sessions may use
-    /// the same lease; sessions that enter queues share `calls`.
-    pub(super) fn of_foreign_lease(client: Client, lease: i64, calls: &QueueCalls) -> Session {
-        let (audit, _) = Audit::new(client.clone(), lease, calls.keys.clone());
+    /// the same lease; sessions that enter queues share `keys`. The session counts in `calls` until its last clone is dropped.
+    pub(super) fn of_foreign_lease(client: Client, lease: i64, keys: Arc<KeyLocks>, calls: &TaskTracker) -> Session {
+        let (audit, _) = Audit::new(client.clone(), lease, keys);
         let validity = LeaseValidity::new(client.backend.runtime(), Instant::now(), u64::MAX, CancellationToken::new());
-        let owner = LeaseOwner::Foreign { _call: calls.running.token() };
+        let owner = LeaseOwner::Foreign { _call: calls.token() };
         Session(Arc::new(SharedSession { client, lease, validity, audit, owner, releases: Semaphore::new(RELEASES_MAX) }))
     }
 

@@ -47,11 +47,11 @@ pub(crate) struct FirstKey {
 #[derive(Clone, Default)]
 pub(crate) struct QueueCalls {
     /// The keys in use. If a call is cancelled and retried with the same lease, the retry waits until the first has tried to leave.
-    pub(in crate::client) keys: Arc<KeyLocks>,
+    keys: Arc<KeyLocks>,
     /// The mod revisions of the keys that were granted last.
     granted: Arc<Mutex<BTreeSet<i64>>>,
     /// The calls, each until it has been granted or has deleted its key.
-    pub(in crate::client) running: TaskTracker,
+    running: TaskTracker,
     stopping: CancellationToken,
 }
 
@@ -78,7 +78,7 @@ impl Client {
     /// `SessionLost` if the key was deleted during the wait; `PermissionDenied` if the caller may no longer read the queue or write its
     /// key; otherwise as [`txn`](Self::txn).
     pub(crate) async fn lead_queue(&self, calls: &QueueCalls, name: &[u8], lease: i64, value: Option<Bytes>) -> Result<FirstKey> {
-        let session = Session::of_foreign_lease(self.clone(), lease, calls);
+        let session = Session::of_foreign_lease(self.clone(), lease, calls.keys.clone(), &calls.running);
         let lead = async {
             // Without a quorum this read fails. A write might instead stay in the log, and create the key long after the call.
             let existing = self.get(queue_key_of(name, lease)).await?.map(|kv| kv.mod_revision);
@@ -109,7 +109,7 @@ impl Client {
 
     /// A foreign lease's key in a queue, identified by its create revision.
     pub(crate) fn queue_key(&self, lease: i64, key: Bytes, revision: i64) -> QueueKey {
-        QueueKey { session: Session::of_foreign_lease(self.clone(), lease, &QueueCalls::default()), key, revision }
+        QueueKey { session: Session::of_foreign_lease(self.clone(), lease, Arc::default(), &TaskTracker::new()), key, revision }
     }
 
     /// The first key of a queue, and the revision of the store.
