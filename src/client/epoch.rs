@@ -17,7 +17,7 @@
 //! | sign | harmless cause |
 //! |---|---|
 //! | a lower revision in a renewal, or in a Txn that only compares | any member answers from its own state |
-//! | a lower revision in a Txn that wrote nothing, or in a get until a range confirms it | the cache of `grpc-proxy --experimental-leasing-prefix` |
+//! | a lower revision in a Txn that wrote nothing, or in a get until a range confirms it | the leasing cache of `etcd grpc-proxy` |
 //! | a watch was confirmed at a revision that the store lacks | `grpc-proxy` has merged it with another, and made up the header |
 //! | the store has a change that a watch has not delivered | `grpc-proxy` has merged it while it was catching up |
 //!

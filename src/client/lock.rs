@@ -70,7 +70,7 @@ impl Session {
     }
 
     /// Acquires a lock if it is free and has no waiters. Returns `None` otherwise, including when another task holds it through a clone of
-    /// this session.
+    /// this session. Keep the lock in a variable: the compiler does not warn of an unused `Option`.
     ///
     /// # Errors
     /// As [`lock`](Self::lock).

@@ -42,7 +42,9 @@ async fn deleted_key_loses_its_lock_and_nothing_else() {
     let (_dir, server) = start_member(with_client_port).await;
     for client in [server.client(), remote(&[url(server.client_addrs()[0])])] {
         let session = client.session(LONG_TTL).await.unwrap();
+        // The first read of the lock misses its key, and the revision of its creation is gone.
         let early = session.lock("early").await.unwrap();
+        client.compact(put(&client, "later", "").await).await.unwrap();
         client.key(early.key()).delete().await.unwrap();
         within(early.lost()).await;
 

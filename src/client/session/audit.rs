@@ -8,7 +8,7 @@
 //! | the old key of a released lock | a restore | end the [epoch](crate::client::epoch) |
 //! | no trace of a held lock | a restore | end the epoch |
 //! | the deletion of a held lock | another client | lose that lock; the session's other keys are intact |
-//! | neither a held lock nor recent history | a restore with a bump, or a deletion that was compacted before a watch saw it | lose the session |
+//! | neither a held lock nor recent history | a restore with a bump, or a deletion compacted before a watch saw it | lose the session |
 //!
 //! A session that has released a key lists the keys of its lease. Of the held keys it reads only the new ones and the newest other: a
 //! restore that has lost an older one has lost that one too.
@@ -18,6 +18,7 @@
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
@@ -204,7 +205,7 @@ impl Audit {
         match self.read_past(key, held.seen_at.unwrap_or(held.created)).await? {
             Some(created) if created != Some(held.created) => self.note_restore(),
             // A restore that raises the revision compacts everything, whereas a routine compaction leaves the last seconds.
-            None if self.read_past(key, verified_at.max(held.created)).await?.is_none()
+            None if !self.is_deletion(key, held.created, verified_at.max(held.created)..revision).await?
                 && lock(&self.keys).held.get(key).is_some_and(is_same) =>
             {
                 self.give_up("the key of one of its locks is gone with all recent history, as after a restore");
@@ -212,6 +213,24 @@ impl Audit {
             _ => self.note_deletion(key, held.created),
         }
         Ok(())
+    }
+
+    /// Whether the history shows that a key was deleted: it reaches back to the start of `revisions`, or it has the key within them.
+    async fn is_deletion(&self, key: &[u8], created: i64, mut revisions: Range<i64>) -> Result<bool> {
+        if self.read_past(key, revisions.start).await?.is_some() {
+            return Ok(true);
+        }
+
+        // Search for a revision between the compaction and the deletion.
+        while !revisions.is_empty() {
+            let middle = revisions.start.midpoint(revisions.end);
+            match self.read_past(key, middle).await? {
+                Some(found) if found == Some(created) => return Ok(true),
+                Some(_) => revisions.end = middle,
+                None => revisions.start = middle + 1,
+            }
+        }
+        Ok(false)
     }
 
     /// Checks a key of the lease, unless it is in use or was never in a queue of this session.

@@ -37,7 +37,7 @@ impl Session {
                     let has_changed = tokio::select! {
                         biased;
                         has_changed = self.unless_lost(self.watch_while(&kv, revision_of(&response.header), &condition)) => has_changed?,
-                        () = self.until_watches_are_cut_off() => false,
+                        () = self.poll_while(key, &condition) => false,
                     };
                     if has_changed {
                         return Ok(());
@@ -51,9 +51,15 @@ impl Session {
         }
     }
 
-    async fn until_watches_are_cut_off(&self) {
-        let is_cut_off = || matches!(self.client().backend.target(), Target::Remote(remote) if remote.are_watches_cut_off());
-        while self.client().sleep(POLL_INTERVAL).await.is_ok() && !is_cut_off() {}
+    /// Reads a key while its watch has no stream, until it has changed. The watch stays, because its history may yet reveal a restore.
+    async fn poll_while(&self, key: &Bytes, condition: impl Fn(&KeyValue) -> bool) {
+        let client = self.client();
+        while client.sleep(POLL_INTERVAL).await.is_ok() {
+            let is_cut_off = matches!(client.backend.target(), Target::Remote(remote) if remote.are_watches_cut_off());
+            if is_cut_off && client.get(key.clone()).await.is_ok_and(|stored| !stored.is_some_and(|kv| condition(&kv))) {
+                return;
+            }
+        }
     }
 
     /// Watches a key that was read at `revision`. Returns false if the watch ends first: after an error, a compaction or a restore.
