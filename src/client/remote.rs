@@ -29,7 +29,6 @@
 //! - Keepalive pings respect the limits of etcd servers: they are sent only while a call is in progress, and at most every five seconds.
 
 use std::convert::Infallible;
-use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
@@ -105,8 +104,7 @@ struct SharedRemote {
     /// The header of the last response, except that its revision is the highest seen in any response.
     header: Mutex<ResponseHeader>,
     last_known: Mutex<LastKnown>,
-    /// The shortest TTL in any response to a renewal, in seconds.
-    shortest_ttl: AtomicU64,
+    forwarded_timeouts: renew::ForwardedTimeouts,
     watch_streams: WatchStreams,
     /// Updates the endpoints from the member list, if that is enabled.
     endpoint_updater: Mutex<Option<Task>>,
@@ -123,7 +121,7 @@ impl SharedRemote {
             options,
             header: Mutex::default(),
             last_known: Mutex::default(),
-            shortest_ttl: AtomicU64::new(u64::MAX),
+            forwarded_timeouts: renew::ForwardedTimeouts::default(),
             watch_streams: WatchStreams::default(),
             endpoint_updater: Mutex::default(),
             is_pinned,

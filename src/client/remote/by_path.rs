@@ -21,9 +21,9 @@ use crate::error::Result;
 use crate::proto::RawMessage;
 use crate::proto::etcdserverpb::{
     AuthRoleGetRequest, AuthRoleGetResponse, AuthRoleListRequest, AuthRoleListResponse, AuthStatusRequest, AuthStatusResponse,
-    AuthUserGetRequest, AuthUserGetResponse, AuthUserListRequest, AuthUserListResponse, MemberAddRequest, MemberAddResponse,
-    MemberPromoteRequest, MemberPromoteResponse, MemberRemoveRequest, MemberRemoveResponse, MemberUpdateRequest, MemberUpdateResponse,
-    MoveLeaderRequest,
+    AuthUserGetRequest, AuthUserGetResponse, AuthUserListRequest, AuthUserListResponse, LeaseGrantResponse, MemberAddRequest,
+    MemberAddResponse, MemberPromoteRequest, MemberPromoteResponse, MemberRemoveRequest, MemberRemoveResponse, MemberUpdateRequest,
+    MemberUpdateResponse, MoveLeaderRequest,
 };
 use crate::proto::internal::auth_change::Change;
 use crate::util::sync::lock;
@@ -49,7 +49,13 @@ pub(super) fn until_trailers<T>(responses: Streaming<T>) -> impl Stream<Item = R
 
 impl RemoteBackend {
     pub async fn unary(&self, method: Method, request: RawMessage) -> Result<RawMessage> {
-        self.request_encoded(method, request).await
+        let response: RawMessage = self.request_encoded(method, request).await?;
+        if method.path == methods::LEASE_GRANT.path
+            && let Ok(lease) = LeaseGrantResponse::decode(response.0.clone())
+        {
+            self.shared.forwarded_timeouts.note_ttl(lease.id, lease.ttl);
+        }
+        Ok(response)
     }
 
     /// Like [`unary`](Self::unary), with decoded messages.

@@ -17,9 +17,9 @@
 //! - The request to the current member stays in flight while the others are tried, because that member may only be slow.
 //! - All sessions share one spare connection for each endpoint, and its login. Their number affects neither handshakes nor logins.
 
+use std::collections::BTreeMap;
 use std::pin::pin;
 use std::sync::Mutex;
-use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use futures_util::future::{FusedFuture, select_all};
@@ -43,9 +43,12 @@ use crate::util::sync::lock;
 pub(in crate::client) const RETRY: Duration = Duration::from_millis(100);
 
 /// A forwarded renewal becomes urgent after this long, and this is its timeout then. A proxy does not know when the lease expires, so
-/// it also takes no more than this fraction of the shortest TTL that it has seen.
+/// it also takes no more than this fraction of the lease's TTL.
 const FORWARDED_TIMEOUT: Duration = Duration::from_millis(500);
 const FORWARDED_TIMEOUTS_PER_TTL: u32 = 12;
+
+/// Maximum leases in one generation of [`ShortLeases`].
+const SHORT_LEASES_MAX: usize = 16_384;
 
 /// A spare connection gets at least this long for its handshake and its login.
 const SPARE_AGE_MIN: Duration = Duration::from_secs(1);
@@ -59,11 +62,42 @@ enum Target {
     Endpoint(Url),
 }
 
+/// The timeouts of forwarded renewals, for the leases that are too short for [`FORWARDED_TIMEOUT`].
+#[derive(Default)]
+pub(super) struct ForwardedTimeouts(Mutex<ShortLeases>);
+
+/// Two generations of timeouts by lease ID. A lease that is no longer renewed is dropped with the older one.
+#[derive(Default)]
+struct ShortLeases {
+    recent: BTreeMap<i64, Duration>,
+    older: BTreeMap<i64, Duration>,
+}
+
+impl ForwardedTimeouts {
+    /// Records the TTL in the response to a grant or a renewal.
+    pub fn note_ttl(&self, id: i64, ttl: i64) {
+        let timeout = Duration::from_secs(ttl.unsigned_abs()) / FORWARDED_TIMEOUTS_PER_TTL;
+        if ttl <= 0 || timeout >= FORWARDED_TIMEOUT {
+            return;
+        }
+
+        let mut leases = lock(&self.0);
+        if leases.recent.len() >= SHORT_LEASES_MAX {
+            leases.older = std::mem::take(&mut leases.recent);
+        }
+        leases.recent.insert(id, timeout);
+    }
+
+    fn get(&self, id: i64) -> Duration {
+        let leases = lock(&self.0);
+        leases.recent.get(&id).or(leases.older.get(&id)).copied().unwrap_or(FORWARDED_TIMEOUT)
+    }
+}
+
 impl RemoteBackend {
     pub async fn lease_renew(&self, id: i64) -> Result<LeaseKeepAliveResponse> {
         let send = |to, id: Request<i64>| async move { self.keep_alive(to, id.into_inner()).await.map(Response::new) };
-        let shortest_ttl = &self.shared.shortest_ttl;
-        let timeout = FORWARDED_TIMEOUT.min(Duration::from_secs(shortest_ttl.load(Relaxed)) / FORWARDED_TIMEOUTS_PER_TTL);
+        let timeout = self.shared.forwarded_timeouts.get(id);
         let urgent = async {
             loop {
                 self.timers.sleep(timeout).await?;
@@ -80,8 +114,8 @@ impl RemoteBackend {
             response = self.call(methods::LEASE_KEEP_ALIVE.kind, id, send) => response?,
             response = urgent, if self.forwarded.is_some() => response?,
         };
-        if response.ttl > 0 {
-            shortest_ttl.fetch_min(response.ttl.unsigned_abs(), Relaxed);
+        if self.forwarded.is_some() {
+            self.shared.forwarded_timeouts.note_ttl(id, response.ttl);
         }
         self.epochs().confirm_renewal(before, &response.header.unwrap_or_default());
         Ok(response)
@@ -236,6 +270,23 @@ mod tests {
             Member::Rejects | Member::Down => return Err(Error::Unavailable("for the test".into())),
         }
         Ok(12)
+    }
+
+    #[test]
+    fn only_short_leases_that_are_in_use_have_a_shorter_timeout() {
+        let timeouts = ForwardedTimeouts::default();
+        let (renewed, abandoned, long, missing) = (-1, -2, -3, -4);
+        for (id, ttl) in [(abandoned, 3), (long, 60), (missing, 0)] {
+            timeouts.note_ttl(id, ttl);
+        }
+        let short = Duration::from_millis(250);
+        assert_eq!([abandoned, long, missing].map(|id| timeouts.get(id)), [short, FORWARDED_TIMEOUT, FORWARDED_TIMEOUT]);
+
+        for id in (0..).take(3 * SHORT_LEASES_MAX) {
+            timeouts.note_ttl(if id % 1000 == 0 { renewed } else { id }, 3);
+            assert_eq!(timeouts.get(renewed), short);
+        }
+        assert_eq!(timeouts.get(abandoned), FORWARDED_TIMEOUT);
     }
 
     #[tokio::test(start_paused = true)]
