@@ -2,8 +2,9 @@
 
 use std::path::Path;
 use std::process::Command;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
+use chrono::{DateTime, Utc};
 use futures_util::future::try_join_all;
 use harness::secure::Pki;
 use harness::{Fleet, HEALTH_PORT, Process, binary, eventually, reference, run, try_run};
@@ -81,7 +82,7 @@ impl Etcd {
             }
             flags.push(format!("--listen-metrics-urls=http://{}:{HEALTH_PORT}", fleet.address(member)));
             flags.extend(["--client-cert-auth".into(), format!("--auth-token-ttl={}", TOKEN_TTL.as_secs())]);
-            // An election then outlasts the first attempts of a renewal, but not its session.
+            // An election then outlasts the first attempts of a renewal.
             flags.push("--election-timeout=1800".into());
             fleet.set_program(member, reference().etcd, &flags);
         }
@@ -206,6 +207,17 @@ impl Etcd {
             eventually(&format!("m{member} serves"), TIMEOUT, async || self.etcdctl(fleet, member, &["get", "health"])).await;
         }
     }
+}
+
+/// The time from `since` until the next election was won, according to the members' logs.
+pub fn time_to_election(fleet: &Fleet, since: SystemTime) -> Option<Duration> {
+    let logs = MEMBERS.map(|member| fleet.log(member));
+    let elections = logs.iter().flat_map(|log| log.lines()).filter(|line| line.contains("became leader at term"));
+    let time_of = |line| {
+        let entry: serde_json::Value = serde_json::from_str(line).unwrap();
+        SystemTime::from(entry["ts"].as_str().unwrap().parse::<DateTime<Utc>>().unwrap())
+    };
+    elections.filter_map(|line| time_of(line).duration_since(since).ok()).min()
 }
 
 /// Restores and starts all members, whose directories must be gone.

@@ -10,7 +10,7 @@ use rand::SeedableRng;
 use rand::rngs::StdRng;
 
 use super::etcd::{self, Etcd};
-use super::events::Event;
+use super::events::{Event, FAULTS};
 use super::host;
 use super::journal::{Journal, Report};
 use crate::supervised::fleet::{healths, until_health};
@@ -110,7 +110,11 @@ impl Site {
         let mut counts = BTreeMap::<Event, usize>::new();
         for (number, event) in (1..).zip(events) {
             print!("{number} at {:.0?}: {event:?}", began.elapsed());
+            let injected = SystemTime::now();
             self.inject(*event).await;
+            if FAULTS.contains(event) {
+                self.excuse_long_election(injected).await;
+            }
             self.settle().await;
             self.check_logins().await;
             self.begin_step();
@@ -124,6 +128,20 @@ impl Site {
         let [locks, leaders] =
             [host::SHARED_LOCK, host::ELECTION].map(|name| self.journal.holders_since(name, SystemTime::UNIX_EPOCH).len());
         println!("all invariants held through {} events, {locks} lock holders and {leaders} leaders: {counts:?}", events.len());
+    }
+
+    /// etcd may lack a leader for longer than a session can wait: a leader steps down just as its link returns, and its delayed
+    /// heartbeats restart the election timers. A session must then end, because nobody can renew its lease.
+    async fn excuse_long_election(&mut self, injected: SystemTime) {
+        let Some(etcd) = &self.etcd else { return };
+        etcd.until_healthy(&self.fleet).await;
+
+        // A session renews after a third of its TTL, and gives up a quarter before the end.
+        let tolerated = self.ttl - self.ttl / 3 - self.ttl / 4;
+        if let Some(outage) = etcd::time_to_election(&self.fleet, injected).filter(|outage| *outage > tolerated) {
+            println!("  etcd had no leader for {outage:.1?}, so sessions may end");
+            self.add_victims(&self.hosts.clone());
+        }
     }
 
     async fn check_logins(&mut self) {
@@ -156,6 +174,10 @@ impl Site {
     /// Allows these nodes to lose their leases during the current event.
     pub fn excuse(&mut self, nodes: &[usize]) {
         self.journal.check();
+        self.add_victims(nodes);
+    }
+
+    fn add_victims(&mut self, nodes: &[usize]) {
         self.victims.extend(nodes);
         self.journal.excused_until.extend(nodes.iter().map(|node| (*node, SystemTime::now() + 10 * TIMEOUT)));
     }
