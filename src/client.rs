@@ -59,7 +59,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::{Bytes, BytesMut};
+use bytes::{BufMut, Bytes, BytesMut};
 
 use crate::api::{Api, Credentials};
 use crate::config::Url;
@@ -193,6 +193,14 @@ fn revision_of(header: &Option<ResponseHeader>) -> i64 {
 /// The start key of a watch or a prefix. An empty key becomes the smallest possible key.
 fn first_key(key: &Bytes) -> Bytes {
     if key.is_empty() { Bytes::from_static(&[0]) } else { key.clone() }
+}
+
+/// Returns the smallest key that sorts after `key`.
+fn key_after(key: &[u8]) -> Bytes {
+    let mut next = BytesMut::with_capacity(key.len() + 1);
+    next.put_slice(key);
+    next.put_u8(0);
+    next.freeze()
 }
 
 /// The `key` and `range_end` of a request for all keys with this prefix.

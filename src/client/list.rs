@@ -1,6 +1,6 @@
 //! Consistent listings of keys: read page by page, read in full, or kept up to date by a watch.
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::Bytes;
 use prost::Message;
 
 use super::backend::ClientBackend;
@@ -9,7 +9,7 @@ use super::in_flight::{ErrorPause, InFlight};
 use super::resume::SeenHistory;
 use super::streamed::{Source, Streamed, impl_stream};
 use super::watch::Watcher;
-use super::{Client, Result, first_key, prefix_range, revision_of};
+use super::{Client, Result, first_key, key_after, prefix_range, revision_of};
 use crate::error::{ApplyError, Error, ErrorKind};
 use crate::proto::KeyValue;
 use crate::proto::etcdserverpb::range_request::{SortOrder, SortTarget};
@@ -107,14 +107,6 @@ impl Pages {
         };
         Ok((!kvs.is_empty()).then_some(kvs))
     }
-}
-
-/// Returns the smallest key that sorts after `key`.
-pub(super) fn key_after(key: &[u8]) -> Bytes {
-    let mut next = BytesMut::with_capacity(key.len() + 1);
-    next.put_slice(key);
-    next.put_u8(0);
-    next.freeze()
 }
 
 impl Client {

@@ -43,7 +43,7 @@ use tonic::{Request, Response, Status};
 
 use super::epoch::{Baseline, Epochs};
 use super::runtime::{RuntimeShutdown, Task, Timers};
-use super::{LeaseTime, RETRY_BACKOFF};
+use super::{LeaseTime, RETRY_BACKOFF, key_after};
 use crate::api;
 use crate::api::maintenance::BACKUP;
 use crate::api::methods::{self, CallKind};
@@ -454,8 +454,7 @@ impl RemoteBackend {
         // etcd's leasing proxy answers a get from its cache, with an old header. It forwards every range.
         let header = response.header.unwrap_or_default();
         if request.range_end.is_empty() && before.is_some_and(|before| header.revision < highest || before.is_ahead_of(&header)) {
-            let range_end = [&request.key[..], b"\0"].concat().into();
-            response = self.call(kind, RangeRequest { range_end, ..request }, send).await?;
+            response = self.call(kind, RangeRequest { range_end: key_after(&request.key), ..request }, send).await?;
         }
         self.note_response(before, &response.header);
         Ok(response)

@@ -18,7 +18,7 @@ use std::path::{Path, PathBuf};
 use bytes::{Buf, BufMut, Bytes};
 use prost::Message;
 
-use crate::client::list::key_after;
+use crate::client::key_after;
 use crate::error::{Error, Result};
 use crate::proto::KeyValue;
 use crate::proto::etcdserverpb::RangeRequest;

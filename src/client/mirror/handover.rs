@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::{LocalCopy, Shared, Source, scan};
-use crate::client::list::key_after;
+use crate::client::key_after;
 use crate::client::local::{LocalBackend, StoreReader};
 use crate::error::{Error, Result};
 use crate::proto::etcdserverpb::RangeRequest;

@@ -11,7 +11,8 @@
 //! After a leader fails, there is no way to know which member will respond first, or how long the others will hang. Trying them in turn
 //! would cost one timeout per unresponsive member. When they are tried concurrently, no member delays another, and the lease is renewed at
 //! most [`RETRY`] after any member is able to renew it. Renewing a lease twice is harmless. So a session survives an election if the
-//! cluster recovers at least [`RETRY`] plus a round trip before the session is lost.
+//! cluster recovers at least [`RETRY`] plus a round trip before the session is lost. While the current member stays silent, the answer of
+//! another is held back for up to one more [`RETRY`].
 //!
 //! # Invariants
 //! - The request to the current member stays in flight while the others are tried, because that member may only be slow.
