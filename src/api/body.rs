@@ -1,10 +1,12 @@
 //! The bodies of plain HTTP requests and responses.
 
+use std::collections::VecDeque;
 use std::convert::Infallible;
+use std::io::IoSlice;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
-use bytes::Bytes;
+use bytes::{Buf, Bytes};
 use futures_util::StreamExt;
 use futures_util::stream::BoxStream;
 use http_body::{Frame, SizeHint};
@@ -23,6 +25,57 @@ pub(super) type RequestBody = UnsyncBoxBody<Bytes, Box<dyn std::error::Error + S
 #[derive(Clone, Default)]
 pub(super) struct EndOfInput(pub CancellationToken);
 
+/// A part of a response body, which is one chunk over HTTP/1.1. Each of its pieces is freed as soon as it is sent.
+#[derive(Default)]
+pub(super) struct Chunk(VecDeque<Bytes>);
+
+impl Chunk {
+    pub fn push(&mut self, piece: Bytes) {
+        if !piece.is_empty() {
+            self.0.push_back(piece);
+        }
+    }
+
+    pub fn pop(&mut self) -> Option<Bytes> {
+        self.0.pop_front()
+    }
+}
+
+impl From<Bytes> for Chunk {
+    fn from(bytes: Bytes) -> Self {
+        let mut chunk = Chunk::default();
+        chunk.push(bytes);
+        chunk
+    }
+}
+
+impl Buf for Chunk {
+    fn remaining(&self) -> usize {
+        self.0.iter().map(Bytes::len).sum()
+    }
+
+    fn chunk(&self) -> &[u8] {
+        self.0.front().map_or(&[], |piece| piece)
+    }
+
+    /// hyper puts its next buffer into the slices that are left, so this must not stop at the first piece.
+    fn chunks_vectored<'a>(&'a self, slices: &mut [IoSlice<'a>]) -> usize {
+        for (slice, piece) in slices.iter_mut().zip(&self.0) {
+            *slice = IoSlice::new(piece);
+        }
+        slices.len().min(self.0.len())
+    }
+
+    fn advance(&mut self, mut len: usize) {
+        while let Some(sent) = self.0.pop_front_if(|piece| piece.len() <= len) {
+            len -= sent.len();
+        }
+        if let Some(piece) = self.0.front_mut() {
+            piece.advance(len);
+        }
+    }
+}
+
 /// The body of a response.
 pub(super) enum ResponseBody {
     /// A complete body. If `held` is set, that guard accounts for the body's memory, and the body is yielded in chunks. Otherwise the code
@@ -30,7 +83,7 @@ pub(super) enum ResponseBody {
     Whole { bytes: Bytes, held: Option<HeldBytes> },
     /// A body whose parts account for their own memory.
     #[cfg_attr(not(feature = "gateway"), expect(dead_code, reason = "for the gateway"))]
-    Stream { parts: BoxStream<'static, Bytes>, is_pinned: bool },
+    Stream { parts: BoxStream<'static, Chunk>, is_pinned: bool },
 }
 
 impl ResponseBody {
@@ -45,17 +98,17 @@ impl ResponseBody {
 }
 
 impl http_body::Body for ResponseBody {
-    type Data = Bytes;
+    type Data = Chunk;
     type Error = Infallible;
 
-    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
+    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Chunk>, Infallible>>> {
         match &mut *self {
             ResponseBody::Whole { bytes, .. } if bytes.is_empty() => Poll::Ready(None),
             ResponseBody::Whole { bytes, held } => {
                 let chunk = bytes.split_to(if held.is_some() { bytes.len().min(PIECE) } else { bytes.len() });
-                Poll::Ready(Some(Ok(Frame::data(chunk))))
+                Poll::Ready(Some(Ok(Frame::data(chunk.into()))))
             }
-            ResponseBody::Stream { parts, .. } => parts.poll_next_unpin(cx).map(|next| next.map(|bytes| Ok(Frame::data(bytes)))),
+            ResponseBody::Stream { parts, .. } => parts.poll_next_unpin(cx).map(|next| next.map(|chunk| Ok(Frame::data(chunk)))),
         }
     }
 

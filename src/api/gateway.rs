@@ -34,7 +34,8 @@
 //! # Caveats
 //! - A response of more than [`PIECE_BYTES`] is [printed](printer) as it arrives. If the call fails midway, the JSON is truncated and
 //!   followed by the error.
-//! - A chunk of HTTP/1.1 begins with its length, so the JSON of a stream's message is [collected](Framing) in memory first.
+//! - A chunk of HTTP/1.1 begins with its length, so the JSON of a stream's message is [collected](Framing) in memory first, where
+//!   streams [share](pieces) it.
 //! - A gateway call costs more than a gRPC call, because its messages are converted and pass through a second connection.
 //! - The error message for a value of the wrong type differs from etcd's.
 
@@ -52,7 +53,7 @@ use tokio::sync::Semaphore;
 use tokio_util::task::AbortOnDropHandle;
 use tonic::{Code, Status};
 
-use super::body::{EndOfInput, PIECE, RequestBody, ResponseBody};
+use super::body::{Chunk, EndOfInput, PIECE, RequestBody, ResponseBody};
 use super::grpc::{MESSAGE_OVERHEAD, PREFIX, send_all};
 use super::limits::{ConnectionUsage, Payload};
 use super::{PipeServer, status};
@@ -63,6 +64,7 @@ mod call;
 #[cfg(fuzzing)]
 pub(crate) mod fuzz;
 mod metadata;
+mod pieces;
 mod printer;
 mod requests;
 mod routes;
@@ -72,6 +74,7 @@ mod values;
 mod websocket;
 
 use call::{Call, Reply};
+use pieces::UnsentPieces;
 use printer::{PIECE_BYTES, Printer};
 use requests::Requests;
 use routes::Route;
@@ -114,6 +117,7 @@ pub(crate) struct Gateway {
     limit: usize,
     /// Limits concurrent conversions of large messages.
     permits: Arc<Semaphore>,
+    unsent: UnsentPieces,
 }
 
 impl Gateway {
@@ -121,7 +125,7 @@ impl Gateway {
     /// If a method descriptor cannot be loaded.
     pub fn new(server: PipeServer, max_request_bytes: usize) -> Result<Self> {
         let limit = (max_request_bytes + MESSAGE_OVERHEAD) / 3 * 4 + JSON_OVERHEAD;
-        Ok(Gateway { routes: routes::routes()?, server, limit, permits: Arc::new(Semaphore::new(1)) })
+        Ok(Gateway { routes: routes::routes()?, server, limit, permits: Arc::new(Semaphore::new(1)), unsent: UnsentPieces::default() })
     }
 
     /// Returns the canonical form of a gateway path, or `None` for any other path. etcd 3.3's `/v3beta/` prefix is also accepted.
@@ -168,7 +172,15 @@ impl Gateway {
             Err(status) => return failed(&status),
         };
 
-        let printing = Printing { call, route: route.clone(), usage: usage.clone(), permits: self.permits.clone(), framing, large: None };
+        let printing = Printing {
+            call,
+            route: route.clone(),
+            usage: usage.clone(),
+            permits: self.permits.clone(),
+            unsent: self.unsent.clone(),
+            framing,
+            large: None,
+        };
         if route.returns_stream() { printing.stream().await } else { printing.message().await.unwrap_or_else(|status| failed(&status)) }
     }
 
@@ -204,6 +216,7 @@ struct Printing {
     route: Route,
     usage: Arc<ConnectionUsage>,
     permits: Arc<Semaphore>,
+    unsent: UnsentPieces,
     framing: Framing,
     /// Set while a large message is being printed: its printer, the number of bytes left to read, and the memory accounting for the
     /// printer's buffer.
@@ -254,7 +267,7 @@ impl Printing {
             let mut printing = printing?;
             match printing.next().await.transpose()? {
                 Ok(part) => Some((part, Some(printing))),
-                Err(status) => Some((error_line(&status).into(), None)),
+                Err(status) => Some((Bytes::from(error_line(&status)).into(), None)),
             }
         });
         let mut response = Response::new(ResponseBody::Stream { parts: stream::iter([first]).chain(rest).boxed(), is_pinned });
@@ -264,7 +277,7 @@ impl Printing {
     }
 
     /// Returns the next part of the body. Returns `None` once the call has succeeded.
-    async fn next(&mut self) -> Result<Option<Bytes>, Status> {
+    async fn next(&mut self) -> Result<Option<Chunk>, Status> {
         if self.large.is_none()
             && let Some(len) = self.call.peek_large().await?
         {
@@ -279,25 +292,25 @@ impl Printing {
                 Framing::Pieces => {}
             }
         }
-        Ok(self.next_piece().await?.map(|piece| self.usage.counted_unless_small(Payload::Message, piece.into())))
+        Ok(self.next_piece().await?.map(|piece| self.usage.counted_unless_small(Payload::Message, piece.into()).into()))
     }
 
-    /// Prints a large message of `len` bytes as one part. It keeps its turn until it is sent, so slow readers cannot pile up such parts.
-    async fn join_pieces(&mut self, len: usize) -> Result<Bytes, Status> {
+    /// Prints a large message of `len` bytes as one part. Its pieces count until they are sent, so slow readers cannot pile up such parts.
+    async fn join_pieces(&mut self, len: usize) -> Result<Chunk, Status> {
         // The call is not polled meanwhile, so no more of the message is buffered.
-        let mut charge = self.usage.account.admit(Part::Conversions, len * JSON_EXPANSION).await.map_err(status)?;
-        let mut json = Vec::with_capacity(charge.bytes());
-        while let Some(piece) = self.next_piece().await? {
-            json.extend(piece);
-            charge.resize(charge.bytes().max(json.len()));
+        let mut unprinted = self.usage.account.admit(Part::Conversions, len * JSON_EXPANSION).await.map_err(status)?;
+        let mut chunk = Chunk::default();
+        while let Some(json) = self.next_piece().await? {
+            let piece = self.unsent.share(json, &self.usage.account);
+            unprinted.resize(unprinted.bytes().saturating_sub(piece.len()));
+            chunk.push(piece);
             if self.large.is_none() {
                 break;
             }
         }
 
-        json.shrink_to_fit();
-        charge.resize(json.len());
-        Ok(guarded(json.into(), charge))
+        self.call.shrink_buffer();
+        Ok(chunk)
     }
 
     /// Prints a small message, or the next piece of a large one.

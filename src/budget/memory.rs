@@ -136,6 +136,8 @@ pub(crate) struct ClientMemory {
     used: [AtomicUsize; Part::Headers as usize + 1],
     lines: [Line; QUEUED.len()],
     accounts: AtomicU64,
+    /// The bytes that several connections may hold together.
+    shared: Arc<AtomicUsize>,
     /// Notified when work begins to wait, or finds its buffers used up.
     pub shortage: Notify,
     pub pressure: Pressure,
@@ -157,8 +159,8 @@ impl Default for ClientMemory {
 
 impl ClientMemory {
     pub fn new(bytes: usize) -> ClientMemory {
-        let (used, lines, accounts, shortage, pressure) = Default::default();
-        ClientMemory { bytes, used, lines, accounts, shortage, pressure }
+        let (used, lines, accounts, shared, shortage, pressure) = Default::default();
+        ClientMemory { bytes, used, lines, accounts, shared, shortage, pressure }
     }
 
     /// The size of the pool.
@@ -278,6 +280,18 @@ impl ClientMemory {
         Charge { memory: self.clone(), held: None, part, bytes: bytes.into() }
     }
 
+    /// Like [`charge`](Self::charge), for memory that connections [hold together](Account::hold_shared).
+    #[cfg(feature = "gateway")]
+    pub fn charge_shared(self: &Arc<Self>, part: Part, bytes: usize) -> Charge {
+        let charge = Charge { memory: self.clone(), held: Some(self.shared.clone()), part, bytes: 0.into() };
+        charge.grow(bytes);
+        charge
+    }
+
+    pub fn shared(&self) -> usize {
+        self.shared.load(Relaxed)
+    }
+
     /// Charges a standing part.
     ///
     /// # Errors
@@ -293,7 +307,13 @@ impl ClientMemory {
 
     /// Opens the account of a connection.
     pub fn account(self: &Arc<Self>) -> Account {
-        Account { memory: self.clone(), id: self.accounts.fetch_add(1, Relaxed), held: Arc::default(), read_overhead: 0 }
+        Account {
+            memory: self.clone(),
+            id: self.accounts.fetch_add(1, Relaxed),
+            held: Arc::default(),
+            held_shared: Arc::default(),
+            read_overhead: 0,
+        }
     }
 }
 
@@ -303,6 +323,7 @@ pub(crate) struct Account {
     pub memory: Arc<ClientMemory>,
     pub id: u64,
     held: Arc<AtomicUsize>,
+    held_shared: Arc<AtomicUsize>,
     /// The memory that each large read takes further along its way, as in the JSON gateway.
     pub read_overhead: usize,
 }
@@ -312,11 +333,36 @@ impl Account {
         self.held.load(Relaxed)
     }
 
+    pub fn held_shared(&self) -> usize {
+        self.held_shared.load(Relaxed)
+    }
+
     /// Like [`ClientMemory::charge`], for this connection.
     pub fn charge(&self, part: Part, bytes: usize) -> Charge {
         let charge = Charge { memory: self.memory.clone(), held: Some(self.held.clone()), part, bytes: 0.into() };
         charge.grow(bytes);
         charge
+    }
+
+    /// Counts memory for this connection that the pool has counted already.
+    #[cfg(feature = "gateway")]
+    pub fn hold_shared(&self, bytes: usize) -> Holding {
+        self.held_shared.fetch_add(bytes, Relaxed);
+        Holding { held: self.held_shared.clone(), bytes }
+    }
+}
+
+/// Counts shared memory for one of its holders, until it is dropped.
+#[cfg(feature = "gateway")]
+pub(crate) struct Holding {
+    held: Arc<AtomicUsize>,
+    bytes: usize,
+}
+
+#[cfg(feature = "gateway")]
+impl Drop for Holding {
+    fn drop(&mut self) {
+        self.held.fetch_sub(self.bytes, Relaxed);
     }
 }
 

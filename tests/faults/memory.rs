@@ -11,11 +11,14 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
 use harness::build::{blob, delete, put, range, txn, watch};
+use harness::doors::Door;
 use harness::pb::kv_client::KvClient;
 use harness::pb::request_op::Request;
 use harness::pb::{PutRequest, RangeRequest, RequestOp};
 use harness::watch::Watch;
 use harness::{Cluster, Member, TIMEOUT, binary, eventually};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 use tonic::transport::{Channel, Endpoint};
@@ -194,6 +197,36 @@ async fn crowd_is_served_within_the_memory_limit() {
     let peak = (status_field(&cluster[0], "VmHWM:") - status_field(&cluster[0], "RssFile:")) >> 10;
     println!("{CLIENTS} clients: {peak} MiB");
     assert!(peak < LIMIT_MIB * 5 / 4);
+}
+
+/// Their copies of the first event would exceed the memory for JSON several times.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
+async fn paused_json_watchers_hold_up_no_reader() {
+    const PAUSED: usize = 100;
+    const VALUES: usize = 4;
+    const REQUEST: &str = r#"{"create_request":{"key":"aw=="}}"#;
+    let cluster = Cluster::builder(binary()).size(1).flag("--memory-limit=128Mi").start().await;
+    let client = cluster[0].client();
+
+    let mut paused = Vec::new();
+    for _ in 0..PAUSED {
+        let mut socket = TcpStream::connect(client.address()).await.unwrap();
+        let head = format!("POST /v3/watch HTTP/1.1\r\nHost: localhost\r\nContent-Length: {}\r\n\r\n", REQUEST.len());
+        socket.write_all((head + REQUEST).as_bytes()).await.unwrap();
+        socket.read_u8().await.unwrap();
+        paused.push(socket);
+    }
+
+    let door = Door::Json.open(client.address(), None).await;
+    let mut reader = Watch::confirmed(door.channel(), watch("k", "", 0), false).await;
+    for _ in 0..VALUES {
+        let value = blob(MIB);
+        client.put("k", value.clone()).await.unwrap();
+        assert_eq!(reader.answers.message().await.unwrap().unwrap().events[0].kv.as_ref().unwrap().decode().unwrap().value, value);
+    }
+    assert!(!cluster[0].log().contains("closed a connection"), "{}", cluster[0].recent_log());
+    assert!(anonymous_mib(&cluster[0]) < 128);
 }
 
 #[tokio::test]

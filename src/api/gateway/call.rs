@@ -149,6 +149,13 @@ impl Call {
         Ok(Reply { message, _counted: counted })
     }
 
+    /// Frees the buffer that a large message has left, because the client may pause for long before it takes the next one.
+    pub fn shrink_buffer(&mut self) {
+        if let State::Body(replies) = &mut self.state {
+            replies.buf = BytesMut::from(&replies.buf[..]);
+        }
+    }
+
     async fn next_len(&mut self) -> Result<Option<usize>, Status> {
         Ok(self.fill(PREFIX).await?.map(|replies| (&replies.buf[1..]).get_u32() as usize))
     }

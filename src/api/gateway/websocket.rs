@@ -16,7 +16,7 @@ use std::sync::Arc;
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
-use bytes::Bytes;
+use bytes::{Buf, Bytes};
 use futures_util::future::BoxFuture;
 use futures_util::stream::SplitSink;
 use futures_util::{SinkExt, StreamExt, stream};
@@ -36,7 +36,7 @@ use tokio_tungstenite::tungstenite::{Error, Message};
 
 use super::super::grpc::STREAM_STALL;
 use super::super::limits::ConnectionUsage;
-use super::{Framing, Gateway, PIECE, ResponseBody};
+use super::{Chunk, Framing, Gateway, PIECE, ResponseBody};
 use crate::api::upgrade::{Session, switching_to};
 use crate::telemetry::metrics::CloseReason;
 use crate::util::silence::unless_silent;
@@ -142,7 +142,7 @@ async fn run(gateway: &Gateway, path: &str, call: http::request::Builder, usage:
         let Ok(call) = call.body(StreamBody::new(frames).boxed_unsync()) else { return };
         let sent = match gateway.answer(path, call, usage).await.into_body() {
             // `_held` counts the body against the memory limits until it is sent.
-            ResponseBody::Whole { bytes, held: _held } => send_line(&mut sink, bytes, false, usage).await,
+            ResponseBody::Whole { bytes, held: _held } => send_line(&mut sink, bytes.into(), false, usage).await,
             ResponseBody::Stream { parts: mut lines, is_pinned } => loop {
                 let Some(line) = lines.next().await else { break Ok(()) };
                 if let Err(err) = send_line(&mut sink, line, is_pinned, usage).await {
@@ -162,12 +162,16 @@ async fn run(gateway: &Gateway, path: &str, call: http::request::Builder, usage:
 }
 
 /// Sends a line as one message, in small frames so that little is buffered. Closes the connection if a pinned read stalls.
-async fn send_line(sink: &mut SplitSink<Socket, Message>, mut line: Bytes, is_pinned: bool, usage: &ConnectionUsage) -> Result<(), Error> {
-    line.truncate(line.trim_ascii_end().len());
+async fn send_line(sink: &mut SplitSink<Socket, Message>, mut line: Chunk, is_pinned: bool, usage: &ConnectionUsage) -> Result<(), Error> {
     let mut kind = Data::Text;
     loop {
-        let chunk = line.split_to(line.len().min(PIECE));
-        let sending = sink.send(Message::Frame(Frame::message(chunk, OpCode::Data(kind), line.is_empty())));
+        let mut payload = line.copy_to_bytes(line.remaining().min(PIECE));
+        let is_last = !line.has_remaining();
+        if is_last {
+            payload.truncate(payload.trim_ascii_end().len());
+        }
+
+        let sending = sink.send(Message::Frame(Frame::message(payload, OpCode::Data(kind), is_last)));
         let sent = if is_pinned { unless_silent(STREAM_STALL, sending).await } else { Some(sending.await) };
         let Some(sent) = sent else {
             usage.close(CloseReason::StalledRead);
@@ -175,7 +179,7 @@ async fn send_line(sink: &mut SplitSink<Socket, Message>, mut line: Bytes, is_pi
         };
         sent?;
 
-        if line.is_empty() {
+        if is_last {
             return Ok(());
         }
         kind = Data::Continue;

@@ -242,7 +242,16 @@ impl Limits {
             if checks > STALL_CHECKS {
                 memory.pressure.record_wait();
                 let event_bytes = if event_checks > STALL_CHECKS { memory.used(Part::Events) } else { 0 };
-                close_largest(&stalled, event_bytes, limit / 2);
+                let tolerated = limit / 2;
+                // Closing a crowd that shares little memory would free little.
+                let counts_shared = memory.shared() >= tolerated;
+                let held = |connection: &ConnectionUsage| {
+                    let shared = if counts_shared { connection.account.held_shared() } else { 0 };
+                    // Any connection that sends shared events may hold all of them.
+                    let events = if connection.unread.shared_sends.load(Ordering::Relaxed) > 0 { event_bytes } else { 0 };
+                    connection.account.held() + shared + events
+                };
+                close_largest(&stalled, held, tolerated);
             }
             drop(stalled);
             silence(SHORTAGE_TIMEOUT / STALL_CHECKS as u32).await;
@@ -250,9 +259,8 @@ impl Limits {
     }
 }
 
-/// Closes stalled connections, until they hold less than `tolerated` bytes. Any that sends shared events may hold all `event_bytes`.
-fn close_largest(stalled: &[Arc<ConnectionUsage>], event_bytes: usize, tolerated: usize) {
-    let held = |it: &ConnectionUsage| it.account.held() + if it.unread.shared_sends.load(Ordering::Relaxed) > 0 { event_bytes } else { 0 };
+/// Closes stalled connections, until they hold less than `tolerated` bytes.
+fn close_largest(stalled: &[Arc<ConnectionUsage>], held: impl Fn(&ConnectionUsage) -> usize, tolerated: usize) {
     let mut holders: Vec<_> = stalled.iter().map(|connection| (held(connection), connection)).collect();
     holders.sort_by_key(|(bytes, _)| Reverse(*bytes));
 

@@ -240,7 +240,8 @@ async fn plain(http: Arc<Http>, request: Request<RecvStream>, mut respond: SendR
             _ = poll_fn(|cx| send.poll_reset(cx)) => return,
         };
         let Some(Ok(frame)) = frame else { break };
-        if let Ok(data) = frame.into_data() {
+        let mut chunk = frame.into_data().unwrap_or_default();
+        while let Some(data) = chunk.pop() {
             let data = if is_counted { data } else { open.usage.counted(Payload::Response, data) };
             if send_unless_stalled(&mut send, data, stall, &open.usage).await.is_err() {
                 return;
