@@ -132,6 +132,7 @@ pub use mirror::{Mirror, MirrorRead, MirrorView};
 pub(crate) use queue::QueueCalls;
 #[cfg(feature = "serde")]
 pub use records::{Record, Records};
+pub(crate) use remote::Destination;
 pub use remote::{Endpoints, RemoteOptions, Secret};
 pub(crate) use runtime::RuntimeShutdown;
 pub use session::Session;
@@ -300,8 +301,8 @@ impl Client {
     ///
     /// # Errors
     /// `Unavailable` if the member cannot be reached; the cluster's error if it rejects the user.
-    pub(crate) async fn pinned(&self, url: Url) -> Result<Client> {
-        Ok(Client::of(ClientBackend::Remote(self.remote_backend()?.pinned(url).await?)))
+    pub(crate) async fn pinned(&self, destination: Destination) -> Result<Client> {
+        Ok(Client::of(ClientBackend::Remote(self.remote_backend()?.pinned(destination).await?)))
     }
 
     /// Whether a remote call can be sent without connecting or logging in first.

@@ -46,6 +46,7 @@ mod access;
 mod file;
 mod follower;
 mod handover;
+mod idle;
 mod saver;
 mod updates;
 mod watcher;

@@ -25,7 +25,7 @@
 //! - A call that a proxy forwards fails as soon as no endpoint accepts a connection, because its caller has retries of its own.
 //!
 //! # Caveats
-//! - Host names are resolved by the system, within the connect timeout.
+//! - Host names are resolved by the system, within the connect timeout. Each address of a name counts as a member (`addresses.rs`).
 //! - Keepalive pings respect the limits of etcd servers: they are sent only while a call is in progress, and at most every five seconds.
 
 use std::convert::Infallible;
@@ -69,6 +69,7 @@ use single_flight::SingleFlight;
 use watch::WatchStreams;
 
 mod activity;
+mod addresses;
 mod auth;
 mod by_path;
 mod connections;
@@ -81,6 +82,7 @@ mod single_flight;
 mod strangers;
 pub(super) mod watch;
 
+pub(crate) use addresses::Destination;
 pub use options::{Endpoints, RemoteOptions, Secret};
 
 /// The pause after a failed request for the member list.
@@ -159,7 +161,17 @@ impl RemoteBackend {
     }
 
     pub fn endpoint(&self) -> Option<Url> {
-        self.shared.connections.current().map(|connection| connection.url)
+        self.shared.connections.current().map(|connection| connection.destination.url)
+    }
+
+    /// As [`Connections::in_use`].
+    pub fn destination(&self) -> Option<Destination> {
+        self.shared.connections.in_use()
+    }
+
+    /// As [`Connections::destinations_of`].
+    pub fn destinations_of(&self, url: &Url) -> Vec<Destination> {
+        self.shared.connections.destinations_of(url)
     }
 
     pub fn epochs(&self) -> &Epochs {
@@ -167,12 +179,12 @@ impl RemoteBackend {
     }
 
     /// As [`Connections::move_to`].
-    pub fn move_to(&self, answering: &Url, silent: &[Url]) {
+    pub fn move_to(&self, answering: &Destination, silent: &[Destination]) {
         self.shared.connections.move_to(answering, silent);
     }
 
     pub fn move_to_first(&self) {
-        if let Some(first) = self.shared.connections.endpoints().first() {
+        if let Some(first) = self.shared.connections.destinations().first() {
             self.move_to(first, &[]);
         }
     }
@@ -284,16 +296,16 @@ impl RemoteBackend {
                     Ok(response) => return Ok(response),
                     Err(err) => {
                         // If all endpoints refuse the call, the refusal is that of the cluster.
-                        if strangers::is_foreign_refusal(&err) && !refusing.contains(&connection.url) {
-                            refusing.push(connection.url.clone());
-                            if connections.endpoints().iter().all(|url| refusing.contains(url)) {
+                        if strangers::is_foreign_refusal(&err) && !refusing.contains(&connection.destination) {
+                            refusing.push(connection.destination.clone());
+                            if connections.destinations().iter().all(|destination| refusing.contains(destination)) {
                                 return Err(err);
                             }
                         }
 
                         // Try each endpoint once before the first pause.
                         failures += 1;
-                        if failures < connections.endpoints().len() && Instant::now() < deadline {
+                        if failures < connections.destinations().len() && Instant::now() < deadline {
                             continue;
                         }
                         match err {
@@ -381,7 +393,7 @@ impl RemoteBackend {
             }
         };
 
-        tracing::debug!(endpoint = %connection.url, error = %err, may_retry, "call failed");
+        tracing::debug!(endpoint = %connection.destination, error = %err, may_retry, "call failed");
         // Discarding the connection moves the client to the next member. A pinned client has no other, and keeps one that may still work.
         let keeps_connection = self.shared.is_pinned && matches!(err, Error::Apply(_) | Error::Timeout);
         if !keeps_connection {
@@ -407,7 +419,7 @@ impl RemoteBackend {
     async fn authenticate(&self, connection: &MemberConnection, left: Duration) -> Result<Result<TokenVersion>> {
         tokio::select! {
             biased;
-            () = connection.silent.cancelled() => Ok(Err(Error::Unavailable(format!("{}: {SILENT}", connection.url)))),
+            () = connection.silent.cancelled() => Ok(Err(Error::Unavailable(format!("{}: {SILENT}", connection.destination)))),
             outcome = self.identify_and_log_in(connection, left) => outcome,
         }
     }
@@ -426,7 +438,7 @@ impl RemoteBackend {
                 // The outcome of the authentication is unknown, but the call itself was certainly not sent.
                 failure => Ok(Err(Error::Unavailable(format!("failed to authenticate: {}", failure.into_error())))),
             },
-            Err(Error::Timeout) => Ok(Err(Error::Unavailable(format!("{}: authentication timed out", connection.url)))),
+            Err(Error::Timeout) => Ok(Err(Error::Unavailable(format!("{}: authentication timed out", connection.destination)))),
             Err(err) => Err(err),
         }
     }

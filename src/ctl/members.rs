@@ -30,7 +30,7 @@ pub(super) struct Connected {
 
 impl Connected {
     async fn to(client: &Client, url: &Url) -> Result<Connected, String> {
-        let client = client.pinned(url.clone()).await.map_err(explain)?;
+        let client = client.pinned(url.clone().into()).await.map_err(explain)?;
         let header = client.member_status().await.map_err(explain)?.header.unwrap_or_default();
         // A learner does not list the members.
         let listed = client.member_list().await.unwrap_or_default();

@@ -107,6 +107,7 @@ impl Security {
             ca_setting: NODES.ca,
             tls_hint: HINT,
             filter: None,
+            address_order: None,
         };
 
         if config.backend == Backend::Embedded && config.token.is_weak() {

@@ -80,7 +80,11 @@ pub(crate) struct ChannelConnector {
     /// Advice for when the server expects TLS but the URL is `http`; appended to "the server expects TLS: ".
     pub tls_hint: &'static str,
     pub filter: Option<SocketFilter>,
+    pub address_order: Option<AddressOrder>,
 }
+
+/// Takes the addresses that a lookup has found, and returns them in the order in which a channel tries them.
+pub(crate) type AddressOrder = Arc<dyn Fn(Vec<IpAddr>) -> Vec<IpAddr> + Send + Sync>;
 
 /// Wraps each new connection to a URL. The test server cuts links with it.
 pub(crate) type SocketFilter = Arc<dyn Fn(&Url, Box<dyn ByteStream>) -> Box<dyn ByteStream> + Send + Sync>;
@@ -100,6 +104,7 @@ impl ChannelConnector {
             ca_setting: "peer-trusted-ca-file",
             tls_hint: "its URL must start with https://",
             filter: None,
+            address_order: None,
         }
     }
 
@@ -195,7 +200,7 @@ impl ChannelConnector {
     }
 
     fn stream_connector(&self, url: &Url, greeted: watch::Sender<Greeting>) -> StreamConnector {
-        let tcp = self.tcp_connector(GaiResolver::new());
+        let tcp = self.tcp_connector(SystemResolver(self.address_order.clone()));
         let tls = self.tls_for(url).cloned();
         StreamConnector {
             tcp,
@@ -220,6 +225,32 @@ impl<R> Resolve for R where
 {
 }
 
+/// The system's resolver, with an optional order of its results.
+#[derive(Clone)]
+struct SystemResolver(Option<AddressOrder>);
+
+impl Service<Name> for SystemResolver {
+    type Response = std::vec::IntoIter<SocketAddr>;
+    type Error = io::Error;
+    type Future = BoxFuture<'static, io::Result<Self::Response>>;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, name: Name) -> Self::Future {
+        let order = self.0.clone();
+        Box::pin(async move {
+            let mut found: Vec<SocketAddr> = GaiResolver::new().call(name).await?.collect();
+            if let Some(order) = order {
+                let ordered = order(found.iter().map(SocketAddr::ip).collect());
+                found.sort_by_key(|address| ordered.iter().position(|ip| *ip == address.ip()));
+            }
+            Ok(found.into_iter())
+        })
+    }
+}
+
 async fn connect_socket(
     mut tcp: HttpConnector<impl Resolve>,
     url: &Url,
@@ -241,7 +272,7 @@ async fn connect_socket(
 
 /// Opens the successive connections of one channel.
 struct StreamConnector {
-    tcp: HttpConnector,
+    tcp: HttpConnector<SystemResolver>,
     tls: Option<Connector>,
     url: Url,
     tls_hint: &'static str,

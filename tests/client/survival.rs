@@ -196,3 +196,30 @@ async fn session_lives_behind_etcds_proxy() {
     assert!(matches!(within(current.next()).await, Ok(Some(WatchMessage::Events(_)))));
     assert!(!session.is_lost());
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs etcd: set QUORATE_REFERENCE_DIR"]
+async fn mirror_with_an_idle_prefix_stays_current_behind_etcds_proxy() {
+    let member = Member::start(Kind::Etcd(harness::reference().etcd), &[]).await;
+    let (_proxy, client) = etcd_proxy(&member, ports::free_port(), &[]).await;
+    for key in ["idle/1", "idle/2"] {
+        put(&client, key, "").await;
+    }
+    let mirror = client.mirror_with(["busy/", "idle/"], 1 << 20).await.unwrap();
+    let keys = |prefix| mirror.list(prefix).unwrap().value.len();
+
+    within(mirror.wait_for(put(&client, "busy/1", "").await)).await.unwrap();
+    assert_eq!(keys("busy/"), 1);
+
+    // The checks follow the number of keys through a deletion, an update and a creation.
+    client.key("idle/1").delete().await.unwrap();
+    for key in ["idle/2", "idle/3", "idle/4"] {
+        put(&client, key, "").await;
+    }
+    within(mirror.wait_for(put(&client, "unmirrored", "").await)).await.unwrap();
+    assert_eq!(keys("idle/"), 3);
+
+    put(&client, "unmirrored", "").await;
+    let written = std::time::SystemTime::now();
+    until("the mirror is confirmed", async || mirror.get("busy/1").unwrap().confirmed >= Some(written)).await;
+}

@@ -17,7 +17,7 @@ use super::ClientBackend;
 use crate::client::local::LocalBackend;
 use crate::client::remote::RemoteBackend;
 use crate::client::runtime::Timers;
-use crate::client::{Client, Epochs};
+use crate::client::{Client, Destination, Epochs};
 use crate::config::Url;
 use crate::error::{ApplyError, Error, Result};
 use crate::util::sync::{read, write};
@@ -118,13 +118,18 @@ impl Router {
         });
     }
 
-    /// The other server that calls go to, if there is a connection.
-    pub fn remote_endpoint(&self) -> Option<Url> {
-        self.route().remote.endpoint()
+    /// The other server that calls go to.
+    pub fn remote_destination(&self) -> Option<Destination> {
+        self.route().remote.destination()
+    }
+
+    /// The destinations of another server's endpoint.
+    pub fn destinations_of(&self, url: &Url) -> Vec<Destination> {
+        self.route().remote.destinations_of(url)
     }
 
     /// Moves the calls to a server that has answered a probe, which the `silent` ones have failed.
-    pub fn follow_probe(&self, answering: &Url, silent: &[Url]) {
+    pub fn follow_probe(&self, answering: &Destination, silent: &[Destination]) {
         self.route().remote.move_to(answering, silent);
     }
 

@@ -8,7 +8,7 @@
 //! nodes/     (asked for) progress 12                     applied: 12
 //! ```
 //!
-//! The same task keeps the [access checks](super::access) up to date.
+//! Behind etcd's proxy, [reads](super::idle) replace the progress notifications. The same task keeps the [access checks](super::access) up to date.
 //!
 //! The mirror is periodically confirmed with a linearizable read: once the mirror has reached that read's revision, it contains every write
 //! that was acknowledged before the read.
@@ -22,10 +22,13 @@ use std::sync::atomic::Ordering;
 use std::task::Poll;
 use std::time::{Duration, SystemTime};
 
-use futures_util::StreamExt;
+use bytes::Bytes;
+use futures_util::future::{Fuse, FusedFuture};
+use futures_util::{FutureExt, StreamExt};
 use tokio::time::Instant;
 
 use super::access::keep_checked;
+use super::idle::{self, IdleCheck, QUIET_PERIOD};
 use super::{LocalCopy, PROGRESS_BACKOFF, Shared, Source};
 use crate::client::local::LocalBackend;
 use crate::client::resume::SeenHistory;
@@ -94,10 +97,10 @@ async fn keep_following(shared: &Arc<Shared>) {
 async fn follow(shared: &Shared, member: Option<LocalBackend>, is_replaced: &mut bool) -> Result<()> {
     let began = SystemTime::now();
     let before = shared.revision_of(&read(&shared.source));
-    let (source, seen) = match member {
-        Some(member) => (Source::Member(member), vec![SeenHistory::default(); shared.prefixes.len()]),
+    let (source, listings) = match member {
+        Some(member) => (Source::Member(member), vec![Listed::default(); shared.prefixes.len()]),
         None => {
-            let (replica, seen) = fetch(shared).await?;
+            let (replica, listings) = fetch(shared).await?;
             // The epochs know nothing of a copy that an earlier process has saved.
             *is_replaced |= replica.store().revision() < before;
             let copy = LocalCopy::new(replica, 0);
@@ -108,7 +111,7 @@ async fn follow(shared: &Shared, member: Option<LocalBackend>, is_replaced: &mut
             if matches!(*read(&shared.source), Source::Loading) {
                 shared.confirm(began);
             }
-            (Source::Copy(copy), seen)
+            (Source::Copy(copy), listings)
         }
     };
 
@@ -119,11 +122,12 @@ async fn follow(shared: &Shared, member: Option<LocalBackend>, is_replaced: &mut
     }
 
     let start = source.store_revision();
-    let watch = |(prefix, seen)| {
+    let watch = |(prefix, Listed { seen, keys }): (&Bytes, _)| {
         let request = WatchCreateRequest::prefix(prefix).with_start_revision(start + 1).with_progress_notify(true);
-        PrefixWatch { watcher: shared.client.watch_after(request, seen), position: start, requested: 0, has_request: false }
+        let watcher = shared.client.watch_after(request, seen);
+        PrefixWatch { prefix: prefix.clone(), watcher, position: start, keys, changed_at: Instant::now(), requested: 0, has_request: false }
     };
-    let watches = shared.prefixes.iter().zip(seen).map(watch).collect();
+    let watches = shared.prefixes.iter().zip(listings).map(watch).collect();
 
     // The listing was a linearizable read, so it is the first confirmation of a copy.
     let confirmation = matches!(source, Source::Copy(_)).then_some((began, start));
@@ -135,20 +139,29 @@ async fn follow(shared: &Shared, member: Option<LocalBackend>, is_replaced: &mut
     }
 }
 
-/// Lists all prefixes at one revision: that of the first listing. Also returns the history that each prefix's watch continues from.
-async fn fetch(shared: &Shared) -> Result<(Replica, Vec<SeenHistory>)> {
+/// The state that the watch of a prefix continues from.
+#[derive(Clone, Default)]
+struct Listed {
+    seen: SeenHistory,
+    keys: i64,
+}
+
+/// Lists all prefixes at one revision: that of the first listing.
+async fn fetch(shared: &Shared) -> Result<(Replica, Vec<Listed>)> {
     let mut loader = ReplicaLoader::new(shared.bytes_max)?;
-    let mut seen = Vec::new();
+    let mut listings = Vec::new();
     let mut revision = 0;
     for prefix in &shared.prefixes {
         let mut pages = shared.client.pages(RangeRequest::prefix(prefix).with_revision(revision))?;
         let mut newest = None;
+        let mut keys = 0;
         while let Some(page) = pages.next().await? {
             newest = page.iter().chain(&newest).max_by_key(|kv| kv.mod_revision).cloned();
+            keys += page.len() as i64;
             loader.add(page)?;
         }
         revision = pages.revision();
-        seen.push(SeenHistory::of_listing(revision, newest.as_ref()));
+        listings.push(Listed { seen: SeenHistory::of_listing(revision, newest.as_ref()), keys });
     }
     shared.fetches.fetch_add(1, Ordering::Relaxed);
 
@@ -161,7 +174,7 @@ async fn fetch(shared: &Shared) -> Result<(Replica, Vec<SeenHistory>)> {
     while loader.step()? {
         tokio::task::yield_now().await;
     }
-    Ok((loader.finish(revision)?, seen))
+    Ok((loader.finish(revision)?, listings))
 }
 
 /// Trims a copy's history after changes. Returns only with an error.
@@ -207,13 +220,24 @@ async fn probe(shared: &Shared, revision: i64) -> Result<i64> {
 }
 
 struct PrefixWatch {
+    prefix: Bytes,
     watcher: Watcher,
     /// All events up to this revision were received.
     position: i64,
+    /// The number of a copy's keys with this prefix at that revision, and the time of their last change.
+    keys: i64,
+    changed_at: Instant,
     /// The revision that the last progress request was meant to reach.
     requested: i64,
     /// Whether that request is still unanswered.
     has_request: bool,
+}
+
+impl PrefixWatch {
+    /// Whether a message has events that an idle check has missed. The copy's history then lacks them.
+    fn has_passed(&self, message: Option<&WatchMessage>) -> bool {
+        matches!(message, Some(WatchMessage::Events(events)) if events.iter().any(|event| event.kv.mod_revision <= self.position))
+    }
 }
 
 struct Follower<'a> {
@@ -237,6 +261,8 @@ impl Follower<'_> {
         let mut confirming = pin!(confirm(shared, &source, Duration::ZERO));
         let mut retry_backoff = PROGRESS_BACKOFF;
         let mut retry_at = None;
+        let mut idle_checks = pin!(Fuse::terminated());
+        let mut next_idle_check = Instant::now();
 
         let is_restored = loop {
             self.apply()?;
@@ -251,10 +277,16 @@ impl Follower<'_> {
             }
 
             tokio::select! {
-                (index, message) = next_message(&mut self.watches) => if !self.receive(index, message.transpose()?) {
-                    // A watch ends in the same way after a compaction and after a restore.
-                    break !is_compacted(shared, self.watches[index].position + 1).await?;
-                },
+                (index, message) = next_message(&mut self.watches) => {
+                    let message = message.transpose()?;
+                    if self.watches[index].has_passed(message.as_ref()) {
+                        break true;
+                    }
+                    if !self.receive(index, message) {
+                        // A watch ends in the same way after a compaction and after a restore.
+                        break !is_compacted(shared, self.watches[index].position + 1).await?;
+                    }
+                }
                 () = shared.refresh.notified() => self.watches.iter_mut().for_each(|watch| watch.watcher.request_progress()),
                 slept = shared.client.sleep(retry_at.map_or(Duration::ZERO, |at| at - Instant::now())), if retry_at.is_some() => {
                     slept?;
@@ -263,6 +295,13 @@ impl Follower<'_> {
                         watch.requested = 0;
                         watch.has_request = false;
                     }
+                    if idle_checks.is_terminated() && Instant::now() >= next_idle_check && let Some(checks) = self.idle_checks() {
+                        idle_checks.set(idle::run(&shared.client, checks).fuse());
+                    }
+                }
+                (passed, pause) = &mut idle_checks => {
+                    next_idle_check = Instant::now() + pause;
+                    self.advance_idle(passed);
                 }
                 confirmed = &mut confirming => {
                     // After an outage the mirror is stale, so it must not wait for a whole interval.
@@ -301,10 +340,12 @@ impl Follower<'_> {
         let watch = &mut self.watches[index];
         match message {
             Some(WatchMessage::Events(events)) => {
+                watch.changed_at = Instant::now();
                 for event in events {
                     // The replica recognises a deletion by its version 0.
                     let version = if event.kind == EventKind::Delete { 0 } else { event.kv.version };
                     watch.position = event.kv.mod_revision;
+                    watch.keys += i64::from(version == 1) - i64::from(version == 0);
                     self.pending_bytes += size_of_pair(&event.kv);
                     self.pending.entry(watch.position).or_default().push(KeyValue { version, ..event.kv });
                 }
@@ -366,15 +407,42 @@ impl Follower<'_> {
         Ok(())
     }
 
-    /// Requests progress from the watches that have not reached a needed revision. Returns whether there are any such watches.
-    fn request_progress(&mut self) -> bool {
+    /// The revision that all watches need to reach, if any.
+    fn wanted_revision(&self) -> Option<i64> {
         let newest = self.watches.iter().map(|watch| watch.position).max().unwrap_or_default();
         let pending = self.pending.last_key_value().map(|(revision, _)| *revision);
         let to_confirm = self.confirmation.map(|(_, revision)| revision);
         // A source that is not installed yet needs any progress, to catch up with the previous source.
         let to_install = if self.is_installed { None } else { Some(newest + 1) };
-        let Some(wanted) = pending.max(to_confirm).max(to_install) else { return false };
+        pending.max(to_confirm).max(to_install)
+    }
 
+    /// The checks for the quiet watches that are behind; `None` if there are none, or if their server reports their progress.
+    fn idle_checks(&self) -> Option<Vec<IdleCheck>> {
+        let remote = self.shared.client.remote_backend().ok()?;
+        if !matches!(self.source, Source::Copy(_)) || !remote.ignores_progress_requests() {
+            return None;
+        }
+
+        let wanted = self.wanted_revision()?;
+        let quiet = self.watches.iter().filter(|watch| watch.position < wanted && watch.changed_at.elapsed() >= QUIET_PERIOD);
+        let checks: Vec<_> =
+            quiet.map(|watch| IdleCheck { prefix: watch.prefix.clone(), since: watch.position, keys: watch.keys }).collect();
+        (!checks.is_empty()).then_some(checks)
+    }
+
+    /// Moves each watch to the revision at which its check has passed, unless the watch has moved by itself meanwhile.
+    fn advance_idle(&mut self, passed: Vec<(IdleCheck, i64)>) {
+        for (check, revision) in passed {
+            if let Some(watch) = self.watches.iter_mut().find(|watch| watch.prefix == check.prefix && watch.position == check.since) {
+                watch.position = watch.position.max(revision);
+            }
+        }
+    }
+
+    /// Requests progress from the watches that have not reached a needed revision. Returns whether there are any such watches.
+    fn request_progress(&mut self) -> bool {
+        let Some(wanted) = self.wanted_revision() else { return false };
         let mut is_waiting = false;
         for watch in &mut self.watches {
             is_waiting |= watch.position < wanted;

@@ -242,7 +242,7 @@ mod tests {
     #[tokio::test]
     async fn rejected_token_is_sent_until_it_is_replaced() {
         let connector = AuthConnector::new(&RemoteOptions::default().with_user("anna", "secret")).unwrap();
-        let channel = connector.lazy(&"http://127.0.0.1:1".parse().unwrap()).unwrap();
+        let channel = connector.lazy(&"http://127.0.0.1:1".parse().unwrap(), Arc::new(|found| found)).unwrap();
         let token = HeaderValue::from_static("token");
         lock(&channel.credentials.0.as_ref().unwrap().token).token = Some(UserToken::Header(token.clone()));
         assert!(channel.is_authenticated());

@@ -9,6 +9,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::activity::Activity;
+use super::addresses::{AddressBook, Destination};
 use super::auth::channel::{AuthChannel, AuthConnector};
 use super::{RemoteOptions, Timers};
 use crate::config::Url;
@@ -24,7 +25,7 @@ const SPARE_AGE_MAX: Duration = Duration::from_secs(5);
 /// A connection to a member.
 #[derive(Clone)]
 pub(super) struct MemberConnection {
-    pub url: Url,
+    pub destination: Destination,
     pub channel: AuthChannel,
     /// Distinguishes this connection from earlier connections to the same endpoint.
     id: u64,
@@ -38,7 +39,7 @@ impl MemberConnection {
     /// As [`AuthChannel::observed`].
     pub fn observed(&self, activity: &Activity) -> MemberConnection {
         MemberConnection {
-            url: self.url.clone(),
+            destination: self.destination.clone(),
             channel: self.channel.observed(activity),
             id: self.id,
             confirmed: self.confirmed.clone(),
@@ -50,6 +51,9 @@ impl MemberConnection {
 pub(super) struct Connections {
     /// The endpoints that the caller configured.
     configured: Receiver<Vec<Url>>,
+    addresses: AddressBook,
+    /// The only destination of a pinned client.
+    pinned: Option<Destination>,
     state: Mutex<ConnectionState>,
     connector: AuthConnector,
     connect_timeout: Duration,
@@ -61,29 +65,29 @@ struct ConnectionState {
     discovered: Vec<Url>,
     current: Option<MemberConnection>,
     /// The connections for sending a request to all members at once, each with the time of its creation.
-    spares: BTreeMap<Url, (MemberConnection, Instant)>,
-    /// The endpoint that failed last. The endpoint after it in the list is tried next.
-    failed: Option<Url>,
-    /// An endpoint that has answered since. It is tried first instead.
-    preferred: Option<Url>,
-    /// The signal of each endpoint's connections, including discarded ones that calls or watches still use.
-    silence: BTreeMap<Url, CancellationToken>,
+    spares: BTreeMap<Destination, (MemberConnection, Instant)>,
+    /// The destination that failed last. The one after it in the list is tried next.
+    failed: Option<Destination>,
+    /// A destination that has answered since. It is tried first instead.
+    preferred: Option<Destination>,
+    /// The signal of each destination's connections, including discarded ones that calls or watches still use.
+    silence: BTreeMap<Destination, CancellationToken>,
     last_id: u64,
 }
 
 impl ConnectionState {
-    fn new_connection(&mut self, url: Url, channel: AuthChannel) -> MemberConnection {
+    fn new_connection(&mut self, destination: Destination, channel: AuthChannel) -> MemberConnection {
         self.last_id += 1;
-        MemberConnection { silent: self.silence_of(&url), url, channel, id: self.last_id, confirmed: Activity::default() }
+        MemberConnection { silent: self.silence_of(&destination), destination, channel, id: self.last_id, confirmed: Activity::default() }
     }
 
-    fn silence_of(&mut self, url: &Url) -> CancellationToken {
-        self.silence.entry(url.clone()).or_default().clone()
+    fn silence_of(&mut self, destination: &Destination) -> CancellationToken {
+        self.silence.entry(destination.clone()).or_default().clone()
     }
 
-    fn note_failure(&mut self, url: &Url) {
-        self.failed = Some(url.clone());
-        self.preferred.take_if(|preferred| preferred == url);
+    fn note_failure(&mut self, destination: &Destination) {
+        self.failed = Some(destination.clone());
+        self.preferred.take_if(|preferred| preferred == destination);
     }
 }
 
@@ -96,13 +100,22 @@ impl Connections {
             connector.check(url).map_err(|why| Error::Config(format!("the endpoint {url}: {why}")))?;
         }
         let state = Mutex::default();
-        Ok(Connections { configured, state, connector, connect_timeout: options.connect_timeout })
+        Ok(Connections {
+            configured,
+            addresses: AddressBook::default(),
+            pinned: None,
+            state,
+            connector,
+            connect_timeout: options.connect_timeout,
+        })
     }
 
-    /// Separate connections to one endpoint, with the same certificates and login.
-    pub fn to_one(&self, url: Url, tcp_timeout: Duration, connect_timeout: Duration) -> Connections {
+    /// Separate connections to one destination, with the same certificates and login.
+    pub fn to_one(&self, destination: Destination, tcp_timeout: Duration, connect_timeout: Duration) -> Connections {
         Connections {
-            configured: tokio::sync::watch::channel(vec![url]).1,
+            configured: tokio::sync::watch::channel(vec![destination.url.clone()]).1,
+            addresses: self.addresses.clone(),
+            pinned: Some(destination),
             state: Mutex::default(),
             connector: self.connector.clone().limited(tcp_timeout, connect_timeout),
             connect_timeout,
@@ -118,6 +131,24 @@ impl Connections {
             }
         }
         urls
+    }
+
+    /// The destinations of all endpoints.
+    pub fn destinations(&self) -> Vec<Destination> {
+        match &self.pinned {
+            Some(pinned) => vec![pinned.clone()],
+            None => self.endpoints().iter().flat_map(|url| self.addresses.destinations(url)).collect(),
+        }
+    }
+
+    /// As [`AddressBook::destinations`].
+    pub fn destinations_of(&self, url: &Url) -> Vec<Destination> {
+        self.addresses.destinations(url)
+    }
+
+    /// The destination of the current connection, or else the one that has been found to answer.
+    pub fn in_use(&self) -> Option<Destination> {
+        self.current().map(|connection| connection.destination).or_else(|| lock(&self.state).preferred.clone())
     }
 
     /// Waits until the caller has configured an endpoint, or can no longer do so.
@@ -137,10 +168,10 @@ impl Connections {
         let (connection, is_discovered) = {
             let state = lock(&self.state);
             let connection = state.current.clone()?;
-            let is_discovered = state.discovered.contains(&connection.url);
+            let is_discovered = state.discovered.contains(&connection.destination.url);
             (connection, is_discovered)
         };
-        if is_discovered || self.configured.borrow().contains(&connection.url) {
+        if is_discovered || self.configured.borrow().contains(&connection.destination.url) {
             return Some(connection);
         }
         self.discard(&connection);
@@ -153,44 +184,45 @@ impl Connections {
         Error::Unavailable(format!("timed out connecting to {}", urls.join(", ")))
     }
 
-    /// Stops using a connection. The next call connects to the following endpoint.
+    /// Stops using a connection. The next call connects to the following destination.
     pub fn discard(&self, connection: &MemberConnection) {
         let mut state = lock(&self.state);
         if state.current.as_ref().is_some_and(|current| current.id == connection.id) {
             state.current = None;
-            state.note_failure(&connection.url);
+            state.note_failure(&connection.destination);
         }
     }
 
-    /// Sends further calls to an endpoint that has just answered, and signals that the `silent` ones have not.
-    pub fn move_to(&self, answering: &Url, silent: &[Url]) {
+    /// Sends further calls to a destination that has just answered, and signals that the `silent` ones have not.
+    pub fn move_to(&self, answering: &Destination, silent: &[Destination]) {
         let mut state = lock(&self.state);
         state.preferred = Some(answering.clone());
-        state.current.take_if(|current| current.url != *answering);
-        state.spares.retain(|url, _| !silent.contains(url));
-        for url in silent {
-            if let Some(signal) = state.silence.remove(url) {
+        state.current.take_if(|current| current.destination != *answering);
+        state.spares.retain(|destination, _| !silent.contains(destination));
+        for destination in silent {
+            if let Some(signal) = state.silence.remove(destination) {
                 signal.cancel();
             }
         }
     }
 
-    /// Returns the spare connection to an endpoint, which its first call establishes. It may hang, so one that is older than `age_max` is
-    /// replaced. Calls in flight keep theirs.
+    /// Returns the spare connection to a destination, which its first call establishes. It may hang, so one that is older than `age_max`
+    /// is replaced. Calls in flight keep theirs.
     ///
     /// # Errors
     /// `Unavailable` if the endpoint cannot be used with the options.
-    pub fn spare(&self, url: &Url, age_max: Duration, timers: &Timers) -> Result<MemberConnection> {
+    pub fn spare(&self, destination: &Destination, age_max: Duration, timers: &Timers) -> Result<MemberConnection> {
         let mut state = lock(&self.state);
-        if let Some((existing, _)) = state.spares.get(url).filter(|(_, created)| created.elapsed() < age_max) {
+        if let Some((existing, _)) = state.spares.get(destination).filter(|(_, created)| created.elapsed() < age_max) {
             return Ok(existing.clone());
         }
         let channel = {
             let _entered = timers.runtime().enter();
-            self.connector.lazy(url).map_err(|err| Error::Unavailable(format!("{url}: {err}")))?
+            let channel = self.connector.lazy(&destination.url, self.addresses.order_for(destination));
+            channel.map_err(|err| Error::Unavailable(format!("{destination}: {err}")))?
         };
-        let connection = state.new_connection(url.clone(), channel);
-        state.spares.insert(url.clone(), (connection.clone(), Instant::now()));
+        let connection = state.new_connection(destination.clone(), channel);
+        state.spares.insert(destination.clone(), (connection.clone(), Instant::now()));
         Ok(connection)
     }
 
@@ -215,40 +247,55 @@ impl Connections {
             return Ok(connection);
         }
 
-        let mut urls = self.endpoints();
-        if urls.is_empty() {
-            return Err(Error::Unavailable(NO_ENDPOINTS.into()));
-        }
-        let first = {
-            let mut state = lock(&self.state);
-            state.silence.retain(|url, _| urls.contains(url));
-            let position = |wanted: Option<Url>| urls.iter().position(|url| Some(url) == wanted.as_ref());
-            position(state.preferred.take()).or(position(state.failed.clone()).map(|failed| failed + 1))
-        };
-        urls.rotate_left(first.unwrap_or(0));
-
         let mut errors = Vec::new();
-        for url in urls {
-            match self.connect(&url, timers).await {
+        let mut tried = Vec::new();
+        let first = self.first_to_try();
+        // The first connection to a name reveals its further addresses, so the list is read again for each attempt.
+        while let Some(next) = self.destinations_from(first.as_ref()).into_iter().find(|destination| !tried.contains(destination)) {
+            let connected = self.connect(&next, timers).await;
+            tried.push(next.clone());
+            let destination = self.addresses.complete(next);
+            let mut state = lock(&self.state);
+            match connected {
                 Ok(channel) => {
-                    tracing::debug!(endpoint = %url, "connected");
-                    let mut state = lock(&self.state);
-                    let connection = state.new_connection(url, channel);
+                    tracing::debug!(endpoint = %destination, "connected");
+                    let connection = state.new_connection(destination, channel);
                     state.current = Some(connection.clone());
                     return Ok(connection);
                 }
                 Err(err) => {
-                    lock(&self.state).note_failure(&url);
-                    errors.push(format!("{url}: {err}"));
+                    state.note_failure(&destination);
+                    errors.push(format!("{destination}: {err}"));
+                    tried.push(destination);
                 }
             }
         }
-        Err(Error::Unavailable(errors.join("; ")))
+        Err(Error::Unavailable(if errors.is_empty() { NO_ENDPOINTS.into() } else { errors.join("; ") }))
     }
 
-    async fn connect(&self, url: &Url, timers: &Timers) -> Result<AuthChannel, String> {
-        let silent = lock(&self.state).silence_of(url);
-        match timers.timeout(Some(self.connect_timeout), silent.run_until_cancelled(self.connector.connect(url))).await {
+    /// Chooses the destination of the next connection, and forgets those that are gone.
+    fn first_to_try(&self) -> Option<Destination> {
+        if self.pinned.is_none() {
+            self.addresses.retain(&self.endpoints());
+        }
+        let all = self.destinations();
+        let mut state = lock(&self.state);
+        state.silence.retain(|destination, _| all.contains(destination));
+        let after_failed = all.iter().skip_while(|destination| Some(*destination) != state.failed.as_ref()).nth(1);
+        state.preferred.take().filter(|preferred| all.contains(preferred)).or(after_failed.cloned())
+    }
+
+    fn destinations_from(&self, first: Option<&Destination>) -> Vec<Destination> {
+        let mut all = self.destinations();
+        let position = all.iter().position(|destination| Some(destination) == first);
+        all.rotate_left(position.unwrap_or(0));
+        all
+    }
+
+    async fn connect(&self, destination: &Destination, timers: &Timers) -> Result<AuthChannel, String> {
+        let silent = lock(&self.state).silence_of(destination);
+        let connecting = self.connector.connect(&destination.url, self.addresses.order_for(destination));
+        match timers.timeout(Some(self.connect_timeout), silent.run_until_cancelled(connecting)).await {
             Ok(connected) => connected.unwrap_or_else(|| Err(SILENT.into())),
             Err(Error::Timeout) => Err("connection timed out".into()),
             Err(err) => Err(err.to_string()),

@@ -5,9 +5,8 @@
 
 use std::time::Duration;
 
-use super::{RemoteBackend, SharedRemote};
+use super::{Destination, RemoteBackend, SharedRemote};
 use crate::client::Epochs;
-use crate::config::Url;
 use crate::error::Result;
 
 /// Timeout for the TCP handshake, which quickly shows whether a member is up.
@@ -17,10 +16,11 @@ const TCP_TIMEOUT: Duration = Duration::from_millis(900);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl RemoteBackend {
-    pub(in crate::client) async fn pinned(&self, url: Url) -> Result<RemoteBackend> {
+    pub(in crate::client) async fn pinned(&self, destination: Destination) -> Result<RemoteBackend> {
         let SharedRemote { connections, options, .. } = &*self.shared;
         // It has epochs of its own, so that a probe of a stranger ends no session.
-        let shared = SharedRemote::new(connections.to_one(url, TCP_TIMEOUT, CONNECT_TIMEOUT), options.clone(), Epochs::default(), true);
+        let shared =
+            SharedRemote::new(connections.to_one(destination, TCP_TIMEOUT, CONNECT_TIMEOUT), options.clone(), Epochs::default(), true);
         let pinned = RemoteBackend { shared, timers: self.timers.clone(), forwarded: None, is_relaying: false };
         let connection = pinned.connection().await?;
         pinned.authenticate(&connection, options.request_timeout).await??;

@@ -16,7 +16,7 @@
 //!
 //! # Invariants
 //! - The request to the current member stays in flight while the others are tried, because that member may only be slow.
-//! - All sessions share one spare connection for each endpoint, and its login. Their number affects neither handshakes nor logins.
+//! - All sessions share one spare connection for each destination, and its login. Their number affects neither handshakes nor logins.
 
 use std::collections::BTreeMap;
 use std::pin::pin;
@@ -30,10 +30,9 @@ use tonic::{Request, Response, Status};
 
 use super::connections::MemberConnection;
 use super::failure::{CallFailure, classify};
-use super::{RemoteBackend, Timers, with_leader};
+use super::{Destination, RemoteBackend, Timers, with_leader};
 use crate::api::methods;
 use crate::client::runtime::Task;
-use crate::config::Url;
 use crate::error::{Error, Result};
 use crate::proto::etcdserverpb::lease_client::LeaseClient;
 use crate::proto::etcdserverpb::{LeaseKeepAliveRequest, LeaseKeepAliveResponse};
@@ -60,7 +59,7 @@ const STREAM_END_TIMEOUT: Duration = Duration::from_secs(2);
 #[derive(Clone)]
 enum Target {
     Current(MemberConnection),
-    Endpoint(Url),
+    Spare(Destination),
 }
 
 /// The timeouts of forwarded renewals, for the leases that are too short for [`FORWARDED_TIMEOUT`].
@@ -136,18 +135,18 @@ impl RemoteBackend {
         // In a retry another call may have reconnected to an unresponsive member, so the current one gets no preference.
         let current = &connections.current();
         let first = current.clone().filter(|_| !is_retry);
-        let all = || connections.endpoints().into_iter().map(Target::Endpoint).collect();
+        let all = || connections.destinations().into_iter().map(Target::Spare).collect();
 
         // The current member, until it has answered. Even a refusal shows that it is not silent.
-        let unanswered = &Mutex::new(first.as_ref().map(|connection| connection.url.clone()));
+        let unanswered = &Mutex::new(first.as_ref().map(|connection| connection.destination.clone()));
         let ask = |target: Target| async move {
             let connection = match target {
                 Target::Current(connection) => connection,
-                Target::Endpoint(url) => connections.spare(&url, timeout.max(SPARE_AGE_MIN), &self.timers)?,
+                Target::Spare(destination) => connections.spare(&destination, timeout.max(SPARE_AGE_MIN), &self.timers)?,
             };
             let renewed =
                 connection.silent.run_until_cancelled(self.log_in_and_renew(connection.clone(), id)).await.ok_or(Error::Timeout)?;
-            lock(unanswered).take_if(|url| *url == connection.url);
+            lock(unanswered).take_if(|destination| *destination == connection.destination);
             let answer = match renewed.map_err(|status| classify(&status)) {
                 Ok(response) => self.check_cluster(&connection, &response.header).map(|()| Ok(response))?,
                 // This member may have forgotten the token, and only the proxy's caller can log in again. An embedded store has no users.
@@ -160,7 +159,7 @@ impl RemoteBackend {
                 self.timers.sleep(RETRY.min(timeout / 4)).await?;
             }
             if let Some(silent) = lock(unanswered).take() {
-                connections.move_to(&connection.url, &[silent]);
+                connections.move_to(&connection.destination, &[silent]);
             }
             connections.keep(connection, current.as_ref());
             Ok(answer)

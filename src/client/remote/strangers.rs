@@ -29,7 +29,7 @@ pub(super) fn is_foreign_refusal(err: &Error) -> bool {
 impl RemoteBackend {
     /// Whether this error may be that of another service, and the client has another endpoint. The call was not executed.
     pub(super) fn may_be_stranger(&self, connection: &MemberConnection, err: &Error) -> bool {
-        is_foreign_refusal(err) && !connection.channel.server.is_member() && self.shared.connections.endpoints().len() > 1
+        is_foreign_refusal(err) && !connection.channel.server.is_member() && self.shared.connections.destinations().len() > 1
     }
 
     /// Checks once that the connection leads to the expected cluster, if there is one. If the inner result is an error, the caller may try
@@ -55,7 +55,7 @@ impl RemoteBackend {
         });
         match self.timers.timeout(Some(limit), check).await {
             Ok(checked) => Ok(checked),
-            Err(Error::Timeout) => Ok(Err(Error::Unavailable(format!("{}: {SILENT}", connection.url)))),
+            Err(Error::Timeout) => Ok(Err(Error::Unavailable(format!("{}: {SILENT}", connection.destination)))),
             Err(err) => Err(err),
         }
     }
@@ -65,16 +65,18 @@ impl RemoteBackend {
             Ok(response) => self.check_cluster(connection, &response.into_inner().header),
             Err(CallFailure::NotExecuted(err)) => Err(err),
             Err(CallFailure::Final(err)) if is_foreign_refusal(&err) => {
-                Err(Error::Unavailable(format!("{}: the server is no member: {err}", connection.url)))
+                Err(Error::Unavailable(format!("{}: the server is no member: {err}", connection.destination)))
             }
             // Only embedded nodes know their cluster, and it has no users.
             Err(CallFailure::Unauthorized(Error::Apply(ApplyError::UserEmpty | ApplyError::InvalidAuthToken))) => {
-                Err(Error::Unavailable(format!("{OTHER_CLUSTER}: {} requires a login", connection.url)))
+                Err(Error::Unavailable(format!("{OTHER_CLUSTER}: {} requires a login", connection.destination)))
             }
             // Any other refusal proves nothing.
             Err(CallFailure::Final(_) | CallFailure::Unauthorized(_)) => Ok(()),
             // The caller's own request was certainly not sent.
-            Err(CallFailure::Unknown(err)) => Err(Error::Unavailable(format!("{}: failed to get its status: {err}", connection.url))),
+            Err(CallFailure::Unknown(err)) => {
+                Err(Error::Unavailable(format!("{}: failed to get its status: {err}", connection.destination)))
+            }
         }
     }
 
@@ -83,7 +85,7 @@ impl RemoteBackend {
     pub(super) fn check_cluster(&self, connection: &MemberConnection, header: &Option<ResponseHeader>) -> Result<()> {
         match (self.expected_cluster(), header) {
             (Some(expected), Some(ResponseHeader { cluster_id, .. })) if ![0, expected].contains(cluster_id) => {
-                Err(Error::Unavailable(format!("{OTHER_CLUSTER}: {cluster_id:x} at {}, and not {expected:x}", connection.url)))
+                Err(Error::Unavailable(format!("{OTHER_CLUSTER}: {cluster_id:x} at {}, and not {expected:x}", connection.destination)))
             }
             _ => Ok(()),
         }

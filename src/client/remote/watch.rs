@@ -112,6 +112,12 @@ impl RemoteBackend {
         [&caller, &None].into_iter().filter_map(failed_at).any(|since| since.elapsed() >= CUT_OFF_AFTER)
     }
 
+    /// As [`Engine::ignores_progress_requests`], for the client's own watches.
+    pub(in crate::client) fn ignores_progress_requests(&self) -> bool {
+        let stream = lock(&self.shared.watch_streams.0).get(&None).and_then(Weak::upgrade);
+        stream.is_some_and(|stream| lock(&stream.shared.engine).ignores_progress_requests())
+    }
+
     /// Starts or continues a watch. If `is_notified` is set, it gets a progress notification every few seconds while the store changes.
     pub(in crate::client) fn watch(&self, cursor: Cursor, is_notified: bool) -> RemoteWatch {
         let caller = self.forwarded.as_ref().map(|forwarded| forwarded.token.clone());
@@ -243,7 +249,7 @@ impl Driver {
             StreamEnd::Closed => return false,
             StreamEnd::NeedsToken => {}
             StreamEnd::Broken(err) => {
-                tracing::debug!(endpoint = %connection.url, error = %err, "the watch stream broke");
+                tracing::debug!(endpoint = %connection.destination, error = %err, "the watch stream broke");
                 self.remote.shared.connections.discard(connection);
             }
             StreamEnd::Failed(err) if err.is_transient() || self.remote.may_be_stranger(connection, &err) => {
@@ -409,9 +415,9 @@ impl Driver {
                     Ok(Ok(response)) => remote.note_revision(&response.header),
                     // The failed attempt has made the client leave this connection.
                     Ok(Err(err)) if !remote.range(request, usize::MAX).await.is_err_and(|err| err.is_transient()) => {
-                        tracing::warn!(endpoint = %connection.url, error = %err, "a member has fallen behind the store; moving its watches");
-                        if let Some(answering) = remote.endpoint().filter(|answering| *answering != connection.url) {
-                            remote.move_to(&answering, std::slice::from_ref(&connection.url));
+                        tracing::warn!(endpoint = %connection.destination, error = %err, "a member has fallen behind the store; moving its watches");
+                        if let Some(answering) = remote.destination().filter(|answering| *answering != connection.destination) {
+                            remote.move_to(&answering, std::slice::from_ref(&connection.destination));
                         }
                         return StreamEnd::Closed;
                     }

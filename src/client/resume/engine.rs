@@ -410,6 +410,11 @@ impl Engine {
         }
     }
 
+    /// Whether the server of this stream is etcd's proxy, or as old as etcd 3.3. Neither uses requested IDs, nor answers progress requests.
+    pub fn ignores_progress_requests(&self) -> bool {
+        !self.stream.open.is_empty() && !self.stream.is_pipelined
+    }
+
     /// The create request of the next waiting watch, if the limit of creations in flight allows one.
     fn next_creation(&mut self) -> Option<WatchCreateRequest> {
         let stream = &mut self.stream;

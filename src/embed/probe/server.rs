@@ -3,6 +3,7 @@
 //! # Invariants
 //! - Connecting and logging in continue when a probe gives up, because on a busy machine they take longer than the probe timeout.
 
+use std::net::IpAddr;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -13,7 +14,7 @@ use futures_util::future::{BoxFuture, Shared};
 use tokio::time::{Instant, timeout_at};
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::client::Client;
+use crate::client::{Client, Destination};
 use crate::error::{ApplyError, Error, ErrorKind};
 use crate::proto::etcdserverpb::{AlarmMember, Member, RangeRequest, StatusResponse};
 use crate::util::sync::lock;
@@ -51,6 +52,8 @@ type Opening = (Instant, Shared<BoxFuture<'static, Result<Client, ProbeFailure>>
 
 pub(super) struct ServerProbe {
     pub endpoint: String,
+    /// Set if the endpoint is a name with several addresses.
+    pub address: Option<IpAddr>,
     /// The node's client.
     store: Client,
     /// `None` while there is no connection.
@@ -59,8 +62,14 @@ pub(super) struct ServerProbe {
 }
 
 impl ServerProbe {
-    pub fn new(endpoint: String, store: Client) -> ServerProbe {
-        ServerProbe { endpoint, store, opening: Mutex::default(), revision: AtomicU64::new(0) }
+    pub fn new(endpoint: String, address: Option<IpAddr>, store: Client) -> ServerProbe {
+        ServerProbe { endpoint, address, store, opening: Mutex::default(), revision: AtomicU64::new(0) }
+    }
+
+    /// # Errors
+    /// `Config` if the endpoint is no URL.
+    pub fn destination(&self) -> crate::Result<Destination> {
+        Ok(Destination { url: self.endpoint.parse()?, address: self.address })
     }
 
     /// Closes the connection once the probes in flight have finished. The next probe opens it again.
@@ -154,8 +163,9 @@ impl ServerProbe {
     fn open(&self) -> Opening {
         let store = self.store.clone();
         let endpoint = self.endpoint.clone();
+        let destination = self.destination();
         let task = AbortOnDropHandle::new(tokio::spawn(async move {
-            let pinned = async { store.pinned(endpoint.parse()?).await };
+            let pinned = async { store.pinned(destination?).await };
             pinned.await.map_err(|err| match err {
                 err if err.kind() == ErrorKind::PermissionDenied || matches!(err, Error::Refused { .. }) => {
                     ProbeFailure::Refused(format!("failed to log in: {err}"))

@@ -269,14 +269,21 @@ impl StoreProber {
         self.alarms.clone().or_else(|| self.full_quorum()).unwrap_or(Probe::Good)
     }
 
-    /// Connections to the other servers, in the order of their endpoints. Connections to former servers are closed.
+    /// Connections to the other servers, in the order of their endpoints, and one for each address of a name. Connections to former servers
+    /// are closed.
     fn connect(&mut self) -> Vec<Arc<ServerProbe>> {
         let before = std::mem::take(&mut self.connections);
-        let connection = |endpoint: &String| {
-            let known = before.iter().find(|connection| connection.endpoint == *endpoint).cloned();
-            known.unwrap_or_else(|| Arc::new(ServerProbe::new(endpoint.clone(), self.targets.router.client())))
-        };
-        self.connections = self.targets.endpoints.borrow().iter().map(connection).collect();
+        let router = &self.targets.router;
+        for endpoint in self.targets.endpoints.borrow().iter() {
+            let addresses = match endpoint.parse() {
+                Ok(url) => router.destinations_of(&url).into_iter().map(|destination| destination.address).collect(),
+                Err(_) => vec![None],
+            };
+            for address in addresses {
+                let known = before.iter().find(|connection| connection.endpoint == *endpoint && connection.address == address).cloned();
+                self.connections.push(known.unwrap_or_else(|| Arc::new(ServerProbe::new(endpoint.clone(), address, router.client()))));
+            }
+        }
         self.connections.clone()
     }
 
@@ -307,8 +314,12 @@ impl StoreProber {
                 (Some(_), slowdown) => slowdown.is_none() || self.probes % SPARSE_ALARMS_EVERY == 1,
             };
             let mut servers = self.connect();
-            let used = self.targets.router.remote_endpoint().or_else(|| self.last.as_ref()?.parse().ok());
-            if let Some(used) = servers.iter().position(|server| server.endpoint.parse().ok() == used) {
+            let in_use = self.targets.router.remote_destination();
+            let is_used = |server: &Arc<ServerProbe>| match &in_use {
+                Some(in_use) => server.destination().is_ok_and(|destination| destination == *in_use),
+                None => Some(&server.endpoint) == self.last.as_ref(),
+            };
+            if let Some(used) = servers.iter().position(is_used) {
                 servers.swap(0, used);
             }
             in_time(probe_servers(servers, with_alarms, self.targets.router.clone()))
@@ -364,8 +375,15 @@ impl StoreProber {
 
         let until = Instant::now() + PROBE_TIMEOUT;
         let asked = self.connect().into_iter().map(|server| async move { (server.endpoint.clone(), server.latency(until).await) });
-        join_few(asked.collect::<Vec<_>>()).boxed()
+        join_few(asked.collect::<Vec<_>>()).map(best_of_each_endpoint).boxed()
     }
+}
+
+/// Keeps one answer for each endpoint: that of its fastest address, or a failure if none has answered.
+fn best_of_each_endpoint(mut answers: Vec<(String, Result<Duration, String>)>) -> Vec<(String, Result<Duration, String>)> {
+    answers.sort();
+    answers.dedup_by(|(endpoint, _), (kept, _)| endpoint == kept);
+    answers
 }
 
 /// The reason, if any, why a responsive member should not serve its own node's client.
@@ -416,29 +434,31 @@ async fn probe_servers(servers: Vec<Arc<ServerProbe>>, with_alarms: bool, router
 
     // A permission error also counts as a response, as does a read that succeeded after its token was renewed.
     let can_read = answers.iter().any(|(answer, can_read)| *can_read || answer.is_ok());
-    let mut found: Vec<(String, ReadAnswer)> = Vec::new();
-    let mut failures: Vec<(String, ProbeFailure)> = Vec::new();
+    let mut found = Vec::new();
+    let mut failures = Vec::new();
     for (server, (answer, _)) in servers.iter().zip(answers) {
         match answer {
-            Ok(answer) => found.push((server.endpoint.clone(), answer)),
-            Err(failure) => failures.push((server.endpoint.clone(), failure)),
+            Ok(answer) => found.push((server, answer)),
+            Err(failure) => failures.push((&**server, failure)),
         }
     }
+
     let fastest = found.into_iter().min_by_key(|(_, (took, _))| *took);
-    if let Some((endpoint, _)) = &fastest
-        && *endpoint != first.endpoint
-        && let Ok(answering) = endpoint.parse()
+    if let Some((server, _)) = &fastest
+        && !Arc::ptr_eq(server, first)
+        && let Ok(answering) = server.destination()
     {
-        let silent: Vec<_> = failures.iter().filter_map(|(endpoint, _)| endpoint.parse().ok()).collect();
+        let silent: Vec<_> = failures.iter().filter_map(|(server, _)| server.destination().ok()).collect();
         router.follow_probe(&answering, &silent);
     }
-    ProbeOutcome { found: fastest.ok_or_else(|| explain(failures)), can_read }
+    ProbeOutcome { found: fastest.map(|(server, answer)| (server.endpoint.clone(), answer)).ok_or_else(|| explain(failures)), can_read }
 }
 
 /// The outcome when no server has answered.
-fn explain(failures: Vec<(String, ProbeFailure)>) -> Probe {
+fn explain(failures: Vec<(&ServerProbe, ProbeFailure)>) -> Probe {
     // All servers have the same users, so one refused login applies to all servers.
     let is_refused = failures.iter().any(|(_, failure)| matches!(failure, ProbeFailure::Refused(_)));
-    let why = failures.into_iter().map(|(endpoint, failure)| format!("{endpoint}: {}", failure.why())).collect::<Vec<_>>().join("; ");
+    let why =
+        failures.into_iter().map(|(server, failure)| format!("{}: {}", server.endpoint, failure.why())).collect::<Vec<_>>().join("; ");
     if is_refused { Probe::Refused(why) } else { Probe::Bad(why) }
 }

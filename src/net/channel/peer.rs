@@ -127,6 +127,7 @@ mod tests {
             ca_setting: "ca",
             tls_hint: "use TLS",
             filter: None,
+            address_order: None,
         };
         (listener, url, PeerChannel::new(connector))
     }

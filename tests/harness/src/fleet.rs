@@ -111,8 +111,14 @@ impl Fleet {
     /// Makes `JOIN` one DNS name, and the current addresses of these nodes its records. The records change at once.
     pub fn publish(&mut self, nodes: &[usize]) {
         self.set_all("JOIN", POOL);
+        self.shared_name(nodes);
+    }
+
+    /// One DNS name for the current addresses of these nodes.
+    pub fn shared_name(&mut self, nodes: &[usize]) -> &'static str {
         let records = nodes.iter().map(|node| self.address(*node)).collect();
         self.name_server.get_or_insert_with(|| NameServer::start(&self.hosts, self.dir.path())).set_pool(records);
+        POOL
     }
 
     /// A DNS name for the first address of a node's host.

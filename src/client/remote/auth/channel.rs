@@ -22,7 +22,7 @@ use crate::client::remote::server_identity::ServerIdentity;
 use crate::client::remote::single_flight::SingleFlight;
 use crate::config::Url;
 use crate::error::Result;
-use crate::net::channel::ChannelConnector;
+use crate::net::channel::{AddressOrder, ChannelConnector};
 use crate::net::peer::unary::CLUSTER;
 use crate::net::tls;
 
@@ -99,6 +99,7 @@ impl AuthConnector {
             ca_setting: FILE_NAMES.ca,
             tls_hint: "use an https:// URL",
             filter: None,
+            address_order: None,
         };
         let credentials = Credentials::new(options);
         let cluster = options.cluster.and_then(|cluster| HeaderValue::try_from(format!("{cluster:016x}")).ok());
@@ -118,17 +119,21 @@ impl AuthConnector {
     }
 
     /// As [`ChannelConnector::lazy`].
-    pub fn lazy(&self, url: &Url) -> Result<AuthChannel, String> {
+    pub fn lazy(&self, url: &Url, order: AddressOrder) -> Result<AuthChannel, String> {
         let server = Arc::<ServerIdentity>::default();
-        server.follow(&self.connector).lazy(url).map(|channel| self.authenticated(channel, server))
+        self.connector_for(&server, order).lazy(url).map(|channel| self.authenticated(channel, server))
     }
 
     /// As [`ChannelConnector::connect`]. The caller performs the first login: see [`AuthChannel::authenticate`].
-    pub fn connect(&self, url: &Url) -> BoxFuture<'static, Result<AuthChannel, String>> {
+    pub fn connect(&self, url: &Url, order: AddressOrder) -> BoxFuture<'static, Result<AuthChannel, String>> {
         let server = Arc::<ServerIdentity>::default();
-        let connecting = server.follow(&self.connector).connect(url);
+        let connecting = self.connector_for(&server, order).connect(url);
         let this = self.clone();
         async move { connecting.await.map(|channel| this.authenticated(channel, server)) }.boxed()
+    }
+
+    fn connector_for(&self, server: &Arc<ServerIdentity>, order: AddressOrder) -> ChannelConnector {
+        ChannelConnector { address_order: Some(order), ..server.follow(&self.connector) }
     }
 
     fn authenticated(&self, channel: Channel, server: Arc<ServerIdentity>) -> AuthChannel {

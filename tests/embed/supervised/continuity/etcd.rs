@@ -28,6 +28,8 @@ pub const PROXY_PORT: u16 = 23790;
 pub enum Route {
     Addresses,
     Names,
+    /// One name for all members.
+    SharedName,
     /// etcd's `grpc-proxy` beside each member. It renews leases without its caller's token, so the store then has no users.
     EtcdProxy,
     /// quorate's `grpc-proxy` beside each host.
@@ -36,7 +38,7 @@ pub enum Route {
     Balancer,
 }
 
-pub const ROUTES: [Route; 5] = [Route::Addresses, Route::Names, Route::EtcdProxy, Route::Proxy, Route::Balancer];
+pub const ROUTES: [Route; 6] = [Route::Addresses, Route::Names, Route::SharedName, Route::EtcdProxy, Route::Proxy, Route::Balancer];
 
 pub struct Etcd {
     proxies: Vec<Process>,
@@ -72,8 +74,8 @@ impl Etcd {
         pki.client = pki.ca.sign("", &[]).write(pki.dir.path(), "client");
         for member in MEMBERS {
             let name = format!("m{member}");
-            let (cert, key) =
-                pki.ca.sign(&name, &[&fleet.address(member).to_string(), &fleet.name(member), "localhost"]).write(pki.dir.path(), &name);
+            let names = [&fleet.address(member).to_string(), &fleet.name(member), fleet.shared_name(&MEMBERS), "localhost"];
+            let (cert, key) = pki.ca.sign(&name, &names).write(pki.dir.path(), &name);
             let mut flags = identity(fleet, member);
             flags.extend(["listen", "advertise"].map(|flag| format!("--{flag}-client-urls={}", client_url(fleet, member))));
             flags.push(format!("--listen-peer-urls={}", peer_url(fleet, member)));
@@ -114,6 +116,7 @@ impl Etcd {
         let endpoints = match route {
             Route::Addresses => members.join(","),
             Route::Names => MEMBERS.map(|member| format!("https://{}:2379", fleet.name(member))).join(","),
+            Route::SharedName => format!("https://{}:2379", fleet.shared_name(&MEMBERS)),
             Route::EtcdProxy => {
                 let addresses = MEMBERS.map(|member| format!("{}:{PROXY_PORT}", fleet.address(member)));
                 for member in MEMBERS {

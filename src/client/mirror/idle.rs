@@ -1,0 +1,55 @@
+//! Checks by a read that a prefix is unchanged, behind a server that ignores progress requests, such as etcd's proxy.
+//!
+//! Without progress, the watch of an idle prefix would hold back the other prefixes and every confirmation. A prefix is unchanged since a
+//! revision if no key of it has been written since, and it still has as many keys.
+//!
+//! # Caveats
+//! - A read cannot see a key that was created and deleted again. Its events have [`QUIET_PERIOD`] to arrive. If they come later, the
+//!   mirror's keys are still right, but its history is not, so the follower ends the copy's watches as after a restore.
+//! - etcd loads all keys of the prefix for such a read, so the checks are [paced](PAUSE_FACTOR).
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::time::Instant;
+
+use crate::client::{Client, revision_of};
+use crate::proto::etcdserverpb::RangeRequest;
+
+/// How long a watch has to be without events before a check, and again after it.
+pub(super) const QUIET_PERIOD: Duration = Duration::from_millis(250);
+
+/// The pause after a round of checks, as a multiple of the time that its reads have taken.
+const PAUSE_FACTOR: u32 = 10;
+
+/// The longest such pause, because the reads may also have waited for an election.
+const PAUSE_MAX: Duration = Duration::from_secs(5);
+
+/// A prefix that had this many `keys` at the revision `since`.
+pub(super) struct IdleCheck {
+    pub prefix: Bytes,
+    pub since: i64,
+    pub keys: i64,
+}
+
+/// Returns the checks that have passed, each with the store's revision at that time, and the pause before the next round.
+pub(super) async fn run(client: &Client, checks: Vec<IdleCheck>) -> (Vec<(IdleCheck, i64)>, Duration) {
+    let began = Instant::now();
+    let mut passed = Vec::new();
+    for check in checks {
+        // The count ignores the filter. The follower's confirmations report any error of the store.
+        let written = RangeRequest { min_mod_revision: check.since + 1, limit: 1, keys_only: true, ..RangeRequest::prefix(&check.prefix) };
+        if let Ok(response) = client.range(written).await
+            && response.kvs.is_empty()
+            && response.count == check.keys
+        {
+            passed.push((check, revision_of(&response.header)));
+        }
+    }
+    let pause = (began.elapsed() * PAUSE_FACTOR).min(PAUSE_MAX);
+
+    if client.sleep(QUIET_PERIOD).await.is_err() {
+        passed.clear();
+    }
+    (passed, pause)
+}
