@@ -132,7 +132,7 @@ pub use mirror::{Mirror, MirrorRead, MirrorView};
 pub(crate) use queue::QueueCalls;
 #[cfg(feature = "serde")]
 pub use records::{Record, Records};
-pub(crate) use remote::Destination;
+pub(crate) use remote::{Destination, read_within, write_within};
 pub use remote::{Endpoints, RemoteOptions, Secret};
 pub(crate) use runtime::RuntimeShutdown;
 pub use session::Session;

@@ -266,10 +266,14 @@ pub struct Config {
     pub threads: usize,
     /// Maximum size of the in-memory cache of stored values, in bytes. Not an etcd setting. Default: see [`Config::value_cache`].
     pub value_cache_bytes: Option<usize>,
-    /// The memory that the member may take, in bytes, and at least [`MEMORY_LIMIT_MIN`]. All caches, queues and buffers are derived from it;
-    /// beyond them, large requests wait. The index of keys and the leases count too, but are never refused: the status page warns
-    /// when they leave too little. Not an etcd setting. Default: none, and each buffer has a fixed limit.
+    /// The memory from which all caches, queues and buffers are derived, in bytes, and at least [`MEMORY_LIMIT_MIN`]. The member may take a
+    /// quarter more, so **its container needs 1.25 times this limit**. Large requests wait for their turn within it. Not an etcd setting.
+    /// Default: none, and each buffer has a fixed limit.
     pub memory_limit: Option<usize>,
+    /// The memory at which the process would be killed, in bytes. Before keys, revisions and leases take it there, the member raises the
+    /// NOSPACE alarm. It needs [`memory_limit`](Self::memory_limit). Not an etcd setting. Default: the cgroup's limit; without one, the
+    /// member only warns.
+    pub memory_ceiling: Option<usize>,
     /// Maximum number of connections on all ports together, and at least 64. Peers and health checks keep a share that clients cannot take.
     /// Not an etcd setting. Default: see [`Config::max_connections()`].
     pub max_connections: Option<usize>,
@@ -348,6 +352,7 @@ impl Default for Config {
             threads: 1,
             value_cache_bytes: None,
             memory_limit: None,
+            memory_ceiling: None,
             max_connections: None,
             shared_budget: None,
             unsafe_no_fsync: false,
@@ -400,6 +405,7 @@ impl Config {
         with_peer_transport_security(peer_transport_security: TransportSecurity);
         with_quota_backend_bytes(quota_backend_bytes: i64);
         with_memory_limit(memory_limit: given usize);
+        with_memory_ceiling(memory_ceiling: given usize);
         with_max_connections(max_connections: given usize);
         with_auto_compaction_mode(auto_compaction_mode: AutoCompactionMode);
         with_auto_compaction_retention(auto_compaction_retention: into String);

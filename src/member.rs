@@ -28,7 +28,8 @@
 //! | [`raft_service`], [`heartbeat`], [`election`] | handling the leader's messages; sending heartbeats; candidacy and votes |
 //! | [`fitness`], [`transfer`], [`lost_entries`] | fitness to lead and to serve; handing over and stepping down; a log that was rolled back |
 //! | [`health`] | the snapshot that health checks and the status page render |
-//! | [`memory`] | counting the state against `memory-limit` |
+//! | [`memory`] | counting the state against `memory-limit`, and its bound |
+//! | [`write_memory`] | the memory of one large write |
 //! | [`diagnostics`] | the scans of `quorate usage`, and the samples of `quorate top` |
 //! | [`corruption`], [`maintenance`] | comparing states; space quota, compaction |
 //! | [`background`] | the thread that writes applied state to disk, and frees space |
@@ -135,6 +136,7 @@ mod tests;
 mod timeline;
 mod transfer;
 mod users;
+mod write_memory;
 mod write_pacer;
 
 /// How often a starting member polls for readiness.
@@ -203,6 +205,7 @@ impl Member {
             background: background.clone(),
             fitness: fitness.clone(),
             has_raised_alarm: false.into(),
+            memory: Default::default(),
         };
         let snapshot_receiver = SnapshotReceiver::new(ctx.clone(), fitness.clone());
         let peer_store = ctx.dir.clone().map(PeerStore::new);
@@ -300,10 +303,8 @@ impl Member {
         if let Some(auto) = self.options.auto_compaction {
             ctx.spawn(self.maintenance.clone().compact_automatically(auto));
         }
-        if self.options.compacts_for_space
-            && let Some(quota) = self.options.quota_bytes
-        {
-            ctx.spawn(self.maintenance.clone().compact_for_space(quota));
+        if self.options.compacts_for_space {
+            ctx.spawn(self.maintenance.clone().compact_for_space());
         }
     }
 

@@ -407,6 +407,7 @@ async fn run(
         "threads" = config.threads(),
         "quota-backend-bytes" = config.quota().map_or(config.quota_backend_bytes, |bytes| bytes as i64),
         "memory-limit" = config.memory_limit.unwrap_or(0),
+        "memory-ceiling" = config.memory_ceiling().unwrap_or(0),
         "value-cache-bytes" = config.value_cache(),
         "max-request-bytes" = config.max_request_bytes,
         "max-connections" = config.max_connections(),

@@ -153,13 +153,21 @@ groups:
           summary: The files of {{ $labels.instance }} take {{ humanize1024 $value }}B, over four times its data.
           description: Look for "rewriting the storage failed" in its log. Make room for a copy of the data, and run `etcdctl defrag`.
 
+      - alert: quorateMemoryLow
+        expr: quorate_memory_low{job=~".*quorate.*"} == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: Keys, revisions and leases leave {{ $labels.instance }} little memory.
+          description: Run quorate usage. Compact the history, or give the members more memory before writes stop. See docs/limits.md.
+
       - alert: quorateQuotaExceeded
         expr: max by (job, cluster) (quorate_alarm_nospace{job=~".*quorate.*"}) == 1
         for: 1m
         labels: {severity: critical}
         annotations:
           summary: Cluster {{ or $labels.cluster $labels.job }} has a NOSPACE alarm, and refuses puts.
-          description: Run quorate usage. Delete keys and compact, or raise --quota-backend-bytes. See docs/recovery.md.
+          description: Run quorate usage. Delete keys and compact, or raise the quota or memory that quorate status names. See docs/recovery.md.
 
       - alert: quorateDiskFull
         expr: quorate_disk_full{job=~".*quorate.*"} == 1

@@ -57,7 +57,7 @@ use super::body::{Chunk, EndOfInput, PIECE, RequestBody, ResponseBody};
 use super::grpc::{MESSAGE_OVERHEAD, PREFIX, send_all};
 use super::limits::{ConnectionUsage, Payload};
 use super::{PipeServer, status};
-use crate::budget::memory::{Charge, Part, guarded};
+use crate::budget::memory::{Charge, Queued, guarded};
 use crate::error::Result;
 
 mod call;
@@ -298,7 +298,7 @@ impl Printing {
     /// Prints a large message of `len` bytes as one part. Its pieces count until they are sent, so slow readers cannot pile up such parts.
     async fn join_pieces(&mut self, len: usize) -> Result<Chunk, Status> {
         // The call is not polled meanwhile, so no more of the message is buffered.
-        let mut unprinted = self.usage.account.admit(Part::Conversions, len * JSON_EXPANSION).await.map_err(status)?;
+        let mut unprinted = self.usage.account.admit(Queued::Conversions, len * JSON_EXPANSION).await.map_err(status)?;
         let mut chunk = Chunk::default();
         while let Some(json) = self.next_piece().await? {
             let piece = self.unsent.share(json, &self.usage.account);
@@ -318,7 +318,7 @@ impl Printing {
         let is_beginning = self.large.is_none();
         if is_beginning && let Some(len) = self.call.peek_large().await? {
             self.call.read(PREFIX).await?;
-            self.large = Some((Printer::new(self.route.output(), len), len, self.usage.account.charge(Part::Reads, 0)));
+            self.large = Some((Printer::new(self.route.output(), len), len, self.usage.account.charge(Queued::Reads, 0)));
         }
         let json = match self.large.take() {
             Some((mut printer, left, mut counted)) => {

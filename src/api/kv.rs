@@ -22,10 +22,10 @@ use crate::proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use crate::proto::etcdserverpb::{
     DeleteRangeRequest, DeleteRangeResponse, RangeRequest, RangeResponse, RangeStreamResponse, TxnRequest, TxnResponse,
 };
-use crate::state::mvcc::allowance::record_work;
-use crate::state::mvcc::range::{self, RangeResult};
-use crate::state::mvcc::response_size::{delete_pairs, txn_pairs};
-use crate::state::mvcc::{KeyRange, txn};
+use crate::state::mvcc::allowance::{Allowance, record_work};
+use crate::state::mvcc::range::{self, RangeResult, RangeScan};
+use crate::state::mvcc::range_walk::RangeWalk;
+use crate::state::mvcc::txn;
 
 use super::grpc::{CallInfo, MaybeStreamed, Responses, Streamed};
 use super::{permissions, status};
@@ -101,23 +101,44 @@ pub(super) async fn txn(member: Arc<Member>, mut call: CallInfo, request: TxnReq
         }
     }
 
-    let pairs = txn_pairs(&request, &|key, end| listed_keys(&member, key, end));
-    let _reserved = call.account().reserve_result(pairs).await?;
+    let _reserved = member.reserve_txn_result(&call.caller, &request, call.account()).await?;
     member.txn(call.caller, request).await
 }
 
 pub(super) async fn delete_range(member: Arc<Member>, call: CallInfo, request: DeleteRangeRequest) -> Result<DeleteRangeResponse> {
-    let pairs = delete_pairs(&request, &|key, end| listed_keys(&member, key, end));
-    let _reserved = call.account().reserve_result(pairs).await?;
+    let _reserved = member.reserve_delete_result(&call.caller, &request, call.account()).await?;
     member.delete_range(call.caller, request).await
 }
 
-/// The keys that a write would list. Single keys do not count, so that an ordinary compare-and-swap never waits.
-fn listed_keys(member: &Member, key: &Bytes, range_end: &Bytes) -> usize {
-    if range_end.is_empty() { 0 } else { member.store().keys_in(&KeyRange::new(key, range_end)) }
+/// Whether a range has so many keys that even their list is not held. They are then found while they are sent.
+fn needs_walk(member: &Member, request: &RangeRequest) -> bool {
+    !request.range_end.is_empty() && RangeScan::new(request, 0, 0).needs_walk(&member.store())
+}
+
+/// Pins the revision of a range that [needs a walk](needs_walk), and counts its keys. The answer has no hits.
+async fn read_for_walk(member: &Arc<Member>, call: &mut CallInfo, request: &RangeRequest) -> Result<RangeAnswer> {
+    let account = call.account();
+    let charge = account.admit_read(2 * RANGE_CHUNK_BYTES + member.options.max_request_bytes + account.read_overhead).await?;
+    let mut answer = read(member, call, &RangeRequest { count_only: true, ..request.clone() }).await?;
+    answer.result.more = request.limit > 0 && answer.result.count > request.limit;
+    Ok(RangeAnswer { charge, chunk_bytes: RANGE_CHUNK_BYTES, ..answer })
+}
+
+fn walk_of(answer: &RangeAnswer, request: &RangeRequest) -> Result<RangeWalk> {
+    let pin = answer.pin.as_ref().ok_or_else(|| Error::Failed("a range of many keys is not pinned".into()))?;
+    Ok(RangeWalk::new(request, pin.store(), answer.result.at))
+}
+
+/// The bytes that a pair takes in a response.
+fn field_len(pair_len: usize) -> usize {
+    1 + encoded_len_varint(pair_len as u64) + pair_len
 }
 
 pub(super) async fn range(member: Arc<Member>, mut call: CallInfo, request: RangeRequest) -> Result<MaybeStreamed<RangeResponse>> {
+    if needs_walk(&member, &request) {
+        return Box::pin(walked_range(member, call, request)).await;
+    }
+
     let mut answer = read(&member, &mut call, &request).await?;
     if answer.result.held {
         if answer.pair_bytes() <= answer.chunk_bytes {
@@ -126,15 +147,38 @@ pub(super) async fn range(member: Arc<Member>, mut call: CallInfo, request: Rang
         // All pairs are already in memory, so release the pin: a slow client need not block compaction of the revision.
         answer.pin = None;
     }
+    let pair_bytes = answer.result.hits.iter().map(|hit| field_len(hit.len)).sum();
+    Ok(streamed(member, answer, None, pair_bytes))
+}
+
+/// Walks the range twice: for the length of the response, and while it is sent.
+async fn walked_range(member: Arc<Member>, mut call: CallInfo, request: RangeRequest) -> Result<MaybeStreamed<RangeResponse>> {
+    let mut answer = read_for_walk(&member, &mut call, &request).await?;
+    let mut measured = walk_of(&answer, &request)?;
+    let sent = walk_of(&answer, &request)?;
+
+    let mut pin = answer.pin.take();
+    let mut pair_bytes = 0;
+    let measure = move |allowance: &Allowance| {
+        while let Some(len) = pin.as_ref().map(|pin| pin.validate(measured.next_size(pin, allowance))).transpose()?.flatten() {
+            pair_bytes += field_len(len);
+        }
+        Ok((pin.take(), pair_bytes))
+    };
+    let (pin, pair_bytes) = member.long_reads.run(measure).await?;
+    Ok(streamed(member, RangeAnswer { pin, ..answer }, Some(sent), pair_bytes))
+}
+
+/// A response whose pairs have `pair_bytes`, and are read as in [`chunks`].
+fn streamed(member: Arc<Member>, answer: RangeAnswer, walk: Option<RangeWalk>, pair_bytes: usize) -> MaybeStreamed<RangeResponse> {
     // The encoded header followed by the encoded chunks is a valid encoded response.
     let head = RangeResponse { header: Some(answer.header), ..RangeResponse::default() }.encode_to_vec();
     let tail = RangeResponse { more: answer.result.more, count: answer.result.count, ..RangeResponse::default() };
-    let pairs: usize = answer.result.hits.iter().map(|hit| 1 + encoded_len_varint(hit.len as u64) + hit.len).sum();
-    let len = head.len() + pairs + tail.encoded_len();
+    let len = head.len() + pair_bytes + tail.encoded_len();
     let encode = |chunk: RangeResponse| Bytes::from(RangeResponse { header: None, ..chunk }.encode_to_vec());
-    let chunks = chunks(member, answer, usize::MAX, RANGE_CHUNK_BYTES, encode).map_err(status);
+    let chunks = chunks(member, answer, walk, usize::MAX, RANGE_CHUNK_BYTES, encode).map_err(status);
     let head = futures_util::stream::once(std::future::ready(Ok(Bytes::from(head))));
-    Ok(MaybeStreamed::Streamed(Streamed { len, count: tail.count, chunks: head.chain(chunks).boxed() }))
+    MaybeStreamed::Streamed(Streamed { len, count: tail.count, chunks: head.chain(chunks).boxed() })
 }
 
 pub(crate) fn check_range_stream(request: &RangeRequest) -> Result<()> {
@@ -144,26 +188,35 @@ pub(crate) fn check_range_stream(request: &RangeRequest) -> Result<()> {
 
 pub(super) async fn range_stream(member: Arc<Member>, mut call: CallInfo, request: RangeRequest) -> Result<Responses<RangeStreamResponse>> {
     check_range_stream(&request)?;
-    let answer = read(&member, &mut call, &request).await?;
-    Ok(chunks(member, answer, CHUNK_KEYS, usize::MAX, |chunk| RangeStreamResponse { range_response: Some(chunk) }).boxed())
+    let (answer, walk) = if needs_walk(&member, &request) {
+        let answer = read_for_walk(&member, &mut call, &request).await?;
+        let walk = walk_of(&answer, &request)?;
+        (answer, Some(walk))
+    } else {
+        (read(&member, &mut call, &request).await?, None)
+    };
+    Ok(chunks(member, answer, walk, CHUNK_KEYS, usize::MAX, |chunk| RangeStreamResponse { range_response: Some(chunk) }).boxed())
 }
 
-/// Reads the pairs of an answer in chunks of up to `keys` keys (doubled each time) and `bytes` bytes. The last chunk carries the remaining
-/// fields. `convert` runs on the reading thread, so that its copying does not block connections.
+/// Reads the pairs of an answer, or of its walk, in chunks of up to `keys` keys (doubled each time) and `bytes` bytes. The last chunk carries
+/// the remaining fields. `convert` runs on the reading thread, so that its copying does not block connections.
 fn chunks<T: Send + 'static>(
     member: Arc<Member>,
     answer: RangeAnswer,
+    walk: Option<RangeWalk>,
     keys: usize,
     bytes: usize,
     convert: fn(RangeResponse) -> T,
 ) -> impl Stream<Item = Result<T>> + Send {
     let RangeAnswer { result: RangeResult { hits, more, count, .. }, pin, keys_only, header, charge, chunk_bytes } = answer;
     let bytes = bytes.min(chunk_bytes);
-    let begin = (member, Some((hits.into_iter(), (pin, charge))), keys);
+    let is_walk = walk.is_some();
+    let hits = hits.into_iter().chain(walk.into_iter().flatten()).peekable();
+    let begin = (member, Some((hits, (pin, charge))), keys);
     futures_util::stream::try_unfold(begin, move |(member, left, keys)| async move {
         // `left` is `None` once the last chunk has been read.
         let Some((mut hits, kept)) = left else { return Ok(None) };
-        let on_disk = hits.as_slice().first().is_some_and(|hit| hit.kv.is_none());
+        let on_disk = is_walk || hits.peek().is_some_and(|hit| hit.kv.is_none());
         let read = move || {
             let mut kvs = Vec::new();
             let mut read = 0;
@@ -175,7 +228,13 @@ fn chunks<T: Send + 'static>(
                 read += kv.encoded_len();
                 kvs.push(kv);
             }
-            let (chunk, left) = if hits.as_slice().is_empty() {
+            let is_last = hits.peek().is_none();
+            if let Some(pin) = kept.0.as_ref().filter(|_| is_walk) {
+                // Without its pin, a walk may have missed keys.
+                pin.validate(Ok(()))?;
+            }
+
+            let (chunk, left) = if is_last {
                 (RangeResponse { header: Some(header), kvs, more, count }, None)
             } else {
                 (RangeResponse { kvs, ..RangeResponse::default() }, Some((hits, kept)))

@@ -24,7 +24,7 @@ use tonic::Status;
 
 use super::status;
 use crate::budget::connection_slots::{ConnectionSlots, Port, Slot};
-use crate::budget::memory::{Account, CONNECTION_BYTES, Charge, ClientMemory, Part, SMALL_BYTES, STREAM_BYTES};
+use crate::budget::memory::{Account, CONNECTION_BYTES, Charge, ClientMemory, Queued, SMALL_BYTES, STREAM_BYTES, Standing};
 use crate::budget::pressure::Refusal;
 use crate::config::{Budget, CONNECTIONS_MAX};
 use crate::net::tls::ClientCertificate;
@@ -43,6 +43,9 @@ pub(super) use unread::{HeldBytes, Payload};
 
 /// Each port that is open to anyone gets `memory-limit` divided by this.
 const OPEN_PORT_SHARE: usize = 32;
+
+/// The peer port's pool is `memory-limit` divided by this. It has room for all connections that the slots allow.
+const PEER_PORT_SHARE: usize = 2;
 
 /// A gateway call runs both ends of a further connection.
 #[cfg(any(feature = "gateway", test))]
@@ -102,7 +105,7 @@ impl Limits {
     pub fn of_port(port: Port, budget: &Budget, options: ServeOptions, closed: Arc<ClosedConnections>) -> Arc<Self> {
         let memory = match port {
             Port::Client => budget.memory.clone(),
-            Port::Peer => Arc::default(),
+            Port::Peer => Arc::new(ClientMemory::new(budget.memory_limit / PEER_PORT_SHARE)),
             _ => Arc::new(ClientMemory::new(budget.memory_limit / OPEN_PORT_SHARE)),
         };
         Limits::with_counters(port, budget.slots.clone(), memory, options, closed)
@@ -131,7 +134,10 @@ impl Limits {
     /// Finds a place for a new connection; `None` if there are too many.
     pub(super) fn admit(&self) -> Option<Place> {
         let slot = self.slots.take(self.port)?;
-        Some(Place::Socket { slot, _charge: Some(self.memory.try_charge(Part::Connections, CONNECTION_BYTES, Refusal::Connections).ok()?) })
+        Some(Place::Socket {
+            slot,
+            _charge: Some(self.memory.try_charge(Standing::Connections, CONNECTION_BYTES, Refusal::Connections).ok()?),
+        })
     }
 
     /// Finds a place for a connection to a full client port, in case it is a health check.
@@ -142,11 +148,15 @@ impl Limits {
 
     /// The number of further connections that would be admitted now.
     pub(super) fn free_places(&self) -> usize {
-        self.slots.free(self.port).min(self.memory.room(Part::Connections) / CONNECTION_BYTES)
+        self.slots.free(self.port).min(self.memory.room(Standing::Connections) / CONNECTION_BYTES)
     }
 
     /// The bytes that a client may send on a stream before the server reads them.
     pub(super) fn stream_window(&self) -> usize {
+        // Peers are few, and send snapshots over long links.
+        if self.port == Port::Peer {
+            return STREAM_WINDOW_MAX;
+        }
         (self.memory.bytes() / POOL_PER_WINDOW).clamp(STREAM_WINDOW_MIN, STREAM_WINDOW_MAX)
     }
 
@@ -161,7 +171,7 @@ impl Limits {
 
     /// Open requests and streams, over all connections.
     pub fn streams(&self) -> usize {
-        self.memory.used(Part::Streams) / STREAM_BYTES
+        self.memory.used(Standing::Streams) / STREAM_BYTES
     }
 }
 
@@ -230,7 +240,7 @@ impl ConnectionUsage {
         let limits = &self.limits;
         let permit = limits.gateway_calls.clone().try_acquire_owned().ok().filter(|_| !self.is_probe());
         let permit = permit.ok_or_else(|| status(limits.memory.pressure.refuse(Refusal::Connections)))?;
-        let charge = limits.memory.try_charge(Part::Connections, GATEWAY_CALL_BYTES, Refusal::Connections).map_err(status)?;
+        let charge = limits.memory.try_charge(Standing::Connections, GATEWAY_CALL_BYTES, Refusal::Connections).map_err(status)?;
         let place = Place::GatewayCall { _permit: permit, _charge: charge };
         Ok(ConnectionUsage::new(limits.clone(), place, self.address, self.closing.clone(), Some(self.clone())))
     }
@@ -338,12 +348,12 @@ impl ConnectionUsage {
     /// Counts a stream; `None` if there are too many.
     pub fn open_stream(self: &Arc<Self>) -> Option<OpenStream> {
         let memory = &self.limits.memory;
-        if self.streams.load(Ordering::Relaxed) >= STREAMS_FREE && memory.room(Part::Streams) < STREAM_BYTES {
+        if self.streams.load(Ordering::Relaxed) >= STREAMS_FREE && memory.room(Standing::Streams) < STREAM_BYTES {
             memory.pressure.refuse(Refusal::Streams);
             return None;
         }
         self.streams.fetch_add(1, Ordering::Relaxed);
-        memory.add(Part::Streams, STREAM_BYTES);
+        memory.add(Standing::Streams, STREAM_BYTES);
         Some(OpenStream { usage: self.clone(), charges: Vec::new() })
     }
 
@@ -354,9 +364,9 @@ impl ConnectionUsage {
     pub fn charge_request(&self, bytes: usize) -> Result<Charge, Status> {
         let memory = &self.limits.memory;
         if bytes <= UNCOUNTED_REQUEST_BYTES {
-            return Ok(memory.charge(Part::Requests, bytes));
+            return Ok(memory.charge(Standing::Requests, bytes));
         }
-        memory.try_charge(Part::Requests, bytes, Refusal::Requests).map_err(status)
+        memory.try_charge(Standing::Requests, bytes, Refusal::Requests).map_err(status)
     }
 
     /// Waits until a request may take `bytes`. Meanwhile it keeps the bytes that it has `received`, and flow control holds back most of
@@ -370,21 +380,21 @@ impl ConnectionUsage {
         }
         // The gateway has waited for this request, and holds its memory until it is here.
         if self.is_gateway_call() {
-            return Ok(Upload { charge: self.account.charge(Part::Uploads, bytes), arriving: None });
+            return Ok(Upload { charge: self.account.charge(Queued::Uploads, bytes), arriving: None });
         }
 
         let arriving = self.arrivals.clone().try_acquire_owned().ok();
         let at_once =
-            arriving.and_then(|permit| Some(Upload { charge: self.account.try_admit(Part::Uploads, bytes)?, arriving: Some(permit) }));
+            arriving.and_then(|permit| Some(Upload { charge: self.account.try_admit(Queued::Uploads, bytes)?, arriving: Some(permit) }));
         let upload = match at_once {
             Some(upload) => upload,
             None => {
                 let window = missing.min(self.limits.stream_window());
                 let buffered = STREAM_BYTES + received + window;
-                let _buffered = self.limits.memory.try_charge(Part::Waiters, buffered, Refusal::Requests).map_err(status)?;
+                let _buffered = self.limits.memory.try_charge(Standing::Waiters, buffered, Refusal::Requests).map_err(status)?;
                 let _parked = Counted::new(&self.parked_bytes, window);
                 let arriving = self.arrivals.clone().acquire_owned().await.ok();
-                Upload { charge: self.account.admit(Part::Uploads, bytes).await.map_err(status)?, arriving }
+                Upload { charge: self.account.admit(Queued::Uploads, bytes).await.map_err(status)?, arriving }
             }
         };
         self.has_uploaded.store(true, Ordering::Relaxed);
@@ -449,7 +459,7 @@ impl OpenStream {
     pub fn count_idle(&mut self, bytes: usize, reason: Refusal) -> Result<(), Status> {
         let request_bytes = self.charges.drain(..).map(|charge| charge.bytes()).sum();
         let charge = |part, bytes| self.usage.limits.memory.try_charge(part, bytes, reason).map_err(status);
-        self.charges = vec![charge(Part::Idle, bytes)?, charge(Part::Keys, request_bytes)?];
+        self.charges = vec![charge(Standing::Idle, bytes)?, charge(Standing::Keys, request_bytes)?];
         Ok(())
     }
 }
@@ -457,6 +467,6 @@ impl OpenStream {
 impl Drop for OpenStream {
     fn drop(&mut self) {
         self.usage.streams.fetch_sub(1, Ordering::Relaxed);
-        self.usage.limits.memory.release(Part::Streams, STREAM_BYTES);
+        self.usage.limits.memory.release(Standing::Streams, STREAM_BYTES);
     }
 }

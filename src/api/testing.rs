@@ -20,7 +20,7 @@ use super::http::{Checks, Http, Versions};
 use super::watch::requires_leader;
 use super::{App, Limits, Listener, ServeOptions, Serving};
 pub(super) use crate::budget::connection_slots::ConnectionSlots;
-pub(super) use crate::budget::memory::{ClientMemory, Part};
+pub(super) use crate::budget::memory::{Buffer, ClientMemory, Part, Queued, Standing};
 use crate::error::{ApplyError, Error};
 use crate::proto::etcdserverpb::{
     AlarmMember, DeleteRangeRequest, DeleteRangeResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse, PutRequest, PutResponse,

@@ -7,17 +7,19 @@
 //! Responses are encoded by hand: a per-watch head, followed by the encoded events, which all watchers share.
 
 use std::sync::Arc;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use futures_util::future::{BoxFuture, Fuse};
+use futures_util::stream::BoxStream;
 use futures_util::{FutureExt, StreamExt};
 use http::HeaderMap;
 use prost::Message;
 use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at};
 use tonic::Status;
 
+use crate::budget::memory::Account;
 use crate::error::{ApplyError, Error};
 use crate::member::Member;
 use crate::net::tls::ClientCertificate;
@@ -27,6 +29,10 @@ use crate::state::mvcc::watch::{Session, WatchAnswer, encode_answer};
 
 use super::grpc::{Admission, Credentials, OpenedStream, Replies, Requests, begin_message};
 use super::{Api, permissions, status};
+
+mod large;
+
+use large::Output;
 
 /// Maximum responses queued in a session before the client's next request is read. Beyond it, the client has to read responses first: its
 /// requests wait in the connection, and eventually in the client.
@@ -128,6 +134,8 @@ pub(crate) const REPORT_REWINDS: &str = "quorate-rewinds";
 struct Frame {
     head: WatchResponse,
     bodies: Vec<Bytes>,
+    /// The bytes of events that follow as [continuations](Output::Continuation).
+    later_bytes: usize,
 }
 
 /// An interval whose first tick is one period from now.
@@ -141,6 +149,9 @@ fn ticks(period: Duration) -> Interval {
 pub(crate) struct WatchStream {
     session: Session,
     member: Arc<Member>,
+    account: Account,
+    /// The large revision that is being sent. It precedes all other responses.
+    large: Option<BoxStream<'static, Result<Output, Error>>>,
     /// The client's credentials, which are checked each time a watch is created.
     credentials: Credentials,
     /// The request stream; `None` once the client has closed its side.
@@ -157,7 +168,9 @@ impl WatchStream {
         WatchStream {
             end: api.stream_end(super::methods::WATCH.path, &opened.headers).fuse(),
             reports_rewinds: opened.headers.contains_key(REPORT_REWINDS),
-            session: api.member.network_watch(opened.account),
+            session: api.member.network_watch(opened.account.clone()),
+            account: opened.account,
+            large: None,
             member: api.member.clone(),
             credentials: opened.credentials,
             requests: Some(opened.requests),
@@ -186,12 +199,20 @@ impl WatchStream {
         }
     }
 
-    fn encode(&self, mut answer: WatchAnswer) -> Result<Frame, Error> {
+    /// Returns the response, or begins to send it if it is a large revision.
+    fn encode(&mut self, mut answer: WatchAnswer) -> Result<Option<Frame>, Error> {
         if answer.compact_revision > 0 && !self.reports_rewinds {
             answer.cancel_reason.clear();
         }
-        let bodies = answer.bodies(self.session.store())?;
-        Ok(Frame::new(&self.member, answer, bodies))
+        let Some(revision) = answer.large_revision(self.session.store()) else {
+            let bodies = answer.bodies(self.session.store())?;
+            return Ok(Some(Frame::new(&self.member, answer, bodies)));
+        };
+
+        let allows_fragments = answer.allows_fragments;
+        let head = Frame::new(&self.member, answer, Vec::new()).head;
+        self.large = Some(large::outputs(self.member.clone(), self.account.clone(), head, revision, allows_fragments));
+        Ok(None)
     }
 }
 
@@ -207,17 +228,18 @@ impl Frame {
             fragment: answer.fragment,
             events: Vec::new(),
         };
-        Frame { head, bodies }
+        Frame { head, bodies, later_bytes: 0 }
     }
 
     /// Appends the response to `out` as a gRPC message. Returns its events instead, if they are too large to copy.
     fn encode(self, out: &mut BytesMut) -> Result<Vec<Bytes>, Status> {
-        let Frame { head, bodies } = self;
+        let Frame { head, bodies, later_bytes } = self;
         let head_len = head.encoded_len();
         let len = head_len + bodies.iter().map(Bytes::len).sum::<usize>();
-        let (appended, copied, rest) = if len > COPIED_MAX { (head_len, Vec::new(), bodies) } else { (len, bodies, Vec::new()) };
+        let (appended, copied, rest) =
+            if len + later_bytes > COPIED_MAX { (head_len, Vec::new(), bodies) } else { (len, bodies, Vec::new()) };
 
-        begin_message(len, appended, out)?;
+        begin_message(len + later_bytes, appended, out)?;
         encode_answer(&head, &copied, out).map_err(status)?;
         Ok(rest)
     }
@@ -225,13 +247,26 @@ impl Frame {
 
 impl Replies for WatchStream {
     fn poll_encode(&mut self, cx: &mut Context<'_>, out: &mut BytesMut) -> Poll<Result<Vec<Bytes>, Status>> {
-        self.poll_frame(cx).map(|frame| frame?.encode(out))
+        loop {
+            let Some(large) = &mut self.large else {
+                match ready!(self.poll_frame(cx))? {
+                    Some(frame) => return Poll::Ready(frame.encode(out)),
+                    None => continue,
+                }
+            };
+            match large.poll_next_unpin(cx).map_err(status)? {
+                Poll::Ready(Some(Output::Message(frame))) => return Poll::Ready(frame.encode(out)),
+                Poll::Ready(Some(Output::Continuation(bytes))) => return Poll::Ready(Ok(vec![bytes])),
+                Poll::Ready(None) => self.large = None,
+                Poll::Pending => return self.end.poll_unpin(cx).map(|err| Err(status(err))),
+            }
+        }
     }
 }
 
 impl WatchStream {
-    /// Handles the client's requests, and returns the next response.
-    fn poll_frame(&mut self, cx: &mut Context<'_>) -> Poll<Result<Frame, Status>> {
+    /// Handles the client's requests, and returns the next response as [`encode`](Self::encode) does.
+    fn poll_frame(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Frame>, Status>> {
         if self.member.is_quarantined() {
             return Poll::Ready(Err(status(ApplyError::Corrupt.into())));
         }
@@ -285,7 +320,7 @@ mod tests {
             let head = WatchResponse { watch_id: 3, ..WatchResponse::default() };
 
             let mut out = BytesMut::new();
-            let rest = Frame { head: head.clone(), bodies: vec![body.clone()] }.encode(&mut out).unwrap();
+            let rest = Frame { head: head.clone(), bodies: vec![body.clone()], later_bytes: 0 }.encode(&mut out).unwrap();
             assert_eq!(rest.first().map(|part| part.as_ptr()), is_shared.then_some(body.as_ptr()));
 
             out.extend_from_slice(&rest.concat());

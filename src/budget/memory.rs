@@ -1,6 +1,6 @@
 //! The pool of memory for clients, and the policy that says who gets it, who waits, and who is refused. It does no I/O.
 //!
-//! Without `memory-limit` the pool is only very large, so that just the ceiling of each [part](Part) applies. The state comes out of the
+//! Without `memory-limit` the pool is only very large, so that just the maximum of each [part](Part) applies. The state comes out of the
 //! pool first, and clients have two uses for the rest:
 //!
 //! - *Standing* memory lasts as long as its client likes, so waiting for it is pointless, and it is [refused](ClientMemory::try_charge).
@@ -18,10 +18,10 @@
 //! ```
 //!
 //! # Invariants
-//! - Each [kind](Part::kind) of buffer may use all free buffers, and always a quarter of them. So writes that wait for a quorum starve no
+//! - Each [kind](Buffer::kind) of buffer may use all free buffers, and always a quarter of them. So writes that wait for a quorum starve no
 //!   read, and the slow reader of a huge result starves no get.
 //! - Work is admitted whenever its kind is below that limit, whatever its size. So each kind exceeds its limit by one piece of work at
-//!   most, beyond a [reserve](MODEST_BYTES), and work that is larger than the pool runs too.
+//!   most, beyond a [reserve](MODEST_BYTES), and work that is larger than the pool runs too, unless it would pass the [`ceiling`].
 //! - A call takes its buffers in one order: upload, read or result, conversion. It never waits for a kind that it holds, or for an earlier
 //!   one, so there is no cycle. The transport evicts holders that make no progress.
 //! - Clients keep a quarter of the pool, however large the state is. The member then exceeds its limit, and health warns.
@@ -39,13 +39,17 @@ use crate::budget::pressure::{Pressure, Refusal};
 use crate::error::Result;
 use crate::util::sync::lock;
 
+mod ceiling;
+mod parts;
 mod queue;
 #[cfg(test)]
 mod tests;
 mod ticket;
 
+pub(crate) use ceiling::Ceiling;
+pub(crate) use parts::{Buffer, Part, Queued, Standing};
 use queue::FairQueue;
-pub(crate) use ticket::{SMALL_BYTES, Ticket, guess_pair_bytes};
+pub(crate) use ticket::{SMALL_BYTES, Ticket};
 
 /// The estimated memory of a connection with its buffers, and of a stream with a small request and response.
 pub(crate) const CONNECTION_BYTES: usize = 32 << 10;
@@ -54,77 +58,15 @@ pub(crate) const STREAM_BYTES: usize = 4 << 10;
 /// The memory of a watch besides its keys.
 const WATCH_BYTES: usize = 768;
 
-/// A use of memory.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Part {
-    /// The index of keys, and the leases. Never refused.
-    State,
-    /// The room that connections have promised to fast uploads. It shrinks the buffers, but causes no refusal.
-    Windows,
-    /// Watches, and the calls that may wait for days.
-    Idle,
-    /// The keys and requests of those.
-    Keys,
-    /// Calls that wait for their turn, with the data that they have sent.
-    Waiters,
-    Connections,
-    /// Small requests until they are answered.
-    Requests,
-    Streams,
-    /// Large requests until they are answered. Further ones wait.
-    Uploads,
-    /// [Guesses](Account::reserve_result) for the results of writes and of forwarded reads. Further ones wait.
-    Results,
-    /// Large reads and catch-up steps until they are sent. Further ones wait while these and the responses reach the limit.
-    Reads,
-    /// The same, beyond [`HUGE_BYTES`].
-    HugeReads,
-    /// Large results that are converted to JSON as a whole, for a stream or a WebSocket, until they are sent. Further ones wait.
-    Conversions,
-    /// Results that wait for their connection to take further responses.
-    Unencoded,
-    /// Encoded responses that clients have not read. Beyond the limit, each connection gets its responses one at a time.
-    Responses,
-    /// Published events, once for all their watches. Beyond the limit, watches read the history instead.
-    Events,
-    /// The worst decoded size of large headers. Real ones take far less, so it has only [its own limit](Charge::resize_headers).
-    Headers,
-}
-
-const STANDING: [Part; 6] = [Part::Idle, Part::Keys, Part::Waiters, Part::Connections, Part::Requests, Part::Streams];
-const BUFFERS: [Part; 8] =
-    [Part::Uploads, Part::Results, Part::Reads, Part::HugeReads, Part::Conversions, Part::Unencoded, Part::Responses, Part::Events];
-
-/// The parts that work waits for.
-const QUEUED: [Part; 5] = [Part::Uploads, Part::Reads, Part::Results, Part::HugeReads, Part::Conversions];
-
-/// More than any single value or ordinary page takes.
-const HUGE_BYTES: usize = 4 << 20;
-
 /// Work up to this size may exceed the limit of its kind by an eighth, so that a crowd of slow transfers does not hold it up.
 /// It passes only larger work: once other modest work has to wait, the queue's order holds again.
 const MODEST_BYTES: usize = 256 << 10;
 
-impl Part {
-    /// The part for a read of this size.
-    pub fn of_read(bytes: usize) -> Part {
-        if bytes > HUGE_BYTES { Part::HugeReads } else { Part::Reads }
-    }
-
-    /// The parts that count towards this buffer's limit. Results turn into responses, so unread responses hold further results back.
-    fn kind(&self) -> &[Part] {
-        match self {
-            Part::Results => &[Part::Results, Part::Unencoded, Part::Responses],
-            Part::Reads | Part::Responses => &[Part::Reads, Part::Unencoded, Part::Responses],
-            Part::HugeReads => &[Part::HugeReads, Part::Unencoded, Part::Responses],
-            other => std::slice::from_ref(other),
-        }
-    }
-}
-
-/// The limit of each kind of buffer, however large the pool is. Guesses get a multiple, because most are far too high.
+/// The limit of each kind of buffer, however large the pool is.
 const BUFFER_BYTES_MAX: usize = 512 << 20;
-const RESULT_BYTES_MAX: usize = BUFFER_BYTES_MAX.saturating_mul(32);
+
+/// Memory is low from this [share of the state's bound](Ceiling::fill) on.
+const LOW_FILL: f64 = 0.8;
 
 /// Maximum memory for the large headers of one connection or call.
 pub(crate) const HEADER_BYTES_MAX: usize = 256 << 20;
@@ -133,8 +75,9 @@ pub(crate) const HEADER_BYTES_MAX: usize = 256 << 20;
 #[derive(Debug)]
 pub(crate) struct ClientMemory {
     bytes: usize,
-    used: [AtomicUsize; Part::Headers as usize + 1],
-    lines: [Line; QUEUED.len()],
+    pub ceiling: Option<Ceiling>,
+    used: [AtomicUsize; Part::COUNT],
+    lines: [Line; Queued::ALL.len()],
     accounts: AtomicU64,
     /// The bytes that several connections may hold together.
     shared: Arc<AtomicUsize>,
@@ -160,7 +103,11 @@ impl Default for ClientMemory {
 impl ClientMemory {
     pub fn new(bytes: usize) -> ClientMemory {
         let (used, lines, accounts, shared, shortage, pressure) = Default::default();
-        ClientMemory { bytes, used, lines, accounts, shared, shortage, pressure }
+        ClientMemory { bytes, ceiling: None, used, lines, accounts, shared, shortage, pressure }
+    }
+
+    pub fn with_ceiling(self, ceiling: Option<Ceiling>) -> ClientMemory {
+        ClientMemory { ceiling, ..self }
     }
 
     /// The size of the pool.
@@ -168,82 +115,102 @@ impl ClientMemory {
         self.bytes
     }
 
-    pub fn used(&self, part: Part) -> usize {
-        self.used[part as usize].load(SeqCst)
+    pub fn used(&self, part: impl Into<Part>) -> usize {
+        self.used[part.into().index()].load(SeqCst)
     }
 
-    /// Whether the state leaves the clients only their least share.
+    /// Whether the state leaves the clients only their least share, or is near its bound.
     pub fn is_low(&self) -> bool {
-        self.for_clients() == self.bytes / 4
+        self.for_clients() == self.bytes / 4 || self.ceiling.as_ref().is_some_and(|ceiling| ceiling.fill() >= LOW_FILL)
     }
 
     fn for_clients(&self) -> usize {
         self.bytes.saturating_sub(self.used(Part::State)).max(self.bytes / 4)
     }
 
-    pub fn total(&self, parts: &[Part]) -> usize {
+    pub fn total(&self, parts: &[impl Into<Part> + Copy]) -> usize {
         parts.iter().map(|part| self.used(*part)).sum()
     }
 
+    fn total_of_buffers(&self) -> usize {
+        self.total(&Queued::ALL) + self.total(&Buffer::UNQUEUED)
+    }
+
     /// The further bytes that a standing part may take.
-    pub fn room(&self, part: Part) -> usize {
-        // The level of all standing memory at which the part is refused, and the ceiling of the part itself.
-        let (sixteenths, ceiling) = match part {
-            Part::Windows => (12, self.for_clients() / 4),
-            Part::Idle => (12, usize::MAX),
-            Part::Keys => (12, 256 << 20),
-            Part::Waiters => (13, BUFFER_BYTES_MAX.min(self.for_clients() / 2)),
-            Part::Connections => (14, usize::MAX),
-            Part::Requests => (15, BUFFER_BYTES_MAX),
-            _ => (16, 262_144 * STREAM_BYTES),
+    pub fn room(&self, part: Standing) -> usize {
+        let (sixteenths, bytes_max) = match part {
+            Standing::Idle => (12, usize::MAX),
+            Standing::Keys => (12, 256 << 20),
+            Standing::Waiters => (13, BUFFER_BYTES_MAX.min(self.for_clients() / 2)),
+            Standing::Connections => (14, usize::MAX),
+            Standing::Requests => (15, BUFFER_BYTES_MAX),
+            Standing::Streams => (16, 262_144 * STREAM_BYTES),
         };
-        (self.for_clients() / 16 * sixteenths).saturating_sub(self.total(&STANDING)).min(ceiling.saturating_sub(self.used(part)))
+        self.room_below(sixteenths).min(bytes_max.saturating_sub(self.used(part)))
+    }
+
+    /// The further bytes that connections may promise to fast uploads.
+    pub fn room_for_windows(&self) -> usize {
+        self.room_below(12).min((self.for_clients() / 4).saturating_sub(self.used(Part::Windows)))
+    }
+
+    /// The bytes until all standing memory reaches this level of the clients' share.
+    fn room_below(&self, sixteenths: usize) -> usize {
+        (self.for_clients() / 16 * sixteenths).saturating_sub(self.total(&Standing::ALL))
     }
 
     /// The memory for all buffers together.
     fn for_buffers(&self) -> usize {
         let for_clients = self.for_clients();
         // A busy connection outgrows its estimate, because h2 keeps the buffers of its largest frames. No call is refused for that.
-        let growth = self.used(Part::Connections) / 2 + self.used(Part::Windows);
-        for_clients.saturating_sub(self.total(&STANDING) + growth).max(for_clients / 8) / 2
+        let growth = self.used(Standing::Connections) / 2 + self.used(Part::Windows);
+        for_clients.saturating_sub(self.total(&Standing::ALL) + growth).max(for_clients / 8) / 2
+    }
+
+    /// The memory in all buffers that count towards this one's limit.
+    fn used_by_kind(&self, part: impl Into<Buffer>) -> usize {
+        self.total(part.into().kind())
     }
 
     /// The current limit of a kind of buffer.
-    pub fn limit(&self, part: Part) -> usize {
+    pub fn limit(&self, part: impl Into<Buffer>) -> usize {
         let buffers = self.for_buffers();
-        let left_by_others = (buffers + self.total(part.kind())).saturating_sub(self.total(&BUFFERS));
-        left_by_others.max(buffers / 4).clamp(1, if part == Part::Results { RESULT_BYTES_MAX } else { BUFFER_BYTES_MAX })
+        let left_by_others = (buffers + self.used_by_kind(part)).saturating_sub(self.total_of_buffers());
+        left_by_others.max(buffers / 4).clamp(1, BUFFER_BYTES_MAX)
     }
 
     /// Whether a buffer has reached its limit. Reads make no response wait, because small calls have those too.
-    pub fn is_full(&self, part: Part) -> bool {
-        (if part == Part::Responses { self.used(part) } else { self.total(part.kind()) }) >= self.limit(part)
+    pub fn is_full(&self, part: impl Into<Buffer>) -> bool {
+        let part = part.into();
+        let used = if part == Buffer::Responses { self.used(part) } else { self.used_by_kind(part) };
+        used >= self.limit(part)
     }
 
     /// Whether work of this size fits the [reserve](MODEST_BYTES).
-    fn has_reserve_for(&self, part: Part, bytes: usize) -> bool {
+    fn has_reserve_for(&self, part: Queued, bytes: usize) -> bool {
         let limit = self.limit(part);
-        bytes <= MODEST_BYTES && self.total(part.kind()) + bytes <= limit + limit / 8
+        bytes <= MODEST_BYTES && self.used_by_kind(part) + bytes <= limit + limit / 8
     }
 
-    fn line(&self, part: Part) -> &Line {
-        &self.lines[QUEUED.iter().position(|queued| *queued == part).unwrap_or(0)]
+    fn line(&self, part: Queued) -> &Line {
+        &self.lines[part as usize]
     }
 
-    /// The number of waiters for a [queued](QUEUED) part.
-    pub fn waiting(&self, part: Part) -> usize {
+    /// The number of waiters for a part.
+    pub fn waiting(&self, part: Queued) -> usize {
         self.line(part).len.load(SeqCst)
     }
 
     /// The lowest limit that holds up any work; `None` if there is no shortage.
     pub fn scarcest_limit(&self) -> Option<usize> {
-        let queued = QUEUED.into_iter().filter(|part| self.waiting(*part) > 0);
-        queued.chain([Part::Responses, Part::Events].into_iter().filter(|part| self.is_full(*part))).map(|part| self.limit(part)).min()
+        let awaited = Queued::ALL.into_iter().filter(|part| self.waiting(*part) > 0).map(Buffer::Queued);
+        let full = [Buffer::Responses, Buffer::Events].into_iter().filter(|part| self.is_full(*part));
+        awaited.chain(full).map(|part| self.limit(part)).min()
     }
 
     /// Admits the waiters for which there is room.
     fn dispatch(&self) {
-        for part in QUEUED {
+        for part in Queued::ALL {
             let line = self.line(part);
             while self.waiting(part) > 0 && !self.is_full(part) {
                 let mut queue = lock(&line.queue);
@@ -260,30 +227,35 @@ impl ClientMemory {
     }
 
     /// Counts `bytes` until they are [released](Self::release), whatever the limit.
-    pub fn add(&self, part: Part, bytes: usize) {
-        self.used[part as usize].fetch_add(bytes, SeqCst);
+    pub fn add(&self, part: impl Into<Part>, bytes: usize) {
+        self.used[part.into().index()].fetch_add(bytes, SeqCst);
     }
 
-    pub fn release(&self, part: Part, bytes: usize) {
-        self.used[part as usize].fetch_sub(bytes, SeqCst);
+    pub fn release(&self, part: impl Into<Part>, bytes: usize) {
+        self.used[part.into().index()].fetch_sub(bytes, SeqCst);
         self.dispatch();
     }
 
+    /// Records the memory of the state; 0 once the member has stopped.
     pub fn set_state(&self, bytes: usize) {
-        self.used[Part::State as usize].store(bytes, SeqCst);
+        self.used[Part::State.index()].store(bytes, SeqCst);
+        if let Some(ceiling) = self.ceiling.as_ref().filter(|_| bytes == 0) {
+            ceiling.set_needed(0, 0);
+        }
         self.dispatch();
     }
 
     /// Counts `bytes` until the result is dropped, whatever the limit.
-    pub fn charge(self: &Arc<Self>, part: Part, bytes: usize) -> Charge {
+    pub fn charge(self: &Arc<Self>, part: impl Into<Part>, bytes: usize) -> Charge {
+        let part = part.into();
         self.add(part, bytes);
         Charge { memory: self.clone(), held: None, part, bytes: bytes.into() }
     }
 
     /// Like [`charge`](Self::charge), for memory that connections [hold together](Account::hold_shared).
     #[cfg(feature = "gateway")]
-    pub fn charge_shared(self: &Arc<Self>, part: Part, bytes: usize) -> Charge {
-        let charge = Charge { memory: self.clone(), held: Some(self.shared.clone()), part, bytes: 0.into() };
+    pub fn charge_shared(self: &Arc<Self>, part: Queued, bytes: usize) -> Charge {
+        let charge = Charge { memory: self.clone(), held: Some(self.shared.clone()), part: part.into(), bytes: 0.into() };
         charge.grow(bytes);
         charge
     }
@@ -296,13 +268,13 @@ impl ClientMemory {
     ///
     /// # Errors
     /// The [refusal](Pressure::refuse), if the part has no room.
-    pub fn try_charge(self: &Arc<Self>, part: Part, bytes: usize, reason: Refusal) -> Result<Charge> {
+    pub fn try_charge(self: &Arc<Self>, part: Standing, bytes: usize, reason: Refusal) -> Result<Charge> {
         if bytes <= self.room(part) { Ok(self.charge(part, bytes)) } else { Err(self.pressure.refuse(reason)) }
     }
 
     /// Like [`try_charge`](Self::try_charge), for a watch whose keys have `key_bytes`.
     pub fn try_charge_watch(self: &Arc<Self>, key_bytes: usize) -> Result<[Charge; 2]> {
-        Ok([self.try_charge(Part::Idle, WATCH_BYTES, Refusal::Watches)?, self.try_charge(Part::Keys, key_bytes, Refusal::Watches)?])
+        Ok([self.try_charge(Standing::Idle, WATCH_BYTES, Refusal::Watches)?, self.try_charge(Standing::Keys, key_bytes, Refusal::Watches)?])
     }
 
     /// Opens the account of a connection.
@@ -338,8 +310,8 @@ impl Account {
     }
 
     /// Like [`ClientMemory::charge`], for this connection.
-    pub fn charge(&self, part: Part, bytes: usize) -> Charge {
-        let charge = Charge { memory: self.memory.clone(), held: Some(self.held.clone()), part, bytes: 0.into() };
+    pub fn charge(&self, part: impl Into<Part>, bytes: usize) -> Charge {
+        let charge = Charge { memory: self.memory.clone(), held: Some(self.held.clone()), part: part.into(), bytes: 0.into() };
         charge.grow(bytes);
         charge
     }
@@ -405,6 +377,18 @@ impl Charge {
         let pool = self.memory.bytes;
         let is_small = bytes <= (pool / 4096).clamp(256 << 10, 4 << 20);
         is_small || (bytes <= HEADER_BYTES_MAX && self.memory.used(Part::Headers) <= BUFFER_BYTES_MAX.min(pool / 4))
+    }
+
+    /// Stops counting for its connection. That is for memory which the server's own work holds, and which is no reason to close it.
+    pub fn unattributed(mut self) -> Charge {
+        if let Some(held) = self.held.take() {
+            held.fetch_sub(self.bytes(), Relaxed);
+        }
+        self
+    }
+
+    pub fn pool(&self) -> &ClientMemory {
+        &self.memory
     }
 
     /// A further charge to the same part, for no connection.

@@ -5,7 +5,7 @@ use clap::{ArgMatches, Command};
 use super::args::apply;
 use super::flag::ValueKind::{Bool, Duration as Time, List, Number, Size, Text};
 use super::flag::{self, Flag, FlagEffect, Parsed, boolean, int, list, one_of, operand, path, set, size, text, uint, undescribed};
-use super::server_flags::{MAX_VERSIONS, MIN_VERSIONS};
+use super::server_flags::{MAX_VERSIONS, MIN_VERSIONS, size_unless_zero};
 use super::{LogConfig, LogLevel, Note};
 use crate::config::value::mirror_prefixes;
 use crate::config::{ProxyConfig, Url, parse_duration, parse_endpoint};
@@ -91,6 +91,8 @@ static FLAGS: &[Flag<ProxySettings>] = &[
     set!(LISTEN, "cors", List, "", "Comma-separated origins whose web pages may send requests, such as https://example.org. Empty: none.", config.server.cors = origins),
     set!(LISTEN, "host-whitelist", List, "", "Comma-separated host names by which HTTP clients may address the proxy without TLS. Empty: all.", config.server.host_whitelist = list),
     set!(LISTEN, "max-send-bytes", Size, "1572864", "Maximum size of a request.", config.server.max_request_bytes = size),
+    set!(LISTEN, "memory-limit", Size, "0", "Memory from which buffers are derived; at least 128Mi. A container needs 1.25 times as much, plus the mirror. 0: each buffer has a fixed limit.", config.server.memory_limit = size_unless_zero),
+    set!(LISTEN, "memory-ceiling", Size, "0", "Memory at which the process would be killed. A result that would pass it is refused. Needs memory-limit. 0: the limit of the cgroup.", config.server.memory_ceiling = size_unless_zero),
     set!(LISTEN, "max-concurrent-streams", Number, "4294967295", "Maximum number of concurrent streams of a connection; never more than 16384.", config.server.max_concurrent_streams = uint),
     set!(LISTEN, "grpc-keepalive-interval", Time, "2h", "Time after which an idle client connection is pinged. 0: never.", config.server.grpc_keepalive_interval = parse_duration),
     set!(LISTEN, "grpc-keepalive-timeout", Time, "20s", "Time to wait for a ping response before the connection is closed. 0: no limit.", config.server.grpc_keepalive_timeout = parse_duration),

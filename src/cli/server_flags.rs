@@ -88,7 +88,8 @@ pub(super) static FLAGS: &[Flag<ServerSettings>] = &[
     Flag { name: "feature-gates", kind: List, default: "", help: "Comma-separated feature gates of etcd, as Gate=true. InitialCorruptCheck and CompactHashCheck are on by default.", group: MEMBER, effect: FlagEffect::Set(feature_gates::set) },
     set!(MEMBER, "threads", Number, "0", "Number of threads that serve clients, at most 256. 0: the number of CPUs that the cgroup and CPU set allow, minus one. Not an etcd flag.", config.threads = uint),
     set!(MEMBER, "value-cache-bytes", Size, "0", "Maximum size of the in-memory cache of stored values, in bytes. 0: half of the quota, at most a quarter of the memory that the machine and cgroup allow. Not an etcd flag.", config.value_cache_bytes = size_unless_zero),
-    set!(MEMBER, "memory-limit", Size, "0", "Memory that the member may take, such as 512Mi or 1.5G; at least 128Mi. Caches and buffers are derived from it, and beyond them clients are slowed or refused. 0: each buffer has a fixed limit. Not an etcd flag.", config.memory_limit = size_unless_zero),
+    set!(MEMBER, "memory-limit", Size, "0", "Memory from which caches and buffers are derived, such as 512Mi or 1.5G; at least 128Mi. A container needs 1.25 times as much. 0: each buffer has a fixed limit. Not an etcd flag.", config.memory_limit = size_unless_zero),
+    set!(MEMBER, "memory-ceiling", Size, "0", "Memory at which the process would be killed. The NOSPACE alarm is raised before keys, revisions and leases take it there. Needs memory-limit. 0: the limit of the cgroup. Not an etcd flag.", config.memory_ceiling = size_unless_zero),
     set!(MEMBER, "max-connections", Number, "0", "Maximum number of connections on all ports together; at least 64. 0: derived from the limit of open files, at most 60000. Not an etcd flag.", config.max_connections = unless_zero),
 
     set!(CLUSTER, "advertise-client-urls", List, "", "Comma-separated client URLs of this member to advertise. Empty: the listen-client-urls.", config.advertise_client_urls = urls),
@@ -313,7 +314,7 @@ fn batch_limit(value: &str) -> Parsed<usize> {
     Ok(usize::try_from(int::<i64>(value)?).ok().filter(|limit| *limit > 0).unwrap_or(1_000))
 }
 
-fn size_unless_zero(value: &str) -> Parsed<Option<usize>> {
+pub(super) fn size_unless_zero(value: &str) -> Parsed<Option<usize>> {
     Ok(Some(size(value)?).filter(|bytes| *bytes > 0))
 }
 

@@ -9,7 +9,7 @@ use tracing::Instrument;
 
 use super::epoch::Epochs;
 use super::local::LocalBackend;
-use super::remote::RemoteBackend;
+use super::remote::{RemoteBackend, with_callers_memory};
 use super::runtime::{Task, Timers};
 use super::{LeaseTime, Result};
 use crate::api::methods::{self, CallKind};
@@ -50,7 +50,8 @@ macro_rules! calls {
                     // A client that has already stopped sends nothing.
                     let may_write = !$kind.is_read && remote.timers.check().is_ok();
                     let owned = remote.clone();
-                    let call = Task::call(remote.timers.runtime(), Box::pin(async move { owned.$call($($arg),*).await }));
+                    let call = Box::pin(with_callers_memory(async move { owned.$call($($arg),*).await }));
+                    let call = Task::call(remote.timers.runtime(), call);
                     call.map_err(move |err| if may_write { err.in_flight() } else { err })
                 }
 

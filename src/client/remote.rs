@@ -77,6 +77,7 @@ mod failure;
 mod options;
 mod pinned;
 pub(super) mod renew;
+mod response_memory;
 mod server_identity;
 mod single_flight;
 mod strangers;
@@ -84,6 +85,8 @@ pub(super) mod watch;
 
 pub(crate) use addresses::Destination;
 pub use options::{Endpoints, RemoteOptions, Secret};
+pub(super) use response_memory::with_callers_memory;
+pub(crate) use response_memory::{read_within, write_within};
 
 /// The pause after a failed request for the member list.
 const MEMBER_LIST_RETRY: Duration = Duration::from_secs(2);

@@ -16,7 +16,7 @@ use std::sync::Arc;
 use super::Config;
 use super::validate::invalid;
 use crate::budget::connection_slots::{ConnectionSlots, SLOTS_MIN};
-use crate::budget::memory::{CONNECTION_BYTES, ClientMemory};
+use crate::budget::memory::{CONNECTION_BYTES, Ceiling, ClientMemory};
 use crate::error::Result;
 
 /// Minimum of `memory_limit`: 128 MiB. [`Config::validate`] rejects a lower limit, which would leave next to nothing for keys and clients.
@@ -83,6 +83,13 @@ impl Config {
         })
     }
 
+    /// The memory at which the process would be killed: [`memory_ceiling`](Config::memory_ceiling), or else the limit of its cgroup.
+    /// `None` without [`memory_limit`](Config::memory_limit).
+    pub(crate) fn memory_ceiling(&self) -> Option<usize> {
+        self.memory_limit?;
+        self.memory_ceiling.or_else(|| usize::try_from(crate::system::memory_ceiling()?).ok())
+    }
+
     /// The [shared](Self::share_budget) budget, or else one with new counters.
     pub(crate) fn budget(&self) -> Budget {
         if let Some(shared) = &self.shared_budget {
@@ -98,12 +105,13 @@ impl Config {
         // The default cache takes half of this share. The rest is for freed memory that the allocator keeps.
         let cache_share = self.value_cache_bytes.unwrap_or(0).clamp(limit / 8, limit / 4);
         let fixed = BASE_BYTES + cache_share + log_cache_bytes + 2 * unwritten_bytes + proposal_bytes;
+        let ceiling = self.memory_ceiling().map(|bytes| Ceiling::new(bytes, BASE_BYTES, fixed));
         Budget {
             memory_limit: limit,
             log_cache_bytes,
             unwritten_bytes,
             proposal_bytes,
-            memory: Arc::new(ClientMemory::new(limit.saturating_sub(fixed))),
+            memory: Arc::new(ClientMemory::new(limit.saturating_sub(fixed)).with_ceiling(ceiling)),
             slots: ConnectionSlots::new(self.max_connections()),
         }
     }
@@ -117,6 +125,14 @@ impl Config {
         if let Some(connections) = self.max_connections.filter(|connections| *connections < SLOTS_MIN) {
             let expected = format!("it must be at least {SLOTS_MIN}, because peers and health checks keep a share");
             return Err(invalid("max-connections", connections, expected));
+        }
+
+        if let Some(ceiling) = self.memory_ceiling.filter(|ceiling| self.memory_limit.is_none_or(|limit| *ceiling < limit)) {
+            return Err(invalid(
+                "memory-ceiling",
+                format!("{ceiling} bytes"),
+                "it needs a memory-limit, which is usually four fifths of it",
+            ));
         }
 
         let Some(limit) = self.memory_limit else { return Ok(()) };

@@ -53,6 +53,7 @@ fn errors_name_the_setting_and_its_value() {
         (|c| c.watch_progress_notify_interval = Duration::ZERO, "watch-progress-notify-interval is 0ns"),
         (|c| c.value_cache_bytes = Some(1), "value-cache-bytes is 1"),
         (|c| c.max_connections = Some(63), "max-connections is 63; it must be at least 64"),
+        (|c| c.memory_ceiling = Some(1 << 28), "memory-ceiling is 268435456 bytes; it needs a memory-limit"),
         (|c| c.memory_limit = Some(256), "memory-limit is 256 bytes; it must be at least 134217728"),
         (
             |c| (c.memory_limit, c.max_request_bytes) = (Some(1 << 28), 1 << 24),

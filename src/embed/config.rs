@@ -313,7 +313,7 @@ impl EmbedConfig {
     }
 
     /// Sets [`memory_limit`](Config::memory_limit) of [`server`](Self::server), in bytes. It also covers the node's own ports, but not its
-    /// mirror.
+    /// mirror. A container needs 1.25 times this limit, plus the memory of the mirror and of the host.
     #[must_use]
     pub fn with_memory_limit(mut self, bytes: usize) -> Self {
         self.server.memory_limit = Some(bytes);

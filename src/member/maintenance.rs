@@ -1,4 +1,4 @@
-//! Bounds storage use: the space quota, and compaction of old revisions.
+//! Bounds storage use: the space quota, and compaction of old revisions. The [bound on the state's memory](super::memory) acts like the quota.
 //!
 //! ```text
 //! put over the quota       ->  NOSPACE alarm for this member, put rejected      every member rejects puts
@@ -17,12 +17,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use openraft::async_runtime::watch::WatchReceiver;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::context::MemberContext;
 use super::fitness::Fitness;
+use super::memory::{self, StateBound};
 use super::proposer::Proposer;
 use super::read_index::ReadIndex;
 use crate::config::AutoCompaction;
@@ -40,16 +42,19 @@ use crate::state::mvcc::response_size::costlier_branch;
 /// How often space usage and openraft are polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// A quota alarm is disarmed only when usage is at most this percentage of the quota. That does not
-/// [suffice](Maintenance::should_disarm): a large request may have raised the alarm while usage was already below this percentage.
-const DISARM_PERCENT: u64 = 90;
+/// A quota alarm is disarmed only when usage is at most this [fill](Maintenance::fill). That does not
+/// [suffice](Maintenance::should_disarm): a large request may have raised the alarm while usage was already below it.
+const DISARM_FILL: f64 = 0.9;
 
 /// An alarm is not disarmed automatically before it has stood this long, so that the client that was refused can still list and disarm it.
 const ALARM_TIME_MIN: Duration = Duration::from_secs(5);
 
-/// The usage, in percent of the quota, at which a node's default retention gives way; and how often that is checked.
-const COMPACTION_PERCENT: u64 = 75;
+/// The fill at which a node's default retention gives way; and how often that is checked.
+const COMPACTION_FILL: f64 = 0.75;
 const SPACE_POLL_INTERVAL: Duration = Duration::from_secs(5);
+
+/// How long a write waits for a compaction to free memory. After that it fails with `too many requests`.
+const RECLAIM_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The quota cost of a put in addition to its key and value, as in etcd.
 const PUT_OVERHEAD: u64 = 256;
@@ -63,6 +68,13 @@ pub(super) struct Maintenance {
     pub fitness: Arc<Fitness>,
     /// Whether this member has exceeded its quota since it started.
     pub has_raised_alarm: AtomicBool,
+    pub memory: StateBound,
+}
+
+/// The limit that leaves no room for a request.
+enum Exceeded {
+    Quota,
+    Memory,
 }
 
 impl Maintenance {
@@ -71,39 +83,76 @@ impl Maintenance {
     /// Rejects a request that needs space if no space is available. If the request seems to exceed the quota, returns a future that has
     /// to succeed before the request may go on.
     pub fn check_space(&self, cost: u64) -> Result<Option<BoxFuture<'_, Result<()>>>> {
-        if self.fits(cost)? { Ok(None) } else { Ok(Some(Box::pin(self.confirm_quota(cost)))) }
+        Ok(self.exceeded(cost)?.map(|_| self.confirm_quota(cost).boxed()))
     }
 
-    /// Whether the quota has room for a request in this member's state. Fails if the request is refused without a new alarm.
-    fn fits(&self, cost: u64) -> Result<bool> {
+    /// The limit that a request exceeds in this member's state, if any. Fails if the request is refused without a new alarm.
+    fn exceeded(&self, cost: u64) -> Result<Option<Exceeded>> {
         self.ctx.check_writable()?;
         if self.ctx.machine.has_alarm(AlarmType::Nospace) || self.fitness.is_disk_full() {
             return Err(ApplyError::NoSpace.into());
         }
+        if self.memory.is_reached(&self.ctx) {
+            return Ok(Some(Exceeded::Memory));
+        }
         if self.ctx.options.quota_bytes.is_none_or(|quota| self.ctx.store().history().live_bytes() + cost <= quota) {
-            return Ok(true);
+            return Ok(None);
         }
 
         // The bytes in use may include data that a running compaction is about to remove.
         match self.background.check_quota(cost) {
-            Quota::Available => Ok(true),
+            Quota::Available => Ok(None),
             Quota::Pending => Err(ApplyError::TooManyRequests.into()),
-            Quota::Exceeded => Ok(false),
+            Quota::Exceeded => Ok(Some(Exceeded::Quota)),
         }
+    }
+
+    fn is_compacting(&self) -> bool {
+        self.ctx.store().revisions().1 > *self.background.compacted().borrow()
+    }
+
+    /// The usage as a fraction of the quota, or of the bound on memory if that is nearer.
+    fn fill(&self) -> f64 {
+        let of_quota = self.ctx.options.quota_bytes.map_or(0.0, |quota| self.ctx.store().history().live_bytes() as f64 / quota as f64);
+        of_quota.max(memory::count(&self.ctx))
     }
 
     /// Checks the quota again in the current state. If the request still exceeds it, raises the alarm and fails.
     async fn confirm_quota(&self, cost: u64) -> Result<()> {
         self.reads.barrier().await?;
-        if self.fits(cost)? {
-            return Ok(());
+        if matches!(self.exceeded(cost)?, Some(Exceeded::Memory)) {
+            timeout(RECLAIM_TIMEOUT, self.reclaim_memory()).await.map_err(|_| ApplyError::TooManyRequests)??;
         }
 
-        tracing::warn!(quota = self.ctx.options.quota_bytes, "the space quota is exceeded: raising the NOSPACE alarm");
-        self.has_raised_alarm.store(true, Ordering::Relaxed);
+        match self.exceeded(cost)? {
+            None => return Ok(()),
+            Some(Exceeded::Quota) => {
+                tracing::warn!(quota = self.ctx.options.quota_bytes, "the space quota is exceeded: raising the NOSPACE alarm");
+                self.has_raised_alarm.store(true, Ordering::Relaxed);
+            }
+            Some(Exceeded::Memory) => tracing::warn!(
+                ceiling = self.ctx.options.budget.memory.ceiling.as_ref().map(|ceiling| ceiling.bytes()),
+                "keys, revisions and leases have used up the memory that memory-ceiling leaves: raising the NOSPACE alarm"
+            ),
+        }
+
         let in_use = self.ctx.store().history().live_bytes();
         self.propose_alarm(self.ctx.id(), AlarmAction::Activate, Some(in_use)).await?;
         Err(ApplyError::NoSpace.into())
+    }
+
+    /// Waits for a running compaction, and then frees the [reclaimable](memory) keys.
+    async fn reclaim_memory(&self) -> Result<()> {
+        let (newest, compacted) = self.ctx.store().revisions();
+        self.background.compacted().wait_for(|done| *done >= compacted).await.map_err(|_| Error::Stopped)?;
+
+        if newest > compacted && self.memory.is_reached(&self.ctx) && memory::count(&self.ctx) < 1.0 {
+            match self.compact(CompactionRequest { revision: compacted + 1, physical: true }).await {
+                Ok(_) | Err(Error::Apply(ApplyError::Compacted)) => {}
+                Err(err) => return Err(err),
+            }
+        }
+        Ok(())
     }
 
     async fn propose_alarm(&self, member_id: u64, action: AlarmAction, in_use: Option<u64>) -> Result<Reply> {
@@ -124,8 +173,7 @@ impl Maintenance {
                 continue;
             }
 
-            let has_room = |quota| self.ctx.store().history().live_bytes() <= quota / 100 * DISARM_PERCENT;
-            if !self.ctx.leadership.has_leader() || !self.ctx.options.quota_bytes.is_none_or(has_room) {
+            if !self.ctx.leadership.has_leader() || self.fill() > DISARM_FILL {
                 continue;
             }
 
@@ -219,28 +267,27 @@ impl Maintenance {
         }
     }
 
-    /// As the leader, halves the retained history whenever the quota is getting full.
-    pub async fn compact_for_space(self: Arc<Self>, quota: u64) {
+    /// As the leader, halves the retained history whenever the quota or the memory is getting full.
+    pub async fn compact_for_space(self: Arc<Self>) {
         // The least usage since the last such compaction. If current values fill the quota, a further one helps only after some growth.
-        let mut least_used = 0;
+        let mut least_used: f64 = 0.0;
         let mut is_still_full = false;
         loop {
             if !std::mem::take(&mut is_still_full) {
                 self.ctx.next_tick(SPACE_POLL_INTERVAL).await;
             }
-            let used = self.ctx.store().history().live_bytes();
+            let used = self.fill();
             least_used = used.min(least_used);
 
             let (newest, compacted) = self.ctx.store().revisions();
-            let threshold = (quota / 100 * COMPACTION_PERCENT).max(least_used.midpoint(quota));
+            let threshold = COMPACTION_FILL.max(least_used.midpoint(1.0));
             let needs_space = used > threshold || !self.ctx.machine.quota_alarms().is_empty();
-            let is_compacting = compacted > *self.background.compacted().borrow();
             let revision = newest - (newest - compacted) / 2;
-            if needs_space && !is_compacting && self.compact_as_leader(revision).await {
+            if needs_space && !self.is_compacting() && self.compact_as_leader(revision).await {
                 least_used = used;
                 // The large revisions may be the newest, and writes are refused until those are gone.
                 let _ = self.background.compacted().wait_for(|done| *done >= revision).await;
-                is_still_full = self.ctx.store().history().live_bytes() > quota / 100 * DISARM_PERCENT;
+                is_still_full = self.fill() > DISARM_FILL;
             }
         }
     }

@@ -1,30 +1,113 @@
-//! Counts the index of keys and the leases against `memory-limit`. They cannot be refused, so they leave less for the clients instead.
+//! Counts the index of keys and the leases against `memory-limit`, and bounds them by `memory-ceiling`.
+//!
+//! The state leaves less of the pool for clients. Its bound includes a *reserve* for the larger of two jobs that a member cannot refuse:
+//!
+//! | job | needs |
+//! |---|---|
+//! | deleting all keys in one revision, as when their lease expires | their tombstones, until they are written |
+//! | installing a snapshot, if there are other members | a second state |
+//!
+//! A compaction keeps the keys that were deleted exactly at its revision. After a large delete and a compaction at its revision, a full store
+//! could therefore never make room, since it accepts no further revision. So those keys count as *reclaimable*: writes resume, and when the
+//! bound is reached, the member compacts one revision further.
 
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use super::context::MemberContext;
-use crate::budget::memory::Part;
+use crate::budget::memory::{Ceiling, Part};
 use crate::telemetry::status::LowMemory;
 use crate::util::sync::lock;
 
 /// How often the state is counted.
 const COUNT_INTERVAL: Duration = Duration::from_secs(1);
 
+/// Writers also count it after this many bytes of records, because small keys can add tens of megabytes in one interval.
+const RECOUNT_BYTES: u64 = 256 << 10;
+
 /// The memory of a lease, including its entry in the cache of the backend.
 const LEASE_BYTES: usize = 700;
 
-/// Counts the state until the member stops.
+/// The memory of an attached key besides its bytes, in its lease's list. Detaching many keys at once takes as much again.
+const ATTACHED_KEY_BYTES: usize = 80;
+
+/// Tells writers whether the state has reached its bound.
+#[derive(Default)]
+pub(super) struct StateBound {
+    /// The bytes that had been written at the last count by a writer.
+    counted_at: AtomicU64,
+}
+
+impl StateBound {
+    pub fn is_reached(&self, ctx: &MemberContext) -> bool {
+        let Some(ceiling) = &ctx.options.budget.memory.ceiling else { return false };
+        let written = ctx.store().history().appended_bytes() + ctx.counters().leases_granted.get() * LEASE_BYTES as u64;
+        if ceiling.is_full() || self.counted_at.load(Relaxed).abs_diff(written) >= RECOUNT_BYTES {
+            self.counted_at.store(written, Relaxed);
+            count(ctx);
+        }
+
+        // Reclaiming needs a newer revision, so one write has to pass.
+        let (newest, compacted) = ctx.store().revisions();
+        if newest == compacted { ceiling.fill() >= 1.0 } else { ceiling.is_full() }
+    }
+}
+
+/// Counts the state now, and returns its [share of the bound](Ceiling::fill); 0 without a ceiling.
+pub(super) fn count(ctx: &MemberContext) -> f64 {
+    let (leases, (attached_keys, attached_key_bytes)) = {
+        let lessor = lock(&ctx.machine.lessor);
+        (lessor.len(), lessor.attached())
+    };
+    let store = ctx.store();
+    let attached_bytes = attached_keys * ATTACHED_KEY_BYTES + attached_key_bytes;
+    let index_bytes = store.index_bytes();
+    let state_bytes = index_bytes + leases * LEASE_BYTES + attached_bytes;
+
+    let memory = &ctx.options.budget.memory;
+    memory.set_state(state_bytes);
+    let Some(ceiling) = &memory.ceiling else { return 0.0 };
+    let has_peers = ctx.machine.applied().membership.membership().nodes().count() > 1;
+    let for_deletion = deletion_bytes(ctx, store.keys()) + attached_bytes;
+    let needed = |state_bytes: usize| state_bytes + for_deletion.max(if has_peers { state_bytes } else { 0 });
+    let reclaimable = (index_bytes as f64 * store.compacted_deletion_share()) as usize;
+    ceiling.set_needed(needed(state_bytes), needed(state_bytes) - needed(state_bytes - reclaimable));
+    ceiling.fill()
+}
+
+/// The memory for deleting this many keys at once. Their tombstones are unwritten changes, so the fixed share for those covers a part.
+pub(super) fn deletion_bytes(ctx: &MemberContext, keys: usize) -> usize {
+    ctx.store().deletion_memory(keys).saturating_sub(2 * ctx.options.budget.unwritten_bytes)
+}
+
+/// Counts the state until the member stops, and logs when memory gets low.
 pub(super) async fn count_state(ctx: Arc<MemberContext>) {
+    let mut was_low = false;
     loop {
-        let leases = lock(&ctx.machine.lessor).len();
-        ctx.options.budget.memory.set_state(ctx.store().index_bytes() + leases * LEASE_BYTES);
+        count(&ctx);
+        let low = low_memory(&ctx);
+        if !was_low && let Some(LowMemory { state_bytes, limit, .. }) = low {
+            tracing::warn!(
+                state_bytes,
+                limit,
+                "keys, revisions and leases leave little memory: compact the history, or raise memory-limit"
+            );
+        }
+        was_low = low.is_some();
         ctx.next_tick(COUNT_INTERVAL).await;
     }
 }
 
-/// The sizes to report, if the state leaves the clients no more than their least share.
+/// The sizes to report, if [memory is low](crate::budget::memory::ClientMemory::is_low).
 pub(super) fn low_memory(ctx: &MemberContext) -> Option<LowMemory> {
     let budget = &ctx.options.budget;
-    budget.memory.is_low().then(|| LowMemory { state_bytes: budget.memory.used(Part::State) as u64, limit: budget.memory_limit as u64 })
+    let memory = &budget.memory;
+    let of_ceiling = |ceiling: &Ceiling| (ceiling.bytes() as u64, (ceiling.fill() * 100.0) as u64);
+    memory.is_low().then(|| LowMemory {
+        state_bytes: memory.used(Part::State) as u64,
+        limit: budget.memory_limit as u64,
+        ceiling: memory.ceiling.as_ref().map(of_ceiling),
+    })
 }

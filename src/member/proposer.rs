@@ -15,7 +15,6 @@
 
 use std::sync::Arc;
 
-use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use prost::Message;
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
@@ -312,11 +311,10 @@ impl Proposer {
 
 /// The largest possible response to a command, if no key-value pair is larger than `pair_bytes`. Only the pairs are counted.
 pub(super) fn response_bytes(command: &Command, pair_bytes: usize) -> usize {
-    let pairs = |_: &Bytes, range_end: &Bytes| if range_end.is_empty() { 1 } else { usize::MAX };
     let pairs = match &command.op {
         Some(Op::Put(put)) => usize::from(put.prev_kv),
-        Some(Op::DeleteRange(delete)) => delete_pairs(delete, &pairs),
-        Some(Op::Txn(txn)) => txn_pairs(txn, &pairs),
+        Some(Op::DeleteRange(delete)) => delete_pairs(delete),
+        Some(Op::Txn(txn)) => txn_pairs(txn),
         _ => 0,
     };
     pairs.saturating_mul(pair_bytes)

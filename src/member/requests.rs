@@ -136,6 +136,7 @@ impl Member {
     pub async fn delete_range(&self, caller: Caller, request: DeleteRangeRequest) -> Result<DeleteRangeResponse> {
         txn::check_delete(&request)?;
         self.ctx.check_writable()?;
+        self.check_delete_memory(&request)?;
         response!(self, DeleteRange, self.propose_reading(Command::of_caller(caller, Op::DeleteRange(request))).await?)
     }
 
@@ -145,6 +146,7 @@ impl Member {
         }
         request = self.proposer.checked_txn(request).await?;
         self.ctx.check_writable()?;
+        self.check_txn_memory(&request)?;
 
         if txn::has_walks(&request) {
             // Counting keys is expensive, so check permissions first.

@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use bytes::Bytes;
 use futures_util::{StreamExt, stream};
 use prost::Message;
 use tonic::metadata::MetadataMap;
@@ -18,8 +17,8 @@ use crate::api::methods::{self, CallKind};
 use crate::api::services::OTHER_CLUSTER;
 use crate::api::watch::requires_leader;
 use crate::api::{Admission, CallInfo, MESSAGE_OVERHEAD, Responses, Router, STREAM_STALL, health, kv, status};
-use crate::budget::memory::{Charge, guess_pair_bytes};
-use crate::client::{Client, READ_ONLY};
+use crate::budget::memory::Ticket;
+use crate::client::{Client, READ_ONLY, read_within, write_within};
 use crate::config::Config;
 use crate::error::{ApplyError, Error, Result};
 use crate::net::peer::unary::CLUSTER as CLUSTER_HEADER;
@@ -31,7 +30,6 @@ use crate::proto::etcdserverpb::{
 };
 use crate::proto::health::health_check_response::ServingStatus;
 use crate::server::concurrency::{Endpoint, add_waiting_methods};
-use crate::state::mvcc::response_size::{delete_pairs, range_pairs, txn_pairs};
 use crate::state::mvcc::txn;
 
 const KV: &str = "etcdserverpb.KV";
@@ -41,9 +39,6 @@ const MAINTENANCE: &str = "etcdserverpb.Maintenance";
 const LOCK: &str = "v3lockpb.Lock";
 const ELECTION: &str = "v3electionpb.Election";
 
-/// The size of a list is unknown until the store has answered. Meanwhile it counts for the [guess](guess_pair_bytes) for this many pairs.
-const LIST_PAIRS: usize = 8;
-
 /// How long a read waits for the mirror to catch up with an earlier write through the same proxy. After that it is forwarded.
 const OWN_WRITE_TIMEOUT: Duration = Duration::from_millis(100);
 
@@ -52,11 +47,6 @@ const OWN_WRITE_TIMEOUT: Duration = Duration::from_millis(100);
 struct AnyResponse {
     #[prost(message, optional, tag = "1")]
     header: Option<ResponseHeader>,
-}
-
-/// The keys that a forwarded request is assumed to list. Single keys do not count, so that they never wait.
-fn listed_keys(_key: &Bytes, range_end: &Bytes) -> usize {
-    if range_end.is_empty() { 0 } else { LIST_PAIRS }
 }
 
 pub(super) fn router(proxy: &Arc<Proxy>, config: &Config) -> Router {
@@ -71,32 +61,29 @@ pub(super) fn router(proxy: &Arc<Proxy>, config: &Config) -> Router {
             false => Ok(Admission::Admitted(Default::default())),
         })
         .stream_end(move |_, headers| Box::pin(ending.clone().stream_end(requires_leader(headers))))
-        .unary(KV, "Range", proxy, |proxy, call, request| async move {
-            let _reserved = proxy.admit_range(&call, &request).await?;
-            proxy.range(proxy.caller(&call), request).await
-        })
+        .unary(KV, "Range", proxy, |proxy, call, request| async move { Ok::<_, Error>(proxy.range_within(&call, &request).await?.0) })
         .unary(KV, "Put", proxy, |proxy, call, request| async move {
-            proxy.caller(&call).put_with(request).await.inspect(|response| proxy.note_write(&response.header))
+            write_within(call.account(), proxy.caller(&call).put_with(request)).await.inspect(|response| proxy.note_write(&response.header))
         })
         .unary(KV, "DeleteRange", proxy, |proxy, call, request| async move {
-            let _reserved = call.account().reserve_result(delete_pairs(&request, &listed_keys)).await?;
-            proxy.caller(&call).delete_with(request).await.inspect(|response| proxy.note_write(&response.header))
+            write_within(call.account(), proxy.caller(&call).delete_with(request))
+                .await
+                .inspect(|response| proxy.note_write(&response.header))
         })
         .unary(KV, "Txn", proxy, |proxy, call, request| async move {
-            let _reserved = call.account().reserve_result(txn_pairs(&request, &listed_keys)).await?;
-            proxy.txn(proxy.caller(&call), request).await
+            if txn::is_read_only(&request) {
+                return Ok(read_within(call.account(), || proxy.txn(proxy.caller(&call), request.clone())).await?.0);
+            }
+            write_within(call.account(), proxy.txn(proxy.caller(&call), request)).await
         })
         .unary(KV, "Compact", proxy, |proxy, call, request| async move { proxy.caller(&call).compact_with(request).await })
         .server_stream(KV, "RangeStream", Some(STREAM_STALL), proxy, |proxy, call, request| async move {
             proxy.range_stream(call, request).await
         })
         .duplex("etcdserverpb.Watch", "Watch", proxy, super::watch::open)
-        .unary(
-            LEASE,
-            "LeaseTimeToLive",
-            proxy,
-            |proxy, call, request| async move { proxy.time_to_live(proxy.caller(&call), request).await },
-        )
+        .unary(LEASE, "LeaseTimeToLive", proxy, |proxy, call, request| async move {
+            write_within(call.account(), proxy.time_to_live(proxy.caller(&call), request)).await
+        })
         .duplex(LEASE, "LeaseKeepAlive", proxy, super::renewals::open)
         .unary(CLUSTER, "MemberList", proxy, |proxy, call, request| async move { proxy.member_list(call, request).await })
         .unary(MAINTENANCE, "Alarm", proxy, |proxy, call, request| async move {
@@ -125,7 +112,8 @@ pub(super) fn router(proxy: &Arc<Proxy>, config: &Config) -> Router {
     for &method in methods::ALL {
         if !router.has_method(method.path) {
             let forward = move |proxy: Arc<Proxy>, call: CallInfo, request| async move {
-                let response = proxy.caller(&call).forward(method, request).await.map_err(|err| as_answered(method.service, err))?;
+                let response = write_within(call.account(), proxy.caller(&call).forward(method, request)).await;
+                let response = response.map_err(|err| as_answered(method.service, err))?;
                 if !method.kind.is_read {
                     proxy.note_write(&AnyResponse::decode(response.0.clone()).unwrap_or_default().header);
                 }
@@ -213,14 +201,9 @@ impl Proxy {
         client.txn(request).await.inspect(|response| self.note_write(&response.header))
     }
 
-    /// Waits for the memory of a list. One from the mirror does not wait for forwarded ones, whose store may be lost.
-    async fn admit_range(&self, call: &CallInfo, request: &RangeRequest) -> Result<Option<Charge>> {
-        let pairs = range_pairs(request, &listed_keys);
-        let bytes = guess_pair_bytes(pairs);
-        if bytes > 0 && request.serializable && self.mirror.as_ref().is_some_and(|mirror| self.caller(call).is_mirrored(mirror, request)) {
-            return call.account().admit_read(bytes).await;
-        }
-        call.account().reserve_result(pairs).await
+    /// Serves a Range once there is memory for its response.
+    async fn range_within(&self, call: &CallInfo, request: &RangeRequest) -> Result<(RangeResponse, Ticket)> {
+        read_within(call.account(), || self.range(self.caller(call), request.clone())).await
     }
 
     /// Serves a Range: from the mirror if it is serializable and the mirror is recent enough, and otherwise from the store.
@@ -291,11 +274,11 @@ impl Proxy {
 
         // The proxy has to inspect or change this read, so it serves a Range, and sends that as a stream of one response.
         kv::check_range_stream(&request)?;
-        let reserved = self.admit_range(&call, &request).await?;
-        let response = RawMessage::of(&RangeStreamResponse { range_response: Some(self.range(client, request).await?) });
+        let (response, ticket) = self.range_within(&call, &request).await?;
+        let response = RawMessage::of(&RangeStreamResponse { range_response: Some(response) });
         // The response may have to wait for its connection, and counts as unread only after that.
         let take = async move {
-            drop(reserved);
+            drop(ticket);
             Ok(response)
         };
         Ok(stream::once(take).boxed())

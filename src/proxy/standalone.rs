@@ -51,11 +51,13 @@ impl GrpcProxy {
     async fn listen(mut config: ProxyConfig, executor: Executor) -> Result<GrpcProxy> {
         config.validate()?;
         config.resolve_paths();
+        config.server.share_budget();
         let options = RemoteOptions {
             follow_members: !config.auto_sync_interval.is_zero(),
             member_list_interval: config.auto_sync_interval,
             skip_verify: config.insecure_skip_tls_verify,
             is_certificate_anonymous: true,
+            memory: Some(config.server.budget().memory),
             ..RemoteOptions::default().with_tls(config.tls.clone())
         };
         let store = Client::remote(endpoints(&config).await?, options)?;

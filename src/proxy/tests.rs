@@ -9,7 +9,7 @@ use tonic::Streaming;
 use tonic::transport::{Channel, Endpoint};
 
 use super::GrpcProxy;
-use crate::budget::memory::{ClientMemory, Part};
+use crate::budget::memory::{Buffer, ClientMemory, Queued};
 use crate::config::{MEMORY_LIMIT_MIN, ProxyConfig};
 use crate::error::ApplyError;
 use crate::proto::etcdserverpb::kv_client::KvClient;
@@ -33,16 +33,19 @@ async fn start(server: &TestServer, mut config: ProxyConfig) -> (GrpcProxy, Chan
 #[tokio::test]
 async fn lists_wait_for_memory_even_if_they_are_streamed() {
     let server = TestServer::start().await.unwrap();
-    server.client().put("space/key", "value").await.unwrap();
+    server.client().put("space/key", vec![0; 100_000]).await.unwrap();
     // A namespace makes the proxy collect a stream, instead of forwarding it.
     let (proxy, channel, memory) = start(&server, ProxyConfig { namespace: "space/".into(), ..ProxyConfig::default() }).await;
 
     let mut lister = KvClient::new(channel);
     let mut streamer = lister.clone();
     let all = RangeRequest { key: "a".into(), range_end: "z".into(), ..RangeRequest::default() };
-    let others = memory.charge(Part::Results, MEMORY_LIMIT_MIN);
+    let others = memory.charge(Queued::Reads, MEMORY_LIMIT_MIN);
+    let mut counter = lister.clone();
+    let count = RangeRequest { keys_only: true, ..all.clone() };
     let meanwhile = async {
-        until("both wait", async || memory.waiting(Part::Results) == 2).await;
+        until("both wait", async || memory.waiting(Queued::Reads) == 2).await;
+        assert_eq!(counter.range(count).await.unwrap().into_inner().count, 1);
         drop(others);
     };
 
@@ -50,7 +53,56 @@ async fn lists_wait_for_memory_even_if_they_are_streamed() {
     assert_eq!(list.unwrap().into_inner().kvs.len(), 1);
     let streamed = stream.unwrap().into_inner().message().await.unwrap().unwrap();
     assert_eq!(streamed.range_response.unwrap().kvs.len(), 1);
-    assert_eq!(memory.used(Part::Results), 0);
+    assert_eq!(memory.used(Queued::Reads), 0);
+    proxy.shutdown().await;
+}
+
+#[tokio::test]
+async fn large_result_of_a_write_waits_and_is_not_repeated() {
+    let server = TestServer::start().await.unwrap();
+    server.client().put("key", vec![0; 100_000]).await.unwrap();
+    let (proxy, channel, memory) = start(&server, ProxyConfig::default()).await;
+
+    let others = memory.charge(Queued::Results, MEMORY_LIMIT_MIN);
+    let meanwhile = async {
+        until("the result waits", async || memory.waiting(Queued::Results) == 1).await;
+        drop(others);
+    };
+    let mut kv = KvClient::new(channel);
+    let (deleted, ()) = tokio::join!(kv.delete_range(DeleteRangeRequest { prev_kv: true, ..DeleteRangeRequest::key("key") }), meanwhile);
+    assert_eq!(deleted.unwrap().into_inner().prev_kvs.len(), 1);
+    proxy.shutdown().await;
+}
+
+#[tokio::test]
+async fn paused_watches_share_the_pool_and_lose_no_event() {
+    const WATCHES: usize = 30;
+    const EVENTS: usize = 30;
+    let server = TestServer::start().await.unwrap();
+    let (proxy, _, memory) = start(&server, ProxyConfig::default()).await;
+    let narrow = Endpoint::from_shared(format!("http://{}", proxy.client_addrs()[0])).unwrap().initial_stream_window_size(1 << 16);
+    let create = WatchRequest { request_union: Some(RequestUnion::CreateRequest(WatchCreateRequest::key("key"))) };
+    let mut watches = Vec::new();
+    for _ in 0..WATCHES {
+        let requests = stream::iter([create.clone()]).chain(stream::pending());
+        let mut responses = WatchClient::new(narrow.connect_lazy()).watch(requests).await.unwrap().into_inner();
+        assert!(responses.message().await.unwrap().unwrap().created);
+        watches.push(responses);
+    }
+
+    for _ in 0..EVENTS {
+        server.client().put("key", vec![0; 50_000]).await.unwrap();
+    }
+    for mut responses in watches {
+        let mut versions = Vec::new();
+        while versions.len() < EVENTS {
+            assert!(!memory.is_full(Buffer::Events));
+            let events = responses.message().await.unwrap().unwrap().events;
+            versions.extend(events.iter().map(|event| event.kv.as_ref().unwrap().decode().unwrap().version));
+        }
+        assert_eq!(versions, Vec::from_iter(1..=EVENTS as i64));
+    }
+    assert_eq!(memory.used(Buffer::Events), 0);
     proxy.shutdown().await;
 }
 
@@ -87,16 +139,16 @@ async fn only_large_events_of_the_mirror_wait_for_memory() {
     let dir = tempfile::tempdir().unwrap();
     let (proxy, _, memory, mut responses) = watch_mirror(&server, dir.path(), WatchCreateRequest::key("key")).await;
 
-    let others = memory.charge(Part::Reads, MEMORY_LIMIT_MIN);
+    let others = memory.charge(Queued::Reads, MEMORY_LIMIT_MIN);
     server.client().put("key", "small").await.unwrap();
     assert_eq!(responses.message().await.unwrap().unwrap().events.len(), 1);
 
     let revision = server.client().put("key", vec![0; 100_000]).await.unwrap().header.unwrap().revision;
-    until("the large event waits", async || memory.waiting(Part::Reads) == 1).await;
+    until("the large event waits", async || memory.waiting(Queued::Reads) == 1).await;
     drop(others);
     let events = responses.message().await.unwrap().unwrap().events;
     assert_eq!(Vec::from_iter(events.iter().map(|event| event.kv.as_ref().unwrap().decode().unwrap().mod_revision)), [revision]);
-    until("its memory is released", async || memory.used(Part::Reads) == 0).await;
+    until("its memory is released", async || memory.used(Queued::Reads) == 0).await;
     proxy.shutdown().await;
 }
 
@@ -118,9 +170,9 @@ async fn watch_that_waits_beyond_the_history_of_the_mirror_gets_its_previous_val
     until("the mirror has that write", async || is_mirrored(&server, &channel, before).await).await;
     client.compact(before).await.unwrap();
 
-    let others = [Part::Reads, Part::HugeReads].map(|part| memory.charge(part, MEMORY_LIMIT_MIN));
+    let others = [Queued::Reads, Queued::HugeReads].map(|part| memory.charge(part, MEMORY_LIMIT_MIN));
     client.delete_with(DeleteRangeRequest::prefix("large/")).await.unwrap();
-    until("the events wait", async || memory.waiting(Part::Reads) + memory.waiting(Part::HugeReads) == 1).await;
+    until("the events wait", async || memory.waiting(Queued::Reads) + memory.waiting(Queued::HugeReads) == 1).await;
     until("the mirror has dropped the values", async || !is_mirrored(&server, &channel, before).await).await;
     drop(others);
 

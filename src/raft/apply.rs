@@ -44,7 +44,7 @@ use crate::state::auth::store::has_no_password;
 use crate::state::auth::tokens::TokenHash;
 use crate::state::lease::Lease;
 use crate::state::mvcc::txn::{self, Tally};
-use crate::state::mvcc::{INLINE_OPS, STEP_KEYS, Writer};
+use crate::state::mvcc::{INLINE_OPS, STEP_KEYS, Store, Writer};
 use crate::util::sync::{lock, read, write};
 
 use super::StoredChange;
@@ -322,7 +322,7 @@ impl StateMachine {
         request: impl FnOnce(&mut Writer<'_>, &dyn Fn(i64) -> bool) -> Result<T>,
     ) -> Result<T> {
         let store = self.store();
-        let mut writer = pause.map_or_else(|| store.begin(), |pause| store.begin_in_steps(pause));
+        let mut writer = pause.map_or_else(|| store.begin(), |pause| store.begin_in_steps(pause)).sparing();
         let response = request(&mut writer, &|id| lock(&self.lessor).contains(id));
         writer.tally.end_txn();
         tally.add(&writer.tally);
@@ -330,15 +330,15 @@ impl StateMachine {
         let response = response?;
 
         if let Some(pause) = pause {
-            self.finish_in_steps(writer, pause);
+            self.finish_in_steps(writer, &store, pause);
         } else if let Some(committed) = writer.finish() {
             self.move_keys(&committed.leases);
-            self.hub.publish(&committed);
+            if committed.has_dropped_events { self.hub.publish_in_steps(&committed, &store, &|| {}) } else { self.hub.publish(&committed) }
         }
         Ok(response)
     }
 
-    fn finish_in_steps(&self, writer: Writer<'_>, pause: &dyn Fn()) {
+    fn finish_in_steps(&self, writer: Writer<'_>, store: &Store, pause: &dyn Fn()) {
         self.are_keys_moving.store(true, Ordering::SeqCst);
         let committed = writer.finish();
         for step in committed.iter().flat_map(|committed| committed.leases.chunks(STEP_KEYS)) {
@@ -348,7 +348,7 @@ impl StateMachine {
         self.are_keys_moving.store(false, Ordering::SeqCst);
 
         if let Some(committed) = committed {
-            self.hub.publish_in_steps(&committed, pause);
+            self.hub.publish_in_steps(&committed, store, pause);
         }
     }
 
@@ -584,7 +584,6 @@ mod tests {
     use crate::proto::etcdserverpb::{LeaseGrantRequest, PutRequest, RangeRequest, RequestOp, TxnRequest};
     use crate::raft::log_id;
     use crate::state::lease::{Lessor, LessorOptions};
-    use crate::state::mvcc::Store;
     use crate::storage::history::HistoryOptions;
     use crate::storage::mem::Mem;
 

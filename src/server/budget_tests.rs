@@ -11,7 +11,7 @@ use tonic::transport::{Channel, Endpoint};
 
 use super::Server;
 use crate::api::Port;
-use crate::budget::memory::{ClientMemory, Part};
+use crate::budget::memory::{Buffer, ClientMemory, Part, Queued, Standing};
 use crate::config::{Budget, Config, MEMORY_LIMIT_MIN, Url};
 use crate::proto::etcdserverpb::kv_client::KvClient;
 use crate::proto::etcdserverpb::lease_client::LeaseClient;
@@ -104,20 +104,20 @@ async fn fill(server: &Server) -> KvClient<Channel> {
 async fn large_reads_wait_while_their_memory_is_used_up() {
     let (_dir, server, budget) = start(|_| {}).await;
     let mut kv = fill(&server).await;
-    let others = budget.memory.charge(Part::Reads, MEMORY_LIMIT_MIN);
+    let others = budget.memory.charge(Queued::Reads, MEMORY_LIMIT_MIN);
 
     let read = RequestOp { request: Some(request_op::Request::RequestRange(everything())) };
     let txn = TxnRequest { success: vec![read], ..TxnRequest::default() };
     let [mut lister, mut reader] = [kv.clone(), kv.clone()];
     let meanwhile = async {
-        until("both wait", async || budget.memory.waiting(Part::Reads) == 2).await;
+        until("both wait", async || budget.memory.waiting(Queued::Reads) == 2).await;
         assert!(server.metrics().text().contains("quorate_memory_waiters{use=\"reads\"} 2\n"));
         assert_eq!(kv.range(RangeRequest { limit: 2, ..everything() }).await.unwrap().into_inner().kvs.len(), 2);
 
         let mut impatient = tonic::Request::new(everything());
         impatient.set_timeout(std::time::Duration::from_millis(20));
         kv.range(impatient).await.unwrap_err();
-        until("it has left the queue", async || budget.memory.waiting(Part::Reads) == 2).await;
+        until("it has left the queue", async || budget.memory.waiting(Queued::Reads) == 2).await;
         drop(others);
     };
 
@@ -134,7 +134,7 @@ async fn only_long_lists_of_leases_and_of_their_keys_wait() {
     let client = server.client();
     let mut leases = LeaseClient::new(connect(server.client_addrs()[0]));
     let id = client.lease_grant(0, 1000).await.unwrap().id;
-    let others = budget.memory.charge(Part::Reads, MEMORY_LIMIT_MIN);
+    let others = budget.memory.charge(Queued::Reads, MEMORY_LIMIT_MIN);
     leases.lease_leases(LeaseLeasesRequest {}).await.unwrap();
     leases.lease_time_to_live(LeaseTimeToLiveRequest { id, keys: true }).await.unwrap();
 
@@ -143,7 +143,7 @@ async fn only_long_lists_of_leases_and_of_their_keys_wait() {
 
     let [mut lister, mut reader] = [leases.clone(), leases.clone()];
     let meanwhile = async {
-        until("both wait", async || budget.memory.waiting(Part::Reads) == 2).await;
+        until("both wait", async || budget.memory.waiting(Queued::Reads) == 2).await;
         leases.lease_time_to_live(LeaseTimeToLiveRequest { id, keys: false }).await.unwrap();
         drop(others);
     };
@@ -157,7 +157,7 @@ async fn only_long_lists_of_leases_and_of_their_keys_wait() {
 #[tokio::test]
 async fn write_that_lists_keys_waits_before_it_is_applied() {
     let (_dir, server, budget) = start(|_| {}).await;
-    for part in [Part::Results, Part::Unencoded] {
+    for part in [Buffer::Queued(Queued::Results), Buffer::Unencoded] {
         let mut kv = fill(&server).await;
         let others = budget.memory.charge(part, MEMORY_LIMIT_MIN);
         let delete = DeleteRangeRequest { prev_kv: true, ..DeleteRangeRequest::prefix("key") };
@@ -165,7 +165,7 @@ async fn write_that_lists_keys_waits_before_it_is_applied() {
 
         let [mut deleter, mut writer] = [kv.clone(), kv.clone()];
         let meanwhile = async {
-            until("both wait", async || budget.memory.waiting(Part::Results) == 2).await;
+            until("both wait", async || budget.memory.waiting(Queued::Results) == 2).await;
             let one = DeleteRangeRequest { prev_kv: true, ..DeleteRangeRequest::key("key00") };
             assert_eq!(kv.delete_range(one).await.unwrap().into_inner().deleted, 1);
             drop(others);
@@ -185,7 +185,7 @@ async fn read_without_room_to_wait_is_refused_and_reported() {
     kv.range(everything()).await.unwrap();
     assert!(!status_page(&server).await.contains("memory-pressure"));
 
-    let others = [Part::Reads, Part::Requests].map(|part| budget.memory.charge(part, MEMORY_LIMIT_MIN));
+    let others = [Part::from(Queued::Reads), Standing::Requests.into()].map(|part| budget.memory.charge(part, MEMORY_LIMIT_MIN));
     assert_eq!(kv.range(everything()).await.unwrap_err().code(), tonic::Code::Unavailable);
     drop(others);
     until("health warns", async || status_page(&server).await.contains("memory-pressure")).await;
@@ -201,9 +201,9 @@ async fn large_reads_are_served_while_memory_is_scarce() {
         let all = kv.range(request.clone()).await.unwrap().into_inner().kvs;
         assert_eq!(all.len(), 20);
 
-        let _others = budget.memory.charge(Part::Reads, budget.memory.limit(Part::Reads) / 4 * 3);
+        let _others = budget.memory.charge(Queued::Reads, budget.memory.limit(Queued::Reads) / 4 * 3);
         assert!(kv.range(request).await.unwrap().into_inner().kvs == all);
     }
-    until("no read is counted", async || budget.memory.total(&[Part::Reads, Part::HugeReads]) == 0).await;
+    until("no read is counted", async || budget.memory.total(&[Queued::Reads, Queued::HugeReads]) == 0).await;
     server.shutdown().await.unwrap();
 }

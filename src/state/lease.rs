@@ -212,11 +212,12 @@ struct Entry {
     /// promotion, and no checkpoint has been applied since then.
     checkpoint_offered: bool,
     keys: BTreeSet<Bytes>,
+    key_bytes: usize,
 }
 
 impl Entry {
     fn new(ttl: i64, remaining_ttl: i64, epoch: u32) -> Self {
-        Entry { ttl, remaining_ttl, clock: None, epoch, checkpoint_offered: false, keys: BTreeSet::new() }
+        Entry { ttl, remaining_ttl, clock: None, epoch, checkpoint_offered: false, keys: BTreeSet::new(), key_bytes: 0 }
     }
 
     /// The time that a promotion gives the lease, in seconds.
@@ -284,6 +285,8 @@ pub struct Lessor {
     options: LessorOptions,
     primary: bool,
     leases: BTreeMap<i64, Entry>,
+    /// The number of attached keys, and their total length.
+    attached: (usize, usize),
     queues: Queues,
     /// Counts the promotions.
     epoch: u32,
@@ -302,6 +305,7 @@ impl Lessor {
             options,
             primary: false,
             leases: BTreeMap::new(),
+            attached: (0, 0),
             queues: Queues::default(),
             epoch: 0,
             promotion: None,
@@ -367,6 +371,7 @@ impl Lessor {
         if let Some(clock) = entry.clock {
             self.queues.disarm(id, clock);
         }
+        self.attached = (self.attached.0 - entry.keys.len(), self.attached.1 - entry.key_bytes);
         Ok(entry.keys)
     }
 
@@ -375,14 +380,30 @@ impl Lessor {
     /// # Errors
     /// `LeaseNotFound` if the lease does not exist. A Txn must check with [`contains`](Lessor::contains) before it writes anything.
     pub fn attach(&mut self, id: i64, key: Bytes) -> Result<(), ApplyError> {
-        self.leases.get_mut(&id).ok_or(ApplyError::LeaseNotFound)?.keys.insert(key);
+        let entry = self.leases.get_mut(&id).ok_or(ApplyError::LeaseNotFound)?;
+        let len = key.len();
+        if entry.keys.insert(key) {
+            entry.key_bytes += len;
+            self.attached = (self.attached.0 + 1, self.attached.1 + len);
+        }
         Ok(())
     }
 
     /// Detaches `key` from this lease and returns whether it was attached. Also returns false if the lease no longer exists, as happens
     /// while the keys of a revoked lease are being deleted.
     pub fn detach(&mut self, id: i64, key: &[u8]) -> bool {
-        self.leases.get_mut(&id).is_some_and(|entry| entry.keys.remove(key))
+        let Some(entry) = self.leases.get_mut(&id) else { return false };
+        let was_attached = entry.keys.remove(key);
+        if was_attached {
+            entry.key_bytes -= key.len();
+            self.attached = (self.attached.0 - 1, self.attached.1 - key.len());
+        }
+        was_attached
+    }
+
+    /// The number of keys that are attached to any lease, and their total length.
+    pub fn attached(&self) -> (usize, usize) {
+        self.attached
     }
 
     /// Sets the remaining time, in seconds, that the next promotion gives the lease; 0 means its full TTL. The current expiry does not
@@ -400,6 +421,7 @@ impl Lessor {
     /// keys one by one, while it reads them.
     pub fn restore(&mut self, leases: impl IntoIterator<Item = Lease>) {
         self.demote();
+        self.attached = (0, 0);
         self.leases = leases.into_iter().map(|lease| (lease.id, Entry::new(lease.ttl, lease.remaining_ttl, self.epoch))).collect();
     }
 

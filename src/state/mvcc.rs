@@ -42,7 +42,7 @@ use std::sync::{Arc, Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use bytes::Bytes;
 
 use crate::error::{ApplyError, Error, Result};
-use crate::proto::{EncodedKv, KeyValue, KeyValueRef};
+use crate::proto::{EncodedKv, KeyValue, KeyValueRef, leading_key};
 use crate::runtime::throttle::sort_yielding;
 pub(crate) use crate::storage::history::Saved;
 use crate::storage::history::{History, HistoryOptions, Reader, deletion_cost};
@@ -64,6 +64,7 @@ mod own_reads;
 mod page_counts;
 mod pin;
 pub(crate) mod range;
+pub(crate) mod range_walk;
 pub(crate) mod read_txn;
 pub(crate) mod replica;
 pub(crate) mod response_size;
@@ -91,9 +92,12 @@ pub(crate) const STEP_KEYS: usize = if cfg!(any(test, fuzzing)) { 3 } else { 102
 /// The maximum number of operations in short requests, which take a few milliseconds. They also stay within the inline limits of a Range.
 pub(crate) const INLINE_OPS: usize = 4 * STEP_KEYS;
 
-/// The number of revisions (16 MiB) that a compaction collects before marking them as dead. The limit may be exceeded by the revisions of
-/// one step or of one key.
+/// The number of revisions (16 MiB) that a compaction collects before marking them as dead; fewer under a memory limit. The limit may be
+/// exceeded by the revisions of one step or of one key.
 const DYING_MAX: usize = if cfg!(any(test, fuzzing)) { 20 } else { 1 << 20 };
+
+/// A [sparing](Writer::sparing) writer keeps no more events than this.
+const KEPT_EVENTS_MAX: usize = 2 * INLINE_OPS;
 
 /// The number of keys that one step of a compaction changes while it holds the lock.
 const COMPACT_KEYS: usize = if cfg!(any(test, fuzzing)) { 2 } else { 128 };
@@ -147,6 +151,14 @@ impl KeyRange {
         }
     }
 
+    fn contains(&self, key: &[u8]) -> bool {
+        match self {
+            KeyRange::Key(only) => key == only,
+            KeyRange::Span(start, end) => start[..] <= *key && *key < end[..],
+            KeyRange::From(start) => start[..] <= *key,
+        }
+    }
+
     /// The key after a span; `None` for the other kinds.
     fn end(&self) -> Option<&[u8]> {
         if let KeyRange::Span(_, end) = self { Some(end) } else { None }
@@ -172,13 +184,28 @@ pub(crate) struct Event {
     pub kv: EncodedKv,
 }
 
+impl Event {
+    /// The event that wrote a record; `None` if the record is malformed.
+    fn of_record(revision: Revision, record: &Record) -> Option<Event> {
+        let key = leading_key(&record.bytes)?;
+        let kv = if record.tombstone { deleted(&key, revision.main) } else { EncodedKv::from_encoded(record.bytes.clone()) };
+        Some(Event { key, revision, delete: record.tombstone, kv })
+    }
+
+    fn is_creation(&self) -> bool {
+        !self.delete && self.kv.view().is_ok_and(|kv| kv.create_revision == kv.mod_revision)
+    }
+}
+
 /// The result of a request that wrote.
 #[derive(Debug)]
 pub(crate) struct Committed {
     /// The main revision that the request created.
     pub revision: i64,
-    /// The request's writes, in order.
+    /// The request's writes, in order; none if `has_dropped_events` is set.
     pub events: Vec<Event>,
+    /// Whether they were too many to [keep](Writer::sparing).
+    pub has_dropped_events: bool,
     /// Keys whose lease changed, in order: the key, its old lease and its new lease. 0 means no lease.
     pub leases: Vec<(Bytes, i64, i64)>,
 }
@@ -192,6 +219,8 @@ struct StoreState {
     compacted: i64,
     /// The sum of the [`deletion_cost`] of all live keys.
     deletion_bytes: u64,
+    /// The keys that the last completed compaction has kept, because they were deleted exactly at its revision.
+    compacted_deletions: usize,
     page_counts: PageCounts,
 }
 
@@ -221,6 +250,8 @@ struct Pass {
     dying: Vec<Revision>,
     /// Whether `dying` is sorted for marking: in descending order, so that each step takes its revisions off the end.
     is_sorted: bool,
+    /// The visited keys that were deleted exactly at `upto`.
+    kept_deletions: usize,
 }
 
 /// The multi-version key-value store: an in-memory index over the history of records.
@@ -313,6 +344,7 @@ impl Store {
                 revision: revision.max(compacted),
                 compacted,
                 deletion_bytes,
+                compacted_deletions: 0,
                 page_counts: PageCounts::default(),
             }),
             history,
@@ -356,13 +388,51 @@ impl Store {
 
     /// An estimate of the memory that grows with the store: the index, and the description of each block.
     pub fn index_bytes(&self) -> usize {
+        // An older revision, and the list of a key that has any. Both include the slack that their growth leaves.
         const OLDER_REVISION_BYTES: usize = 32;
+        const LIST_BYTES: usize = 32;
         const BLOCK_BYTES: usize = 256;
 
         let history = self.history.stats();
         let state = read(&self.state);
-        let older_revisions = (history.live_records as usize).saturating_sub(state.index.len());
-        state.index.estimated_bytes() + older_revisions * OLDER_REVISION_BYTES + history.blocks as usize * BLOCK_BYTES
+        // The entry of a deleted key has room for one older revision.
+        let deleted_keys = state.index.len() - state.index.live();
+        let listed = (history.live_records as usize).saturating_sub(state.index.len() + deleted_keys);
+        let lists = listed * OLDER_REVISION_BYTES + listed.min(state.index.len()) * LIST_BYTES;
+        state.index.estimated_bytes() + lists + history.blocks as usize * BLOCK_BYTES
+    }
+
+    /// An estimate of the memory that deleting this many keys in one revision takes, until their tombstones are written.
+    pub fn deletion_memory(&self, keys: usize) -> usize {
+        // Measured: the share of a tombstone in sled's copies of pages, and in the descriptions of its block.
+        const BATCH_BYTES_PER_KEY: usize = 60;
+
+        let state = self.state();
+        let block_bytes = (state.deletion_bytes as usize).checked_div(state.index.live()).unwrap_or(0);
+        (block_bytes + BATCH_BYTES_PER_KEY).saturating_mul(keys)
+    }
+
+    /// The share of the index that only holds keys deleted at the compacted revision. As in etcd, it takes a later compaction to drop them.
+    pub fn compacted_deletion_share(&self) -> f64 {
+        let state = self.state();
+        (state.compacted_deletions as f64 / state.index.len().max(1) as f64).min(1.0)
+    }
+
+    /// An upper bound of the keys in a range at any revision.
+    pub fn keys_ever_in(&self, range: &KeyRange) -> usize {
+        let state = self.state();
+        range.span().map_or(1, |(start, end)| state.index.count_live(start, end) + state.index.len() - state.index.live())
+    }
+
+    /// The events of the revision that was just finished, before its entry is committed.
+    fn uncommitted_events(&self, main: i64) -> impl Iterator<Item = Event> {
+        let mut next = Revision { main, sub: 0 };
+        let steps = std::iter::from_fn(move || {
+            let records = self.history.unwritten(next, Revision { main: main + 1, sub: 0 }, STEP_KEYS);
+            next.sub = records.last()?.0.sub + 1;
+            Some(records)
+        });
+        steps.flatten().filter_map(|(revision, record)| Event::of_record(revision, &record))
     }
 
     /// The disk space that deleting all keys would take before a compaction frees any.
@@ -460,7 +530,8 @@ impl Store {
 
     fn begin_with<'a>(&'a self, state: LockedState<'a>) -> Writer<'a> {
         let main = state.revision + 1;
-        Writer { store: self, state, main, sub: 0, events: Vec::new(), leases: Vec::new(), tally: Tally::default(), steps: None }
+        let tally = Tally::default();
+        Writer { store: self, state, main, sub: 0, events: Vec::new(), events_max: usize::MAX, leases: Vec::new(), tally, steps: None }
     }
 
     /// Stores the compaction mark for a request to compact at `at`; [`compact_step`](Self::compact_step) does the work.
@@ -516,7 +587,7 @@ impl Store {
                 let is_hashed = wanted <= compaction.hashed.max(self.restored).max(0);
                 let hash = (!is_hashed).then(|| HashScan::of_compaction(wanted, compaction.done.max(self.restored)));
                 compaction.hashed = wanted;
-                Pass { upto, hash, from: Some(Vec::new()), dying: Vec::new(), is_sorted: false }
+                Pass { upto, hash, from: Some(Vec::new()), dying: Vec::new(), is_sorted: false, kept_deletions: 0 }
             }
         };
 
@@ -524,6 +595,7 @@ impl Store {
         // Keep the pass after an error, too, because its revisions are no longer in the index and must still be marked as dead.
         if pass.hash.is_none() && pass.from.is_none() && pass.dying.is_empty() {
             compaction.done = pass.upto;
+            write(&self.state).compacted_deletions = pass.kept_deletions;
         } else {
             compaction.pass = Some(pass);
         }
@@ -544,9 +616,10 @@ impl Store {
         // Collect the dead revisions up to a limit. They are sorted in descending order, so that the oldest can be split off the end.
         if !pass.is_sorted {
             if let Some(from) = pass.from.take() {
-                pass.from = self.drop_superseded(&from, pass.upto, &mut pass.dying);
+                pass.from = self.drop_superseded(&from, pass);
             }
-            if pass.from.is_some() && pass.dying.len() < DYING_MAX {
+            let dying_max = DYING_MAX.min(self.history.unwritten_limit() as usize / 2 / size_of::<Revision>());
+            if pass.from.is_some() && pass.dying.len() < dying_max {
                 return Ok(0);
             }
             sort_yielding(&mut pass.dying, |a, b| b.cmp(a));
@@ -562,9 +635,10 @@ impl Store {
         Ok(dying.len())
     }
 
-    /// Removes from the index the revisions that no read can see after a compaction at `upto`, starting at key `from`. Returns the key to
-    /// continue from.
-    fn drop_superseded(&self, from: &[u8], upto: i64, dying: &mut Vec<Revision>) -> Option<Vec<u8>> {
+    /// Removes from the index the revisions that no read can see after this pass, starting at key `from`. Returns the key to continue from.
+    fn drop_superseded(&self, from: &[u8], pass: &mut Pass) -> Option<Vec<u8>> {
+        let upto = pass.upto;
+
         // Search under the shared lock, and take the exclusive lock only for the keys that have revisions to drop.
         let mut candidates: Vec<Vec<u8>> = Vec::new();
         let mut next = None;
@@ -575,6 +649,7 @@ impl Store {
                     next = Some(key.to_vec());
                     break;
                 }
+                pass.kept_deletions += usize::from(entry.current().is_none() && entry.revision().main == upto);
                 if entry.compactable(upto) {
                     candidates.push(key.to_vec());
                 }
@@ -584,7 +659,7 @@ impl Store {
         let mut state = write(&self.state);
         for key in &candidates {
             state.index.update(key, |entry| {
-                let gone = entry.is_some_and(|entry| !entry.compact(upto, dying));
+                let gone = entry.is_some_and(|entry| !entry.compact(upto, &mut pass.dying));
                 (if gone { Edit::Remove } else { Edit::Keep }, ())
             });
         }
@@ -668,6 +743,7 @@ pub(crate) struct Writer<'a> {
     main: i64,
     sub: u32,
     events: Vec<Event>,
+    events_max: usize,
     leases: Vec<(Bytes, i64, i64)>,
     /// The operations performed so far, counted even if the request is eventually refused.
     pub tally: Tally,
@@ -676,9 +752,15 @@ pub(crate) struct Writer<'a> {
 }
 
 impl Writer<'_> {
+    /// Drops the events if there are many, because they would take several times the memory of their records. Such a commit has to be
+    /// [published in steps](watch::WatchHub::publish_in_steps).
+    pub fn sparing(self) -> Self {
+        Writer { events_max: KEPT_EVENTS_MAX, ..self }
+    }
+
     /// The revision at which this request reads: the newest, or, after its first write, the revision that it creates.
     pub fn at(&self) -> i64 {
-        if self.events.is_empty() { self.state.revision } else { self.main }
+        if self.sub == 0 { self.state.revision } else { self.main }
     }
 
     /// The key's current state.
@@ -701,7 +783,7 @@ impl Writer<'_> {
             self.leases.push((key.clone(), left, lease));
         }
         self.record(key, revision, Some(Meta { created, version, lease }), Record { bytes: kv.to_bytes(), tombstone: false });
-        self.events.push(Event { key: key.clone(), revision, delete: false, kv });
+        self.keep_event(|| Event { key: key.clone(), revision, delete: false, kv });
         self.tally.puts += 1;
         self.tally.put_bytes += (key.len() + value.len()) as u64;
     }
@@ -715,7 +797,15 @@ impl Writer<'_> {
         }
         let tombstone = EncodedKv::encode(&KeyValue { key: key.clone(), ..KeyValue::default() });
         self.record(key, revision, None, Record { bytes: tombstone.to_bytes(), tombstone: true });
-        self.events.push(Event { key: key.clone(), revision, delete: true, kv: deleted(key, self.main) });
+        self.keep_event(|| Event { key: key.clone(), revision, delete: true, kv: deleted(key, revision.main) });
+    }
+
+    fn has_dropped_events(&self) -> bool {
+        self.sub as usize > self.events_max
+    }
+
+    fn keep_event(&mut self, event: impl FnOnce() -> Event) {
+        if self.has_dropped_events() { self.events = Vec::new() } else { self.events.push(event()) }
     }
 
     fn record(&mut self, key: &Bytes, revision: Revision, meta: Option<Meta>, record: Record) {
@@ -731,14 +821,14 @@ impl Writer<'_> {
 
     /// Publishes the writes; returns `None` if there were none.
     pub fn finish(mut self) -> Option<Committed> {
-        if self.events.is_empty() {
+        if self.sub == 0 {
             return None;
         }
         self.exclude_readers();
         if let LockedState::Exclusive(state) = &mut self.state {
             state.revision = self.main;
         }
-        Some(Committed { revision: self.main, events: std::mem::take(&mut self.events), leases: std::mem::take(&mut self.leases) })
+        Some(Committed { revision: self.main, has_dropped_events: self.has_dropped_events(), events: self.events, leases: self.leases })
     }
 }
 

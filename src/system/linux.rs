@@ -18,7 +18,7 @@ use crate::error::{Error, Result};
 mod memory;
 mod usage;
 
-pub(crate) use memory::available_memory;
+pub(crate) use memory::{available_memory, memory_ceiling};
 pub(crate) use usage::{has_thread, process_usage};
 
 /// The errors with which the system reports that stored data is unreadable.

@@ -27,6 +27,11 @@ pub(crate) fn available_memory() -> u64 {
     ASSUMED_MEMORY_BYTES
 }
 
+/// There are no cgroups.
+pub(crate) fn memory_ceiling() -> Option<u64> {
+    None
+}
+
 /// Reports only CPU time and open files.
 pub(crate) fn process_usage() -> ProcessUsage {
     let cpu = clock_gettime(ClockId::ProcessCPUTime);

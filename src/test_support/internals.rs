@@ -211,7 +211,12 @@ impl Watchers {
     /// Does not fail with in-memory storage.
     pub fn deliver(&mut self) -> Result<Delivered> {
         self.event.revision.main += 1;
-        self.hub.publish(&Committed { revision: self.event.revision.main, events: vec![self.event.clone()], leases: Vec::new() });
+        self.hub.publish(&Committed {
+            revision: self.event.revision.main,
+            events: vec![self.event.clone()],
+            has_dropped_events: false,
+            leases: Vec::new(),
+        });
         let mut delivered = Delivered { answers: 0, encodings: 0, bytes: 0 };
         let mut last = None;
         for session in &mut self.sessions {

@@ -2,6 +2,7 @@
 #![forbid(unsafe_code)]
 
 mod availability;
+mod ceiling;
 mod checkers;
 mod crash;
 mod disks;

@@ -467,6 +467,23 @@ tests:
         exp_samples:
           - {labels: '{alertname="quorateQuotaExceeded", severity="critical", cluster="x"}', value: 1}
 
+  - name: Little memory
+    interval: 1m
+    input_series:
+      - *target
+      - series: quorate_memory_low{job="quorate", cluster="x", instance="a"}
+        values: 0 1+0x60
+      - series: quorate_memory_low{job="quorate", cluster="x", instance="b"}
+        values: 0+0x60
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 5m
+        exp_samples: []
+      - expr: *firing
+        eval_time: 6m
+        exp_samples:
+          - {labels: '{alertname="quorateMemoryLow", severity="warning", cluster="x", instance="a"}', value: 1}
+
   - name: A full disk
     interval: 1m
     input_series:

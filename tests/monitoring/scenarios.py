@@ -1,5 +1,6 @@
 """What happens to each cluster of the live test, and which alerts must follow."""
 
+import itertools
 import subprocess
 from pathlib import Path
 
@@ -166,6 +167,17 @@ def quota(cluster):
         cluster.fires("quorateQuotaExceeded")
     node.clear()
     cluster.is_without("etcdDatabaseQuotaLowSpace", "quorateQuotaExceeded")
+
+
+@scenario
+def low_memory(cluster):
+    [node] = cluster.start(members(cluster.name, 1, "--memory-limit=128Mi", "--memory-ceiling=128Mi"))
+    cluster.is_healthy(WARM)
+    numbers = itertools.count()
+    with repeating(lambda: node.put(key=f"{next(numbers)}/" + "k" * 200_000), 0.02):
+        cluster.fires("quorateMemoryLow", node)
+    node.clear()
+    cluster.is_without("quorateMemoryLow", "quorateQuotaExceeded")
 
 
 @scenario

@@ -35,7 +35,7 @@ use super::super::PipeServer;
 use super::super::grpc::PREFIX;
 use super::super::limits::ConnectionUsage;
 use super::printer::PIECE_BYTES;
-use crate::budget::memory::{Charge, Part};
+use crate::budget::memory::{Charge, Queued};
 
 /// Bytes in flight in each direction of a pipe.
 const PIPE_BYTES: usize = 64 << 10;
@@ -144,7 +144,7 @@ impl Call {
         let usage = self.usage.clone();
         let replies = self.fill(len).await?.ok_or_else(|| interrupted("the response is incomplete"))?;
         let message = replies.buf.split_to(len).freeze();
-        let counted = usage.account.charge(Part::Reads, len);
+        let counted = usage.account.charge(Queued::Reads, len);
         replies.partial.resize(replies.buf.len());
         Ok(Reply { message, _counted: counted })
     }
@@ -178,7 +178,7 @@ impl State {
             if let Some(status) = Status::from_header_map(&head.headers) {
                 return finished(status);
             }
-            *self = State::Body(Replies { body, buf: BytesMut::new(), partial: usage.account.charge(Part::Reads, 0) });
+            *self = State::Body(Replies { body, buf: BytesMut::new(), partial: usage.account.charge(Queued::Reads, 0) });
         }
         let State::Body(Replies { body, buf, partial }) = self else { return Ok(false) };
         while buf.len() < len {

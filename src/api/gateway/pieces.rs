@@ -11,7 +11,7 @@ use std::sync::{Arc, Mutex, Weak};
 
 use bytes::Bytes;
 
-use crate::budget::memory::{Account, Charge, Holding, Part};
+use crate::budget::memory::{Account, Charge, Holding, Queued};
 use crate::util::checksum::crc32c;
 use crate::util::sync::lock;
 
@@ -38,7 +38,7 @@ impl UnsentPieces {
         let checksum = crc32c(&json);
         let known = lock(&self.0).get(&checksum).and_then(Weak::upgrade);
         let piece = known.filter(|piece| *piece.json == json).unwrap_or_else(|| {
-            let charge = account.memory.charge_shared(Part::Conversions, json.len());
+            let charge = account.memory.charge_shared(Queued::Conversions, json.len());
             let piece = Arc::new(Piece { json: json.into(), checksum, unsent: self.clone(), _charge: charge });
             lock(&self.0).insert(checksum, Arc::downgrade(&piece));
             piece
@@ -73,7 +73,7 @@ mod tests {
         let memory = Arc::<ClientMemory>::default();
         let [first, second] = [(); 2].map(|()| memory.account());
         let unsent = UnsentPieces::default();
-        let counts = || (memory.used(Part::Conversions), first.held_shared(), second.held_shared());
+        let counts = || (memory.used(Queued::Conversions), first.held_shared(), second.held_shared());
 
         let original = unsent.share(vec![1; 100], &first);
         let others = [unsent.share(vec![1; 100], &second), unsent.share(vec![2; 10], &second)];

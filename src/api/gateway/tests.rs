@@ -96,7 +96,7 @@ async fn unary_calls() {
     }
     assert_eq!(call(&server, "/v3/lease/grant", "{}").await.0, 501);
     server.until(|server| server.limits.connections() == 0 && server.limits.streams() == 0).await;
-    assert_eq!(server.limits.memory.used(Part::Requests), 0);
+    assert_eq!(server.limits.memory.used(Standing::Requests), 0);
 }
 
 #[tokio::test]
@@ -235,16 +235,20 @@ async fn large_messages() {
     let (code, body) = call(&server, "/v3/kv/put", &format!(r#"{{"key":"aw==","value":"{largest}AAAAAAAA{}"}}"#, "A".repeat(400))).await;
     assert!(code == 429 && body.contains("received message larger than max"), "{code} {body}");
     server.until(|server| server.limits.connections() == 0).await;
-    assert_eq!([Part::Requests, Part::Uploads, Part::Reads, Part::Responses].map(|part| server.limits.memory.used(part)), [0; 4]);
+    assert_eq!(
+        [Part::from(Standing::Requests), Queued::Uploads.into(), Queued::Reads.into(), Buffer::Responses.into()]
+            .map(|part| server.limits.memory.used(part)),
+        [0; 4]
+    );
 }
 
 #[tokio::test]
 async fn large_request_waits_for_memory() {
     let server = start(Access::default()).await;
-    let others = server.limits.memory.charge(Part::Uploads, 1 << 30);
+    let others = server.limits.memory.charge(Queued::Uploads, 1 << 30);
     let large = format!(r#"{{"key":"aw==","value":"{}"}}"#, "A".repeat(200_000));
     let meanwhile = async {
-        server.until(|server| server.limits.memory.waiting(Part::Uploads) == 1).await;
+        server.until(|server| server.limits.memory.waiting(Queued::Uploads) == 1).await;
         assert_eq!(call(&server, "/v3/kv/put", r#"{"key":"aw=="}"#).await.0, 200);
         drop(others);
     };
@@ -256,14 +260,14 @@ async fn large_request_waits_for_memory() {
 async fn large_response_over_websocket_waits_only_for_other_conversions() {
     let server = start(Access::default()).await;
     let memory = &server.limits.memory;
-    let [_uploads, conversions] = [Part::Uploads, Part::Conversions].map(|part| memory.charge(part, memory.limit(part)));
+    let [_uploads, conversions] = [Queued::Uploads, Queued::Conversions].map(|part| memory.charge(part, memory.limit(part)));
     let mut socket = open_websocket(TcpStream::connect(server.addr).await.unwrap(), "/v3/kv/range").await;
     socket.send(SocketMessage::text(r#"{"key":"bWli","limit":1}"#)).await.unwrap();
-    server.until(|server| server.limits.memory.waiting(Part::Conversions) == 1).await;
+    server.until(|server| server.limits.memory.waiting(Queued::Conversions) == 1).await;
 
     drop(conversions);
     assert!(socket.next().await.unwrap().unwrap().len() > MIB);
-    server.until(|server| server.limits.memory.used(Part::Conversions) == 0).await;
+    server.until(|server| server.limits.memory.used(Queued::Conversions) == 0).await;
 }
 
 #[tokio::test]
@@ -282,7 +286,7 @@ async fn incomplete_body_times_out() {
     let server = start(Access::default()).await;
     let mut stream = TcpStream::connect(server.addr).await.unwrap();
     stream.write_all(b"POST /v3/kv/put HTTP/1.0\r\nHost: x\r\nContent-Length: 10\r\n\r\n{").await.unwrap();
-    server.until(|server| server.limits.memory.used(Part::Requests) == 1).await;
+    server.until(|server| server.limits.memory.used(Standing::Requests) == 1).await;
     tokio::time::pause();
     let mut answer = String::new();
     stream.read_to_string(&mut answer).await.unwrap();

@@ -188,7 +188,7 @@ impl ServerCall {
         let mut buf = BytesMut::from(first);
         match by(self.deadline, self.next_charged(&mut buf, false, copies)).await? {
             Some((message, charge)) => {
-                self.open.charges.extend(charge);
+                self.open.charges.extend(charge.map(Charge::unattributed));
                 Ok(message)
             }
             None if buf.len() < PREFIX => Err(Status::unknown("EOF").into()),

@@ -12,7 +12,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
-use bytes::{BufMut, Bytes, BytesMut};
+use bytes::{Buf, BufMut, Bytes, BytesMut};
 use futures_util::StreamExt;
 use futures_util::future::Either;
 use futures_util::stream::{self, BoxStream};
@@ -51,7 +51,8 @@ pub(crate) struct OpenedStream<M> {
 /// The responses of a stream.
 pub(crate) trait Replies: Send + 'static {
     /// Appends the next response to `out`, after [`begin_message`]. Returns the rest of the response, if that is too large to copy; its
-    /// memory must stay counted until the next call. The status that ends the stream is returned as an error, even if it is OK.
+    /// memory must stay counted until the next call. Later calls may return further parts of it, and then append nothing. The status that
+    /// ends the stream is returned as an error, even if it is OK.
     fn poll_encode(&mut self, cx: &mut Context<'_>, out: &mut BytesMut) -> Poll<Result<Vec<Bytes>, Status>>;
 }
 
@@ -181,7 +182,9 @@ fn poll_batch(replies: &mut dyn Replies, cx: &mut Context<'_>, in_flight: &InFli
         let before = out.len();
         match replies.poll_encode(cx, &mut out) {
             Poll::Ready(Ok(rest)) => {
-                in_flight.sent(out.len() - before - PREFIX + rest.iter().map(Bytes::len).sum::<usize>());
+                if let Some(mut len) = out.get(before + 1..before + PREFIX) {
+                    in_flight.sent(len.get_u32() as usize);
+                }
                 if !rest.is_empty() {
                     return Poll::Ready((out, Ok(rest)));
                 }

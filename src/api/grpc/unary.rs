@@ -16,7 +16,7 @@ use super::CallFuture;
 use super::call::{Failure, RequestHandler, STREAM_STALL, ServerCall, finish, send_all, send_unless_stalled, unless_reset, wait_for_room};
 use super::format::{PREFIX, frame, head, prefix};
 use super::stats::{CallStats, ResponseStats};
-use crate::budget::memory::Part;
+use crate::budget::memory::Buffer;
 use crate::runtime::environment;
 use crate::telemetry::metrics::InFlight;
 
@@ -142,7 +142,7 @@ pub(super) fn serve(mut call: ServerCall, in_flight: InFlight, stats: Arc<CallSt
 async fn encode_large(call: &mut ServerCall, response: Box<dyn IntoEncoded>, len: usize, inline_max: usize) -> Result<Encoded, Failure> {
     let usage = call.open.usage.clone();
     if !usage.has_room(Payload::Response) {
-        let _waiting = usage.account.charge(Part::Unencoded, len);
+        let _waiting = usage.account.charge(Buffer::Unencoded, len);
         call.until_reset(pin!(usage.room(Payload::Response))).await?;
     }
     if len <= inline_max {

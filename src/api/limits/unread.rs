@@ -35,7 +35,7 @@ use bytes::Bytes;
 use tokio::sync::Notify;
 
 use super::{ConnectionUsage, Counted, Limits};
-use crate::budget::memory::{Charge, Part, guarded};
+use crate::budget::memory::{Buffer, Charge, guarded};
 use crate::telemetry::metrics::CloseReason;
 use crate::util::silence::silence;
 
@@ -110,7 +110,7 @@ impl ConnectionUsage {
     /// Whether another payload may be produced.
     pub fn has_room(&self, payload: Payload) -> bool {
         let bytes = self.unread.backlog(payload).bytes.load(Ordering::Relaxed);
-        bytes == 0 || !(payload.fills_connection(bytes) || self.limits.memory.is_full(Part::Responses))
+        bytes == 0 || !(payload.fills_connection(bytes) || self.limits.memory.is_full(Buffer::Responses))
     }
 
     /// Whether only a shortage keeps another payload from being produced. Its end wakes no task.
@@ -156,8 +156,8 @@ impl ConnectionUsage {
     /// Counts `bytes` as unread until the guard is dropped.
     pub fn hold(self: &Arc<Self>, payload: Payload, bytes: usize) -> HeldBytes {
         self.unread.backlog(payload).bytes.fetch_add(bytes, Ordering::Relaxed);
-        let charge = self.account.charge(Part::Responses, bytes);
-        if self.limits.memory.is_full(Part::Responses) {
+        let charge = self.account.charge(Buffer::Responses, bytes);
+        if self.limits.memory.is_full(Buffer::Responses) {
             self.limits.memory.shortage.notify_waiters();
         }
         HeldBytes { usage: self.clone(), payload, charge }
@@ -235,13 +235,13 @@ impl Limits {
                 continue;
             };
             checks += 1;
-            event_checks = if memory.is_full(Part::Events) { event_checks + 1 } else { 0 };
+            event_checks = if memory.is_full(Buffer::Events) { event_checks + 1 } else { 0 };
 
             let mut stalled = self.open_connections();
             stalled.retain(|connection| connection.check_stalled() && !connection.closing.is_cancelled());
             if checks > STALL_CHECKS {
                 memory.pressure.record_wait();
-                let event_bytes = if event_checks > STALL_CHECKS { memory.used(Part::Events) } else { 0 };
+                let event_bytes = if event_checks > STALL_CHECKS { memory.used(Buffer::Events) } else { 0 };
                 let tolerated = limit / 2;
                 // Closing a crowd that shares little memory would free little.
                 let counts_shared = memory.shared() >= tolerated;
@@ -281,6 +281,7 @@ mod tests {
 
     use super::*;
     use crate::api::testing::{MIB, limits};
+    use crate::budget::memory::Queued;
 
     fn connections<const N: usize>() -> (Arc<Limits>, [Arc<ConnectionUsage>; N]) {
         let limits = limits();
@@ -317,8 +318,8 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn holder_is_evicted_only_if_it_stalls_while_others_wait() {
         let (limits, [holder, other]) = connections();
-        let _held = holder.account.charge(Part::Reads, 1000 * MIB);
-        let wait = async || tokio::time::timeout(3 * SHORTAGE_TIMEOUT, other.account.admit(Part::Reads, MIB)).await.is_err();
+        let _held = holder.account.charge(Queued::Reads, 1000 * MIB);
+        let wait = async || tokio::time::timeout(3 * SHORTAGE_TIMEOUT, other.account.admit(Queued::Reads, MIB)).await.is_err();
 
         // The server is still at work for the holder.
         assert!(wait().await);
@@ -336,7 +337,7 @@ mod tests {
     async fn paused_watcher_is_evicted_only_for_a_shortage_of_events() {
         let (limits, [paused, other]) = connections();
         let _sending = (paused.send_shared(), paused.await_client());
-        let events = limits.memory.charge(Part::Events, 300 * MIB);
+        let events = limits.memory.charge(Buffer::Events, 300 * MIB);
         let _burst = other.hold(Payload::Response, 1000 * MIB);
         sleep(10 * SHORTAGE_TIMEOUT).await;
         assert_eq!(limits.closed.counts(), []);

@@ -8,7 +8,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use super::super::grpc::Router;
 use super::super::limits::{Limits, ServeOptions};
 use super::pipe_server;
-use crate::budget::memory::Part;
+use crate::budget::memory::{Buffer, Part, Queued, Standing};
 use crate::error::Error;
 use crate::net::http2::PREFACE;
 use crate::proto::etcdserverpb::TxnRequest;
@@ -48,8 +48,8 @@ pub fn grpc_frames(mut input: &[u8]) {
     runtime.block_on(async { tokio::join!(send, pipe_server(ROUTER.clone()).serve_host(server, limits.clone())) });
     drop(runtime);
     let bytes = [
-        limits.memory.used(Part::Requests) + limits.memory.used(Part::Uploads),
-        limits.memory.used(Part::Responses),
+        limits.memory.used(Standing::Requests) + limits.memory.used(Queued::Uploads),
+        limits.memory.used(Buffer::Responses),
         limits.memory.used(Part::Headers),
     ];
     assert_eq!((limits.connections(), limits.streams(), bytes), (0, 0, [0; 3]));

@@ -34,7 +34,7 @@ use super::keepalive::Keepalive;
 use super::socket::{ConnectionIo, SharedMeter, WriteBuffer};
 use super::windows::{STREAMS_PER_WINDOW, WIDE_CONNECTION_WINDOW, Windows};
 use super::{App, PREFACE_TIMEOUT};
-use crate::budget::memory::{Charge, Part};
+use crate::budget::memory::{Charge, Part, Standing};
 use crate::budget::pressure::Refusal;
 use crate::net::http2::{FRAME_MAX, HEADER_LIST_MAX};
 use crate::runtime::environment::is_simulated;
@@ -289,9 +289,9 @@ impl Http2Connection {
 
         // The count includes other frames, but h2 buffers no more data than the window allows.
         let memory = &self.usage.limits.memory;
-        let waiting = self.waiting.get_or_insert_with(|| memory.charge(Part::Keys, 0));
+        let waiting = self.waiting.get_or_insert_with(|| memory.charge(Standing::Keys, 0));
         waiting.grow(received.min(WIDE_CONNECTION_WINDOW - waiting.bytes()));
-        if waiting.bytes() <= WAITING_BYTES_FREE || memory.room(Part::Keys) > 0 {
+        if waiting.bytes() <= WAITING_BYTES_FREE || memory.room(Standing::Keys) > 0 {
             return Ok(());
         }
 

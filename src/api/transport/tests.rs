@@ -99,7 +99,7 @@ async fn cancelled_calls_do_not_close_the_connection() {
 async fn rapid_reset() {
     let server = TestServer::start().await;
     let mut stream = ask_for_mibs(&server, "mib", 10).await;
-    server.until(|server| server.limits.memory.used(Part::Responses) >= HELD_BYTES_MAX).await;
+    server.until(|server| server.limits.memory.used(Buffer::Responses) >= HELD_BYTES_MAX).await;
     // The write fails if the server closes the connection first.
     let _ = stream.write_all(&cancelled_calls((21..).step_by(2).take(http2::PENDING_RESETS_MAX + 1))).await;
     server.until(|server| server.limits.connections() == 0 && server.limits.streams() == 0).await;
@@ -281,10 +281,10 @@ async fn held_responses_are_bounded() {
     for key in ["mib", "mib later"] {
         let server = TestServer::start().await;
         let mut stream = ask_for_mibs(&server, key, 100).await;
-        server.until(|server| server.limits.memory.used(Part::Responses) >= HELD_BYTES_MAX).await;
+        server.until(|server| server.limits.memory.used(Buffer::Responses) >= HELD_BYTES_MAX).await;
         // Allow time for any further responses to be produced.
         tokio::time::sleep(Duration::from_millis(100)).await;
-        let held = server.limits.memory.used(Part::Responses);
+        let held = server.limits.memory.used(Buffer::Responses);
         assert!(held <= HELD_BYTES_MAX + (1 << 20), "{key}: {held} bytes are held");
         // Once the window opens, every request is answered.
         let most = (1u32 << 31) - 1;
@@ -297,7 +297,7 @@ async fn held_responses_are_bounded() {
             assert!(read > 0);
             received += read;
         }
-        while stream.try_read(&mut buf).is_ok() || server.limits.memory.used(Part::Responses) > 0 {
+        while stream.try_read(&mut buf).is_ok() || server.limits.memory.used(Buffer::Responses) > 0 {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
         server.until(|server| server.limits.streams() == 0).await;
@@ -316,12 +316,12 @@ async fn held_streamed_responses_are_bounded() {
         bytes.extend(frame(DATA, END_STREAM, id, &range));
     }
     stream.write_all(&bytes).await.unwrap();
-    server.until(|server| server.limits.memory.used(Part::Responses) >= HELD_BYTES_MAX).await;
+    server.until(|server| server.limits.memory.used(Buffer::Responses) >= HELD_BYTES_MAX).await;
     tokio::time::sleep(Duration::from_millis(100)).await;
-    let held = server.limits.memory.used(Part::Responses);
+    let held = server.limits.memory.used(Buffer::Responses);
     assert!(held <= HELD_BYTES_MAX + (2 << 20), "{held} bytes are held");
     drop(stream);
-    server.until(|server| server.limits.memory.used(Part::Responses) == 0).await;
+    server.until(|server| server.limits.memory.used(Buffer::Responses) == 0).await;
 }
 
 /// Connections are served on every thread, and no thread outlives the listener.
@@ -357,10 +357,10 @@ async fn held_responses_are_bounded_across_connections() {
     for key in ["mib", "mib later", "mib", "mib later"] {
         peers.push(ask_for_mibs(&server, key, 10).await);
     }
-    server.until(|server| server.limits.memory.used(Part::Responses) >= 4 << 20).await;
+    server.until(|server| server.limits.memory.used(Buffer::Responses) >= 4 << 20).await;
     // Allow time for any further responses to be produced.
     tokio::time::sleep(Duration::from_millis(100)).await;
-    let held = server.limits.memory.used(Part::Responses);
+    let held = server.limits.memory.used(Buffer::Responses);
     assert!((4 << 20..7 << 20).contains(&held), "expected one response per connection, plus at most two more: {held} bytes");
     // A client that reads still gets all its responses.
     let client = server.connect().await;
@@ -368,7 +368,7 @@ async fn held_responses_are_bounded_across_connections() {
         assert_eq!(answer.unwrap().status(), (0, ""));
     }
     drop(peers);
-    server.until(|server| server.limits.memory.used(Part::Responses) == 0).await;
+    server.until(|server| server.limits.memory.used(Buffer::Responses) == 0).await;
 }
 
 /// With a zero window, a finite stream is abandoned, but a stream that may idle is not.

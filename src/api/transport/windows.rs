@@ -16,7 +16,7 @@ use tokio::time::{Sleep, sleep};
 
 use super::super::limits::{ConnectionUsage, STREAM_WINDOW_MAX};
 use super::socket::ConnectionIo;
-use crate::budget::memory::{Charge, Part};
+use crate::budget::memory::{Charge, Part, Queued};
 
 /// The narrow window of a connection, as a multiple of that of a stream.
 pub(super) const STREAMS_PER_WINDOW: usize = 4;
@@ -55,9 +55,9 @@ impl Windows {
                 }
                 timer.as_mut().poll(cx).is_pending()
             }
-            None => has_uploaded && narrow < STREAM_WINDOW_MAX && memory.room(Part::Windows) >= WIDE_CONNECTION_WINDOW,
+            None => has_uploaded && narrow < STREAM_WINDOW_MAX && memory.room_for_windows() >= WIDE_CONNECTION_WINDOW,
         };
-        let is_wide = is_wanted && parked == 0 && memory.waiting(Part::Uploads) == 0;
+        let is_wide = is_wanted && parked == 0 && memory.waiting(Queued::Uploads) == 0;
         let changes_width = is_wide != self.wide.is_some();
 
         if changes_width {

@@ -18,29 +18,30 @@ impl ClientMemory {
 fn state_and_standing_memory_shrink_the_buffers() {
     let memory = Arc::new(ClientMemory::new(164 * MIB));
     memory.set_state(14 * MIB);
-    let _watches = memory.charge(Part::Idle, 10 * MIB);
-    assert_eq!([Part::Uploads, Part::Reads, Part::Events].map(|part| memory.limit(part)), [70 * MIB; 3]);
+    let _watches = memory.charge(Standing::Idle, 10 * MIB);
+    assert_eq!([Buffer::from(Queued::Uploads), Queued::Reads.into(), Buffer::Events].map(|part| memory.limit(part)), [70 * MIB; 3]);
     assert!(!memory.is_low());
 
     memory.set_state(1000 * MIB);
     assert!(memory.is_low());
-    assert_eq!(memory.room(Part::Streams), 31 * MIB);
+    assert_eq!(memory.room(Standing::Streams), 31 * MIB);
 }
 
 #[test]
 fn growth_of_connections_shrinks_only_the_buffers() {
     let memory = Arc::new(ClientMemory::new(160 * MIB));
-    let _connections = memory.charge(Part::Connections, 40 * MIB);
-    assert_eq!(memory.limit(Part::Reads), 50 * MIB);
-    assert_eq!(memory.room(Part::Streams), 120 * MIB);
+    let _connections = memory.charge(Standing::Connections, 40 * MIB);
+    assert_eq!(memory.limit(Queued::Reads), 50 * MIB);
+    assert_eq!(memory.room(Standing::Streams), 120 * MIB);
 }
 
 #[test]
 fn each_level_of_standing_memory_leaves_room_for_the_next() {
     let memory = Arc::new(ClientMemory::new(80 * MIB));
-    let _buffers = memory.charge(Part::Reads, 1000 * MIB);
+    let _buffers = memory.charge(Queued::Reads, 1000 * MIB);
+    assert_eq!(memory.room_for_windows(), 20 * MIB);
     for (part, mib) in
-        [(Part::Windows, 20), (Part::Idle, 60), (Part::Waiters, 5), (Part::Connections, 5), (Part::Requests, 5), (Part::Streams, 5)]
+        [(Standing::Idle, 60), (Standing::Waiters, 5), (Standing::Connections, 5), (Standing::Requests, 5), (Standing::Streams, 5)]
     {
         assert_eq!(memory.room(part), mib * MIB);
         memory.add(part, mib * MIB);
@@ -51,16 +52,16 @@ fn each_level_of_standing_memory_leaves_room_for_the_next() {
 #[test]
 fn uploads_that_never_end_starve_no_read() {
     let account = ClientMemory::with_buffers(MIB).account();
-    let _upload = account.try_admit(Part::Uploads, 100 * MIB).unwrap();
-    assert!(account.try_admit(Part::Uploads, 1).is_none());
-    assert!(account.try_admit(Part::Reads, 100 * MIB).is_some());
+    let _upload = account.try_admit(Queued::Uploads, 100 * MIB).unwrap();
+    assert!(account.try_admit(Queued::Uploads, 1).is_none());
+    assert!(account.try_admit(Queued::Reads, 100 * MIB).is_some());
 }
 
 #[test]
 fn waiters_leave_room_for_watches() {
     let memory = Arc::new(ClientMemory::new(80 * MIB));
-    let _waiters = memory.charge(Part::Waiters, memory.room(Part::Waiters));
-    assert_eq!(memory.room(Part::Idle), 20 * MIB);
+    let _waiters = memory.charge(Standing::Waiters, memory.room(Standing::Waiters));
+    assert_eq!(memory.room(Standing::Idle), 20 * MIB);
 }
 
 #[test]
@@ -76,17 +77,17 @@ fn slow_huge_reads_starve_no_get() {
 fn modest_work_passes_a_crowd_of_slow_transfers() {
     let memory = ClientMemory::with_buffers(32 * MIB);
     let [slow, fast] = [(); 2].map(|()| memory.account());
-    let _crowd = Vec::from_iter(std::iter::from_fn(|| slow.try_admit(Part::Uploads, MIB)));
-    let mut next = slow.admit(Part::Uploads, MIB).boxed();
+    let _crowd = Vec::from_iter(std::iter::from_fn(|| slow.try_admit(Queued::Uploads, MIB)));
+    let mut next = slow.admit(Queued::Uploads, MIB).boxed();
     assert!((&mut next).now_or_never().is_none());
 
-    let reserve = Vec::from_iter(std::iter::from_fn(|| fast.try_admit(Part::Uploads, MODEST_BYTES)));
+    let reserve = Vec::from_iter(std::iter::from_fn(|| fast.try_admit(Queued::Uploads, MODEST_BYTES)));
     assert_eq!(reserve.len() * MODEST_BYTES, 4 * MIB);
 
-    let mut modest = fast.admit(Part::Uploads, MODEST_BYTES).boxed();
+    let mut modest = fast.admit(Queued::Uploads, MODEST_BYTES).boxed();
     assert!((&mut modest).now_or_never().is_none());
     drop(reserve);
-    assert!(fast.try_admit(Part::Uploads, 1).is_none());
+    assert!(fast.try_admit(Queued::Uploads, 1).is_none());
 }
 
 #[test]
@@ -94,7 +95,7 @@ fn admitted_read_grows_while_others_wait() {
     let account = ClientMemory::with_buffers(10 * MIB).account();
     let mut first = Ticket::new(Some(&account));
     assert!(first.cover(20 * MIB));
-    let mut second = account.admit(Part::HugeReads, 20 * MIB).boxed();
+    let mut second = account.admit(Queued::HugeReads, 20 * MIB).boxed();
     assert!((&mut second).now_or_never().is_none());
 
     assert!(first.cover(100 * MIB));
@@ -129,7 +130,22 @@ fn read_that_outgrows_the_pool_finishes() {
         ticket = ticket.wait().now_or_never().unwrap().unwrap();
     }
     let _result = ticket.settle(MIB);
-    assert_eq!([Part::Reads, Part::HugeReads].map(|part| memory.used(part)), [0, MIB]);
+    assert_eq!([Queued::Reads, Queued::HugeReads].map(|part| memory.used(part)), [0, MIB]);
+}
+
+#[test]
+fn only_work_that_would_pass_the_ceiling_is_refused() {
+    let memory = Arc::new(ClientMemory::new(164 * MIB).with_ceiling(Some(Ceiling::new(320 * MIB, 32 * MIB, 92 * MIB))));
+    let read = |mib| {
+        let mut ticket = Ticket::new(Some(&memory.account()));
+        ticket.cover(mib * MIB) || ticket.wait().now_or_never().unwrap().is_ok()
+    };
+
+    // Without a state there is no member. A state beyond its bound leaves a quarter of the pool.
+    for (state_mib, largest_mib) in [(0, 288), (28, 200), (1000, 41)] {
+        memory.set_state(state_mib * MIB);
+        assert_eq!([largest_mib, largest_mib + 1].map(read), [true, false]);
+    }
 }
 
 #[derive(Clone, Debug)]
@@ -146,7 +162,7 @@ const LIMIT: usize = 1000;
 fn action() -> impl Strategy<Value = Action> {
     let bytes = prop_oneof![20 => 1..LIMIT / 3, 1 => LIMIT..5 * LIMIT];
     prop_oneof![
-        5 => (0..4_usize, 0..QUEUED.len(), bytes).prop_map(|(connection, line, bytes)| Action::Ask { connection, line, bytes }),
+        5 => (0..4_usize, 0..Queued::ALL.len(), bytes).prop_map(|(connection, line, bytes)| Action::Ask { connection, line, bytes }),
         2 => any::<usize>().prop_map(Action::Finish),
         1 => any::<usize>().prop_map(Action::Cancel),
         2 => Just(Action::Poll),
@@ -172,7 +188,7 @@ proptest! {
             match action {
                 Action::Ask { connection, line, bytes } => {
                     largest = largest.max(bytes);
-                    waiters.push(accounts[connection].admit(QUEUED[line], bytes).boxed());
+                    waiters.push(accounts[connection].admit(Queued::ALL[line], bytes).boxed());
                 }
                 Action::Finish(at) if !holders.is_empty() => drop(holders.remove(at % holders.len())),
                 Action::Cancel(at) if !waiters.is_empty() => drop(waiters.remove(at % waiters.len())),
@@ -180,10 +196,10 @@ proptest! {
                 _ => poll(&mut waiters, &mut holders),
             }
 
-            let used = memory.total(&QUEUED);
-            assert!(used < LIMIT + (QUEUED.len() - 1) * LIMIT / 4 + QUEUED.len() * largest);
+            let used = memory.total(&Queued::ALL);
+            assert!(used < LIMIT + (Queued::ALL.len() - 1) * LIMIT / 4 + Queued::ALL.len() * largest);
             assert_eq!(accounts.iter().map(Account::held).sum::<usize>(), used);
-            for part in QUEUED {
+            for part in Queued::ALL {
                 assert!(memory.used(part) < LIMIT + largest);
                 assert!(memory.waiting(part) == 0 || memory.is_full(part), "work waits although there is room");
             }
@@ -195,6 +211,6 @@ proptest! {
             assert!(!holders.is_empty(), "deadlock");
         }
         holders.clear();
-        assert_eq!(QUEUED.map(|part| memory.used(part) + memory.waiting(part)), [0; QUEUED.len()]);
+        assert_eq!(Queued::ALL.map(|part| memory.used(part) + memory.waiting(part)), [0; Queued::ALL.len()]);
     }
 }

@@ -7,8 +7,9 @@ use std::sync::atomic::Ordering::SeqCst;
 
 use tokio::sync::oneshot;
 
+use super::parts::HUGE_BYTES;
 use super::queue::Place;
-use super::{Account, BUFFER_BYTES_MAX, BUFFERS, Charge, HUGE_BYTES, Line, Part, STREAM_BYTES};
+use super::{Account, BUFFER_BYTES_MAX, Charge, Line, Queued, STREAM_BYTES, Standing};
 use crate::budget::pressure::Refusal;
 use crate::error::{Error, Result};
 use crate::util::sync::lock;
@@ -21,15 +22,7 @@ pub(crate) const SMALL_BYTES: usize = 32 << 10;
 const RETRY_FACTOR: usize = 8;
 const HUGE_MARGIN_MIN: usize = 16 << 20;
 
-/// The size of pairs is known only once they are read. More than these few are guessed at this much each, up to the maximum.
-const FEW_PAIRS: usize = 4;
-const GUESSED_PAIR_BYTES: usize = 1 << 20;
-const GUESSED_BYTES_MAX: usize = 32 << 20;
-
-/// The memory to reserve for pairs of unknown size.
-pub(crate) fn guess_pair_bytes(pairs: usize) -> usize {
-    if pairs > FEW_PAIRS { pairs.saturating_mul(GUESSED_PAIR_BYTES).min(GUESSED_BYTES_MAX) } else { 0 }
-}
+const SMALLER_READ: &str = "ask for fewer keys, and read a large range in pages, with a limit and without a sort or a filter";
 
 /// Leaves the queue when it is dropped.
 struct Waiter<'a>(&'a Line, Place);
@@ -44,14 +37,14 @@ impl Drop for Waiter<'_> {
 
 impl Account {
     /// Admits an upload or a read, unless it would have to wait.
-    pub fn try_admit(&self, part: Part, bytes: usize) -> Option<Charge> {
+    pub fn try_admit(&self, part: Queued, bytes: usize) -> Option<Charge> {
         let queue = lock(&self.memory.line(part).queue);
         let is_its_turn = queue.len() == 0 && !self.memory.is_full(part);
         (is_its_turn || (!queue.has_modest() && self.memory.has_reserve_for(part, bytes))).then(|| self.charge(part, bytes))
     }
 
     /// Waits for the turn of an upload or a read. Dropping the future gives up the place, or the memory.
-    pub async fn admit(&self, part: Part, bytes: usize) -> Result<Charge> {
+    pub async fn admit(&self, part: Queued, bytes: usize) -> Result<Charge> {
         let line = self.memory.line(part);
         let (sender, turn) = oneshot::channel();
         let _waiter = {
@@ -70,11 +63,11 @@ impl Account {
     ///
     /// # Errors
     /// A refusal, if a further waiting call would take the reserve of short calls.
-    pub async fn admit_call(&self, part: Part, bytes: usize, reason: Refusal) -> Result<Charge> {
+    pub async fn admit_call(&self, part: Queued, bytes: usize, reason: Refusal) -> Result<Charge> {
         if let Some(charge) = self.try_admit(part, bytes) {
             return Ok(charge);
         }
-        let _place = self.memory.try_charge(Part::Waiters, STREAM_BYTES, reason)?;
+        let _place = self.memory.try_charge(Standing::Waiters, STREAM_BYTES, reason)?;
         self.admit(part, bytes).await
     }
 
@@ -83,16 +76,22 @@ impl Account {
         if bytes <= SMALL_BYTES {
             return Ok(None);
         }
-        Box::pin(self.admit_call(Part::of_read(bytes), bytes, Refusal::Reads)).await.map(Some)
+        Box::pin(self.admit_call(Queued::of_read(bytes), bytes, Refusal::Reads)).await.map(Some)
     }
 
-    /// Waits until a call may ask a quorum for a result with this many pairs.
-    pub async fn reserve_result(&self, pairs: usize) -> Result<Option<Charge>> {
-        match guess_pair_bytes(pairs) {
-            0 => Ok(None),
-            // Boxed, to keep the future of a small call small.
-            bytes => Box::pin(self.admit_call(Part::Results, bytes, Refusal::Requests)).await.map(Some),
+    /// Waits for the turn of a watch's read, whose size is known.
+    pub async fn admit_step(&self, bytes: usize) -> Result<Charge> {
+        let bytes = bytes + self.read_overhead;
+        self.admit(Queued::of_read(bytes), bytes).await
+    }
+
+    /// Waits until a call may ask a quorum for a result of this size, unless that is small.
+    pub async fn reserve_result(&self, bytes: usize) -> Result<Option<Charge>> {
+        if bytes <= SMALL_BYTES {
+            return Ok(None);
         }
+        // Boxed, to keep the future of a small call small.
+        Ok(Some(Box::pin(self.admit_call(Queued::Results, bytes, Refusal::Requests)).await?.unattributed()))
     }
 }
 
@@ -103,13 +102,15 @@ pub(crate) struct Ticket {
     charge: Option<Charge>,
     /// The bytes to wait for, once the read has been stopped.
     wanted: usize,
+    /// The bytes that the read had reached then, without any margin.
+    reached: usize,
     /// The bytes that the read may take without a turn.
     free_bytes: usize,
 }
 
 impl Ticket {
     pub fn new(account: Option<&Account>) -> Ticket {
-        Ticket { account: account.cloned(), charge: None, wanted: 0, free_bytes: SMALL_BYTES }
+        Ticket { account: account.cloned(), charge: None, wanted: 0, reached: 0, free_bytes: SMALL_BYTES }
     }
 
     /// The ticket of a catch-up step. It gets less without a turn, because all streams may fall behind at once.
@@ -129,17 +130,19 @@ impl Ticket {
 
         // The margin lets a read grow a little, also while it waits.
         let wanted = bytes + bytes / 8 + account.read_overhead;
-        let part = Part::of_read(wanted);
+        let part = Queued::of_read(wanted);
         let memory = &account.memory;
         let granted = match &self.charge {
+            _ if memory.passes_ceiling(bytes) => None,
             // A read that has had its turn goes on if the others alone are below the limit, even if some wait.
-            Some(own) if own.part == part => {
-                (memory.total(part.kind()) - own.bytes() < memory.limit(part)).then(|| account.charge(part, wanted))
+            Some(own) if own.part == part.into() => {
+                (memory.used_by_kind(part) - own.bytes() < memory.limit(part)).then(|| account.charge(part, wanted))
             }
             _ => account.try_admit(part, wanted),
         };
         let Some(charge) = granted else {
             self.wanted = wanted;
+            self.reached = bytes;
             return false;
         };
         self.charge = Some(charge);
@@ -149,7 +152,7 @@ impl Ticket {
     /// Like [`cover`](Self::cover), for memory that only makes the read faster. That is granted while half of the buffers stay free.
     pub fn cover_spare(&mut self, bytes: usize) -> bool {
         let more = bytes.saturating_sub(self.bytes());
-        let is_plenty = |it: &Account| it.memory.total(&BUFFERS) + more <= it.memory.for_buffers().min(BUFFER_BYTES_MAX) / 2;
+        let is_plenty = |it: &Account| it.memory.total_of_buffers() + more <= it.memory.for_buffers().min(BUFFER_BYTES_MAX) / 2;
         let is_granted = self.account.as_ref().is_none_or(is_plenty) && self.cover(bytes);
         self.wanted = 0;
         is_granted
@@ -163,8 +166,8 @@ impl Ticket {
         if self.cover(bytes) {
             return Ok(());
         }
-        self.wanted = match Part::of_read(self.wanted) {
-            Part::Reads => (RETRY_FACTOR * bytes).clamp(self.wanted, HUGE_BYTES),
+        self.wanted = match Queued::of_read(self.wanted) {
+            Queued::Reads => (RETRY_FACTOR * bytes).clamp(self.wanted, HUGE_BYTES),
             _ => self.wanted + HUGE_MARGIN_MIN.max(bytes / 2),
         };
         Err(Error::Stopped)
@@ -175,10 +178,14 @@ impl Ticket {
     }
 
     /// Gives up the ticket's memory, and waits for the amount that it was short of.
+    ///
+    /// # Errors
+    /// A refusal, if the read would pass the ceiling.
     pub async fn wait(mut self) -> Result<Ticket> {
         self.charge = None;
         if let Some(account) = &self.account {
-            self.charge = Some(account.admit(Part::of_read(self.wanted), std::mem::take(&mut self.wanted)).await?);
+            account.memory.check_ceiling(self.reached, SMALLER_READ)?;
+            self.charge = Some(account.admit(Queued::of_read(self.wanted), std::mem::take(&mut self.wanted)).await?);
         }
         Ok(self)
     }
@@ -188,14 +195,14 @@ impl Ticket {
     /// # Errors
     /// A refusal, if a further waiting call would take the reserve of short calls.
     pub async fn wait_as_call(self) -> Result<Ticket> {
-        let _place = self.account.as_ref().map(|it| it.memory.try_charge(Part::Waiters, STREAM_BYTES, Refusal::Reads)).transpose()?;
+        let _place = self.account.as_ref().map(|it| it.memory.try_charge(Standing::Waiters, STREAM_BYTES, Refusal::Reads)).transpose()?;
         self.wait().await
     }
 
     /// Ends the read, whose result keeps `bytes`. They stay in the part that has admitted it, because another may be full.
     pub fn settle(self, bytes: usize) -> Option<Charge> {
         let account = self.account?;
-        let Some(mut charge) = self.charge else { return Some(account.charge(Part::of_read(bytes), bytes)) };
+        let Some(mut charge) = self.charge else { return Some(account.charge(Queued::of_read(bytes), bytes)) };
         charge.resize(bytes + account.read_overhead);
         Some(charge)
     }

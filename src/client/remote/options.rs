@@ -127,6 +127,8 @@ pub struct RemoteOptions {
     pub(crate) cluster: Option<u64>,
     /// The epochs of a node, which outlive its remote clients.
     pub(crate) epochs: Option<Epochs>,
+    /// The pool that counts the unread events of forwarded watches.
+    pub(crate) memory: Option<std::sync::Arc<crate::budget::memory::ClientMemory>>,
     /// A TLS connector to use instead of the files in `tls`.
     pub(crate) connector: Option<crate::net::tls::Connector>,
     /// Refuses a client certificate with a common name, also a renewed one.
@@ -189,6 +191,7 @@ impl Default for RemoteOptions {
             skip_verify: false,
             cluster: None,
             epochs: None,
+            memory: None,
             connector: None,
             is_certificate_anonymous: false,
             member_list_interval: Duration::from_secs(30),

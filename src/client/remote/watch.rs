@@ -124,6 +124,9 @@ impl RemoteBackend {
         let mut streams = lock(&self.shared.watch_streams.0);
         let stream = streams.get(&caller).and_then(Weak::upgrade).unwrap_or_else(|| {
             let shared = Arc::<SharedEngine>::default();
+            if let Some(memory) = self.shared.options.memory.as_ref().filter(|_| caller.is_some()) {
+                lock(&shared.engine).count_in(memory);
+            }
             let driver = Driver { remote: self.clone(), shared: shared.clone() };
             let stream = Arc::new(WatchStream { shared, _task: Task::spawn(self.timers.runtime(), driver.run()) });
             streams.retain(|_, stream| stream.strong_count() > 0);

@@ -17,6 +17,7 @@
 //!   compacted and not cancelled.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
 use std::task::{Poll, Waker};
 
 use bytes::Bytes;
@@ -25,6 +26,7 @@ use tokio::time::Instant;
 
 use super::cursor::Cursor;
 use super::history::{HistoryCheck, Origin};
+use crate::budget::memory::ClientMemory;
 use crate::client::epoch::{Baseline, Epoch};
 use crate::client::events::WatchMessage;
 use crate::client::first_key;
@@ -38,8 +40,8 @@ mod responses;
 #[cfg(test)]
 mod tests;
 
-use inbox::Fragments;
 pub(in crate::client) use inbox::Inbox;
+use inbox::{Fragments, Unread};
 use progress::ProgressRequests;
 
 /// Maximum create requests in flight. Further watches wait. The limit is high, because watches that arrive together share the server's
@@ -73,7 +75,7 @@ pub(in crate::client) struct Engine {
     last_id: WatchId,
     /// The number of watches that have not ended.
     active: usize,
-    unread_bytes: usize,
+    unread: Unread,
     stream: StreamState,
     is_stopped: bool,
 }
@@ -161,6 +163,11 @@ struct StreamState {
 
 /// The calls of a watch's owner.
 impl Engine {
+    /// Takes the limit of unread events from a pool, and counts them there.
+    pub fn count_in(&mut self, memory: &Arc<ClientMemory>) {
+        self.unread = Unread::in_pool(memory);
+    }
+
     /// Adds a watch that starts or continues at the cursor. If `is_notified` is set, it gets the progress of each [refresh](Self::refresh).
     pub fn add(&mut self, cursor: Cursor, is_notified: bool) -> WatchId {
         self.last_id += 1;
@@ -176,7 +183,7 @@ impl Engine {
     pub fn remove(&mut self, id: WatchId) -> (Inbox, Option<Cursor>) {
         let is_active = self.close(id, State::Ended);
         let Some(watch) = self.watches.remove(&id) else { return Default::default() };
-        self.unread_bytes -= watch.inbox.bytes();
+        self.unread.remove(watch.inbox.bytes());
         (watch.inbox, is_active.then_some(watch.cursor))
     }
 
@@ -196,7 +203,7 @@ impl Engine {
 
         let before = watch.inbox.bytes();
         let message = watch.inbox.pop();
-        self.unread_bytes -= before - watch.inbox.bytes();
+        self.unread.remove(before - watch.inbox.bytes());
 
         // A paused watch resumes once its caller has read all events. Its history needs another check only if the stream has changed.
         if matches!(watch.state, State::Paused) && watch.inbox.bytes() == 0 {

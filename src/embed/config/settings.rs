@@ -152,6 +152,7 @@ const SETTINGS: &[Setting] = &[
         put(&mut config.server.quota_backend_bytes, size(text).map_err(|why| format!("{why}; -1 for no quota")))
     }),
     setting("KV_MEMORY_LIMIT", |config, text| put(&mut config.server.memory_limit, size(text).map(|bytes: usize| (bytes > 0).then_some(bytes)))),
+    setting("KV_MEMORY_CEILING", |config, text| put(&mut config.server.memory_ceiling, size(text).map(|bytes: usize| (bytes > 0).then_some(bytes)))),
     setting("KV_MAX_CONNECTIONS", |config, text| put(&mut config.server.max_connections, unless_zero(text, "connections"))),
     setting("KV_HEALTH_PORT", |config, text| put(&mut config.health_port, port(text).map(Some))),
     setting("KV_BACKUP_STORE", |config, text| put(&mut backup(config).dir, Ok(text.into()))).with_former(Former::Path),

@@ -133,7 +133,8 @@ impl Outputs {
         // The router is created once, because the host keeps its client. Its remote clients are replaced when the key or the cluster
         // changes.
         let cluster = known.as_ref().and_then(|known| raft_cluster_id(&known.decision));
-        let options = RemoteOptions { cluster, epochs: Some(self.epochs.clone()), ..security.options.clone() };
+        let memory = Some(config.server.budget().memory);
+        let options = RemoteOptions { cluster, epochs: Some(self.epochs.clone()), memory, ..security.options.clone() };
         let identity = Some((security.own_key, options.cluster));
         if *lock(&self.connected_as) != identity {
             let client =

@@ -18,8 +18,10 @@
 //!
 //! # Invariants (`KeyIndex::check`)
 //! - revisions of an entry ascend strictly, from the oldest in `older` to the current revision;
-//! - a live entry has `1 <= created <= modified` and `version >= 1`; a tombstone has 0 for both, and no lease;
+//! - a live entry has `1 <= created <= modified` and `version >= 1`;
 //! - two tombstones never follow one another.
+
+use std::num::NonZeroI64;
 
 use crate::storage::Revision;
 
@@ -30,18 +32,23 @@ use super::tree::Weighted;
 pub(crate) struct KeyIndex {
     /// Main part of the revision of the last write.
     main: i64,
-    /// Revision that created the current generation; 0 if the last write was a deletion.
-    created: i64,
-    /// Number of writes since the key was created, including the creation; 0 after a deletion.
-    version: i64,
-    /// The lease to which the key is attached; 0 for none.
-    lease: i64,
     /// Sub part of the revision of the last write.
     sub: u32,
+    last: LastWrite,
     /// Earlier writes, oldest first. The list is boxed because most keys have no earlier writes, so the field takes eight bytes instead of
     /// 24.
     #[allow(clippy::box_collection)]
     older: Option<Box<Vec<Past>>>,
+}
+
+const _: () = assert!(size_of::<KeyIndex>() <= 48);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum LastWrite {
+    /// The fields of [`Meta`].
+    Put { created: NonZeroI64, version: i64, lease: i64 },
+    /// A deletion leaves room for one earlier write, which then takes the place of the list. So deleting many keys allocates nothing.
+    Delete { only_older: Option<Past> },
 }
 
 /// A superseded write of a key.
@@ -77,23 +84,29 @@ pub(crate) struct Meta {
 
 impl Weighted for KeyIndex {
     fn live(&self) -> bool {
-        self.created != 0
+        matches!(self.last, LastWrite::Put { .. })
     }
 }
 
 impl KeyIndex {
     /// An entry for a key's first known write: a creation, or a record read at startup.
     pub fn first(revision: Revision, meta: Option<Meta>) -> Self {
-        let Meta { created, version, lease } = meta.unwrap_or(Meta { created: 0, version: 0, lease: 0 });
-        KeyIndex { main: revision.main, sub: revision.sub, created, version, lease, older: None }
+        let put =
+            meta.and_then(|Meta { created, version, lease }| Some(LastWrite::Put { created: NonZeroI64::new(created)?, version, lease }));
+        KeyIndex { main: revision.main, sub: revision.sub, last: put.unwrap_or(LastWrite::Delete { only_older: None }), older: None }
     }
 
     /// Adds a later write: `Some` for a put, `None` for a deletion.
     pub fn push(&mut self, revision: Revision, meta: Option<Meta>) {
         debug_assert!(self.revision() < revision, "revision {revision:?} after {:?}", self.revision());
-        let past = Past { main: self.main, sub: self.sub, tombstone: self.created == 0 };
-        let older = self.older.take();
+        let past = Past { main: self.main, sub: self.sub, tombstone: !self.live() };
+        let older = self.take_older();
         *self = KeyIndex::first(revision, meta);
+        if let (None, LastWrite::Delete { only_older }) = (&older, &mut self.last) {
+            *only_older = Some(past);
+            return;
+        }
+
         let mut older = older.unwrap_or_default();
         if older.len() == older.capacity() {
             // Reserve little space, because most overwritten keys have few earlier writes and there may be millions of such keys.
@@ -104,18 +117,32 @@ impl KeyIndex {
         self.older = Some(older);
     }
 
+    /// The earlier writes, oldest first.
+    fn older(&self) -> &[Past] {
+        match &self.last {
+            LastWrite::Delete { only_older: Some(past) } => std::slice::from_ref(past),
+            _ => self.older.as_deref().map(Vec::as_slice).unwrap_or_default(),
+        }
+    }
+
+    /// Removes the earlier writes, and returns them as a list.
+    #[allow(clippy::box_collection)]
+    fn take_older(&mut self) -> Option<Box<Vec<Past>>> {
+        match &mut self.last {
+            LastWrite::Delete { only_older: only @ Some(_) } => only.take().map(|past| Box::new(vec![past])),
+            _ => self.older.take(),
+        }
+    }
+
     /// The current state, unless the key is deleted.
     pub fn current(&self) -> Option<KeyState> {
-        (self.created != 0).then(|| KeyState { revision: self.revision(), meta: Some(self.meta()) })
+        let LastWrite::Put { created, version, lease } = self.last else { return None };
+        Some(KeyState { revision: self.revision(), meta: Some(Meta { created: created.get(), version, lease }) })
     }
 
     /// The revision of the last write, whether a put or a deletion.
     pub fn revision(&self) -> Revision {
         Revision { main: self.main, sub: self.sub }
-    }
-
-    fn meta(&self) -> Meta {
-        Meta { created: self.created, version: self.version, lease: self.lease }
     }
 
     /// The state of the key at revision `at`.
@@ -129,7 +156,7 @@ impl KeyIndex {
 
     /// The last superseded write up to `at`.
     fn last_past(&self, at: i64) -> Option<Past> {
-        let older = self.older.as_deref()?;
+        let older = self.older();
         older.get(older.partition_point(|past| past.main <= at).checked_sub(1)?).copied()
     }
 
@@ -137,7 +164,7 @@ impl KeyIndex {
     pub fn writes_since(&self, from: i64) -> impl Iterator<Item = Revision> + '_ {
         // Most keys have none, and their list of older writes need not be touched.
         let is_written = self.main >= from;
-        let older = self.older.as_deref().filter(|_| is_written).map(Vec::as_slice).unwrap_or_default();
+        let older = if is_written { self.older() } else { &[] };
         let older = &older[older.partition_point(|past| past.main < from)..];
         older.iter().map(|past| past.revision()).chain(is_written.then(|| self.revision()))
     }
@@ -145,7 +172,7 @@ impl KeyIndex {
     /// The one revision up to `at` that [`compact`](Self::compact) at `at` would keep.
     pub fn kept_at(&self, at: i64) -> Option<Revision> {
         let (revision, tombstone) = if self.main <= at {
-            (self.revision(), self.created == 0)
+            (self.revision(), !self.live())
         } else {
             let past = self.last_past(at)?;
             (past.revision(), past.tombstone)
@@ -155,7 +182,7 @@ impl KeyIndex {
 
     /// Whether [`compact`](Self::compact) at this revision may drop anything. In the common case it returns false after two comparisons.
     pub fn compactable(&self, at: i64) -> bool {
-        self.older.is_some() || (self.created == 0 && self.main < at)
+        !self.older().is_empty() || (!self.live() && self.main < at)
     }
 
     /// Drops the revisions that cannot be read at `at` or later, adds them to `dead`, and returns whether the key has any revisions left.
@@ -163,28 +190,29 @@ impl KeyIndex {
     /// The entry keeps all writes after `at`. It also keeps the last write up to `at` if that write is a put, or is a deletion exactly at
     /// `at`.
     pub fn compact(&mut self, at: i64, dead: &mut Vec<Revision>) -> bool {
-        if let Some(older) = self.older.as_deref_mut() {
-            // The last write up to `at` is in `older` only if the current write is later than `at`.
-            let upto = older.partition_point(|past| past.main <= at);
-            let keep_from = if self.main <= at {
-                upto
-            } else {
-                match upto.checked_sub(1).and_then(|last| older.get(last)) {
-                    Some(last) if last.tombstone && last.main < at => upto,
-                    _ => upto.saturating_sub(1),
-                }
-            };
+        // The last write up to `at` is among the older ones only if the current write is later than `at`.
+        let older = self.older();
+        let upto = older.partition_point(|past| past.main <= at);
+        let keep_from = if self.main <= at {
+            upto
+        } else {
+            match upto.checked_sub(1).and_then(|last| older.get(last)) {
+                Some(last) if last.tombstone && last.main < at => upto,
+                _ => upto.saturating_sub(1),
+            }
+        };
 
+        if keep_from > 0
+            && let Some(mut older) = self.take_older()
+        {
             dead.extend(older.drain(..keep_from).map(Past::revision));
-            if older.is_empty() {
-                self.older = None;
-            } else if older.capacity() > 2 * older.len() + 8 {
+            if older.capacity() > 2 * older.len() + 8 {
                 older.shrink_to_fit();
             }
+            self.older = (!older.is_empty()).then_some(older);
         }
 
-        // `created` is 0 if the current write is a deletion.
-        let gone = self.created == 0 && self.main < at;
+        let gone = !self.live() && self.main < at;
         if gone {
             dead.push(self.revision());
         }
@@ -194,8 +222,7 @@ impl KeyIndex {
     /// All revisions of the key, oldest first, and whether each is a tombstone.
     #[cfg(any(test, fuzzing))]
     pub fn revisions(&self) -> impl Iterator<Item = (Revision, bool)> + '_ {
-        let older = self.older.as_deref().map(Vec::as_slice).unwrap_or_default();
-        older.iter().map(|past| (past.revision(), past.tombstone)).chain(std::iter::once((self.revision(), self.created == 0)))
+        self.older().iter().map(|past| (past.revision(), past.tombstone)).chain(std::iter::once((self.revision(), !self.live())))
     }
 
     /// Checks the invariants in the module docs.
@@ -213,12 +240,12 @@ impl KeyIndex {
             }
             last = Some((revision, tombstone));
         }
-        let live = self.created != 0;
-        if live && !(1 <= self.created && self.created <= self.main && self.version >= 1) {
-            return Err(format!("invalid live entry {self:?}"));
-        }
-        if !live && (self.version != 0 || self.lease != 0) {
-            return Err(format!("invalid deleted entry {self:?}"));
+        let is_valid = match self.last {
+            LastWrite::Put { created, version, .. } => (1..=self.main).contains(&created.get()) && version >= 1,
+            LastWrite::Delete { only_older } => only_older.is_none() || self.older.is_none(),
+        };
+        if !is_valid {
+            return Err(format!("invalid entry {self:?}"));
         }
         Ok(())
     }

@@ -40,6 +40,9 @@ pub(crate) const HOLD_BYTES: usize = 8 << 20;
 /// The maximum total size of the parts of values that a sort by value holds in memory, in bytes.
 const SORT_HOLD_BYTES: usize = 64 << 20;
 
+/// The hits of this many keys take a few megabytes.
+const SCANNED_KEYS_MAX: usize = 64 * STEP_KEYS;
+
 /// The maximum number of keys that [`RangeScan::start`] visits on the calling thread; see [`STEP_KEYS`].
 pub(crate) const INLINE_KEYS: usize = STEP_KEYS;
 
@@ -148,6 +151,11 @@ impl Filter {
 }
 
 impl Hit {
+    /// Keeps a large record out of the cache, for a read that would evict all others.
+    pub(super) fn bypassing_cache(self) -> Hit {
+        Hit { fills_cache: false, ..self }
+    }
+
     /// The key-value pair for the response: taken from memory if held, otherwise read at the revision that `pin` protects.
     ///
     /// # Errors
@@ -295,6 +303,15 @@ impl RangeScan {
     /// Whether the Range must visit the whole range before it can choose the first key.
     pub(super) fn selects(&self) -> bool {
         (self.sort.is_some() && !self.limit_before_sort) || self.filter != Filter::default()
+    }
+
+    /// Whether the Range returns more keys than a scan should hold, and a [`RangeWalk`](super::range_walk::RangeWalk) can serve it.
+    pub fn needs_walk(&self, store: &Store) -> bool {
+        let is_many = |keys: usize| keys.min(self.wanted()) > SCANNED_KEYS_MAX;
+        self.sort.is_none()
+            && !self.selects()
+            && is_many(store.keys_ever_in(&self.range))
+            && (!self.is_newest || is_many(store.keys_in(&self.range)))
     }
 
     /// The number of keys that the walk collects.
@@ -622,7 +639,7 @@ fn answer_of(store: &Store, revision: Revision, record: Record, keys_only: bool)
 }
 
 /// Builds the hit for a key found in the index. With `keys_only`, the pair may be complete without reading the record.
-fn hit(key: Bytes, found: KeyState, keys_only: bool) -> Hit {
+pub(super) fn hit(key: Bytes, found: KeyState, keys_only: bool) -> Hit {
     let meta = if keys_only { found.meta } else { None };
     let kv = meta.map(|meta| {
         EncodedKv::encode(&KeyValue {

@@ -115,7 +115,7 @@ impl Replica {
         changes.iter().for_each(|change| current.apply(change));
         let events = self.store.replay(changes);
         drop(current);
-        self.hub.publish(&Committed { revision, events, leases: Vec::new() });
+        self.hub.publish(&Committed { revision, events, has_dropped_events: false, leases: Vec::new() });
         let mut sizes = lock(&self.sizes);
         sizes.superseded += superseded;
         sizes.history.push_back((revision, superseded));
@@ -126,7 +126,7 @@ impl Replica {
     pub fn advance(&self, revision: i64) {
         if revision > self.store.revision() {
             write(&self.store.state).revision = revision;
-            self.hub.publish(&Committed { revision, events: Vec::new(), leases: Vec::new() });
+            self.hub.publish(&Committed { revision, events: Vec::new(), has_dropped_events: false, leases: Vec::new() });
         }
     }
 

@@ -1,29 +1,80 @@
-//! Bounds on the number of pairs in a response, from its request alone or from the index.
+//! The size of a Txn's response, before the Txn is applied.
 
-use bytes::Bytes;
+use std::sync::Arc;
 
+use super::Store;
+use super::allowance::Allowance;
+use super::budget::{ANSWER_BYTES_MAX, PAIR_OVERHEAD_BYTES};
+use super::range_walk::RangeWalk;
+use crate::error::Result;
 use crate::proto::etcdserverpb::request_op::Request;
 use crate::proto::etcdserverpb::{DeleteRangeRequest, RangeRequest, RequestOp, TxnRequest};
 
-/// Returns the number of pairs to assume for a key and a range end.
-pub(crate) type CountPairs<'a> = &'a dyn Fn(&Bytes, &Bytes) -> usize;
+/// This many single keys are not measured, so that an ordinary compare-and-swap never waits.
+const FEW_PAIRS: usize = 4;
 
-pub(crate) fn range_pairs(range: &RangeRequest, count: CountPairs<'_>) -> usize {
-    let limit = usize::try_from(range.limit).ok().filter(|limit| *limit > 0).unwrap_or(usize::MAX);
-    if range.count_only { 0 } else { count(&range.key, &range.range_end).min(limit) }
+/// The read whose pairs an operation returns, if any.
+fn read_of(op: &Request) -> Option<RangeRequest> {
+    match op {
+        Request::RequestRange(range) if !range.count_only => Some(range.clone()),
+        Request::RequestPut(put) if put.prev_kv => Some(RangeRequest { key: put.key.clone(), ..RangeRequest::default() }),
+        Request::RequestDeleteRange(delete) => read_of_delete(delete),
+        _ => None,
+    }
 }
 
-pub(crate) fn delete_pairs(delete: &DeleteRangeRequest, count: CountPairs<'_>) -> usize {
-    if delete.prev_kv { count(&delete.key, &delete.range_end) } else { 0 }
+fn read_of_delete(delete: &DeleteRangeRequest) -> Option<RangeRequest> {
+    delete.prev_kv.then(|| RangeRequest { key: delete.key.clone(), range_end: delete.range_end.clone(), ..RangeRequest::default() })
 }
 
-pub(crate) fn txn_pairs(txn: &TxnRequest, count: CountPairs<'_>) -> usize {
-    costlier_branch(txn, &|op| match op {
-        Request::RequestRange(range) => range_pairs(range, count),
-        Request::RequestPut(put) if put.prev_kv => count(&put.key, &Bytes::new()),
-        Request::RequestDeleteRange(delete) => delete_pairs(delete, count),
-        _ => 0,
-    })
+/// The most pairs that a read can return, whatever the store holds.
+fn read_pairs(read: RangeRequest) -> usize {
+    match usize::try_from(read.limit) {
+        _ if read.range_end.is_empty() => 1,
+        Ok(limit @ 1..) => limit,
+        _ => usize::MAX,
+    }
+}
+
+/// As [`read_pairs`], for a delete.
+pub(crate) fn delete_pairs(delete: &DeleteRangeRequest) -> usize {
+    read_of_delete(delete).map_or(0, read_pairs)
+}
+
+/// As [`read_pairs`], for a Txn.
+pub(crate) fn txn_pairs(txn: &TxnRequest) -> usize {
+    costlier_branch(txn, &|op| read_of(op).map_or(0, read_pairs))
+}
+
+/// Whether the request alone allows more than [`FEW_PAIRS`] pairs in the response.
+pub(crate) fn may_return_many(txn: &TxnRequest) -> bool {
+    txn_pairs(txn) > FEW_PAIRS
+}
+
+/// The memory of the pairs that the costlier branch would return now, up to the limit of a response. A limit is taken to select the first
+/// keys, whatever the order.
+///
+/// # Errors
+/// A record cannot be read, or `allowance` has ended. Another call starts over.
+pub(crate) fn result_bytes(txn: &TxnRequest, store: &Arc<Store>, allowance: &Allowance) -> Result<usize> {
+    let branch = |ops: &[RequestOp]| -> Result<usize> {
+        let mut bytes = 0;
+        for op in ops.iter().filter_map(|op| op.request.as_ref()) {
+            if let Request::RequestTxn(nested) = op {
+                bytes += result_bytes(nested, store, allowance)?;
+            }
+            // If the revision cannot be read, apply refuses the Txn.
+            let Some((read, pin)) = read_of(op).and_then(|read| store.pin(read.revision).ok().map(|pin| (read, pin))) else { continue };
+            let mut walk = RangeWalk::new(&read, pin.store(), pin.at());
+            while bytes < ANSWER_BYTES_MAX
+                && let Some(len) = walk.next_size(&pin, allowance)?
+            {
+                bytes += len + PAIR_OVERHEAD_BYTES;
+            }
+        }
+        Ok(bytes.min(ANSWER_BYTES_MAX))
+    };
+    Ok(branch(&txn.success)?.max(branch(&txn.failure)?))
 }
 
 /// The total cost of a transaction's costlier branch, including nested transactions.

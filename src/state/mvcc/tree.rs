@@ -101,8 +101,11 @@ const LEAF_MIN: usize = KEYS_MAX / 4;
 /// Inner nodes with fewer children are merged with a neighbour if possible.
 const CHILDREN_MIN: usize = CHILDREN_MAX / 4;
 
-/// The memory of an entry besides its key and its value.
-const ENTRY_OVERHEAD: usize = 16;
+/// The memory of a leaf in the allocator and in the inner nodes.
+const LEAF_OVERHEAD: usize = 192;
+
+/// The most leaves that an estimate of the memory visits.
+const SAMPLED_LEAVES: usize = 1024;
 
 /// One step of a descent: from node `node` to its child `at`.
 #[derive(Clone, Copy)]
@@ -121,8 +124,6 @@ pub struct Tree<V> {
     height: usize,
     len: usize,
     live: usize,
-    /// The total length of all keys.
-    key_bytes: usize,
     /// The path of the last descent for a write, kept to reuse its memory.
     path: Vec<DescentStep>,
 }
@@ -137,7 +138,7 @@ impl<V: Weighted> Tree<V> {
     pub fn new() -> Tree<V> {
         let leaves = Pool::new();
         let inners = Pool::new();
-        let mut tree = Tree { leaves, inners, root: 0, height: 0, len: 0, live: 0, key_bytes: 0, path: Vec::new() };
+        let mut tree = Tree { leaves, inners, root: 0, height: 0, len: 0, live: 0, path: Vec::new() };
         tree.clear();
         tree
     }
@@ -149,7 +150,6 @@ impl<V: Weighted> Tree<V> {
         self.height = 0;
         self.len = 0;
         self.live = 0;
-        self.key_bytes = 0;
     }
 
     /// The number of entries, live or not.
@@ -167,9 +167,14 @@ impl<V: Weighted> Tree<V> {
         self.live
     }
 
-    /// An estimate of the tree's memory, without the heap memory of its values. It is too high where keys share long prefixes.
+    /// An estimate of the tree's memory, without the heap memory of its values. In a large tree it is taken from a sample of the leaves.
     pub fn estimated_bytes(&self) -> usize {
-        self.key_bytes + self.len * (size_of::<V>() + ENTRY_OVERHEAD)
+        let slots = self.leaves.slots();
+        let sample = (0..slots).step_by(slots.div_ceil(SAMPLED_LEAVES)).map(|id| self.leaves.at(id as u32));
+        let count = sample.len();
+        let of_leaf =
+            |leaf: &Leaf<V>| size_of::<Leaf<V>>() + LEAF_OVERHEAD + leaf.keys.heap_bytes() + leaf.values.capacity() * size_of::<V>();
+        sample.filter(|leaf| leaf.len() > 0).map(of_leaf).sum::<usize>() / count * slots
     }
 
     /// The value of `key`.
@@ -192,7 +197,7 @@ impl<V: Weighted> Tree<V> {
     #[cfg(any(test, feature = "internals"))]
     pub fn remove(&mut self, key: &[u8]) -> Option<V> {
         match self.descend(key) {
-            (leaf, Ok(i)) => Some(self.remove_at(leaf, i, key)),
+            (leaf, Ok(i)) => Some(self.remove_at(leaf, i)),
             (_, Err(_)) => None,
         }
     }
@@ -211,7 +216,7 @@ impl<V: Weighted> Tree<V> {
                 self.leaves.at_mut(leaf).values[i] = value;
                 self.settle(leaf, i);
             }
-            (Ok(i), Edit::Remove) => drop(self.remove_at(leaf, i, key)),
+            (Ok(i), Edit::Remove) => drop(self.remove_at(leaf, i)),
             (Err(i), Edit::Set(value)) => self.insert_at(leaf, i, key, value),
             (Err(_), Edit::Keep | Edit::Remove) => {}
         }
@@ -341,7 +346,6 @@ impl<V: Weighted> Tree<V> {
     /// Inserts an entry at position `i` of the leaf to which `path` leads.
     fn insert_at(&mut self, id: u32, i: usize, key: &[u8], value: V) {
         self.len += 1;
-        self.key_bytes += key.len();
         if value.live() {
             self.count(true);
         }
@@ -399,12 +403,11 @@ impl<V: Weighted> Tree<V> {
     }
 
     /// Removes entry `i` from the leaf to which `path` leads.
-    fn remove_at(&mut self, id: u32, i: usize, key: &[u8]) -> V {
+    fn remove_at(&mut self, id: u32, i: usize) -> V {
         let leaf = self.leaves.at_mut(id);
         let was_live = leaf.live >> i & 1 == 1;
         let value = leaf.remove(i);
         self.len -= 1;
-        self.key_bytes -= key.len();
         if was_live {
             self.count(false);
         }

@@ -38,7 +38,7 @@ use super::budget::{Budget, PAIRS_UNMEASURED, READ_COST, VISIT_COST, WORK_MAX};
 use super::index::{KeyState, Meta};
 use super::range::{self, INLINE_KEYS, RangeScan};
 use super::tree::Bound;
-use super::{INLINE_OPS, KeyRange, Store, Writer, own_reads};
+use super::{INLINE_OPS, KeyRange, STEP_KEYS, Store, Writer, own_reads};
 
 /// The maximum depth of nested Txns; a deeper Txn is refused as having too many operations. The limit ensures that every log entry can be
 /// decoded: protobuf decoding stops at a depth of 100, each Txn takes two levels, and the enclosing log entry takes a few more.
@@ -346,21 +346,27 @@ pub(crate) fn delete_range(writer: &mut Writer<'_>, request: &DeleteRangeRequest
 
 /// Executes a DeleteRange, in a Txn or outside.
 fn do_delete_range(writer: &mut Writer<'_>, request: &DeleteRangeRequest) -> Result<DeleteRangeResponse> {
-    let found = writer.find(&KeyRange::new(&request.key, &request.range_end));
+    let range = KeyRange::new(&request.key, &request.range_end);
     writer.tally.deletes += 1;
     let mut prev_kvs = Vec::new();
     if request.prev_kv {
         writer.tally.ranges += 1;
-        prev_kvs.reserve(found.len());
-        for (_, found) in &found {
-            prev_kvs.push(writer.fetch(*found)?);
+        for (_, found) in writer.find(&range, range.start()) {
+            prev_kvs.push(writer.fetch(found)?);
         }
     }
-    for (key, _) in &found {
-        writer.delete(key);
+
+    // The keys are copied a step at a time. Each step begins at the last deleted key, which is no longer found.
+    let mut deleted = 0;
+    let mut from = range.start().clone();
+    loop {
+        let mut step: Vec<Bytes> = writer.find(&range, &from).take(STEP_KEYS).map(|(key, _)| key).collect();
+        step.iter().for_each(|key| writer.delete(key));
+        writer.admit_readers();
+        deleted += step.len() as i64;
+        let Some(last) = step.pop().filter(|_| step.len() + 1 == STEP_KEYS) else { break };
+        from = last;
     }
-    writer.admit_readers();
-    let deleted = i64::try_from(found.len()).unwrap_or(i64::MAX);
     Ok(DeleteRangeResponse { header: header(writer.at()), deleted, prev_kvs })
 }
 
@@ -669,13 +675,11 @@ pub(super) fn check_revision(at: i64, newest: i64, compacted: i64) -> Result<(),
 }
 
 impl Writer<'_> {
-    /// The live keys of a range, including this request's own writes.
-    fn find(&self, range: &KeyRange) -> Vec<(Bytes, KeyState)> {
-        let Some((start, end)) = range.span() else {
-            return self.current(range.start()).map(|found| (range.start().clone(), found)).into_iter().collect();
-        };
-        let live = self.state.index.range(start, end).filter_map(|(key, entry)| Some((key, entry.current()?)));
-        live.map(|(key, found)| (key.to_vec().into(), found)).collect()
+    /// The live keys of a range from `from` on, including this request's own writes.
+    fn find<'a>(&'a self, range: &'a KeyRange, from: &'a [u8]) -> impl Iterator<Item = (Bytes, KeyState)> {
+        let single = range.span().is_none().then(|| Some((range.start().clone(), self.current(range.start())?))).flatten();
+        let entries = range.span().into_iter().flat_map(move |(_, end)| self.state.index.range(from, end));
+        single.into_iter().chain(entries.filter_map(|(key, entry)| entry.current().map(|found| (key.to_vec().into(), found))))
     }
 
     fn damaged(&self, key: &[u8]) -> crate::error::Error {

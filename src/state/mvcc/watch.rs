@@ -12,6 +12,7 @@
 //! | `session` | creating, canceling and polling the watches of a stream |
 //! | `answer` | one response, and its size |
 //! | `catch_up` | one bounded step of reading the history |
+//! | `large_revision` | reading a revision while it is sent |
 //! | `lookup` | finding a step's records through the index |
 //!
 //! # Two states
@@ -54,7 +55,8 @@
 //! # Memory
 //! A published batch and its encoding count once, however many streams send them. A client's step counts as a
 //! [read](crate::budget::memory::Ticket) until its events are sent. If it outgrows the free memory, it is dropped, and repeated in its turn.
-//! Synced watches do not wait for those. They fall behind if there is no memory for their events, or for many previous pairs.
+//! Synced watches do not wait for those. They fall behind if there is no memory for their events. A [`LargeRevision`] is never
+//! in memory as a whole.
 //!
 //! # Invariants
 //! A watch receives each matching event exactly once, in revision order. The events of one revision arrive in one response, unless the
@@ -67,6 +69,7 @@ mod answer;
 mod catch_up;
 mod events;
 mod hub;
+mod large_revision;
 mod lookup;
 mod queue;
 mod sampling;
@@ -78,6 +81,7 @@ pub(crate) use self::answer::{WatchAnswer, encode_answer};
 pub(crate) use self::catch_up::PendingStep;
 pub(crate) use self::events::Batch;
 pub(crate) use self::hub::{FanOut, WatchHub};
+pub(crate) use self::large_revision::{EventSizes, LargeRevision};
 pub(super) use self::lookup::SharedLookups;
 pub(crate) use self::session::Session;
 

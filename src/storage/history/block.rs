@@ -45,8 +45,8 @@ pub(super) const BLOCK_RECORDS: usize = 32;
 /// Maximum size of a stored block. A record that does not fit in a block is stored in chunks.
 pub(super) const BLOCK_BYTES: usize = VALUE_BYTES_MAX;
 
-/// Maximum number of records per block that a reader accepts: the width of [`DeadBits`].
-const BLOCK_RECORDS_READ: usize = DeadBits::BITS as usize;
+/// Maximum number of records per block that a reader accepts: the width of [`DeadBits`]. Only a large delete fills blocks so far.
+pub(super) const BLOCK_RECORDS_READ: usize = DeadBits::BITS as usize;
 
 /// One bit per record of a block, starting at the lowest bit: set when the record is dead.
 pub(super) type DeadBits = u64;
@@ -204,13 +204,13 @@ impl BlockItem {
     }
 }
 
-/// Divides items into blocks, each as full as possible. Returns the number of items of each block.
-pub(super) fn pack(items: &[BlockItem]) -> Vec<usize> {
+/// Divides items into blocks of at most `records_max`, each as full as possible. Returns the number of items of each block.
+pub(super) fn pack(items: &[BlockItem], records_max: usize) -> Vec<usize> {
     let mut counts = Vec::new();
     let mut count = 0;
     let mut cost = 0;
     for item in items {
-        if count == BLOCK_RECORDS || (count > 0 && cost + item.cost() > ITEMS_BYTES) {
+        if count == records_max || (count > 0 && cost + item.cost() > ITEMS_BYTES) {
             counts.push(count);
             (count, cost) = (0, 0);
         }
@@ -259,7 +259,7 @@ impl StoredRecord {
 }
 
 impl Block {
-    /// Builds a block of 1 to [`BLOCK_RECORDS`] items, keyed by the first item's revision. Returns the block and its checksum.
+    /// Builds a block of 1 to [`BLOCK_RECORDS_READ`] items, keyed by the first item's revision. Returns the block and its checksum.
     pub fn build(items: &[BlockItem]) -> (Block, u32) {
         let first = items.first().map(|item| item.rev).unwrap_or_default();
         assert!(!items.is_empty() && items.len() <= BLOCK_RECORDS_READ, "a block of {} records", items.len());
@@ -598,10 +598,10 @@ mod tests {
     #[test]
     fn packing_respects_both_limits() {
         let small: Vec<BlockItem> = (1..).map(|main| item(main, b"x", false)).take(2 * BLOCK_RECORDS + 6).collect();
-        assert_eq!(pack(&small), [BLOCK_RECORDS, BLOCK_RECORDS, 6]);
+        assert_eq!(pack(&small, BLOCK_RECORDS), [BLOCK_RECORDS, BLOCK_RECORDS, 6]);
         let record = Record { bytes: Bytes::from(vec![0; INLINE_BYTES_MAX]), tombstone: false };
         let full: Vec<BlockItem> = (1..=3).map(|main| BlockItem::new(Revision { main, sub: 0 }, &record).0).collect();
-        assert_eq!(pack(&full), [1, 1, 1]);
+        assert_eq!(pack(&full, BLOCK_RECORDS), [1, 1, 1]);
         assert_eq!(Block::build(&full[..1]).0.len(), BLOCK_BYTES);
     }
 

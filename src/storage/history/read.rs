@@ -76,7 +76,12 @@ impl History {
     }
 
     fn in_tail(&self, rev: Revision) -> Option<Record> {
-        if rev.main < self.left_tail.load(Ordering::Acquire) { None } else { lock(&self.tail).get(rev).cloned() }
+        if rev.main < self.left_tail.load(Ordering::Acquire) { None } else { lock(&self.tail).get(rev) }
+    }
+
+    /// Up to `max` live records of `[from, to)` that are not in a block yet, ascending. Those of an uncommitted entry all are.
+    pub(crate) fn unwritten(&self, from: Revision, to: Revision, max: usize) -> Vec<(Revision, Record)> {
+        lock(&self.tail).range(from, to, max)
     }
 
     /// Visits the live records of `[from, to)` in ascending order until `visit` returns false or an error. Such an error is returned to the
@@ -395,7 +400,7 @@ impl Reader<'_> {
             return Some(block.record(index));
         }
         if let Some(record) = lock(&self.history.tail).get(rev) {
-            return Some(StoredRecord::Whole(record.clone()));
+            return Some(StoredRecord::Whole(record));
         }
         let block = read(&self.history.map).find(rev)?.1.block()?.clone();
         let stored = block.record(block.find(rev)?);

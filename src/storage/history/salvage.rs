@@ -8,7 +8,7 @@ use std::ops::RangeInclusive;
 
 use bytes::Bytes;
 
-use super::block::{self, BLOCK_RECORDS, Block, BlockItem, Manifest, Totals};
+use super::block::{self, BLOCK_RECORDS_READ, Block, BlockItem, Manifest, Totals};
 use super::next_revision;
 use crate::error::Result;
 use crate::storage::keys::{self, Key, tag};
@@ -175,9 +175,9 @@ impl DamagedHistory {
 
     /// The items of a damaged block. Its count may be damaged too, but a record matches its checksum only under the right count.
     fn guess_items(&self, value: &Bytes) -> Vec<Option<BlockItem>> {
-        let mut guesses = (1..=BLOCK_RECORDS).map(|count| Block::unverified_items(value, count));
+        let mut guesses = (1..=BLOCK_RECORDS_READ).map(|count| Block::unverified_items(value, count));
         let is_right = |items: &Vec<Option<BlockItem>>| items.iter().flatten().any(|item| self.record(item).is_ok());
-        guesses.find(is_right).unwrap_or_else(|| vec![None; BLOCK_RECORDS])
+        guesses.find(is_right).unwrap_or_else(|| vec![None; BLOCK_RECORDS_READ])
     }
 
     /// The record of an item if it matches its checksum, and otherwise its remains.

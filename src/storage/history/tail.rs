@@ -13,6 +13,10 @@
 //! sealed: [ entries 1..9 ] [ entries 10..14 ]     active: [ entries 15, 16 | entry 17, uncommitted ]
 //! ```
 //!
+//! A large delete cannot be written before its entry ends. Its tombstones are therefore packed into blocks as they arrive, which take a
+//! third of their memory, and which the batch takes over without a copy. These blocks have the most records that the format allows, because
+//! sled holds about 3 KiB for each block until the batch ends.
+//!
 //! # Invariants
 //! - Revisions ascend through the whole tail.
 //! - A change set leaves the queue only after its records are in the block map, so that a reader that checks the tail and then the map
@@ -25,6 +29,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::RECORD_OVERHEAD;
+use super::block::{BLOCK_RECORDS_READ, Block, BlockItem, INLINE_BYTES_MAX, pack};
 use crate::storage::{Record, Revision};
 
 /// The size that a dead record adds to a change set.
@@ -37,6 +42,58 @@ const META_OVERHEAD: usize = 256;
 /// until the batch completes. An allocator keeps such a peak, because the pages that remain are scattered among the copies.
 const META_PAGE_BYTES: usize = 2 << 10;
 
+/// Tombstones are packed once an entry has this many in a row.
+const PACKED_RUN: usize = if cfg!(any(test, fuzzing)) { 40 } else { 16 * BLOCK_RECORDS_READ };
+
+/// Consecutive records of the tail.
+#[derive(Debug)]
+pub(super) enum TailItem {
+    Record(Revision, Record),
+    /// A block without large records, and its checksum.
+    Packed(Block, u32),
+}
+
+impl TailItem {
+    pub fn len(&self) -> usize {
+        match self {
+            TailItem::Record(..) => 1,
+            TailItem::Packed(block, _) => block.count(),
+        }
+    }
+
+    pub fn revision(&self, index: usize) -> Revision {
+        match self {
+            TailItem::Record(rev, _) => *rev,
+            TailItem::Packed(block, _) => block.entry(index).rev,
+        }
+    }
+
+    pub fn last(&self) -> Revision {
+        self.revision(self.len() - 1)
+    }
+
+    fn record(&self, index: usize) -> Record {
+        match self {
+            TailItem::Record(_, record) => record.clone(),
+            TailItem::Packed(block, _) => {
+                let item = block.item(index);
+                Record { bytes: item.stored, tombstone: item.tombstone }
+            }
+        }
+    }
+
+    fn get(&self, rev: Revision) -> Option<Record> {
+        match self {
+            TailItem::Record(own, record) => (*own == rev).then(|| record.clone()),
+            TailItem::Packed(block, _) => block.find(rev).map(|index| self.record(index)),
+        }
+    }
+
+    pub fn records(&self) -> impl Iterator<Item = (Revision, Record)> {
+        (0..self.len()).map(|index| (self.revision(index), self.record(index)))
+    }
+}
+
 /// A record that was marked dead.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct DeadRecord {
@@ -48,7 +105,7 @@ pub(super) struct DeadRecord {
 /// The changes of whole log entries, and dead records that belong to no entry.
 #[derive(Default, Debug)]
 pub(super) struct ChangeSet {
-    pub records: Vec<(Revision, Record)>,
+    pub records: Vec<TailItem>,
     pub dead: Vec<DeadRecord>,
     /// Changes of meta values, by name; `None` removes the value. If a name changes several times, only the last change is kept.
     pub metas: BTreeMap<Vec<u8>, Option<Bytes>>,
@@ -64,7 +121,7 @@ pub(super) struct ChangeSet {
 pub(super) struct Tail {
     sealed: VecDeque<Arc<ChangeSet>>,
     active: ChangeSet,
-    /// The numbers of records and dead records in `active` that are committed, as opposed to belonging to the entry being applied.
+    /// The numbers of items and dead records in `active` that are committed, as opposed to belonging to the entry being applied.
     committed_records: usize,
     committed_dead: usize,
     /// Whether `active` holds any commit. The counts above do not show this, because an entry may change nothing.
@@ -72,6 +129,8 @@ pub(super) struct Tail {
     /// The meta value changes of the entry that is being applied; its commit moves them to `active.metas`.
     open_metas: BTreeMap<Vec<u8>, Option<Bytes>>,
     open_bytes: usize,
+    /// The tombstones at the end of that entry that may be packed.
+    loose_tombstones: usize,
     dead: BTreeSet<Revision>,
     last: Revision,
     records: usize,
@@ -111,9 +170,28 @@ impl Tail {
         assert!(rev > self.last && rev.main >= 0, "revision {rev:?} is appended after {:?}", self.last);
         let bytes = record.bytes.len() + RECORD_OVERHEAD as usize;
         self.last = rev;
-        self.active.records.push((rev, record));
+        self.loose_tombstones = if record.tombstone && record.bytes.len() <= INLINE_BYTES_MAX { self.loose_tombstones + 1 } else { 0 };
+        self.active.records.push(TailItem::Record(rev, record));
         self.records += 1;
         self.grow(bytes);
+        if self.loose_tombstones == PACKED_RUN {
+            self.pack_tombstones();
+        }
+    }
+
+    fn pack_tombstones(&mut self) {
+        let records = &mut self.active.records;
+        let first = records.len() - std::mem::take(&mut self.loose_tombstones);
+        let items: Vec<_> =
+            records[first..].iter().flat_map(TailItem::records).map(|(rev, record)| BlockItem::new(rev, &record).0).collect();
+        records.truncate(first);
+
+        let mut rest = &items[..];
+        for count in pack(&items, BLOCK_RECORDS_READ) {
+            let (block, crc) = Block::build(&rest[..count]);
+            records.push(TailItem::Packed(block, crc));
+            rest = &rest[count..];
+        }
     }
 
     /// See [`History::put_meta`](super::History::put_meta).
@@ -132,7 +210,7 @@ impl Tail {
             }
             let record = self.get(rev);
             let was_in_tail = record.is_some();
-            record.into_iter().for_each(&mut died);
+            record.iter().for_each(&mut died);
             self.active.dead.push(DeadRecord { rev, was_in_tail });
             if self.is_open() {
                 self.grow(DEAD_BYTES);
@@ -163,6 +241,7 @@ impl Tail {
         self.committed_records = self.active.records.len();
         self.committed_dead = self.active.dead.len();
         self.committed = true;
+        self.loose_tombstones = 0;
         if self.active.bytes >= self.change_set_bytes {
             self.seal();
         }
@@ -196,20 +275,19 @@ impl Tail {
         let sets: Vec<_> = self.sealed.drain(..count.min(self.sealed.len())).collect();
         for set in &sets {
             self.bytes -= set.bytes;
-            self.records -= set.records.len();
+            self.records -= set.records.iter().map(TailItem::len).sum::<usize>();
             set.dead.iter().for_each(|dead| _ = self.dead.remove(&dead.rev));
         }
         sets
     }
 
     /// The record of a revision, dead or not, if it is in the tail.
-    pub fn get(&self, rev: Revision) -> Option<&Record> {
+    pub fn get(&self, rev: Revision) -> Option<Record> {
         let records = match self.sealed.partition_point(|set| set.last < rev) {
             index if index < self.sealed.len() => &self.sealed.get(index)?.records,
             _ => &self.active.records,
         };
-        let index = records.binary_search_by_key(&rev, |(rev, _)| *rev).ok()?;
-        records.get(index).map(|(_, record)| record)
+        records.get(records.partition_point(|item| item.last() < rev))?.get(rev)
     }
 
     /// Up to `max` live records of `[from, to)`, ascending.
@@ -217,10 +295,10 @@ impl Tail {
         let start = self.sealed.partition_point(|set| set.last < from);
         let sealed = self.sealed.iter().skip(start).map(|set| &set.records);
         let from_each = sealed.chain([&self.active.records]).flat_map(|records| {
-            let start = records.partition_point(|(rev, _)| *rev < from);
-            records.iter().skip(start)
+            let start = records.partition_point(|item| item.last() < from);
+            records[start..].iter().flat_map(TailItem::records)
         });
-        from_each.take_while(|(rev, _)| *rev < to).filter(|(rev, _)| !self.dead.contains(rev)).take(max).cloned().collect()
+        from_each.take_while(|(rev, _)| *rev < to).filter(|(rev, _)| *rev >= from && !self.dead.contains(rev)).take(max).collect()
     }
 
     /// The revisions in `[from, to]` that are marked dead in the tail, but not yet in a block's bitmap.
@@ -235,10 +313,10 @@ impl Tail {
         let mut before = None;
         let mut live = 0;
         let mut live_bytes = 0;
-        for (rev, record) in sets().flat_map(|set| &set.records) {
-            assert!(before < Some(*rev), "revision {rev:?} follows {before:?} in the tail");
-            before = Some(*rev);
-            if !self.dead.contains(rev) {
+        for (rev, record) in sets().flat_map(|set| &set.records).flat_map(TailItem::records) {
+            assert!(before < Some(rev), "revision {rev:?} follows {before:?} in the tail");
+            before = Some(rev);
+            if !self.dead.contains(&rev) {
                 live += 1;
                 live_bytes += record.bytes.len() as u64 + RECORD_OVERHEAD;
             }
@@ -246,7 +324,7 @@ impl Tail {
         let all_dead: Vec<DeadRecord> = sets().flat_map(|set| &set.dead).copied().collect();
         let marked: BTreeSet<Revision> = all_dead.iter().map(|dead| dead.rev).collect();
         assert_eq!(marked, self.dead, "the set of dead revisions differs from the change sets' lists");
-        assert_eq!(sets().map(|set| set.records.len()).sum::<usize>(), self.records, "count of records in the tail");
+        assert_eq!(sets().flat_map(|set| &set.records).map(TailItem::len).sum::<usize>(), self.records, "count of records in the tail");
         assert_eq!(sets().map(|set| set.bytes).sum::<usize>() + self.open_bytes, self.bytes, "bytes of the tail");
         (live, live_bytes, all_dead)
     }

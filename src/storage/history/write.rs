@@ -16,7 +16,7 @@ use super::block::{
 };
 use super::map::BlockMeta;
 use super::read::ReadAhead;
-use super::tail::ChangeSet;
+use super::tail::{ChangeSet, TailItem};
 use super::{History, LogBarrier, PendingBatch, RECORD_OVERHEAD, WriterState, next_revision};
 use crate::error::Result;
 use crate::runtime::throttle::yield_if_throttled;
@@ -62,16 +62,19 @@ impl BatchDraft {
 
     /// Packs items, in ascending order, into new blocks.
     fn add_blocks(&mut self, mut items: &[BlockItem], cache: bool) {
-        for count in pack(items) {
+        for count in pack(items, BLOCK_RECORDS) {
             let (now, rest) = items.split_at(count);
             items = rest;
-            let Some(first) = now.first() else { continue };
             let (block, crc) = Block::build(now);
-            let meta = BlockMeta::new(self.next_id, crc, now);
-            self.next_id += 1;
-            self.blocks.insert(first.rev, BlockChange::New { meta, block, cache });
-            yield_if_throttled();
+            self.add_block(block, crc, now, cache);
         }
+    }
+
+    fn add_block(&mut self, block: Block, crc: u32, items: &[BlockItem], cache: bool) {
+        let meta = BlockMeta::new(self.next_id, crc, items);
+        self.next_id += 1;
+        self.blocks.insert(block.entry(0).rev, BlockChange::New { meta, block, cache });
+        yield_if_throttled();
     }
 }
 
@@ -173,20 +176,37 @@ impl History {
         for set in sets {
             dead.extend(set.dead.iter().map(|dead| (dead.rev, dead.was_in_tail)));
         }
-        let mut items = Vec::with_capacity(sets.iter().map(|set| set.records.len()).sum());
-        for (rev, record) in sets.iter().flat_map(|set| &set.records) {
-            if dead.remove(rev).is_some() {
+
+        // Only the records before the first packed block may join the small blocks at the end of the map.
+        let mut leading = None;
+        let mut items = Vec::new();
+        for of_tail in sets.iter().flat_map(|set| &set.records) {
+            if let TailItem::Packed(block, crc) = of_tail
+                && dead.range(of_tail.revision(0)..=of_tail.last()).next().is_none()
+            {
+                let before = std::mem::take(&mut items);
+                match leading {
+                    None => leading = Some(before),
+                    Some(_) => draft.add_blocks(&before, true),
+                }
+                draft.add_block(block.clone(), *crc, &Vec::from_iter((0..block.count()).map(|index| block.item(index))), true);
                 continue;
             }
-            let (item, chunks) = BlockItem::new(*rev, record);
-            draft.totals.chunks += chunks.len() as u64;
-            draft.totals.digest = draft.totals.digest.wrapping_add(item.large.map_or(0, |large| large.digest));
-            draft.batch.puts.extend(chunks);
-            items.push(item);
-            yield_if_throttled();
+
+            for (rev, record) in of_tail.records().filter(|(rev, _)| dead.remove(rev).is_none()) {
+                let (item, chunks) = BlockItem::new(rev, &record);
+                draft.totals.chunks += chunks.len() as u64;
+                draft.totals.digest = draft.totals.digest.wrapping_add(item.large.map_or(0, |large| large.digest));
+                draft.batch.puts.extend(chunks);
+                items.push(item);
+                yield_if_throttled();
+            }
         }
+        let leading = leading.unwrap_or_else(|| std::mem::take(&mut items));
+        draft.add_blocks(&items, true);
+
         self.mark_dead_in_blocks(&mut draft, &dead)?;
-        self.add_records(&mut draft, items)?;
+        self.add_records(&mut draft, leading)?;
         for set in sets {
             draft.metas.extend(set.metas.iter().map(|(key, value)| (key.clone(), value.clone())));
         }

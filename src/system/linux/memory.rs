@@ -3,21 +3,36 @@
 use std::fs;
 use std::path::Path;
 
+/// The files of cgroup v2 with the limits at which a process is killed, and those at which it is at least slowed.
+const HARD_LIMITS: &[&str] = &["memory.max"];
+const THROTTLING_LIMITS: &[&str] = &["memory.max", "memory.high"];
+
+/// cgroup v1 shows a missing limit as a number above this.
+const UNLIMITED_V1: u64 = 1 << 62;
+
 /// The available memory in bytes.
 pub(crate) fn available_memory() -> u64 {
     let info = rustix::system::sysinfo();
     let machine = (info.totalram as u64).saturating_mul(u64::from(info.mem_unit));
-    let groups = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
-    cgroup_limit(&groups, Path::new("/sys/fs/cgroup")).map_or(machine, |limit| limit.min(machine))
+    own_cgroup_limit(THROTTLING_LIMITS).map_or(machine, |limit| limit.min(machine))
+}
+
+/// The memory in bytes at which the kernel kills a process of this cgroup; `None` if there is no such limit.
+pub(crate) fn memory_ceiling() -> Option<u64> {
+    own_cgroup_limit(HARD_LIMITS).filter(|limit| *limit < UNLIMITED_V1)
+}
+
+fn own_cgroup_limit(v2_files: &[&str]) -> Option<u64> {
+    cgroup_limit(&fs::read_to_string("/proc/self/cgroup").ok()?, Path::new("/sys/fs/cgroup"), v2_files)
 }
 
 /// The lowest memory limit of the cgroups (v1 or v2) in `groups` and their ancestors. A container may see its own cgroup mounted as the
 /// root, without the ancestors' names.
-fn cgroup_limit(groups: &str, root: &Path) -> Option<u64> {
+fn cgroup_limit(groups: &str, root: &Path, v2_files: &[&str]) -> Option<u64> {
     let limits = groups.lines().filter_map(|line| {
         let (controllers, group) = line.split_once(':')?.1.split_once(":/")?;
         let files: &[&str] = match controllers {
-            "" => &["memory.max", "memory.high"],
+            "" => v2_files,
             "memory" => &["memory.limit_in_bytes"],
             _ => &[],
         };
@@ -47,6 +62,10 @@ mod tests {
             fs::write(path, limit).unwrap();
         }
         let limits = ["0::/pod/a\n", "0::/pod/b\n", "5:cpu:/pod\n4:memory:/docker/1f\n0::/\n", "0::/other\n", ""];
-        assert_eq!(limits.map(|groups| cgroup_limit(groups, root.path())), [Some(4000), Some(300), Some(20), None, None]);
+        assert_eq!(
+            limits.map(|groups| cgroup_limit(groups, root.path(), THROTTLING_LIMITS)),
+            [Some(4000), Some(300), Some(20), None, None]
+        );
+        assert_eq!(cgroup_limit("0::/pod/b\n", root.path(), HARD_LIMITS), Some(4000));
     }
 }

@@ -6,31 +6,36 @@ use prometheus_client::encoding::NoLabelSet;
 use prometheus_client::metrics::MetricType;
 
 use super::text::Page;
-use crate::budget::memory::{ClientMemory, Part};
+use crate::budget::memory::{Buffer, ClientMemory, Part, Queued, Standing};
 
 const USES: [(&str, &[Part]); 9] = [
     ("state", &[Part::State]),
-    ("connections", &[Part::Connections, Part::Windows]),
-    ("watches", &[Part::Idle, Part::Keys]),
-    ("calls", &[Part::Streams, Part::Requests, Part::Waiters]),
-    ("uploads", &[Part::Uploads]),
-    ("results", &[Part::Results]),
-    ("reads", &[Part::Reads, Part::HugeReads, Part::Unencoded, Part::Responses]),
-    ("conversions", &[Part::Conversions]),
-    ("events", &[Part::Events]),
+    ("connections", &[Part::Standing(Standing::Connections), Part::Windows]),
+    ("watches", &[Part::Standing(Standing::Idle), Part::Standing(Standing::Keys)]),
+    ("calls", &[Part::Standing(Standing::Streams), Part::Standing(Standing::Requests), Part::Standing(Standing::Waiters)]),
+    ("uploads", &[queued(Queued::Uploads)]),
+    ("results", &[queued(Queued::Results)]),
+    ("reads", &[queued(Queued::Reads), queued(Queued::HugeReads), Part::Buffer(Buffer::Unencoded), Part::Buffer(Buffer::Responses)]),
+    ("conversions", &[queued(Queued::Conversions)]),
+    ("events", &[Part::Buffer(Buffer::Events)]),
 ];
 
-const QUEUES: [(&str, Part); 5] = [
-    ("uploads", Part::Uploads),
-    ("results", Part::Results),
-    ("reads", Part::Reads),
-    ("huge_reads", Part::HugeReads),
-    ("conversions", Part::Conversions),
+const fn queued(part: Queued) -> Part {
+    Part::Buffer(Buffer::Queued(part))
+}
+
+const QUEUES: [(&str, Queued); 5] = [
+    ("uploads", Queued::Uploads),
+    ("results", Queued::Results),
+    ("reads", Queued::Reads),
+    ("huge_reads", Queued::HugeReads),
+    ("conversions", Queued::Conversions),
 ];
 
 pub(super) fn encode(page: &mut Page<'_>, memory: &ClientMemory) -> fmt::Result {
     let pool = i64::try_from(memory.bytes()).unwrap_or(i64::MAX);
     page.gauge("quorate_memory_pool_bytes", "The part of the memory limit for keys, leases and clients", pool)?;
+    page.gauge("quorate_memory_low", "Whether keys, revisions and leases leave little memory", i64::from(memory.is_low()))?;
 
     let mut family = page.family("quorate_memory_used_bytes", "The counted memory in that pool", MetricType::Gauge)?;
     for (label, parts) in USES {

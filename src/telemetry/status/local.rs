@@ -54,11 +54,13 @@ pub(crate) struct LocalHealth {
     pub is_shedding: bool,
 }
 
-/// The index of keys and the leases leave too little of `memory-limit` for clients. This fails no check.
+/// The index of keys and the leases leave too little of `memory-limit` for clients, or are near their bound. This fails no check.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct LowMemory {
     pub state_bytes: u64,
     pub limit: u64,
+    /// `memory-ceiling`, and the percentage of the bound that is used.
+    pub ceiling: Option<(u64, u64)>,
 }
 
 /// A process's knowledge of the leader.

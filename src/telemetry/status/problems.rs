@@ -509,7 +509,10 @@ impl Status {
     fn space_problem(&self) -> Option<Problem> {
         let revision = self.store.as_ref()?.header.as_ref()?.revision;
         let at = self.endpoints();
+        // The alarm stays until there is a tenth of room again.
+        let is_memory_full = self.health.low_memory.and_then(|low| low.ceiling).is_some_and(|(_, percent)| percent >= 90);
         let rest = match self.role {
+            _ if is_memory_full => format!("Or give the servers more memory, and raise `{}` and any ceiling.", self.memory_setting()),
             NodeRole::EtcdClient => format!("Then run `etcdctl defrag --cluster {at}` and `etcdctl alarm disarm {at}`."),
             NodeRole::Member => "Or raise `--quota-backend-bytes`, and restart the members one at a time.".into(),
             _ => "Or raise `KV_QUOTA_BYTES`, and restart the servers one at a time.".into(),
@@ -524,7 +527,8 @@ impl Status {
         );
         if self.health.has_alarm(AlarmType::Nospace) {
             let detail = "The NOSPACE alarm is raised: puts and new leases are refused. Reads and deletes work.";
-            return Some(critical("no-space", "The quota is used up", detail, action));
+            let title = if is_memory_full { "The memory for keys, revisions and leases is used up" } else { "The quota is used up" };
+            return Some(critical("no-space", title, detail, action));
         }
         let (used, Some(quota)) = self.space()? else { return None };
         let detail = format!("{} of {} are in use. Writes stop when the quota is reached.", bytes(used), bytes(quota));
@@ -547,16 +551,16 @@ impl Status {
 
     fn memory_problem(&self) -> Option<Problem> {
         let low = self.health.low_memory?;
-        let detail = format!(
-            "The index of keys and the leases take {} of the limit of {}. Clients are slowed or refused early, and further keys exceed \
-             the limit.",
-            bytes(low.state_bytes),
-            bytes(low.limit)
-        );
+        let consequence = match low.ceiling {
+            Some((ceiling, percent)) => format!("They use {percent}% of the bound for a ceiling of {}, where writes stop.", bytes(ceiling)),
+            None => "Clients are slowed or refused early, and further keys exceed the limit.".into(),
+        };
+        let detail =
+            format!("Keys, revisions and leases take {} of the limit of {}. {consequence}", bytes(low.state_bytes), bytes(low.limit));
         let setting = self.memory_setting();
         let action = format!(
-            "Raise `{setting}`, and restart the servers one at a time. Or revoke leases, delete keys, and compact the history: \
-             `quorate usage {}` shows the keys.",
+            "Give the servers more memory, raise `{setting}` and any ceiling, and restart them one at a time. Or revoke leases, delete keys, \
+             and compact the history: `quorate usage {}` shows the keys.",
             self.endpoints()
         );
         Some(warning("low-memory", "Keys and leases leave too little memory", detail, action))

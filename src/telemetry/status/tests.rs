@@ -40,7 +40,7 @@ fn problems_are_reported_at_their_thresholds() {
     assert_eq!(problems(|status| status.store.as_mut().unwrap().db_size_in_use = 800), ["low-space"]);
     assert_eq!(problems(|status| status.role = NodeRole::EtcdClient), ["low-space"], "etcd counts its whole file");
     assert!(problems(|status| status.store.as_mut().unwrap().db_size_quota = -1).is_empty());
-    assert_eq!(problems(|status| status.health.low_memory = Some(LowMemory { state_bytes: 1, limit: 2 })), ["low-memory"]);
+    assert_eq!(problems(|status| status.health.low_memory = Some(LowMemory { state_bytes: 1, limit: 2, ceiling: None })), ["low-memory"]);
     assert_eq!(problems(|status| status.health.is_short_of_memory = true), ["memory-pressure"]);
     assert_eq!(problems(|status| status.notes.foreign_nodes.push("a:1".into())), ["foreign-cluster"]);
 }

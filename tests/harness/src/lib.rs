@@ -57,6 +57,7 @@ mod client;
 mod clients;
 mod cluster;
 mod command;
+mod container;
 pub mod disk;
 mod dns;
 pub mod doors;

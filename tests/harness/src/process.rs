@@ -8,24 +8,27 @@ use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process, waitid};
 
+use crate::container::{Container, anonymous_bytes};
+
 const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// The number of lines that [`log_tail`] keeps, and the maximum number of characters per line.
 const TAIL_LINES: usize = 30;
 const TAIL_WIDTH: usize = 400;
 
-/// A child process. It is killed on drop.
+/// A child process. It is killed on drop, and then fails the test if it has outgrown its memory limit.
 pub struct Process {
     child: Child,
     /// Set once the process is reaped. Its ID may have been reused after that.
     status: Option<ExitStatus>,
+    container: Option<Container>,
 }
 
 impl Process {
     /// Starts `command` as it is configured.
     pub fn start(command: &mut Command) -> Process {
         let child = command.spawn().unwrap_or_else(|error| panic!("failed to run {}: {error}", command.get_program().display()));
-        Process { child, status: None }
+        Process { container: Container::around(command, child.id()), child, status: None }
     }
 
     /// Starts `command` without input, and discards its output.
@@ -106,9 +109,15 @@ impl Process {
 
     /// Resident anonymous memory in bytes, which excludes mapped files. `None` after exit.
     pub fn memory(&self) -> Option<u64> {
-        let status = std::fs::read_to_string(format!("/proc/{}/status", self.child.id())).ok()?;
-        let field = status.lines().find_map(|line| line.strip_prefix("RssAnon:"))?;
-        field.split_whitespace().next()?.parse::<u64>().ok().map(|kibibytes| kibibytes << 10)
+        anonymous_bytes(&File::open(format!("/proc/{}/status", self.child.id())).ok()?)
+    }
+
+    /// The highest such memory since the last call, if the process has a memory limit.
+    ///
+    /// # Panics
+    /// If that is beyond the limit's margin.
+    pub fn take_peak_memory(&self) -> Option<u64> {
+        self.container.as_ref().map(Container::take_peak)
     }
 }
 

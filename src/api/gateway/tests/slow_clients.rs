@@ -52,7 +52,7 @@ async fn paused_watcher_gets_every_response() {
 
     pause_clock();
     sleep(LONG_PAUSE).await;
-    assert!(server.limits.memory.used(Part::Responses) > 0, "the sockets must be full");
+    assert!(server.limits.memory.used(Buffer::Responses) > 0, "the sockets must be full");
 
     let mut results = 0;
     while results < RESPONSES {

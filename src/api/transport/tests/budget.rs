@@ -37,15 +37,15 @@ async fn waiting_requests_count_at_their_decompressed_size() {
         async move { post(&client, request(PUT).header("grpc-encoding", "gzip"), vec![compressed(&large_put(key))]).await.unwrap() }
     };
     let waiting = [tokio::spawn(send("hang")), tokio::spawn(send("hang"))];
-    server.until(|server| (2 * MIB..2 * MIB + 100).contains(&server.limits.memory.used(Part::Uploads))).await;
+    server.until(|server| (2 * MIB..2 * MIB + 100).contains(&server.limits.memory.used(Queued::Uploads))).await;
 
     let third = tokio::spawn(send("k"));
-    server.until(|server| server.limits.memory.waiting(Part::Uploads) == 1).await;
+    server.until(|server| server.limits.memory.waiting(Queued::Uploads) == 1).await;
     serves(&server).await;
 
     waiting.iter().for_each(tokio::task::JoinHandle::abort);
     assert_eq!(third.await.unwrap().status(), (0, ""));
-    server.until(|server| server.limits.memory.used(Part::Uploads) == 0).await;
+    server.until(|server| server.limits.memory.used(Queued::Uploads) == 0).await;
 }
 
 #[tokio::test]
@@ -59,9 +59,9 @@ async fn waiting_uploads_do_not_block_their_connection() {
     send(upload.clone()).await;
     assert!(server.limits.memory.used(Part::Windows) > 0);
 
-    let others = server.limits.memory.charge(Part::Uploads, 10 * MIB);
+    let others = server.limits.memory.charge(Queued::Uploads, 10 * MIB);
     let meanwhile = async {
-        server.until(|server| server.limits.memory.used(Part::Waiters) >= UPLOADS * server.limits.stream_window()).await;
+        server.until(|server| server.limits.memory.used(Standing::Waiters) >= UPLOADS * server.limits.stream_window()).await;
         send(put("k")).await;
         drop(others);
     };
@@ -79,7 +79,7 @@ async fn slow_uploads_of_one_connection_leave_room_for_others() {
         stream.send_data(large_put("k").slice(..100), false).unwrap();
         slow.push((response, stream));
     }
-    server.until(|server| server.limits.memory.used(Part::Waiters) > 0).await;
+    server.until(|server| server.limits.memory.used(Standing::Waiters) > 0).await;
 
     assert_eq!(post(&server.connect().await, request(PUT), vec![large_put("k")]).await.unwrap().status(), (0, ""));
     assert_eq!(server.closed(), []);
@@ -90,7 +90,7 @@ async fn upload_without_room_to_wait_is_refused() {
     let server = with_buffers(MIB).await;
     let client = server.connect().await;
     server.until(|server| server.limits.connections() == 1).await;
-    let _others = [Part::Uploads, Part::Requests].map(|part| server.limits.memory.charge(part, 2 * MIB));
+    let _others = [Part::from(Queued::Uploads), Standing::Requests.into()].map(|part| server.limits.memory.charge(part, 2 * MIB));
     assert_eq!(post(&client, request(PUT), vec![large_put("k")]).await.unwrap().status(), (14, NOT_RECEIVED));
     assert_eq!(post(&client, request(PUT), vec![put("k")]).await.unwrap().status(), (0, ""));
 }
@@ -100,11 +100,11 @@ async fn stalled_upload_gives_way_to_a_waiting_one() {
     let server = with_buffers(MIB).await;
     let (_response, mut stalled) = server.connect().await.send_request(request(PUT).body(()).unwrap(), false).unwrap();
     stalled.send_data(large_put("k").slice(..100), false).unwrap();
-    server.until(|server| server.limits.memory.used(Part::Uploads) > 0).await;
+    server.until(|server| server.limits.memory.used(Queued::Uploads) > 0).await;
 
     let client = server.connect().await;
     let evicted = async {
-        server.until(|server| server.limits.memory.waiting(Part::Uploads) == 1).await;
+        server.until(|server| server.limits.memory.waiting(Queued::Uploads) == 1).await;
         server.until_later(|server| !server.closed().is_empty()).await;
     };
     let (answer, ()) = tokio::join!(post(&client, request(PUT), vec![large_put("k")]), evicted);
@@ -124,13 +124,13 @@ async fn answered_requests_no_longer_count() {
         assert!(!response.headers().contains_key("grpc-status"));
         unread.push(response);
     }
-    assert_eq!(server.limits.memory.used(Part::Uploads), 0);
+    assert_eq!(server.limits.memory.used(Queued::Uploads), 0);
 }
 
 /// Fills a connection with unread responses, and then sends a request of 32 KiB, with the stream id 101.
 async fn send_without_reading(server: &TestServer) -> TcpStream {
     let mut stream = ask_for_mibs(server, "mib", 8).await;
-    server.until(|server| server.limits.memory.used(Part::Responses) >= HELD_BYTES_MAX).await;
+    server.until(|server| server.limits.memory.used(Buffer::Responses) >= HELD_BYTES_MAX).await;
     let data = frame(DATA, 0, 101, &[0; 16 << 10]);
     stream.write_all(&[frame(HEADERS, END_HEADERS, 101, &headers(PUT)), data.clone(), data].concat()).await.unwrap();
     stream
@@ -139,7 +139,7 @@ async fn send_without_reading(server: &TestServer) -> TcpStream {
 #[tokio::test]
 async fn requests_of_a_client_that_does_not_read_are_refused_when_memory_is_scarce() {
     let server = TestServer::start().await;
-    let _others = server.limits.memory.charge(Part::Keys, server.limits.memory.room(Part::Keys));
+    let _others = server.limits.memory.charge(Standing::Keys, server.limits.memory.room(Standing::Keys));
     let mut stream = send_without_reading(&server).await;
     while next_frame(&mut stream).await.0 != RST_STREAM {}
     assert_eq!(server.closed(), []);
@@ -149,15 +149,16 @@ async fn requests_of_a_client_that_does_not_read_are_refused_when_memory_is_scar
 async fn requests_of_a_client_that_does_not_read_wait_and_count() {
     let server = TestServer::start().await;
     let stream = send_without_reading(&server).await;
-    server.until(|server| server.limits.memory.used(Part::Keys) >= 32 << 10).await;
+    server.until(|server| server.limits.memory.used(Standing::Keys) >= 32 << 10).await;
     drop(stream);
-    server.until(|server| server.limits.memory.used(Part::Keys) == 0).await;
+    server.until(|server| server.limits.memory.used(Standing::Keys) == 0).await;
 }
 
 #[tokio::test]
 async fn watches_and_small_calls_go_on_while_all_buffers_are_used_up() {
     let server = with_buffers(MIB).await;
-    let _others = [Part::Uploads, Part::Reads, Part::Responses].map(|part| server.limits.memory.charge(part, 10 * MIB));
+    let _others =
+        [Buffer::from(Queued::Uploads), Queued::Reads.into(), Buffer::Responses].map(|part| server.limits.memory.charge(part, 10 * MIB));
     let watch = post(&server.connect().await, request(WATCH), vec![message(&WatchRequest::default())]).await.unwrap();
     assert_eq!(watch.status(), (0, ""));
     serves(&server).await;
@@ -169,16 +170,16 @@ async fn waiting_locks_and_watch_streams_leave_room_for_calls() {
     let client = server.connect().await;
     let mut locks = Vec::new();
     loop {
-        let idle_bytes = server.limits.memory.used(Part::Idle);
+        let idle_bytes = server.limits.memory.used(Standing::Idle);
         let mut lock = Box::pin(post(&client, request("/v3lockpb.Lock/Lock"), vec![message(&())]));
         tokio::select! {
             refused = &mut lock => break assert_eq!(refused.unwrap().status(), (14, NOT_RECEIVED)),
-            () = server.until(|server| server.limits.memory.used(Part::Idle) > idle_bytes) => locks.push(lock),
+            () = server.until(|server| server.limits.memory.used(Standing::Idle) > idle_bytes) => locks.push(lock),
         }
     }
     assert!(locks.len() > 10);
 
-    let _rest = server.limits.memory.charge(Part::Idle, server.limits.memory.room(Part::Idle));
+    let _rest = server.limits.memory.charge(Standing::Idle, server.limits.memory.room(Standing::Idle));
     let watch = post(&client, request(WATCH), vec![message(&WatchRequest::default())]).await.unwrap();
     assert_eq!(watch.status(), (14, SHORT_OF_MEMORY));
     assert_eq!(post(&client, request(PUT), vec![put("k")]).await.unwrap().status(), (0, ""));
@@ -196,7 +197,7 @@ async fn login_counts_with_its_decoded_copy() {
     let login = message(&AuthenticateRequest { name: "root".into(), password: "x".repeat(MIB) });
     tokio::select! {
         answer = post(&client, request("/etcdserverpb.Auth/Authenticate"), vec![login]) => panic!("{answer:?}"),
-        () = server.until(|server| server.limits.memory.used(Part::Uploads) >= 2 * MIB) => {}
+        () = server.until(|server| server.limits.memory.used(Queued::Uploads) >= 2 * MIB) => {}
     }
 }
 

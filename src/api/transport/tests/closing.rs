@@ -58,7 +58,7 @@ async fn paused_client_keeps_its_stream_and_delays_no_one() {
     let mut stream = open_stream(&port, ENDLESS).await;
     pause_clock();
     sleep(LONG_PAUSE).await;
-    assert!((1..MIB).contains(&server.limits.memory.used(Part::Responses)));
+    assert!((1..MIB).contains(&server.limits.memory.used(Buffer::Responses)));
     assert!(server.state.chunks.load(Relaxed) < 2000, "the server must wait for the client");
     serves(&server).await;
 
@@ -66,7 +66,7 @@ async fn paused_client_keeps_its_stream_and_delays_no_one() {
     assert_eq!(server.closed(), []);
 
     assert!(port.serving.stop(Duration::from_secs(1)).await);
-    assert_eq!(server.limits.memory.used(Part::Responses), 0);
+    assert_eq!(server.limits.memory.used(Buffer::Responses), 0);
 }
 
 #[tokio::test]
@@ -75,18 +75,18 @@ async fn unread_watch_responses_are_counted() {
     let mut stream = TcpStream::connect(server.addr).await.unwrap();
     let requests = frame(DATA, 0, 1, &[0; 5 * 3000]);
     stream.write_all(&[hello(&[(4, 0)]), frame(HEADERS, END_HEADERS, 1, &headers(WATCH)), requests].concat()).await.unwrap();
-    server.until(|server| server.limits.memory.used(Part::Responses) > 0).await;
+    server.until(|server| server.limits.memory.used(Buffer::Responses) > 0).await;
     drop(stream);
-    server.until(|server| server.limits.memory.used(Part::Responses) == 0).await;
+    server.until(|server| server.limits.memory.used(Buffer::Responses) == 0).await;
 }
 
 #[tokio::test]
 async fn shortage_of_memory_closes_only_the_largest_holder() {
     let server = TestServer::start_adjusted(|limits| limits.memory = ClientMemory::with_buffers(4 * MIB)).await;
     let mut small = ask_for_mibs(&server, "mib", 1).await;
-    server.until(|server| server.limits.memory.used(Part::Responses) >= MIB).await;
+    server.until(|server| server.limits.memory.used(Buffer::Responses) >= MIB).await;
     let mut large = ask_for_mibs(&server, "mib", 3).await;
-    server.until(|server| server.limits.memory.used(Part::Responses) >= 4 * MIB).await;
+    server.until(|server| server.limits.memory.used(Buffer::Responses) >= 4 * MIB).await;
     let began = Instant::now();
     server.until_later(|server| server.limits.connections() == 1).await;
     assert!(began.elapsed() >= SHORTAGE_TIMEOUT / 2);
@@ -102,7 +102,7 @@ async fn shortage_of_memory_closes_only_the_largest_holder() {
 async fn request_is_served_when_another_connection_ends_a_shortage() {
     let server = TestServer::start_adjusted(|limits| limits.memory = ClientMemory::with_buffers(4 * MIB)).await;
     let mut stream = ask_for_mibs(&server, "mib", 1).await;
-    server.until(|server| server.limits.memory.used(Part::Responses) >= MIB).await;
+    server.until(|server| server.limits.memory.used(Buffer::Responses) >= MIB).await;
     let held = ConnectionUsage::of_host(server.limits.clone()).hold(Payload::Response, 4 * MIB);
 
     stream.write_all(&call(3, PUT, &put("key"))).await.unwrap();
@@ -133,7 +133,7 @@ async fn pinned_read_that_waits_for_room_is_abandoned_too() {
     let mut stream = TcpStream::connect(server.addr).await.unwrap();
     let calls = (3..21).step_by(2).flat_map(|id| call(id, PUT, &put("mib")));
     stream.write_all(&[hello(&[(4, 0)]), call(1, RANGE, &range(10)), calls.collect()].concat()).await.unwrap();
-    server.until(|server| server.limits.memory.used(Part::Responses) >= HELD_BYTES_MAX).await;
+    server.until(|server| server.limits.memory.used(Buffer::Responses) >= HELD_BYTES_MAX).await;
     stream.write_all(&frame(WINDOW_UPDATE, 0, 1, &(MIB as u32).to_be_bytes())).await.unwrap();
     read_data(&mut stream, 5).await;
     server.until_later(|server| server.closed() == [(CloseReason::StalledRead, 1)]).await;
@@ -280,10 +280,10 @@ async fn complete_messages_of_a_stream_are_no_longer_counted() {
         let bytes = if path == WATCH { Bytes::from_static(b"\0\0\0\0\x02\x78\x01") } else { message(&LeaseKeepAliveRequest { id: 1 }) };
         for _ in 0..3 {
             stream.send_data(bytes.slice(..6), false).unwrap();
-            server.until(|server| server.limits.memory.used(Part::Requests) > 0).await;
+            server.until(|server| server.limits.memory.used(Standing::Requests) > 0).await;
             stream.send_data(bytes.slice(6..), false).unwrap();
             body.data().await.unwrap().unwrap();
-            assert_eq!(server.limits.memory.used(Part::Requests), 0);
+            assert_eq!(server.limits.memory.used(Standing::Requests), 0);
         }
     }
 }
@@ -293,7 +293,7 @@ async fn connections_that_have_ended_do_not_count_towards_the_limit() {
     let server = TestServer::start_adjusted(|limits| limits.slots = ConnectionSlots::for_clients(1, 0)).await;
     for _ in 0..5 {
         let abandoned = ask_for_mibs(&server, "mib", 1).await;
-        server.until(|server| server.limits.memory.used(Part::Responses) > 0).await;
+        server.until(|server| server.limits.memory.used(Buffer::Responses) > 0).await;
         drop(abandoned);
         server.until(|server| server.limits.connections() == 0).await;
     }

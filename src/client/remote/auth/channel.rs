@@ -18,6 +18,7 @@ use crate::api::maintenance::BACKUP;
 use crate::api::methods::SNAPSHOT;
 use crate::client::remote::activity::Activity;
 use crate::client::remote::options::{FILE_NAMES, RemoteOptions};
+use crate::client::remote::response_memory::ResponseMemory;
 use crate::client::remote::server_identity::ServerIdentity;
 use crate::client::remote::single_flight::SingleFlight;
 use crate::config::Url;
@@ -171,6 +172,12 @@ impl Service<Request<Body>> for AuthChannel {
             request.headers_mut().insert(CLUSTER, cluster.clone());
         }
         let response = self.channel.call(request);
+        let activity = self.activity.clone();
+        let response = match ResponseMemory::current() {
+            Some(memory) => response.map_ok(|response| response.map(|body| memory.gate(body, activity))).left_future(),
+            None => response.right_future(),
+        };
+
         let Some(activity) = self.activity.clone() else { return response.boxed() };
         let record = move |frame| {
             activity.record();

@@ -1,7 +1,9 @@
 //! The buffers of one watch: the fragments of an incomplete revision, and the messages that its caller has yet to read.
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 
+use crate::budget::memory::{Buffer, Charge, ClientMemory};
 use crate::client::events::{WatchEvent, WatchMessage};
 use crate::error::{ApplyError, Result};
 use crate::proto::KeyValue;
@@ -10,9 +12,60 @@ use crate::proto::KeyValue;
 /// The limit is large enough for a request that deletes every key. If the limit is exceeded, the watch fails with `ResponseTooLarge`.
 const REVISION_BYTES_MAX: usize = 1 << 30;
 
-fn size_of_events(events: &[WatchEvent]) -> usize {
+pub(super) fn size_of_events(events: &[WatchEvent]) -> usize {
     let size_of_kv = |kv: &KeyValue| kv.key.len() + kv.value.len();
     events.iter().map(|event| size_of::<WatchEvent>() + size_of_kv(&event.kv) + event.prev_kv.as_ref().map_or(0, size_of_kv)).sum()
+}
+
+/// Unread events may take the pool's memory for events divided by this. The rest is for one further message of each watch, and for the
+/// events of a member in the same process. A client without a pool has one without a limit, and so 256 MiB.
+const POOL_SHARE: usize = 2;
+
+/// A proxy holds a revision's events this often: as they arrive, as it sends them, and encoded.
+const REVISION_COPIES: usize = 3;
+
+/// The size of the unread events of all watches.
+pub(super) struct Unread(Charge);
+
+impl Default for Unread {
+    fn default() -> Self {
+        Unread::in_pool(&Arc::default())
+    }
+}
+
+impl Unread {
+    pub fn in_pool(memory: &Arc<ClientMemory>) -> Unread {
+        Unread(memory.charge(Buffer::Events, 0))
+    }
+
+    #[cfg(test)]
+    pub fn bytes(&self) -> usize {
+        self.0.bytes()
+    }
+
+    pub fn add(&mut self, bytes: usize) {
+        self.0.grow(bytes);
+    }
+
+    pub fn remove(&mut self, bytes: usize) {
+        if bytes > 0 {
+            self.0.resize(self.0.bytes() - bytes);
+        }
+    }
+
+    /// Whether the total is beyond its limit, and `bytes` are more than an equal share for one of these `watches`. So one stalled caller
+    /// does not slow the others.
+    pub fn exceeds_share(&self, bytes: usize, watches: usize) -> bool {
+        let pool = self.0.pool();
+        let bytes_max = pool.limit(Buffer::Events) / POOL_SHARE;
+        pool.used(Buffer::Events) > bytes_max && bytes > bytes_max / watches.max(1)
+    }
+
+    /// # Errors
+    /// A refusal, if the events of one revision would pass the pool's ceiling.
+    pub fn check_revision(&self, bytes: usize) -> Result<()> {
+        self.0.pool().check_ceiling(REVISION_COPIES * bytes, "list the keys again, or watch them at a server")
+    }
 }
 
 /// The unread messages of a watch. Its owner limits their size.
@@ -61,6 +114,10 @@ pub(super) struct Fragments {
 }
 
 impl Fragments {
+    pub fn bytes(&self) -> usize {
+        self.bytes
+    }
+
     pub fn is_empty(&self) -> bool {
         self.events.is_empty()
     }

@@ -1,7 +1,7 @@
 //! Handles the server's responses: confirmations, cancellations, events and progress.
 
 use super::super::history::Origin;
-use super::inbox::Fragments;
+use super::inbox::{Fragments, size_of_events};
 use super::{Creation, Engine, OpenWatch, Reaction, State, WatchId};
 use crate::client::events::{WatchMessage, cancelled, decode_event};
 use crate::client::revision_of;
@@ -9,10 +9,8 @@ use crate::error::{ErrorKind, Result};
 use crate::proto::etcdserverpb::WatchResponse;
 use crate::state::mvcc::watch::NO_WATCH;
 
-/// Maximum size of the unread events of one watch, and of all watches. A watch that receives more is paused until its caller has read them.
-/// The total pauses only watches with more than an equal share, so that one stalled caller does not slow the others.
+/// Maximum size of the unread events of one watch. A watch that receives more is paused until its caller has read them.
 pub(super) const INBOX_BYTES_MAX: usize = 4 << 20;
-pub(super) const TOTAL_BYTES_MAX: usize = 256 << 20;
 
 impl Engine {
     /// Handles a response of the stream, and returns the driver's next step.
@@ -151,7 +149,9 @@ impl Engine {
         // seen.
         let joined = response.events.iter().map(decode_event).collect::<Result<Vec<_>>>().and_then(|mut replayed| {
             let events = replayed.split_off(replayed.partition_point(|event| event.kv.mod_revision < open.floor));
-            Ok((replayed, open.fragments.join(events, response.fragment)?))
+            let events = open.fragments.join(events, response.fragment)?;
+            self.unread.check_revision(open.fragments.bytes())?;
+            Ok((replayed, events))
         });
         match joined {
             Err(err) => self.end(id, Err(err)),
@@ -160,17 +160,22 @@ impl Engine {
                 return Reaction::Diverged(revision);
             }
             Ok((_, events)) if events.is_empty() => {}
+            // A caller that is not waiting gets these events from the server again, when it next asks.
+            Ok((_, events))
+                if watch.waker.is_none() && self.unread.exceeds_share(watch.inbox.bytes() + size_of_events(&events), self.active) =>
+            {
+                self.close(id, State::Paused);
+            }
             Ok((_, events)) => {
                 // The new events do not count, so that one large message does not pause a caller that keeps up.
                 let unread = watch.inbox.bytes();
-                let equal_share = TOTAL_BYTES_MAX / self.active.max(1);
-                let is_full = unread > INBOX_BYTES_MAX || (self.unread_bytes > TOTAL_BYTES_MAX && unread > equal_share);
+                let is_full = unread > INBOX_BYTES_MAX;
 
                 let message = WatchMessage::Events(events);
                 watch.cursor.advance(&message);
                 watch.cursor.seen.listed = 0;
                 watch.push(Ok(message));
-                self.unread_bytes += watch.inbox.bytes() - unread;
+                self.unread.add(watch.inbox.bytes() - unread);
 
                 if is_full {
                     self.close(id, State::Paused);

@@ -245,7 +245,7 @@ fn unread_watch_is_paused_and_misses_nothing() {
         assert_eq!(stream.read(unread), "put:11 put:12");
         assert_eq!(stream.check(Ok(None)).len(), usize::from(is_restarted));
         assert_eq!(stream.requests(), "a@13");
-        assert_eq!(stream.engine.unread_bytes, 0);
+        assert_eq!(stream.engine.unread.bytes(), 0);
     }
 }
 

@@ -149,7 +149,6 @@ impl Keys {
     }
 
     /// Heap memory in bytes.
-    #[cfg(test)]
     pub(super) fn heap_bytes(&self) -> usize {
         self.bytes.capacity()
     }

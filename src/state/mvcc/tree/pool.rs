@@ -44,6 +44,11 @@ impl<T> Pool<T> {
         std::mem::replace(self.at_mut(id), vacant)
     }
 
+    /// The number of slots, including vacant ones.
+    pub(super) fn slots(&self) -> usize {
+        self.chunks.last().map_or(0, |last| (self.chunks.len() - 1) * Self::CHUNK + last.len())
+    }
+
     /// Removes all nodes but keeps the memory of the first few nodes.
     pub(super) fn clear(&mut self) {
         self.chunks.truncate(1);

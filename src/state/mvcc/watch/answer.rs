@@ -6,11 +6,11 @@ use std::sync::Arc;
 use bytes::{BufMut, Bytes};
 use prost::Message;
 
-use super::WatchLimits;
 use super::events::{BATCH_OVERHEAD, Batch};
+use super::{EventFilter, LargeRevision, WatchLimits};
 use crate::error::{Error, Result};
 use crate::proto::etcdserverpb::WatchResponse;
-use crate::state::mvcc::Store;
+use crate::state::mvcc::{KeyRange, Store};
 
 /// One response to a watching client, before it is encoded.
 #[derive(Debug, Default)]
@@ -29,7 +29,9 @@ pub(crate) struct WatchAnswer {
     /// Whether the watch requested previous key-values.
     pub prev_kv: bool,
     /// Whether the watch requested fragments.
-    pub(super) allows_fragments: bool,
+    pub allows_fragments: bool,
+    /// The keys and the filter of the watch, if one of the batches may be [large](Batch::is_large).
+    pub(super) selection: Option<Arc<(KeyRange, EventFilter)>>,
     /// Part of the encoded events, if this is one of several fragments.
     pub(super) part: Option<Vec<Bytes>>,
 }
@@ -38,6 +40,13 @@ impl WatchAnswer {
     /// The batch whose encoding belongs on a thread that may block. Such a batch [gets a response of its own](Self::split_off_excess).
     pub(super) fn long_batch(&self, store: &Store) -> Option<&Arc<Batch>> {
         self.batches.first().filter(|batch| self.prev_kv && batch.is_long(store))
+    }
+
+    /// The events, if they have to be read while they are sent. They replace the [bodies](Self::bodies).
+    pub fn large_revision(&self, store: &Arc<Store>) -> Option<LargeRevision> {
+        let (range, filter) = self.selection.as_deref()?;
+        let batch = self.batches.first().filter(|batch| batch.is_large(self.prev_kv))?;
+        Some(LargeRevision::new(store, batch.revision, range.clone(), *filter, self.prev_kv))
     }
 
     /// The encoded events, each with the tag of `WatchResponse.events`.
@@ -59,7 +68,8 @@ impl WatchAnswer {
         let mut kept = 0;
         for batch in &self.batches {
             let size = match self.prev_kv {
-                // Another thread has to encode it, so it counts as a revision that needs a response of its own.
+                // Another thread has to encode these, so each counts as a revision that needs a response of its own.
+                _ if batch.is_large(self.prev_kv) => limits.response_bytes + 1,
                 true if batch.is_long(store) => limits.response_bytes + 1,
                 true => batch.body(true, store)?.bytes.len(),
                 false => batch.cost - BATCH_OVERHEAD,
@@ -74,7 +84,8 @@ impl WatchAnswer {
             return Ok(None);
         }
 
-        let excess = WatchAnswer { batches: self.batches.split_off(kept), allows_fragments: self.allows_fragments, ..self.head() };
+        let batches = self.batches.split_off(kept);
+        let excess = WatchAnswer { batches, allows_fragments: self.allows_fragments, selection: self.selection.clone(), ..self.head() };
         // The header must not claim a revision whose events are still to come.
         self.revision = self.batches.last().map_or(0, |batch| batch.revision);
         Ok(Some(excess))

@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex};
 use bytes::Bytes;
 use prost::Message;
 
-use super::events::{Batch, EVENT_BYTES};
+use super::events::{Batch, ENCODED_BYTES_MAX, EVENT_BYTES};
 use super::lookup::Credit;
 use super::queue::EventQueue;
 use super::{EventFilter, WatchLimits};
@@ -80,6 +80,8 @@ pub(super) struct CatchUpStep {
     pub(super) from: i64,
     pub(super) upto: i64,
     pub(super) credit: Credit,
+    /// Whether the session can send a [`LargeRevision`](super::LargeRevision), so that its events need not be collected.
+    pub(super) omits_large_revisions: bool,
     /// Canceled when the session is dropped, because a step of one large revision takes long.
     pub(super) allowance: Allowance,
 }
@@ -92,9 +94,8 @@ pub(super) struct CatchUpResult {
     pub(super) histories: Vec<GroupHistory<Arc<Batch>>>,
     /// The number of those events.
     pub(super) events: usize,
-    /// Their memory, and the most that the step has asked for.
+    /// Their memory.
     pub(super) bytes: usize,
-    pub(super) peak_bytes: usize,
     /// The revision up to which the history was read, and whether that was the newest revision.
     pub(super) position: i64,
     pub(super) whole: bool,
@@ -123,7 +124,8 @@ impl CatchUpStep {
     /// # Errors
     /// The history cannot be read, or `ticket` is short.
     pub(super) fn read(self, ticket: &mut Ticket) -> Result<CatchUpResult> {
-        let CatchUpStep { store, limits, watches, ranges, watches_behind, nexts, from, upto, mut credit, allowance } = self;
+        let CatchUpStep { store, limits, watches, ranges, watches_behind, nexts, from, upto, mut credit, omits_large_revisions, allowance } =
+            self;
         let watches_behind = watches_behind.unwrap_or_else(|| Arc::new(BehindWatches::new(watches, ranges)));
 
         // Each group is read from the position of its watch that is furthest behind.
@@ -149,6 +151,8 @@ impl CatchUpStep {
         let mut is_cut = false;
         // The groups that have events of the current revision. The first gets all of it, however large, so that each step makes progress.
         let mut served: Vec<usize> = Vec::new();
+        // The revision whose events were omitted for a group, and their number.
+        let mut omitted: BTreeMap<usize, (i64, usize)> = BTreeMap::new();
         let mut visit = |revision: Revision, lazy: &LazyRecord<'_>| -> Result<bool> {
             let main = revision.main;
             if main != last {
@@ -183,7 +187,11 @@ impl CatchUpStep {
             let mut event: Option<Event> = None;
             for &group in &matching {
                 let GroupHistory { from, cut, batches } = &histories[group];
-                if main < *from || cut.is_some() || !watches_behind.options[group].0.passes(lazy.tombstone) {
+                if main < *from || !watches_behind.options[group].0.passes(lazy.tombstone) {
+                    continue;
+                }
+                if cut.is_some() {
+                    omitted.entry(group).and_modify(|(large, count)| *count += usize::from(*large == main));
                     continue;
                 }
 
@@ -226,6 +234,16 @@ impl CatchUpStep {
                         served.push(group);
                     }
                 }
+
+                // The revision fills the step for this group alone, so its events are read again while they are sent.
+                if omits_large_revisions && served == [group] && matched + events * EVENT_BYTES > limits.queue_bytes {
+                    let dropped = group_history.defer(main);
+                    matched -= dropped.iter().map(|event| event.kv.encoded_len()).sum::<usize>();
+                    events -= dropped.len();
+                    group_history.cut = Some(main + 1);
+                    omitted.insert(group, (main, dropped.len()));
+                    served.clear();
+                }
             }
             Ok(true)
         };
@@ -250,8 +268,8 @@ impl CatchUpStep {
         let mut done = Vec::with_capacity(histories.len());
         let mut step_bytes = 0;
         let mut bytes = 0;
-        let mut peak_bytes = 0;
-        for (GroupHistory { from, batches, cut }, &(_, prev_kv)) in histories.into_iter().zip(&watches_behind.options) {
+        for (group, GroupHistory { from, batches, cut }) in histories.into_iter().enumerate() {
+            let (_, prev_kv) = watches_behind.options[group];
             let mut encoded = GroupHistory { from, batches: Vec::with_capacity(batches.len()), cut };
             let mut group_bytes = 0;
             for (main, events) in batches {
@@ -262,16 +280,22 @@ impl CatchUpStep {
                 }
                 let batch = Batch::new(main, events);
                 bytes += batch.memory_bytes();
-                peak_bytes = peak_bytes.max(bytes + batch.cost + if prev_kv { batch.prev_reservation() } else { 0 });
-                ticket.grow_to(peak_bytes)?;
+                let body_bytes = if prev_kv { batch.measure(&store, &allowance)? } else { batch.cost };
+                // Any other session copies the previous pairs, however large they are.
+                let is_held = !omits_large_revisions || !prev_kv || body_bytes <= ENCODED_BYTES_MAX;
+                bytes += if is_held { body_bytes } else { 0 };
+                ticket.grow_to(bytes)?;
 
                 if prev_kv {
                     batch.prepare(&store, &allowance)?;
+                } else {
+                    batch.body(false, &store)?;
                 }
-                let body_bytes = batch.body(prev_kv, &store)?.bytes.len();
                 group_bytes += body_bytes;
-                bytes += body_bytes;
                 encoded.batches.push(batch);
+            }
+            if let Some(&(large, count)) = omitted.get(&group).filter(|_| encoded.cut == cut) {
+                encoded.batches.push(Batch::omitting(large, count));
             }
 
             if prev_kv {
@@ -279,18 +303,7 @@ impl CatchUpStep {
             }
             done.push(encoded);
         }
-        ticket.grow_to(bytes)?;
-        Ok(CatchUpResult {
-            watches_behind,
-            nexts,
-            histories: done,
-            events,
-            bytes,
-            peak_bytes: peak_bytes.max(bytes),
-            position,
-            whole,
-            credit,
-        })
+        Ok(CatchUpResult { watches_behind, nexts, histories: done, events, bytes, position, whole, credit })
     }
 }
 

@@ -1,14 +1,15 @@
 //! A [`Batch`] holds the events of one revision, shared by all their watchers. The first stream that sends a batch encodes it; a batch from
 //! the history is encoded by the step that reads it.
 
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 
 use bytes::{Bytes, BytesMut};
 use prost::Message;
 use prost::encoding::{WireType, encode_key, encode_varint, encoded_len_varint};
 
-use crate::budget::memory::{Charge, guarded, guess_pair_bytes};
+use super::LIMITS;
+use crate::budget::memory::{Buffer, Charge, SMALL_BYTES, guarded};
 use crate::error::Result;
 use crate::proto::EncodedKv;
 use crate::state::mvcc::allowance::{Allowance, record_work};
@@ -23,9 +24,11 @@ pub(super) const BATCH_OVERHEAD: usize = 64;
 /// thread, and so are those whose previous pairs exceed the inline limits of a Range.
 const PREV_INLINE: usize = 256;
 
-/// Once the events of one revision reach this many bytes, previous pairs are omitted. Otherwise, deleting all keys would load the whole
-/// store into memory.
-const PREV_BYTES_MAX: usize = 256 << 20;
+/// Streams read the previous pairs of this many events each for itself, instead of waiting for each other.
+const UNSHARED_EVENTS_MAX: usize = 4;
+
+/// A stream gets events with more bytes than this, including their previous pairs, as a [`LargeRevision`](super::LargeRevision).
+pub(super) const ENCODED_BYTES_MAX: usize = LIMITS.queue_bytes;
 
 /// The memory of a batch, and of each of its events, besides their pairs.
 const BATCH_BYTES: usize = 320;
@@ -42,7 +45,7 @@ const EVENT_FRAMING_BYTES: usize = 10;
 const EVENT_DELETE: u64 = 1;
 
 /// The events of one revision that match a group of watchers, shared by all of them.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Batch {
     pub revision: i64,
     pub events: Vec<Event>,
@@ -52,8 +55,11 @@ pub(crate) struct Batch {
     with_prev: OnceLock<EncodedEvents>,
     /// Counts a published batch once, however many queues hold it.
     pub(super) charge: OnceLock<Charge>,
-    /// Whether a session has reserved the memory for the previous pairs.
-    pub(super) is_reserved: AtomicBool,
+    /// The number of events that were too many to hold. `events` is then empty.
+    pub(super) omitted: usize,
+    /// The size of the encoding with previous pairs, and whether there is no memory for it.
+    measured: OnceLock<usize>,
+    is_prev_omitted: AtomicBool,
     /// Held while they are read, so that several streams do not each make a copy.
     preparing: Mutex<()>,
 }
@@ -69,8 +75,17 @@ pub(crate) struct EncodedEvents {
 impl Batch {
     pub(super) fn new(revision: i64, events: Vec<Event>) -> Arc<Self> {
         let cost = BATCH_OVERHEAD + events.iter().map(|event| event.kv.encoded_len()).sum::<usize>();
-        let (plain, with_prev, charge, is_reserved, preparing) = Default::default();
-        Arc::new(Batch { revision, events, cost, plain, with_prev, charge, is_reserved, preparing })
+        Arc::new(Batch { revision, events, cost, ..Batch::default() })
+    }
+
+    /// Stands in for this many events of a [`LargeRevision`](super::LargeRevision).
+    pub(super) fn omitting(revision: i64, omitted: usize) -> Arc<Self> {
+        Arc::new(Batch { revision, omitted, cost: BATCH_OVERHEAD, ..Batch::default() })
+    }
+
+    /// Whether a stream has to send this batch as a [`LargeRevision`](super::LargeRevision).
+    pub(super) fn is_large(&self, prev_kv: bool) -> bool {
+        self.omitted > 0 || (prev_kv && self.is_prev_omitted.load(Ordering::Relaxed))
     }
 
     /// The memory of the batch without its encoding.
@@ -78,15 +93,38 @@ impl Batch {
         BATCH_BYTES + self.cost + self.events.len() * EVENT_BYTES
     }
 
-    /// The memory to reserve before the previous pairs are read.
-    pub(super) fn prev_reservation(&self) -> usize {
-        guess_pair_bytes(self.events.len())
+    /// The size of the encoding with previous pairs. It is cached after the first call.
+    ///
+    /// # Errors
+    /// As [`prepare`](Self::prepare).
+    pub(super) fn measure(&self, store: &Store, allowance: &Allowance) -> Result<usize> {
+        if let Some(bytes) = self.measured.get() {
+            return Ok(*bytes);
+        }
+        let mut bytes = 0;
+        for event in &self.events {
+            bytes += encoded_event_len(event, Batch::prev_size(event, store)?);
+            allowance.charge(1)?;
+        }
+        Ok(*self.measured.get_or_init(|| bytes))
+    }
+
+    /// The size of the [previous pair](Self::prev). A large pair is usually not read for that.
+    pub(super) fn prev_size(event: &Event, store: &Store) -> Result<Option<usize>> {
+        let before = event.revision.main - 1;
+        let found = {
+            let state = store.state();
+            state.index.get(&event.key).and_then(|entry| entry.at(before)).filter(|_| state.check(before).is_ok())
+        };
+        match found.filter(|_| !event.is_creation()).and_then(|found| store.history().reader().cached_size(found.revision)) {
+            Some(len) => Ok(Some(len)),
+            None => Ok(Batch::prev(event, store)?.map(|kv| kv.encoded_len())),
+        }
     }
 
     /// The key-value pair that an event replaced; `None` if the event created the key, or if the pair has been compacted.
     pub fn prev(event: &Event, store: &Store) -> Result<Option<EncodedKv>> {
-        let created = |kv: &EncodedKv| kv.view().is_ok_and(|kv| kv.create_revision == kv.mod_revision);
-        if !event.delete && created(&event.kv) {
+        if event.is_creation() {
             return Ok(None);
         }
         store.before(&event.key, event.revision.main)
@@ -103,28 +141,37 @@ impl Batch {
         self.events.len() > PREV_INLINE || !self.events.iter().all(fits)
     }
 
-    /// Encodes and caches the events with their previous pairs, on a thread that may block.
+    /// Encodes and caches the events with their previous pairs, on a thread that may block. If there is no memory for them, the batch
+    /// becomes [large](Self::is_large) instead.
     ///
     /// # Errors
     /// A record cannot be read, or `allowance` has ended. Another call starts over.
     pub fn prepare(&self, store: &Store, allowance: &Allowance) -> Result<()> {
         let _only_one = match self.preparing.try_lock() {
             Ok(guard) => Some(guard),
-            Err(_) if self.prev_reservation() == 0 => None,
+            Err(_) if self.events.len() <= UNSHARED_EVENTS_MAX => None,
             // A first step must not keep its thread for long.
             Err(_) => Some(allowance.require_turn().map(|()| lock(&self.preparing))?),
         };
-        if self.with_prev.get().is_none() {
-            allowance.lift_in_turn();
-            let body = self.encode(PREV_BYTES_MAX, store, allowance)?;
+        if self.with_prev.get().is_some() || self.is_large(true) {
+            return Ok(());
+        }
+
+        allowance.lift_in_turn();
+        let bytes = self.measure(store, allowance)?;
+        let is_short = |charge: &Charge| bytes > SMALL_BYTES && charge.pool().is_full(Buffer::Events);
+        if bytes > ENCODED_BYTES_MAX || self.charge.get().is_some_and(is_short) {
+            self.is_prev_omitted.store(true, Ordering::Relaxed);
+        } else {
+            let body = self.encode(true, store, allowance)?;
             self.with_prev.get_or_init(|| body);
         }
         Ok(())
     }
 
-    /// The size of the events with their previous pairs, if those have been read.
+    /// The size of the events with their previous pairs, if those have been read or measured.
     pub(super) fn prepared_bytes(&self) -> Option<usize> {
-        self.with_prev.get().map(|body| body.bytes.len())
+        self.with_prev.get().map(|body| body.bytes.len()).or(self.measured.get().copied())
     }
 
     /// The encoded events, cached after the first call.
@@ -133,16 +180,16 @@ impl Batch {
         if let Some(body) = cell.get() {
             return Ok(body);
         }
-        let body = self.encode(if prev_kv { PREV_BYTES_MAX } else { 0 }, store, &Allowance::default())?;
+        let body = self.encode(prev_kv, store, &Allowance::default())?;
         Ok(cell.get_or_init(|| body))
     }
 
-    /// Encodes the events, including previous pairs while the output is smaller than `prev_bytes`.
-    pub(super) fn encode(&self, prev_bytes: usize, store: &Store, allowance: &Allowance) -> Result<EncodedEvents> {
-        let mut bytes = BytesMut::with_capacity(self.cost + self.events.len() * EVENT_FRAMING_BYTES);
+    fn encode(&self, prev_kv: bool, store: &Store, allowance: &Allowance) -> Result<EncodedEvents> {
+        let measured = self.measured.get().copied().filter(|_| prev_kv);
+        let mut bytes = BytesMut::with_capacity(measured.unwrap_or(self.cost + self.events.len() * EVENT_FRAMING_BYTES));
         let mut ends = Vec::with_capacity(self.events.len());
         for event in &self.events {
-            let prev = if bytes.len() < prev_bytes { Batch::prev(event, store)? } else { None };
+            let prev = if prev_kv { Batch::prev(event, store)? } else { None };
             allowance.charge(record_work(prev.as_ref().map_or(0, EncodedKv::encoded_len)))?;
             encode_event(event, prev.as_ref(), &mut bytes);
             ends.push(bytes.len());
@@ -157,10 +204,23 @@ impl Batch {
     }
 }
 
-fn encode_event(event: &Event, prev: Option<&EncodedKv>, out: &mut BytesMut) {
-    // Each of the three fields has a tag of one byte.
-    let field = |len: usize| 1 + encoded_len_varint(len as u64) + len;
-    let len = if event.delete { 2 } else { 0 } + field(event.kv.encoded_len()) + prev.map_or(0, |kv| field(kv.encoded_len()));
+/// The size of a field with `len` bytes. All fields here have a tag of one byte.
+fn field_len(len: usize) -> usize {
+    1 + encoded_len_varint(len as u64) + len
+}
+
+fn event_len(event: &Event, prev_len: Option<usize>) -> usize {
+    let type_len = if event.delete { 2 } else { 0 };
+    type_len + field_len(event.kv.encoded_len()) + prev_len.map_or(0, field_len)
+}
+
+/// The bytes that [`encode_event`] appends.
+pub(super) fn encoded_event_len(event: &Event, prev_len: Option<usize>) -> usize {
+    field_len(event_len(event, prev_len))
+}
+
+pub(super) fn encode_event(event: &Event, prev: Option<&EncodedKv>, out: &mut BytesMut) {
+    let len = event_len(event, prev.map(EncodedKv::encoded_len));
     encode_key(EVENTS_FIELD, WireType::LengthDelimited, out);
     encode_varint(len as u64, out);
     if event.delete {

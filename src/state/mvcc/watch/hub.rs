@@ -16,7 +16,7 @@ use prost::Message;
 use super::events::{BATCH_OVERHEAD, Batch};
 use super::queue::EventQueue;
 use super::{EventFilter, LIMITS, WATCHES_MAX, WatchLimits};
-use crate::budget::memory::{ClientMemory, Part};
+use crate::budget::memory::{Buffer, ClientMemory};
 use crate::error::{Error, Result};
 use crate::state::mvcc::intervals::Intervals;
 use crate::state::mvcc::{Committed, Event, KeyRange, Store};
@@ -202,7 +202,7 @@ impl WatchHub {
     }
 
     fn enforce_memory_limit(&self) {
-        if let Some(memory) = self.memory.get().filter(|memory| memory.is_full(Part::Events)) {
+        if let Some(memory) = self.memory.get().filter(|memory| memory.is_full(Buffer::Events)) {
             self.drop_queues(memory).into_iter().for_each(Waker::wake);
             memory.shortage.notify_waiters();
         }
@@ -212,9 +212,9 @@ impl WatchHub {
     fn drop_queues(&self, memory: &ClientMemory) -> Vec<Waker> {
         let mut woken = Vec::new();
         let mut registry = lock(&self.registry);
-        let half = memory.limit(Part::Events) / 2;
+        let half = memory.limit(Buffer::Events) / 2;
         // Otherwise each commit would visit all sessions, without freeing anything.
-        if memory.used(Part::Events) < registry.undroppable_bytes + half {
+        if memory.used(Buffer::Events) < registry.undroppable_bytes + half {
             return woken;
         }
 
@@ -226,11 +226,11 @@ impl WatchHub {
                     woken.extend(queue.waker.take());
                 }
             }
-            if memory.used(Part::Events) <= half {
+            if memory.used(Buffer::Events) <= half {
                 break;
             }
         }
-        registry.undroppable_bytes = memory.used(Part::Events);
+        registry.undroppable_bytes = memory.used(Buffer::Events);
         woken
     }
 
@@ -244,7 +244,7 @@ impl WatchHub {
             return woken;
         }
         if let Some(memory) = self.memory.get() {
-            registry.undroppable_bytes = registry.undroppable_bytes.min(memory.used(Part::Events));
+            registry.undroppable_bytes = registry.undroppable_bytes.min(memory.used(Buffer::Events));
         }
 
         if let [event] = committed.events.as_slice() {
@@ -396,7 +396,7 @@ impl WatchHub {
 
 /// Charges a batch that is about to be queued for this many further watches.
 fn charge_queued(memory: &Arc<ClientMemory>, batch: &Batch, watches: usize) {
-    let charge = batch.charge.get_or_init(|| memory.charge(Part::Events, batch.memory_bytes()));
+    let charge = batch.charge.get_or_init(|| memory.charge(Buffer::Events, batch.memory_bytes()));
     charge.grow(watches * QUEUED_REFERENCE_BYTES);
 }
 

@@ -32,7 +32,7 @@ pub(super) fn start_timer(sampler: Option<&Sampler>) -> Option<Instant> {
 pub(super) fn load_of(batches: &[Arc<Batch>], prev_kv: bool) -> Load {
     let mut load = Load::default();
     for batch in batches {
-        load.events += batch.events.len() as u64;
+        load.events += (batch.events.len() + batch.omitted) as u64;
         load.sent_bytes += batch.prepared_bytes().filter(|_| prev_kv).unwrap_or(batch.cost - BATCH_OVERHEAD) as u64;
     }
     load

@@ -19,7 +19,7 @@ use super::hub::WatchHub;
 use super::lookup::Credit;
 use super::queue::EventQueue;
 use super::{EventFilter, NO_WATCH, TOO_MANY_WATCHES, WATCHES_MAX, sampling};
-use crate::budget::memory::{Account, Charge, Part, SMALL_BYTES, Ticket};
+use crate::budget::memory::{Account, Charge, Queued, SMALL_BYTES, Ticket};
 use crate::error::{ApplyError, Error, Result};
 use crate::proto::diagnostics::Load;
 use crate::proto::etcdserverpb::WatchCreateRequest;
@@ -106,9 +106,8 @@ pub(crate) struct Session {
     /// The wait for the memory of the next step, which is expected to need as much as the last. The lock only keeps the session `Sync`.
     admission: Option<Mutex<BoxFuture<'static, Result<Ticket>>>>,
     step_bytes: usize,
-    /// Counts the events of the last step or copy until they are sent, and the previous pairs that are about to be read.
+    /// Counts the events of the last step or copy until they are sent.
     step_charge: Option<Charge>,
-    prev_charge: Option<Charge>,
     sampler: Option<Arc<Sampler>>,
     /// When the last catch-up step and the last long encoding began, if a sample was running then.
     step_began: Option<Instant>,
@@ -210,7 +209,6 @@ impl Session {
             admission: None,
             step_bytes: 0,
             step_charge: None,
-            prev_charge: None,
         }
     }
 
@@ -220,7 +218,8 @@ impl Session {
         self
     }
 
-    /// Returns a response only once encoding it is cheap. For a session whose responses are sent as bytes.
+    /// Returns a response only once encoding it is cheap, or as a [large revision](WatchAnswer::large_revision). For a session whose
+    /// responses are sent as bytes.
     pub fn encoding_elsewhere(mut self, encoder: LongEncoder) -> Self {
         self.encoder = Some(encoder);
         self
@@ -483,7 +482,6 @@ impl Session {
         }
 
         // All earlier responses have been sent.
-        self.prev_charge = None;
         if self.step_charge.is_some() {
             self.free_delivered();
             self.step_charge = None;
@@ -507,8 +505,7 @@ impl Session {
         self.turn = !self.turn;
         let queued = if behind && self.turn { None } else { self.queue.pop() };
         if let Some((id, batches)) = queued {
-            let has_memory = if self.copies_events { self.reserve_copy(id, &batches) } else { self.reserve_previous_pairs(id, &batches) };
-            if has_memory {
+            if !self.copies_events || self.reserve_copy(id, &batches)? {
                 self.answer(id, batches, 0);
             } else if let Some(first) = batches.first() {
                 lock(&self.queue.state).rewind(id, first.revision);
@@ -537,36 +534,20 @@ impl Session {
     }
 
     /// Returns whether there is memory for the owner's [copy](Self::copying) of these published events.
-    fn reserve_copy(&mut self, id: i64, batches: &[Arc<Batch>]) -> bool {
-        let Some(account) = &self.account else { return true };
+    fn reserve_copy(&mut self, id: i64, batches: &[Arc<Batch>]) -> Result<bool> {
+        let Some(account) = &self.account else { return Ok(true) };
         let wants_pairs = self.watchers.get(&id).is_some_and(|watcher| watcher.prev_kv);
-        let pair_bytes = |batch: &Batch| match batch.prepared_bytes() {
-            Some(bytes) if wants_pairs => bytes,
-            None if wants_pairs && batch.is_long(&self.store) => batch.prev_reservation(),
-            _ => 0,
-        };
-        let bytes = batches.iter().map(|batch| batch.memory_bytes() + pair_bytes(batch)).sum();
+        let mut bytes = 0;
+        for batch in batches {
+            // Such an owner's store is in memory, so measuring does not block.
+            bytes += batch.memory_bytes() + if wants_pairs { batch.measure(&self.store, &Allowance::default())? } else { 0 };
+        }
         if bytes <= SMALL_BYTES {
-            return true;
+            return Ok(true);
         }
 
-        self.step_charge = account.try_admit(Part::of_read(bytes), bytes);
-        self.step_charge.is_some()
-    }
-
-    /// Returns whether there is memory for the previous pairs of these published events. The first session reserves it for all.
-    fn reserve_previous_pairs(&mut self, id: i64, batches: &[Arc<Batch>]) -> bool {
-        let Some(account) = &self.account else { return true };
-        let wants_pairs = || self.watchers.get(&id).is_some_and(|watcher| watcher.prev_kv);
-        let large = batches.iter().filter(|batch| batch.prev_reservation() > 0 && wants_pairs());
-        let unreserved: Vec<_> = large.filter(|batch| !batch.is_reserved.load(Ordering::Relaxed) && batch.is_long(&self.store)).collect();
-        let Some(bytes) = unreserved.iter().map(|batch| batch.prev_reservation()).max() else { return true };
-
-        self.prev_charge = if account.memory.is_full(Part::Events) { None } else { account.try_admit(Part::Results, bytes) };
-        if self.prev_charge.is_some() {
-            unreserved.iter().for_each(|batch| batch.is_reserved.store(true, Ordering::Relaxed));
-        }
-        self.prev_charge.is_some()
+        self.step_charge = account.try_admit(Queued::of_read(bytes), bytes);
+        Ok(self.step_charge.is_some())
     }
 
     /// Takes the first queued response. If it is too large, its remainder stays first in the queue.
@@ -574,7 +555,6 @@ impl Session {
         if let Some(encoding) = &self.encoding {
             let encoded = ready!(lock(encoding).as_mut().poll(cx));
             self.encoding = None;
-            self.prev_charge = None;
             encoded?;
             self.sample_encoding();
         }
@@ -584,6 +564,9 @@ impl Session {
             self.answers.push_front(excess);
         }
 
+        if answer.large_revision(&self.store).is_some() {
+            return Poll::Ready(Ok(Some(answer)));
+        }
         if let Some(encoder) = &self.encoder
             && let Some(batch) = answer.long_batch(&self.store)
         {
@@ -604,7 +587,7 @@ impl Session {
     /// Reports the time that the first response has taken to encode, and the size of its previous pairs.
     fn sample_encoding(&mut self) {
         let Some((began, answer)) = self.encoding_began.take().zip(self.answers.front()) else { return };
-        let bytes: usize = answer.bodies(&self.store).iter().flatten().map(Bytes::len).sum();
+        let bytes = answer.batches.iter().filter_map(|batch| batch.prepared_bytes()).sum::<usize>();
         let prev_bytes = (bytes as u64).saturating_sub(sampling::load_of(&answer.batches, false).sent_bytes);
         self.sample_time(answer.watch_id, began, prev_bytes);
     }
@@ -619,10 +602,12 @@ impl Session {
     fn answer(&mut self, id: i64, batches: Vec<Arc<Batch>>, revision: i64) {
         let Some(watcher) = self.watchers.get_mut(&id) else { return };
         watcher.busy = true;
-        self.hub.counters.events.add(batches.iter().map(|batch| batch.events.len() as u64).sum());
+        self.hub.counters.events.add(batches.iter().map(|batch| (batch.events.len() + batch.omitted) as u64).sum());
         sampling::record(self.sampler.as_deref(), &self.queue, watcher.range.start(), || sampling::load_of(&batches, watcher.prev_kv));
 
+        let may_be_large = self.encoder.is_some() && (watcher.prev_kv || batches.iter().any(|batch| batch.is_large(false)));
         self.answers.push_back(WatchAnswer {
+            selection: may_be_large.then(|| Arc::new((watcher.range.clone(), watcher.filters))),
             revision: revision.max(batches.last().map_or(0, |batch| batch.revision)),
             watch_id: id,
             batches,
@@ -666,7 +651,7 @@ impl Session {
 
         // While there is memory, a step takes it only as it reads, so a queued step costs nothing.
         let mut ticket = Ticket::for_step(self.account.as_ref());
-        let is_scarce = self.account.as_ref().is_some_and(|account| account.memory.is_full(Part::of_read(self.step_bytes)));
+        let is_scarce = self.account.as_ref().is_some_and(|account| account.memory.is_full(Queued::of_read(self.step_bytes)));
         if is_scarce && !ticket.cover(self.step_bytes) {
             self.admission = Some(Mutex::new(Box::pin(ticket.wait())));
             return Ok(());
@@ -682,7 +667,7 @@ impl Session {
         }
 
         let found = found?;
-        self.step_bytes = if found.whole { 0 } else { found.peak_bytes };
+        self.step_bytes = if found.whole { 0 } else { found.bytes };
         self.step_charge = ticket.settle(found.bytes);
         self.deliver(found);
         Ok(())
@@ -753,6 +738,7 @@ impl Session {
             from,
             upto,
             credit: self.credit,
+            omits_large_revisions: self.encoder.is_some(),
             allowance: self.allowance.clone(),
         })
     }

@@ -9,8 +9,9 @@ use prost::Message;
 
 use super::events::Batch;
 use super::hub::COMMIT_QUEUES;
+use super::large_revision::EventSizes;
 use super::{LIMITS, PendingStep, Session, WatchHub, WatchLimits, sampling};
-use crate::budget::memory::{ClientMemory, Part, Ticket};
+use crate::budget::memory::{Buffer, ClientMemory, Queued, Standing, Ticket};
 use crate::error::Error;
 use crate::proto::etcdserverpb::WatchCreateRequest;
 use crate::state::mvcc::model::both::poll;
@@ -42,25 +43,6 @@ pub(crate) fn put(store: &Store, hub: &WatchHub, keys: impl IntoIterator<Item = 
     }
     hub.publish(&writer.finish().unwrap());
     store.history().commit(Bytes::new());
-}
-
-/// Deleting all keys must not load all of them into memory.
-#[test]
-fn previous_pairs_are_bounded() {
-    let (_backend, store, hub) = furnished(LIMITS);
-    put(&store, &hub, ["a", "b", "c"].map(String::from), &Bytes::from(vec![b'x'; 100]));
-    let mut writer = store.begin();
-    for key in ["a", "b", "c"] {
-        writer.delete(&key.into());
-    }
-    let deleted = writer.finish().unwrap();
-    let batch = Batch::new(deleted.revision, deleted.events);
-    let has_prev = |prev_bytes| {
-        let ends = batch.encode(prev_bytes, &store, &Default::default()).unwrap().ends;
-        let begins = std::iter::once(&0).chain(&ends);
-        begins.zip(&ends).map(|(begin, end)| end - begin > 100).collect::<Vec<_>>()
-    };
-    assert_eq!((has_prev(0), has_prev(150), has_prev(1000)), (vec![false; 3], vec![true, true, false], vec![true; 3]));
 }
 
 /// Puts a key with a value of each size, and then deletes each key in a revision of its own. Returns the first of those revisions.
@@ -336,14 +318,14 @@ fn large_step_waits_at_no_cost_while_synced_watches_go_on() {
     let (_, store, hub) = furnished(LIMITS);
     let memory = ClientMemory::with_buffers(100_000);
     large_revision(&store, &hub);
-    let others = memory.charge(Part::Reads, 100_000);
+    let others = memory.charge(Queued::Reads, 100_000);
 
     let mut session = Session::new(hub.clone(), store.clone()).counted(memory.account());
     session.create(&from(1, watch("k".into(), "l")));
     session.create(&watch("tick".into(), ""));
     assert_eq!(ready_events(&mut session), 0);
-    assert_eq!(memory.waiting(Part::Reads), 1);
-    assert_eq!(memory.used(Part::Reads), others.bytes());
+    assert_eq!(memory.waiting(Queued::Reads), 1);
+    assert_eq!(memory.used(Queued::Reads), others.bytes());
 
     put(&store, &hub, ["tick".to_owned()], &Bytes::new());
     assert_eq!(ready_events(&mut session), 1);
@@ -351,7 +333,7 @@ fn large_step_waits_at_no_cost_while_synced_watches_go_on() {
     // The step is larger than the whole pool.
     drop(others);
     assert_eq!(ready_events(&mut session), 300);
-    assert_eq!(memory.used(Part::Reads), 0);
+    assert_eq!(memory.used(Queued::Reads), 0);
 }
 
 #[test]
@@ -364,33 +346,75 @@ fn events_of_a_step_count_until_they_are_freed() {
 
     session.create(&from(1, watch("k".into(), "l")));
     assert_eq!(ready_events(&mut session), INLINE_OPS + 1);
-    assert!(memory.total(&[Part::Reads, Part::HugeReads]) > 0);
+    assert!(memory.total(&[Queued::Reads, Queued::HugeReads]) > 0);
     drop(tasks);
-    assert_eq!(memory.total(&[Part::Reads, Part::HugeReads]), 0);
+    assert_eq!(memory.total(&[Queued::Reads, Queued::HugeReads]), 0);
+}
+
+/// A session for a stream, which encodes on the calling thread.
+fn encoding_session(store: &Arc<Store>, hub: &Arc<WatchHub>) -> Session {
+    let encoder = |batch: Arc<Batch>, store: Arc<Store>| Box::pin(std::future::ready(batch.prepare(&store, &Default::default()))) as _;
+    Session::new(hub.clone(), store.clone()).encoding_elsewhere(Box::new(encoder))
+}
+
+/// The encoded events of a session, and the number of large revisions among them.
+fn encoded_events(session: &mut Session) -> (Vec<u8>, usize) {
+    let mut encoded = Vec::new();
+    let mut large_revisions = 0;
+    for answer in Vec::from_iter((0..100).filter_map(|_| poll(session))) {
+        let Some(mut large) = answer.large_revision(session.store()) else {
+            encoded.extend(answer.bodies(session.store()).unwrap().concat());
+            continue;
+        };
+        let mut sizes = EventSizes::default();
+        large.clone().measure(&mut sizes, &Default::default()).unwrap();
+        let chunks = Vec::from_iter(std::iter::repeat_with(|| large.read(5000).unwrap()).take_while(|chunk| !chunk.is_empty()));
+        assert!(chunks.iter().all(|chunk| chunk.len() < 5000 + sizes.largest));
+        assert_eq!(chunks.concat().len(), sizes.total);
+        encoded.extend(chunks.concat());
+        large_revisions += 1;
+    }
+    (encoded, large_revisions)
 }
 
 #[test]
-fn watch_falls_behind_without_memory_for_previous_pairs() {
+fn large_revision_has_the_bytes_of_a_collected_one() {
+    let (_, store, hub) = furnished(WatchLimits { queue_bytes: 20_000, ..LIMITS });
+    (0..2).for_each(|_| large_revision(&store, &hub));
+    put(&store, &hub, ["k1".to_owned()], &Bytes::new());
+    let mut writer = store.begin();
+    (0..300).for_each(|number| writer.delete(&format!("k{number}").into()));
+    hub.publish(&writer.finish().unwrap());
+
+    for (prev_kv, filters, expected) in [(false, vec![], 3), (true, vec![], 3), (true, vec![0], 1)] {
+        let mut sessions = [Session::new(hub.clone(), store.clone()), encoding_session(&store, &hub)];
+        let [collected, streamed] = sessions.each_mut().map(|session| {
+            session.create(&WatchCreateRequest { prev_kv, filters: filters.clone(), ..from(1, watch("k1".into(), "k3")) });
+            encoded_events(session)
+        });
+        assert_eq!((collected.1, streamed.1), (0, expected));
+        assert!(!collected.0.is_empty() && collected.0 == streamed.0);
+    }
+}
+
+#[test]
+fn previous_pairs_without_memory_are_read_while_they_are_sent() {
     let (_, store, hub) = furnished(LIMITS);
-    let memory = ClientMemory::with_buffers(100_000);
+    let memory = ClientMemory::with_buffers(10 << 20);
+    hub.count_in(memory.clone());
     large_revision(&store, &hub);
-    let mut session = Session::new(hub.clone(), store.clone()).counted(memory.account());
+    let mut session = encoding_session(&store, &hub);
     session.create(&WatchCreateRequest { prev_kv: true, ..watch("k".into(), "l") });
-
-    // Reads that use up their memory do not hold the watch up.
-    let reads = [Part::Reads, Part::HugeReads].map(|part| memory.charge(part, 100_000));
     large_revision(&store, &hub);
-    assert_eq!(ready_events(&mut session), 300);
+    assert!(poll(&mut session).unwrap().created);
 
-    let results = memory.charge(Part::Results, 100_000);
-    let first = store.revision() + 1;
-    (0..5).for_each(|_| large_revision(&store, &hub));
-    assert_eq!(ready_events(&mut session), 0);
+    let _others = memory.charge(Buffer::Events, 10 << 20);
+    let mut large = poll(&mut session).unwrap().large_revision(&store).unwrap();
+    assert!(large.read(1).unwrap().len() > 2000);
 
-    drop((reads, results));
-    let batches = (0..100).filter_map(|_| poll(&mut session)).flat_map(|answer| answer.batches);
-    let delivered = Vec::from_iter(batches.map(|batch| (batch.revision, batch.events.len())));
-    assert_eq!(delivered, Vec::from_iter((first..first + 5).map(|revision| (revision, 300))));
+    // No pin holds up a compaction, so the rest of the revision cannot be sent.
+    store.compact(store.revision()).unwrap();
+    assert!(matches!(large.read(1), Err(Error::Unavailable(_))));
 }
 
 #[test]
@@ -406,9 +430,9 @@ fn shared_encoding_counts_once_until_it_is_sent() {
 
     large_revision(&store, &hub);
     let unsent = sessions.each_mut().map(|session| poll(session).unwrap().bodies(&store).unwrap());
-    assert_eq!(memory.used(Part::Events), unsent[0][0].len());
+    assert_eq!(memory.used(Buffer::Events), unsent[0][0].len());
     drop(unsent);
-    assert_eq!(memory.used(Part::Events), 0);
+    assert_eq!(memory.used(Buffer::Events), 0);
 }
 
 #[test]
@@ -426,7 +450,7 @@ fn ended_watches_no_longer_count() {
         session.cancel(id - 1);
     }
     drop(session);
-    assert_eq!(memory.used(Part::Idle) + memory.used(Part::Keys), 0);
+    assert_eq!(memory.used(Standing::Idle) + memory.used(Standing::Keys), 0);
 }
 
 #[test]
@@ -445,13 +469,13 @@ fn queues_of_stalled_streams_are_dropped_when_their_memory_is_used_up() {
 
     for number in 0..10 * KEYS {
         put(&store, &hub, [(number % KEYS).to_string()], &Bytes::from(vec![0; 1000]));
-        assert!(memory.used(Part::Events) < LIMIT);
+        assert!(memory.used(Buffer::Events) < LIMIT);
     }
     assert!(hub.figures().slow > 0);
     for session in &mut stalled {
         assert_eq!(drain(session), BTreeMap::from([(0, 10)]));
     }
-    assert_eq!(memory.used(Part::Events), 0);
+    assert_eq!(memory.used(Buffer::Events), 0);
 }
 
 #[test]

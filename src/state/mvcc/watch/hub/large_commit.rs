@@ -8,9 +8,10 @@ use std::task::Waker;
 
 use prost::Message;
 
-use super::{Batch, COMMIT_QUEUES, EventQueue, GroupsByFilter, WatchHub, charge_queued};
-use crate::state::mvcc::watch::events::BATCH_OVERHEAD;
-use crate::state::mvcc::{Committed, Event, STEP_KEYS};
+use super::{Batch, COMMIT_QUEUES, EventQueue, FanOut, GroupsByFilter, WatchHub, charge_queued};
+use crate::budget::memory::Buffer;
+use crate::state::mvcc::watch::events::{BATCH_OVERHEAD, EVENT_BYTES};
+use crate::state::mvcc::{Committed, Event, STEP_KEYS, Store};
 use crate::util::sync::lock;
 
 /// The work of a step, in visits of a known group. An event, or the first visit of a group, costs many such visits.
@@ -21,27 +22,27 @@ const STEP_VISITS: usize = STEP_KEYS * VISITS_PER_KEY;
 const BATCH_EVENTS_MAX: usize = 64 * STEP_KEYS;
 
 /// The events of all steps so far that match a group.
-struct Collected<'a> {
+struct Collected {
     watches: Vec<(i64, Arc<EventQueue>)>,
     /// `None` once they exceed a limit, so that the watches have to read them from the history.
-    events: Option<Vec<&'a Event>>,
+    events: Option<Vec<Event>>,
     cost: usize,
 }
 
 /// Collects the events of a commit by the groups that they match, within the limits for any other commit.
-struct Collector<'a> {
+struct Collector {
     revision: i64,
-    groups: Vec<Collected<'a>>,
-    /// The maximum bytes of events for one group, and the bytes that are left for all groups together.
+    groups: Vec<Collected>,
+    /// The maximum bytes of events for one group, and the memory that is left for all groups together.
     group_bytes: usize,
     bytes_left: usize,
     /// The work of the current step; see [`STEP_VISITS`].
     work: usize,
 }
 
-impl<'a> Collector<'a> {
+impl Collector {
     /// Adds an event to those groups of a range whose filters it passes. Returns whether the step has room for more.
-    fn add(&mut self, event: &'a Event, groups: &GroupsByFilter) -> bool {
+    fn add(&mut self, event: &Event, groups: &GroupsByFilter) -> bool {
         let cost = event.kv.encoded_len();
         for (_, group) in groups.iter().filter(|(filters, _)| filters.passes(event.delete)) {
             let known = group.large_share.get().filter(|(revision, _)| *revision == self.revision);
@@ -56,11 +57,11 @@ impl<'a> Collector<'a> {
             let collected = &mut self.groups[place];
             let Some(events) = &mut collected.events else { continue };
             collected.cost += cost;
-            if collected.cost > self.group_bytes || cost > self.bytes_left || events.len() == BATCH_EVENTS_MAX {
+            if collected.cost > self.group_bytes || cost + EVENT_BYTES > self.bytes_left || events.len() == BATCH_EVENTS_MAX {
                 collected.events = None;
             } else {
-                self.bytes_left -= cost;
-                events.push(event);
+                self.bytes_left -= cost + EVENT_BYTES;
+                events.push(event.clone());
             }
         }
         self.work += 1;
@@ -70,9 +71,11 @@ impl<'a> Collector<'a> {
 
 impl WatchHub {
     /// As [`publish`](Self::publish), on a thread that may block. Calls `pause` between its steps, without holding a lock.
-    pub fn publish_in_steps(&self, committed: &Committed, pause: &dyn Fn()) {
+    /// Dropped events are read from `store`, so the commit's entry must not have ended.
+    pub fn publish_in_steps(&self, committed: &Committed, store: &Store, pause: &dyn Fn()) {
         let events = &committed.events;
-        if self.fan_out().is_none_or(|mut fan_out| events.len() <= STEP_KEYS && events.iter().all(|event| fan_out.add_key(&event.key))) {
+        let reach_few = |mut fan_out: FanOut<'_>| events.len() <= STEP_KEYS && events.iter().all(|event| fan_out.add_key(&event.key));
+        if !committed.has_dropped_events && self.fan_out().is_none_or(reach_few) {
             return self.publish(committed);
         }
 
@@ -82,7 +85,7 @@ impl WatchHub {
         queues.iter().for_each(|queue| lock(&queue.state).awaits_commit = true);
         drop(registry);
 
-        self.deliver_in_steps(committed, self.collect(committed, pause), pause);
+        self.deliver_in_steps(committed, self.collect(committed, store, pause), pause);
 
         for step in queues.chunks(STEP_KEYS) {
             for queue in step {
@@ -95,14 +98,18 @@ impl WatchHub {
         self.enforce_memory_limit();
     }
 
-    fn collect<'a>(&self, committed: &'a Committed, pause: &dyn Fn()) -> Vec<Collected<'a>> {
+    fn collect(&self, committed: &Committed, store: &Store, pause: &dyn Fn()) -> Vec<Collected> {
         let group_bytes = self.limits.queue_bytes;
-        // A single event is shared by all groups.
-        let bytes_left = if committed.events.len() == 1 { usize::MAX } else { group_bytes.saturating_mul(COMMIT_QUEUES) };
+        // The other half of the memory for events is for their encoding. A single event is shared by all groups.
+        let of_pool = self.memory.get().map_or(usize::MAX, |memory| memory.limit(Buffer::Events) / 2);
+        let bytes_left = if committed.events.len() == 1 { usize::MAX } else { group_bytes.saturating_mul(COMMIT_QUEUES).min(of_pool) };
         let mut collector = Collector { revision: committed.revision, groups: Vec::new(), group_bytes, bytes_left, work: 0 };
 
         let mut registry = lock(&self.registry);
-        for event in &committed.events {
+        let is_reread = committed.has_dropped_events && registry.watches > 0;
+        let reread = is_reread.then(|| store.uncommitted_events(committed.revision)).into_iter().flatten();
+        for event in committed.events.iter().cloned().chain(reread) {
+            let event = &event;
             collector.work += VISITS_PER_KEY;
             if let Some(groups) = registry.keys.get(&event.key) {
                 collector.add(event, groups);
@@ -125,13 +132,13 @@ impl WatchHub {
         collector.groups
     }
 
-    fn deliver_in_steps(&self, committed: &Committed, groups: Vec<Collected<'_>>, pause: &dyn Fn()) {
+    fn deliver_in_steps(&self, committed: &Committed, groups: Vec<Collected>, pause: &dyn Fn()) {
         let revision = committed.revision;
         let shared = (committed.events.len() == 1).then(|| Batch::new(revision, committed.events.clone()));
         let mut delivered = 0;
 
         for Collected { watches, events, .. } in groups {
-            let batch = events.map(|events| shared.clone().unwrap_or_else(|| Batch::new(revision, events.into_iter().cloned().collect())));
+            let batch = events.map(|events| shared.clone().unwrap_or_else(|| Batch::new(revision, events)));
             if let (Some(memory), Some(batch)) = (self.memory.get(), &batch) {
                 charge_queued(memory, batch, watches.len());
             }

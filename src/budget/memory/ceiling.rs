@@ -1,0 +1,79 @@
+//! `memory-ceiling`: the size at which the process would be killed. Only that is a reason to refuse a write or a single large result.
+//!
+//! ```text
+//! ceiling 320 MiB    caches and queues 92 | clients, at least 20 | the state and its reserve, up to the bound of 208
+//! ```
+
+use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::Ordering::Relaxed;
+
+use super::{ClientMemory, Part};
+use crate::error::{Error, Result};
+
+/// However large the state and its reserve are, the ceiling divided by this is left for clients.
+const CLIENT_SHARE: usize = 16;
+
+#[derive(Debug)]
+pub(crate) struct Ceiling {
+    bytes: usize,
+    /// The memory outside the pool: that of any process, and that of one with a member.
+    base_bytes: usize,
+    member_bytes: usize,
+    /// The state, and the reserve for deleting or replacing it.
+    needed_bytes: AtomicUsize,
+    /// The part of that which the member can free by itself.
+    reclaimable_bytes: AtomicUsize,
+}
+
+impl Ceiling {
+    pub fn new(bytes: usize, base_bytes: usize, member_bytes: usize) -> Ceiling {
+        // The caches of a limit that is far above the ceiling may never fill, so they prove nothing.
+        let [base_bytes, member_bytes] = [base_bytes, member_bytes].map(|fixed| fixed.min(bytes / 2));
+        Ceiling { bytes, base_bytes, member_bytes, needed_bytes: 0.into(), reclaimable_bytes: 0.into() }
+    }
+
+    pub fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// Records the memory that the state needs, with its reserve, and the reclaimable part of it.
+    pub fn set_needed(&self, bytes: usize, reclaimable_bytes: usize) {
+        self.needed_bytes.store(bytes, Relaxed);
+        self.reclaimable_bytes.store(reclaimable_bytes, Relaxed);
+    }
+
+    fn bound(&self) -> usize {
+        self.bytes - self.member_bytes - self.bytes / CLIENT_SHARE
+    }
+
+    /// Whether the needed memory has reached its bound, so that the store must not grow.
+    pub fn is_full(&self) -> bool {
+        self.needed_bytes.load(Relaxed) >= self.bound()
+    }
+
+    /// The needed memory as a fraction of its bound, without the reclaimable part.
+    pub fn fill(&self) -> f64 {
+        self.needed_bytes.load(Relaxed).saturating_sub(self.reclaimable_bytes.load(Relaxed)) as f64 / self.bound() as f64
+    }
+}
+
+impl ClientMemory {
+    /// Whether one piece of work of this size would take the process beyond its ceiling, even if it ran alone.
+    pub fn passes_ceiling(&self, bytes: usize) -> bool {
+        let Some(ceiling) = &self.ceiling else { return false };
+        let state = self.used(Part::State);
+        let taken = if state == 0 { ceiling.base_bytes } else { ceiling.member_bytes + state };
+        // A store that is already beyond its bound still serves ordinary reads and deletes.
+        bytes > ceiling.bytes.saturating_sub(taken).max(self.bytes.min(ceiling.bytes) / 4)
+    }
+
+    /// # Errors
+    /// `ResourceExhausted` with the `remedy`, if the work [passes the ceiling](Self::passes_ceiling).
+    pub fn check_ceiling(&self, bytes: usize, remedy: &str) -> Result<()> {
+        if !self.passes_ceiling(bytes) {
+            return Ok(());
+        }
+        let message = format!("this request needs {} MiB of memory, which is more than memory-ceiling leaves: {remedy}", bytes >> 20);
+        Err(Error::Refused { code: tonic::Code::ResourceExhausted as i32, message })
+    }
+}

@@ -1,0 +1,132 @@
+//! The uses of the pool. Each class has a type of its own, because each has its own rule: a caller cannot wait for a part that has no queue,
+//! or be refused for one that has no level.
+
+/// More than any single value or ordinary page takes.
+pub(super) const HUGE_BYTES: usize = 4 << 20;
+
+/// Any use of memory.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Part {
+    /// The index of keys, and the leases.
+    State,
+    /// The room that connections have promised to fast uploads. It shrinks the buffers, but causes no refusal.
+    Windows,
+    /// The worst decoded size of large headers. Real headers are smaller, so this estimate is limited separately.
+    Headers,
+    Standing(Standing),
+    Buffer(Buffer),
+}
+
+/// Memory that lasts as long as its client likes. It is refused when it runs short.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Standing {
+    /// Watches, and the calls that may wait for days.
+    Idle,
+    /// The keys and requests of those.
+    Keys,
+    /// Calls that wait for their turn, with the data that they have sent.
+    Waiters,
+    Connections,
+    /// Small requests until they are answered.
+    Requests,
+    Streams,
+}
+
+/// Memory that progress frees.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Buffer {
+    Queued(Queued),
+    /// Results that wait for their connection to take further responses.
+    Unencoded,
+    /// Encoded responses that clients have not read. Beyond the limit, each connection gets its responses one at a time.
+    Responses,
+    /// Published events, once for all their watches, and forwarded events. Beyond the limit, watches read the history instead.
+    Events,
+}
+
+/// A buffer that work waits for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Queued {
+    /// Large requests until they are answered.
+    Uploads,
+    /// Large reads and catch-up steps until they are sent.
+    Reads,
+    /// The large results of writes, until they are encoded.
+    Results,
+    /// Reads beyond [`HUGE_BYTES`].
+    HugeReads,
+    /// Large results that are converted to JSON as a whole, for a stream or a WebSocket, until they are sent.
+    Conversions,
+}
+
+impl Standing {
+    pub(super) const ALL: [Standing; 6] =
+        [Standing::Idle, Standing::Keys, Standing::Waiters, Standing::Connections, Standing::Requests, Standing::Streams];
+}
+
+impl Queued {
+    pub(super) const ALL: [Queued; 5] = [Queued::Uploads, Queued::Reads, Queued::Results, Queued::HugeReads, Queued::Conversions];
+
+    /// The part for a read of this size.
+    pub fn of_read(bytes: usize) -> Queued {
+        if bytes > HUGE_BYTES { Queued::HugeReads } else { Queued::Reads }
+    }
+}
+
+impl Buffer {
+    pub(super) const UNQUEUED: [Buffer; 3] = [Buffer::Unencoded, Buffer::Responses, Buffer::Events];
+
+    /// The buffers that count towards this one's limit. Results turn into responses, so unread responses hold further results back.
+    pub(super) fn kind(&self) -> &[Buffer] {
+        match self {
+            Buffer::Queued(Queued::Results) => &[Buffer::Queued(Queued::Results), Buffer::Unencoded, Buffer::Responses],
+            Buffer::Queued(Queued::Reads) | Buffer::Responses => &[Buffer::Queued(Queued::Reads), Buffer::Unencoded, Buffer::Responses],
+            Buffer::Queued(Queued::HugeReads) => &[Buffer::Queued(Queued::HugeReads), Buffer::Unencoded, Buffer::Responses],
+            Buffer::Queued(Queued::Uploads | Queued::Conversions) | Buffer::Unencoded | Buffer::Events => std::slice::from_ref(self),
+        }
+    }
+}
+
+impl Part {
+    const FIRST_STANDING: usize = 6;
+    const FIRST_QUEUED: usize = Part::FIRST_STANDING + Standing::ALL.len();
+    pub(super) const COUNT: usize = Part::FIRST_QUEUED + Queued::ALL.len();
+
+    /// The position of the part's counter.
+    pub(super) fn index(self) -> usize {
+        match self {
+            Part::State => 0,
+            Part::Windows => 1,
+            Part::Headers => 2,
+            Part::Buffer(Buffer::Unencoded) => 3,
+            Part::Buffer(Buffer::Responses) => 4,
+            Part::Buffer(Buffer::Events) => 5,
+            Part::Standing(standing) => Part::FIRST_STANDING + standing as usize,
+            Part::Buffer(Buffer::Queued(queued)) => Part::FIRST_QUEUED + queued as usize,
+        }
+    }
+}
+
+impl From<Standing> for Part {
+    fn from(standing: Standing) -> Part {
+        Part::Standing(standing)
+    }
+}
+
+impl From<Buffer> for Part {
+    fn from(buffer: Buffer) -> Part {
+        Part::Buffer(buffer)
+    }
+}
+
+impl From<Queued> for Part {
+    fn from(queued: Queued) -> Part {
+        Part::Buffer(queued.into())
+    }
+}
+
+impl From<Queued> for Buffer {
+    fn from(queued: Queued) -> Buffer {
+        Buffer::Queued(queued)
+    }
+}

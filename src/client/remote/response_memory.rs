@@ -1,0 +1,129 @@
+//! Makes the response to a forwarded call wait for memory. Its size is known from its length prefix, before the rest is received.
+//!
+//! | the memory is short for | then |
+//! |---|---|
+//! | a read | the call is abandoned, waits for its turn without any memory, and is repeated |
+//! | a write | the response waits behind flow control, because the write cannot be repeated |
+//!
+//! The scope is the calling task, so that the memory need not pass through all layers of the client.
+
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use bytes::Buf;
+use futures_util::StreamExt;
+use http_body_util::{BodyStream, StreamBody};
+use prost::Message;
+use tokio::sync::Notify;
+use tonic::body::Body;
+
+use super::activity::Activity;
+use crate::budget::memory::{Account, Charge, Queued, SMALL_BYTES, Ticket};
+use crate::error::Result;
+use crate::util::sync::lock;
+
+/// The flags and the length of a gRPC message.
+const PREFIX_BYTES: usize = 5;
+
+/// A response is in memory twice: as it was received, and as it is sent.
+const COPIES: usize = 2;
+
+/// How often a response that waits for memory counts as activity, so that its member is not blamed for the wait.
+const ACTIVITY_INTERVAL: Duration = Duration::from_millis(100);
+
+tokio::task_local! {
+    static CURRENT: Option<Arc<ResponseMemory>>;
+}
+
+pub(super) enum ResponseMemory {
+    Read { ticket: Mutex<Ticket>, is_short: Notify },
+    Write { account: Account, charge: Mutex<Option<Charge>> },
+}
+
+/// Makes a read, whether forwarded or local, until there is memory for its response. The ticket keeps that memory.
+///
+/// # Errors
+/// Those of the read; a refusal if the response would pass the ceiling, or if there is no room to wait.
+pub(crate) async fn read_within<T: Message, F: Future<Output = Result<T>>>(account: &Account, read: impl Fn() -> F) -> Result<(T, Ticket)> {
+    let mut ticket = Ticket::new(Some(account));
+    loop {
+        let memory = Arc::new(ResponseMemory::Read { ticket: Mutex::new(ticket), is_short: Notify::new() });
+        let ResponseMemory::Read { ticket: shared, is_short } = &*memory else { unreachable!("created as a read") };
+        let response = tokio::select! {
+            biased;
+            () = is_short.notified() => None,
+            response = CURRENT.scope(Some(memory.clone()), read()) => Some(response?),
+        };
+
+        ticket = std::mem::take(&mut *lock(shared));
+        if let Some(response) = response.filter(|response| covers(&mut ticket, response.encoded_len())) {
+            return Ok((response, ticket));
+        }
+        ticket = Box::pin(ticket.wait_as_call()).await?;
+    }
+}
+
+/// Forwards a write, whose response may have to wait for memory.
+pub(crate) async fn write_within<F: Future>(account: &Account, write: F) -> F::Output {
+    CURRENT.scope(Some(Arc::new(ResponseMemory::Write { account: account.clone(), charge: Mutex::default() })), write).await
+}
+
+/// Keeps the memory of this task for a call that runs in a task of its own.
+pub(in crate::client) fn with_callers_memory<F: Future>(call: F) -> impl Future<Output = F::Output> {
+    CURRENT.scope(ResponseMemory::current(), call)
+}
+
+fn covers(ticket: &mut Ticket, len: usize) -> bool {
+    len <= SMALL_BYTES || ticket.cover(COPIES * len)
+}
+
+impl ResponseMemory {
+    /// The memory for the calls of this task, if they are forwarded.
+    pub fn current() -> Option<Arc<ResponseMemory>> {
+        CURRENT.try_with(Option::clone).ok().flatten()
+    }
+
+    /// Holds the first message of a body back until it is admitted.
+    pub fn gate(self: Arc<Self>, body: Body, activity: Option<Activity>) -> Body {
+        let mut prefix = Vec::new();
+        let frames = BodyStream::new(body).then(move |frame| {
+            let data = frame.as_ref().ok().and_then(|frame| frame.data_ref()).filter(|_| prefix.len() < PREFIX_BYTES);
+            let len = data.and_then(|data| {
+                prefix.extend(data.iter().take(PREFIX_BYTES - prefix.len()));
+                (prefix.len() == PREFIX_BYTES).then(|| (&prefix[1..]).get_u32() as usize)
+            });
+
+            let admission = len.filter(|len| *len > SMALL_BYTES).map(|len| Box::pin(self.clone().admit(len, activity.clone())));
+            async move {
+                if let Some(admission) = admission {
+                    admission.await;
+                }
+                frame
+            }
+        });
+        Body::new(StreamBody::new(frames))
+    }
+
+    async fn admit(self: Arc<Self>, len: usize, activity: Option<Activity>) {
+        match &*self {
+            ResponseMemory::Read { ticket, is_short } => {
+                if !covers(&mut lock(ticket), len) {
+                    is_short.notify_one();
+                    std::future::pending().await
+                }
+            }
+            ResponseMemory::Write { account, charge } => {
+                // A repeated call must not wait for its own earlier attempt.
+                *lock(charge) = None;
+                let mut admission = std::pin::pin!(account.admit(Queued::Results, COPIES * len));
+                let admitted = loop {
+                    activity.iter().for_each(Activity::record);
+                    if let Ok(admitted) = tokio::time::timeout(ACTIVITY_INTERVAL, &mut admission).await {
+                        break admitted;
+                    }
+                };
+                *lock(charge) = admitted.ok().map(Charge::unattributed);
+            }
+        }
+    }
+}

@@ -1,0 +1,77 @@
+//! The memory that one Txn or DeleteRange needs, measured before it is proposed: for the pairs that it returns, and for the keys that it
+//! deletes. Once a write is in the log, every member has to apply it.
+
+use super::Member;
+use super::memory::deletion_bytes;
+use crate::budget::memory::{Account, Charge};
+use crate::error::Result;
+use crate::proto::etcdserverpb::request_op::Request;
+use crate::proto::etcdserverpb::{DeleteRangeRequest, RequestOp, TxnRequest};
+use crate::state::auth::Caller;
+use crate::state::mvcc::KeyRange;
+use crate::state::mvcc::allowance::Allowance;
+use crate::state::mvcc::response_size::{costlier_branch, may_return_many, result_bytes};
+use crate::util::sync::lock;
+
+const SMALLER_RESULT: &str = "ask for fewer keys, or leave out prev_kv";
+const SMALLER_DELETE: &str = "delete smaller ranges, and compact the history after each";
+
+impl Member {
+    /// Waits for the memory of a Txn's result, unless that is small.
+    ///
+    /// # Errors
+    /// A refusal, if the result would pass the ceiling, or if there is no room to wait.
+    pub async fn reserve_txn_result(&self, caller: &Caller, request: &TxnRequest, account: &Account) -> Result<Option<Charge>> {
+        // Measuring takes time, and shows the size of the keys. A caller without permission is refused by apply.
+        let is_permitted = || self.machine.check_access(|auth| auth.check_txn(caller, request, &lock(&self.machine.lessor))).is_ok();
+        if !may_return_many(request) || !is_permitted() {
+            return Ok(None);
+        }
+
+        let store = self.store();
+        let bytes = if store.estimate(|estimate| estimate.add_txn(request)).is_some() {
+            result_bytes(request, &store, &Allowance::default())?
+        } else {
+            let request = request.clone();
+            let measure = move |allowance: &Allowance| {
+                allowance.lift_in_turn();
+                result_bytes(&request, &store, allowance)
+            };
+            self.long_reads.run(measure).await?
+        };
+        account.memory.check_ceiling(bytes, SMALLER_RESULT)?;
+        account.reserve_result(bytes).await
+    }
+
+    /// As [`reserve_txn_result`](Self::reserve_txn_result), for a DeleteRange.
+    pub async fn reserve_delete_result(&self, caller: &Caller, request: &DeleteRangeRequest, account: &Account) -> Result<Option<Charge>> {
+        if !request.prev_kv {
+            return Ok(None);
+        }
+        let success = vec![RequestOp { request: Some(Request::RequestDeleteRange(request.clone())) }];
+        Box::pin(self.reserve_txn_result(caller, &TxnRequest { success, ..TxnRequest::default() }, account)).await
+    }
+
+    /// Refuses a delete that would pass the ceiling. That can happen only in a store that is beyond its [bound](super::memory).
+    pub(super) fn check_delete_memory(&self, request: &DeleteRangeRequest) -> Result<()> {
+        self.check_deleted_keys(|| self.keys_in_range(request))
+    }
+
+    /// As [`check_delete_memory`](Self::check_delete_memory), for the deletes of a Txn.
+    pub(super) fn check_txn_memory(&self, request: &TxnRequest) -> Result<()> {
+        let keys = |op: &Request| if let Request::RequestDeleteRange(delete) = op { self.keys_in_range(delete) } else { 0 };
+        self.check_deleted_keys(|| costlier_branch(request, &keys))
+    }
+
+    fn keys_in_range(&self, request: &DeleteRangeRequest) -> usize {
+        self.store().keys_in(&KeyRange::new(&request.key, &request.range_end))
+    }
+
+    fn check_deleted_keys(&self, keys: impl FnOnce() -> usize) -> Result<()> {
+        let memory = &self.options.budget.memory;
+        if memory.ceiling.as_ref().is_none_or(|ceiling| !ceiling.is_full()) {
+            return Ok(());
+        }
+        memory.check_ceiling(deletion_bytes(&self.ctx, keys()), SMALLER_DELETE)
+    }
+}

@@ -1,0 +1,86 @@
+//! Visits the keys of a range at one revision, a step at a time. Unlike a [`RangeScan`](super::range::RangeScan), it holds only the keys of
+//! one step, so it can neither sort nor filter.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use prost::Message;
+
+use super::allowance::{Allowance, DISK_WORK};
+use super::range::{Hit, hit};
+use super::{KeyRange, Pin, STEP_KEYS, Store};
+use crate::error::Result;
+use crate::proto::etcdserverpb::RangeRequest;
+
+/// An iterator over the first keys of a range, up to the request's limit. The caller has pinned the revision.
+pub(crate) struct RangeWalk {
+    store: Arc<Store>,
+    range: KeyRange,
+    at: i64,
+    keys_only: bool,
+    /// The keys that the limit still allows.
+    left: usize,
+    /// The key at which the next step begins; `None` after the last step.
+    from: Option<Vec<u8>>,
+    step: std::vec::IntoIter<Hit>,
+}
+
+impl RangeWalk {
+    pub fn new(request: &RangeRequest, store: &Arc<Store>, at: i64) -> RangeWalk {
+        RangeWalk {
+            store: store.clone(),
+            range: KeyRange::new(&request.key, &request.range_end),
+            at,
+            keys_only: request.keys_only,
+            left: usize::try_from(request.limit).ok().filter(|limit| *limit > 0).unwrap_or(usize::MAX),
+            from: Some(request.key.to_vec()),
+            step: Vec::new().into_iter(),
+        }
+    }
+
+    /// Skips the next pair, and returns its size.
+    ///
+    /// # Errors
+    /// A record cannot be read, or `allowance` has ended. In the second case the call may be repeated.
+    pub fn next_size(&mut self, pin: &Pin, allowance: &Allowance) -> Result<Option<usize>> {
+        let is_cached = |hit: &Hit| hit.kv.is_some() || self.store.history().reader().cached_size(hit.revision).is_some();
+        allowance.charge(if self.step.as_slice().first().is_some_and(is_cached) { 1 } else { DISK_WORK })?;
+
+        let Some(hit) = self.next() else { return Ok(None) };
+        match self.store.history().reader().cached_size(hit.revision).filter(|_| !self.keys_only) {
+            Some(len) => Ok(Some(len)),
+            None => hit.fetch(Some(pin), self.keys_only).map(|kv| Some(kv.encoded_len())),
+        }
+    }
+
+    fn take_step(&mut self, from: &[u8]) -> Vec<Hit> {
+        let state = self.store.state();
+        let Some((_, end)) = self.range.span() else {
+            let found = state.index.get(from).and_then(|entry| entry.at(self.at));
+            return Vec::from_iter(found.map(|found| hit(self.range.start().clone(), found, self.keys_only)));
+        };
+
+        let mut entries = state.index.range(from, end);
+        let live = entries.by_ref().take(STEP_KEYS).filter_map(|(key, entry)| Some((key, entry.at(self.at)?)));
+        let name = |key: super::tree::TreeKey<'_>| if self.keys_only { key.to_vec().into() } else { Bytes::new() };
+        let hits = live.take(self.left).map(|(key, found)| hit(name(key), found, self.keys_only).bypassing_cache()).collect();
+        self.from = entries.next().map(|(key, _)| key.to_vec());
+        hits
+    }
+}
+
+impl Iterator for RangeWalk {
+    type Item = Hit;
+
+    fn next(&mut self) -> Option<Hit> {
+        while self.left > 0 {
+            if let Some(hit) = self.step.next() {
+                self.left -= 1;
+                return Some(hit);
+            }
+            let from = self.from.take()?;
+            self.step = self.take_step(&from).into_iter();
+        }
+        None
+    }
+}

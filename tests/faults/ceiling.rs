@@ -1,0 +1,259 @@
+//! Every kind of work at the largest state that a memory limit admits. The harness fails a test whose member outgrows its container.
+//!
+//! The tests print the peak of each step. `QUORATE_CEILING_LIMIT_MIB` (default 128) sets the limit, and `QUORATE_CEILING_KEYS` stops the
+//! filling early.
+
+use std::process::Command;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::{StreamExt, stream};
+use harness::build::{blob, delete, put, range, txn, watch};
+use harness::pb::kv_client::KvClient;
+use harness::pb::lease_client::LeaseClient;
+use harness::pb::maintenance_client::MaintenanceClient;
+use harness::pb::request_op::Request;
+use harness::pb::{
+    DefragmentRequest, HashKvRequest, LeaseRevokeRequest, LeaseTimeToLiveRequest, PutRequest, RangeRequest, RequestOp, WatchCreateRequest,
+};
+use harness::watch::Watch;
+use harness::{Cluster, Member, binary, eventually, http1, until_within};
+use tonic::transport::Channel;
+
+const MIB: usize = 1 << 20;
+const PATIENCE: Duration = Duration::from_secs(120);
+
+/// The puts of one Txn.
+const BATCH: usize = 1000;
+
+fn limit_mib() -> usize {
+    harness::setting("QUORATE_CEILING_LIMIT_MIB").map_or(128, |mib| mib as usize)
+}
+
+/// Members as the chart sets them up, with a flag in place of the cgroup.
+fn cluster(size: usize) -> Cluster {
+    let builder = Cluster::builder(binary()).size(size).flag(format!("--max-txn-ops={BATCH}")).flag("--election-timeout=3000");
+    builder.flag(format!("--memory-limit={}Mi", limit_mib())).flag(format!("--memory-ceiling={}Mi", limit_mib() * 5 / 4)).build()
+}
+
+async fn start(cluster: &mut Cluster) {
+    cluster.iter_mut().for_each(Member::spawn);
+    cluster.wait_until_ready().await;
+}
+
+fn kv(member: &Member) -> KvClient<Channel> {
+    KvClient::new(member.client().channel()).max_decoding_message_size(usize::MAX)
+}
+
+/// A key of 40 bytes.
+fn key(number: usize) -> String {
+    format!("/{number:039}")
+}
+
+/// Prints the highest memory of any member since the previous step.
+fn finish_step(cluster: &Cluster, step: &str) {
+    let peak = cluster.iter().filter_map(|member| member.process().take_peak_memory()).max().unwrap();
+    println!("{step}: {} MiB", peak >> 20);
+}
+
+/// Makes the puts that `put_of` returns for 0, 1, 2 and so on, until the store refuses them. Returns their number.
+async fn fill(member: &Member, put_of: impl Fn(usize) -> PutRequest) -> usize {
+    let puts_max = harness::setting("QUORATE_CEILING_KEYS").map_or(usize::MAX, |puts| puts as usize);
+    let mut kv = kv(member);
+    let mut written = 0;
+    while written < puts_max {
+        let puts = (written..written + BATCH).map(|number| RequestOp { request: Some(Request::RequestPut(put_of(number))) });
+        match kv.txn(txn(puts)).await {
+            Ok(_) => written += BATCH,
+            Err(status) if status.message().contains("database space exceeded") => break,
+            Err(status) => panic!("a write failed after {written} puts: {status}"),
+        }
+    }
+    written
+}
+
+/// The number of keys that this member has, and its revision.
+async fn count(member: &Member) -> Result<(usize, i64), tonic::Status> {
+    let response = kv(member).range(RangeRequest { count_only: true, ..range("/", "0") }).await?.into_inner();
+    Ok((response.count as usize, response.header.unwrap().revision))
+}
+
+/// Waits until all members have this many keys, and returns the revision.
+async fn until_all_have(cluster: &Cluster, keys: usize) -> i64 {
+    let mut revision = 0;
+    for member in cluster.iter() {
+        let (found, at) = eventually("a count", PATIENCE, async || count(member).await).await;
+        assert_eq!(found, keys);
+        revision = at;
+    }
+    revision
+}
+
+/// Compacts the whole history, which must end a NOSPACE alarm.
+async fn compact_and_write(cluster: &Cluster, revision: i64) {
+    cluster[0].client().compact(revision).await.unwrap();
+    eventually("a put", PATIENCE, async || cluster[0].client().put("room", "again").await).await;
+    finish_step(cluster, "compaction");
+}
+
+async fn restart(cluster: &mut Cluster, keys: usize) {
+    cluster.iter_mut().for_each(Member::kill);
+    cluster.iter_mut().for_each(Member::spawn);
+    until_all_have(cluster, keys).await;
+    finish_step(cluster, "restart");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
+async fn full_store_is_read_copied_and_deleted() {
+    let mut cluster = cluster(3);
+    start(&mut cluster).await;
+    let (leader, followers) = cluster.roles().await;
+    let keys = fill(&cluster[leader], |number| put(&key(number), "value")).await;
+    until_all_have(&cluster, keys).await;
+    finish_step(&cluster, &format!("{keys} keys"));
+
+    for keys_only in [true, false] {
+        let list = kv(&cluster[leader]).range(RangeRequest { keys_only, ..range("/", "0") }).await.unwrap();
+        assert_eq!(list.get_ref().kvs.len(), keys);
+    }
+    finish_step(&cluster, "lists");
+
+    let mut maintenance = MaintenanceClient::new(cluster[leader].client().channel());
+    maintenance.hash_kv(HashKvRequest::default()).await.unwrap();
+    maintenance.defragment(DefragmentRequest {}).await.unwrap();
+    finish_step(&cluster, "hash and defragmentation");
+    cluster[leader].client().snapshot().await.unwrap();
+    finish_step(&cluster, "snapshot for a client");
+
+    cluster.replace(followers[0]).await;
+    until_all_have(&cluster, keys).await;
+    finish_step(&cluster, "snapshot for a new member");
+    restart(&mut cluster, keys).await;
+
+    let mut watch = Watch::confirmed(cluster[0].client().channel(), watch("/", "0", 0), false).await;
+    assert_eq!(kv(&cluster[0]).delete_range(delete("/", "0")).await.unwrap().get_ref().deleted as usize, keys);
+    assert_eq!(watch.answers.message().await.unwrap().unwrap().events.len(), keys);
+    let revision = until_all_have(&cluster, 0).await;
+    finish_step(&cluster, "delete");
+    restart(&mut cluster, 0).await;
+    compact_and_write(&cluster, revision).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
+async fn lagging_member_replaces_a_full_store() {
+    let mut cluster = cluster(3);
+    start(&mut cluster).await;
+    let (leader, followers) = cluster.roles().await;
+    let keys = fill(&cluster[leader], |number| put(&key(number), "value")).await;
+
+    // Make room for the writes that push the lagging member's position out of the log.
+    let kept = keys / 100 * 85;
+    kv(&cluster[leader]).delete_range(delete(&key(kept), "0")).await.unwrap();
+    compact_and_write(&cluster, until_all_have(&cluster, kept).await).await;
+    cluster[followers[0]].stop().await;
+    let value = blob(MIB);
+    for _ in 0..600 {
+        let client = cluster[leader].client();
+        let revision = eventually("a put", PATIENCE, async || client.put("large", value.clone()).await).await;
+        client.compact(revision).await.unwrap();
+    }
+
+    cluster[followers[0]].spawn();
+    until_all_have(&cluster, kept).await;
+    assert!(cluster[followers[0]].log().contains("installed a snapshot"), "{}", cluster[followers[0]].recent_log());
+    finish_step(&cluster, "snapshot for a lagging member");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
+async fn lease_ends_with_all_keys() {
+    let mut cluster = cluster(1);
+    start(&mut cluster).await;
+    let id = cluster[0].client().grant_lease(Duration::from_secs(3600)).await.unwrap();
+    let keys = fill(&cluster[0], |number| PutRequest { lease: id, ..put(&key(number), "value") }).await;
+    finish_step(&cluster, &format!("{keys} keys"));
+    restart(&mut cluster, keys).await;
+
+    let mut leases = LeaseClient::new(cluster[0].client().channel()).max_decoding_message_size(usize::MAX);
+    assert_eq!(leases.lease_time_to_live(LeaseTimeToLiveRequest { id, keys: true }).await.unwrap().get_ref().keys.len(), keys);
+    finish_step(&cluster, "list of the lease's keys");
+
+    // An expiry is the same command.
+    leases.lease_revoke(LeaseRevokeRequest { id }).await.unwrap();
+    let revision = until_all_have(&cluster, 0).await;
+    finish_step(&cluster, "end of the lease");
+    compact_and_write(&cluster, revision).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
+async fn history_ends_at_the_bound_after_a_warning() {
+    const KEYS: usize = 2000;
+    let mut cluster = cluster(1);
+    start(&mut cluster).await;
+    let updates = fill(&cluster[0], |number| put(&key(number % KEYS), "value")).await;
+    finish_step(&cluster, &format!("{updates} updates"));
+
+    let log = cluster[0].log();
+    assert!(log.find("leave little memory").unwrap() < log.find("memory-ceiling leaves: raising the NOSPACE alarm").unwrap());
+    restart(&mut cluster, KEYS).await;
+    compact_and_write(&cluster, until_all_have(&cluster, KEYS).await).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
+async fn full_store_is_backed_up_deleted_and_restored() {
+    let mut cluster = cluster(1);
+    let store = cluster.path("backups");
+    std::fs::create_dir(&store).unwrap();
+    cluster[0].add_flag(format!("--backup-store={}", store.display()));
+    for flag in ["--backup-continuous=100ms", "--initial-cluster-state=auto", "--restore=auto"] {
+        cluster[0].add_flag(flag);
+    }
+    start(&mut cluster).await;
+    let keys = fill(&cluster[0], |number| put(&key(number), "value")).await;
+    finish_step(&cluster, &format!("{keys} keys"));
+
+    let save = ["backup", "save", store.to_str().unwrap(), "--endpoints", &cluster[0].url()];
+    harness::run(Command::new(binary()).args(save));
+    finish_step(&cluster, "backup");
+    kv(&cluster[0]).delete_range(delete(&key(1), "0")).await.unwrap();
+    let revision = until_all_have(&cluster, 1).await;
+    let saved = format!("\nquorate_backup_saved_revision {revision}\n");
+    let metrics = || http1::request(cluster[0].client().address(), &http1::get("/metrics"), "").unwrap().body;
+    until_within("the delete is saved", PATIENCE, async || metrics().contains(&saved)).await;
+    finish_step(&cluster, "delete");
+
+    cluster[0].kill();
+    std::fs::remove_dir_all(cluster[0].data_dir()).unwrap();
+    cluster[0].spawn();
+    until_all_have(&cluster, 1).await;
+    finish_step(&cluster, "restore");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
+async fn watch_gets_previous_values_that_exceed_the_limit() {
+    const VALUE_BYTES: usize = 10 << 10;
+    let mut cluster = cluster(1);
+    start(&mut cluster).await;
+    let keys = limit_mib() * 3 / 2 * MIB / VALUE_BYTES;
+    let value = blob(VALUE_BYTES);
+    let write = async |number| _ = cluster[0].client().put(&key(number), value.clone()).await.unwrap();
+    stream::iter(0..keys).for_each_concurrent(32, write).await;
+    let revision = kv(&cluster[0]).delete_range(delete("/", "0")).await.unwrap().into_inner().header.unwrap().revision;
+
+    for fragment in [false, true] {
+        let request = WatchCreateRequest { prev_kv: true, fragment, ..watch("/", "0", revision) };
+        let mut watch = Watch::confirmed(cluster[0].client().channel(), request, false).await;
+        let mut previous: Vec<Bytes> = Vec::new();
+        while previous.len() < keys {
+            let events = watch.answers.message().await.unwrap().unwrap().events;
+            previous.extend(events.iter().map(|event| event.prev_kv.as_ref().unwrap().decode().unwrap().value));
+        }
+        assert!(previous.iter().all(|found| *found == value));
+        finish_step(&cluster, &format!("watch with fragment={fragment}"));
+    }
+}
