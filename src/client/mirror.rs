@@ -9,7 +9,7 @@
 //! keys only when that member [stops](handover).
 //!
 //! # Invariants
-//! - Every read returns the store's content at the revision that it reports.
+//! - Every read returns the store's content at the revision that it reports. Behind etcd's proxy there is [one exception](idle).
 //! - The revision decreases only if the store's own revision has decreased, that is, after a restore from a backup. The copy on disk lags
 //!   behind the mirror, so after a crash the next process may start at an earlier revision.
 //! - Without a complete copy, reads fail.

@@ -19,5 +19,5 @@ mod engine;
 mod history;
 
 pub(super) use cursor::Cursor;
-pub(super) use engine::{Engine, Inbox, Reaction, WatchId};
+pub(super) use engine::{Engine, Inbox, Opening, Reaction, WatchId};
 pub(super) use history::{HistoryCheck, Origin, SeenHistory};

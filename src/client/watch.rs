@@ -23,7 +23,7 @@ use crate::client::in_process::InProcessWatch;
 use crate::client::local::LocalBackend;
 use crate::client::namespace::Namespace;
 use crate::client::remote::watch::RemoteWatch;
-use crate::client::resume::{Cursor, Inbox, Origin};
+use crate::client::resume::{Cursor, Inbox, Opening, Origin};
 use crate::client::streamed::{Source, Streamed, impl_stream};
 use crate::error::{ApplyError, Error, Result};
 
@@ -371,5 +371,10 @@ impl Watcher {
     /// watch is catching up; in that case request it again.
     pub fn request_progress(&mut self) {
         self.0.source().request_progress();
+    }
+
+    /// Returns `None` unless the watch is open at a server that ignores progress requests.
+    pub(super) fn opening_without_progress(&mut self) -> Option<Opening> {
+        if let WatchSource::Remote(watch) = &self.0.source().source { watch.opening_without_progress() } else { None }
     }
 }

@@ -83,7 +83,7 @@ pub(crate) struct ChannelConnector {
     pub address_order: Option<AddressOrder>,
 }
 
-/// Takes the addresses that a lookup has found, and returns them in the order in which a channel tries them.
+/// Takes the addresses that a lookup has found, and returns those that a channel tries, in order.
 pub(crate) type AddressOrder = Arc<dyn Fn(Vec<IpAddr>) -> Vec<IpAddr> + Send + Sync>;
 
 /// Wraps each new connection to a URL. The test server cuts links with it.
@@ -244,6 +244,7 @@ impl Service<Name> for SystemResolver {
             let mut found: Vec<SocketAddr> = GaiResolver::new().call(name).await?.collect();
             if let Some(order) = order {
                 let ordered = order(found.iter().map(SocketAddr::ip).collect());
+                found.retain(|address| ordered.contains(&address.ip()));
                 found.sort_by_key(|address| ordered.iter().position(|ip| *ip == address.ip()));
             }
             Ok(found.into_iter())

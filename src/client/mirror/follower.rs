@@ -8,7 +8,9 @@
 //! nodes/     (asked for) progress 12                     applied: 12
 //! ```
 //!
-//! Behind etcd's proxy, [reads](super::idle) replace the progress notifications. The same task keeps the [access checks](super::access) up to date.
+//! Behind etcd's proxy, [reads](super::idle) replace the progress notifications.
+//!
+//! The same task keeps the [access checks](super::access) up to date.
 //!
 //! The mirror is periodically confirmed with a linearizable read: once the mirror has reached that read's revision, it contains every write
 //! that was acknowledged before the read.
@@ -28,9 +30,10 @@ use futures_util::{FutureExt, StreamExt};
 use tokio::time::Instant;
 
 use super::access::keep_checked;
-use super::idle::{self, IdleCheck, QUIET_PERIOD};
+use super::idle::{self, Finding, IdleCheck, MISMATCHES_MAX, QUIET_PERIOD};
 use super::{LocalCopy, PROGRESS_BACKOFF, Shared, Source};
 use crate::client::local::LocalBackend;
+use crate::client::resume::Opening;
 use crate::client::resume::SeenHistory;
 use crate::client::{EventKind, RETRY_BACKOFF, WatchMessage, Watcher, first_key, revision_of};
 use crate::error::{Error, ErrorKind, Result};
@@ -125,14 +128,23 @@ async fn follow(shared: &Shared, member: Option<LocalBackend>, is_replaced: &mut
     let watch = |(prefix, Listed { seen, keys }): (&Bytes, _)| {
         let request = WatchCreateRequest::prefix(prefix).with_start_revision(start + 1).with_progress_notify(true);
         let watcher = shared.client.watch_after(request, seen);
-        PrefixWatch { prefix: prefix.clone(), watcher, position: start, keys, changed_at: Instant::now(), requested: 0, has_request: false }
+        let idle = IdleState { keys, opening: None, quiet_since: Instant::now(), mismatches: 0 };
+        PrefixWatch { prefix: prefix.clone(), watcher, position: start, received: start, idle, requested: 0, has_request: false }
     };
     let watches = shared.prefixes.iter().zip(listings).map(watch).collect();
 
     // The listing was a linearizable read, so it is the first confirmation of a copy.
     let confirmation = matches!(source, Source::Copy(_)).then_some((began, start));
-    let mut follower =
-        Follower { shared, source: source.clone(), is_installed: false, watches, pending: BTreeMap::new(), pending_bytes: 0, confirmation };
+    let mut follower = Follower {
+        shared,
+        source: source.clone(),
+        is_installed: false,
+        watches,
+        pending: BTreeMap::new(),
+        pending_bytes: 0,
+        confirmation,
+        is_refresh_due: false,
+    };
     tokio::select! {
         outcome = follower.run() => outcome,
         Err(err) = tidy(shared, &source) => Err(err),
@@ -224,18 +236,36 @@ struct PrefixWatch {
     watcher: Watcher,
     /// All events up to this revision were received.
     position: i64,
-    /// The number of a copy's keys with this prefix at that revision, and the time of their last change.
-    keys: i64,
-    changed_at: Instant,
+    /// The position that the watch itself has reported, and resumes from. Idle checks may move `position` beyond it.
+    received: i64,
+    idle: IdleState,
     /// The revision that the last progress request was meant to reach.
     requested: i64,
     /// Whether that request is still unanswered.
     has_request: bool,
 }
 
+/// The state of a prefix for [idle checks](super::idle).
+struct IdleState {
+    /// The number of the copy's keys with this prefix.
+    keys: i64,
+    opening: Option<Opening>,
+    /// The time of the last event, or at which the opening was first seen.
+    quiet_since: Instant,
+    /// The checks since then that have found a change.
+    mismatches: u32,
+}
+
+impl IdleState {
+    fn restart(&mut self) {
+        self.quiet_since = Instant::now();
+        self.mismatches = 0;
+    }
+}
+
 impl PrefixWatch {
     /// Whether a message has events that an idle check has missed. The copy's history then lacks them.
-    fn has_passed(&self, message: Option<&WatchMessage>) -> bool {
+    fn has_late_events(&self, message: Option<&WatchMessage>) -> bool {
         matches!(message, Some(WatchMessage::Events(events)) if events.iter().any(|event| event.kv.mod_revision <= self.position))
     }
 }
@@ -251,6 +281,8 @@ struct Follower<'a> {
     pending_bytes: usize,
     /// A pending confirmation: once the mirror reaches this revision, it is confirmed as of this time.
     confirmation: Option<(SystemTime, i64)>,
+    /// Whether a caller waits for progress that only an idle check can show.
+    is_refresh_due: bool,
 }
 
 impl Follower<'_> {
@@ -279,15 +311,20 @@ impl Follower<'_> {
             tokio::select! {
                 (index, message) = next_message(&mut self.watches) => {
                     let message = message.transpose()?;
-                    if self.watches[index].has_passed(message.as_ref()) {
+                    if self.watches[index].has_late_events(message.as_ref()) {
                         break true;
                     }
                     if !self.receive(index, message) {
                         // A watch ends in the same way after a compaction and after a restore.
-                        break !is_compacted(shared, self.watches[index].position + 1).await?;
+                        break !is_compacted(shared, self.watches[index].received + 1).await?;
                     }
                 }
-                () = shared.refresh.notified() => self.watches.iter_mut().for_each(|watch| watch.watcher.request_progress()),
+                () = shared.refresh.notified() => {
+                    for watch in &mut self.watches {
+                        watch.watcher.request_progress();
+                        self.is_refresh_due |= watch.watcher.opening_without_progress().is_some();
+                    }
+                }
                 slept = shared.client.sleep(retry_at.map_or(Duration::ZERO, |at| at - Instant::now())), if retry_at.is_some() => {
                     slept?;
                     retry_at = None;
@@ -299,9 +336,12 @@ impl Follower<'_> {
                         idle_checks.set(idle::run(&shared.client, checks).fuse());
                     }
                 }
-                (passed, pause) = &mut idle_checks => {
+                (findings, pause) = &mut idle_checks => {
                     next_idle_check = Instant::now() + pause;
-                    self.advance_idle(passed);
+                    self.record_findings(findings);
+                    if self.watches.iter().any(|watch| watch.idle.mismatches >= MISMATCHES_MAX) {
+                        break false;
+                    }
                 }
                 confirmed = &mut confirming => {
                     // After an outage the mirror is stale, so it must not wait for a whole interval.
@@ -331,7 +371,7 @@ impl Follower<'_> {
             Source::Copy(copy) => copy.retired.cancel(),
             Source::Member(_) | Source::Loading | Source::TooLarge => {}
         }
-        tracing::info!("the store was compacted or restored: fetching the mirror's keys again");
+        tracing::info!("the store was compacted or restored, or events were missed: fetching the mirror's keys again");
         Ok(())
     }
 
@@ -340,18 +380,20 @@ impl Follower<'_> {
         let watch = &mut self.watches[index];
         match message {
             Some(WatchMessage::Events(events)) => {
-                watch.changed_at = Instant::now();
+                watch.idle.restart();
                 for event in events {
                     // The replica recognises a deletion by its version 0.
                     let version = if event.kind == EventKind::Delete { 0 } else { event.kv.version };
                     watch.position = event.kv.mod_revision;
-                    watch.keys += i64::from(version == 1) - i64::from(version == 0);
+                    watch.received = watch.position;
+                    watch.idle.keys += i64::from(version == 1) - i64::from(version == 0);
                     self.pending_bytes += size_of_pair(&event.kv);
                     self.pending.entry(watch.position).or_default().push(KeyValue { version, ..event.kv });
                 }
             }
             Some(WatchMessage::Progress { revision }) => {
                 watch.position = watch.position.max(revision);
+                watch.received = watch.received.max(revision);
                 watch.has_request = false;
             }
             Some(WatchMessage::Compacted { .. }) | None => return false,
@@ -413,29 +455,42 @@ impl Follower<'_> {
         let pending = self.pending.last_key_value().map(|(revision, _)| *revision);
         let to_confirm = self.confirmation.map(|(_, revision)| revision);
         // A source that is not installed yet needs any progress, to catch up with the previous source.
-        let to_install = if self.is_installed { None } else { Some(newest + 1) };
-        pending.max(to_confirm).max(to_install)
+        let any_progress = (!self.is_installed || self.is_refresh_due).then_some(newest + 1);
+        pending.max(to_confirm).max(any_progress)
     }
 
     /// The checks for the quiet watches that are behind; `None` if there are none, or if their server reports their progress.
-    fn idle_checks(&self) -> Option<Vec<IdleCheck>> {
-        let remote = self.shared.client.remote_backend().ok()?;
-        if !matches!(self.source, Source::Copy(_)) || !remote.ignores_progress_requests() {
-            return None;
-        }
+    fn idle_checks(&mut self) -> Option<Vec<IdleCheck>> {
+        let wanted = self.wanted_revision().filter(|_| matches!(self.source, Source::Copy(_)));
+        self.is_refresh_due = false;
 
-        let wanted = self.wanted_revision()?;
-        let quiet = self.watches.iter().filter(|watch| watch.position < wanted && watch.changed_at.elapsed() >= QUIET_PERIOD);
-        let checks: Vec<_> =
-            quiet.map(|watch| IdleCheck { prefix: watch.prefix.clone(), since: watch.position, keys: watch.keys }).collect();
+        let mut checks = Vec::new();
+        for PrefixWatch { prefix, watcher, position, idle, .. } in &mut self.watches {
+            // A watch that has just been resumed may still be catching up.
+            let opening = watcher.opening_without_progress();
+            if std::mem::replace(&mut idle.opening, opening) != opening {
+                idle.restart();
+            }
+            if let Some(opening) = opening
+                && Some(*position) < wanted
+                && idle.quiet_since.elapsed() >= QUIET_PERIOD
+            {
+                checks.push(IdleCheck { prefix: prefix.clone(), since: *position, keys: idle.keys, opening });
+            }
+        }
         (!checks.is_empty()).then_some(checks)
     }
 
-    /// Moves each watch to the revision at which its check has passed, unless the watch has moved by itself meanwhile.
-    fn advance_idle(&mut self, passed: Vec<(IdleCheck, i64)>) {
-        for (check, revision) in passed {
-            if let Some(watch) = self.watches.iter_mut().find(|watch| watch.prefix == check.prefix && watch.position == check.since) {
-                watch.position = watch.position.max(revision);
+    /// Moves each watch to the revision at which its prefix was unchanged, unless the watch has moved or was resumed meanwhile.
+    fn record_findings(&mut self, findings: Vec<(IdleCheck, Finding)>) {
+        for (check, finding) in findings {
+            let Some(watch) = self.watches.iter_mut().find(|watch| watch.prefix == check.prefix) else { continue };
+            if watch.position != check.since || watch.watcher.opening_without_progress() != Some(check.opening) {
+                continue;
+            }
+            match finding {
+                Finding::UnchangedAt(revision) => watch.position = watch.position.max(revision),
+                Finding::Changed => watch.idle.mismatches += 1,
             }
         }
     }

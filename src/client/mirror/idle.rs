@@ -4,8 +4,10 @@
 //! revision if no key of it has been written since, and it still has as many keys.
 //!
 //! # Caveats
-//! - A read cannot see a key that was created and deleted again. Its events have [`QUIET_PERIOD`] to arrive. If they come later, the
-//!   mirror's keys are still right, but its history is not, so the follower ends the copy's watches as after a restore.
+//! - A read cannot see a key that was created and deleted again. Its events have [`QUIET_PERIOD`] to arrive. So only a watch that has
+//!   been open at the same server for that long is checked. If the events come later, some revisions of the mirror have lacked that key, and
+//!   the follower ends the copy's watches as after a restore.
+//! - etcd's proxy may drop events. After [`MISMATCHES_MAX`] checks have found a change that no event reports, the keys are fetched again.
 //! - etcd loads all keys of the prefix for such a read, so the checks are [paced](PAUSE_FACTOR).
 
 use std::time::Duration;
@@ -13,11 +15,14 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::time::Instant;
 
+use crate::client::resume::Opening;
 use crate::client::{Client, revision_of};
 use crate::proto::etcdserverpb::RangeRequest;
 
 /// How long a watch has to be without events before a check, and again after it.
 pub(super) const QUIET_PERIOD: Duration = Duration::from_millis(250);
+
+pub(super) const MISMATCHES_MAX: u32 = 20;
 
 /// The pause after a round of checks, as a multiple of the time that its reads have taken.
 const PAUSE_FACTOR: u32 = 10;
@@ -30,26 +35,30 @@ pub(super) struct IdleCheck {
     pub prefix: Bytes,
     pub since: i64,
     pub keys: i64,
+    pub opening: Opening,
 }
 
-/// Returns the checks that have passed, each with the store's revision at that time, and the pause before the next round.
-pub(super) async fn run(client: &Client, checks: Vec<IdleCheck>) -> (Vec<(IdleCheck, i64)>, Duration) {
+pub(super) enum Finding {
+    /// Nothing was written up to this revision.
+    UnchangedAt(i64),
+    Changed,
+}
+
+/// Returns the findings of the checks whose read has succeeded, and the pause before the next round.
+pub(super) async fn run(client: &Client, checks: Vec<IdleCheck>) -> (Vec<(IdleCheck, Finding)>, Duration) {
     let began = Instant::now();
-    let mut passed = Vec::new();
+    let mut findings = Vec::new();
     for check in checks {
         // The count ignores the filter. The follower's confirmations report any error of the store.
         let written = RangeRequest { min_mod_revision: check.since + 1, limit: 1, keys_only: true, ..RangeRequest::prefix(&check.prefix) };
-        if let Ok(response) = client.range(written).await
-            && response.kvs.is_empty()
-            && response.count == check.keys
-        {
-            passed.push((check, revision_of(&response.header)));
-        }
+        let Ok(response) = client.range(written).await else { continue };
+        let is_unchanged = response.kvs.is_empty() && response.count == check.keys;
+        findings.push((check, if is_unchanged { Finding::UnchangedAt(revision_of(&response.header)) } else { Finding::Changed }));
     }
     let pause = (began.elapsed() * PAUSE_FACTOR).min(PAUSE_MAX);
 
     if client.sleep(QUIET_PERIOD).await.is_err() {
-        passed.clear();
+        findings.clear();
     }
-    (passed, pause)
+    (findings, pause)
 }

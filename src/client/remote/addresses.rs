@@ -5,8 +5,8 @@
 //!
 //! # Invariants
 //! - Each connection looks its name up again. Nothing else does, so the client knows a name's addresses from its first connection on.
-//! - A destination's address is only tried first. If it accepts no TCP connection, or is gone from the name, the others follow. So a
-//!   server that lacks IPv6 is reached as quickly as without destinations.
+//! - A connection leads to its destination's address, or else to the first address if that is gone from the name. Only the addresses of the
+//!   other IP version are a fallback, so that a server that lacks IPv6 is reached as quickly as without destinations.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -17,7 +17,7 @@ use crate::config::Url;
 use crate::net::channel::AddressOrder;
 use crate::util::sync::lock;
 
-/// Maximum destinations of one name. Further addresses are used only if none of these accepts a connection.
+/// Maximum destinations of one name. Further addresses are a fallback for each of them.
 const ADDRESSES_MAX: usize = 16;
 
 /// An endpoint, or one of its addresses if it has several.
@@ -57,9 +57,17 @@ impl AddressBook {
         }
     }
 
-    /// Gives a destination the address that it was tried at, if its name has turned out to have several.
-    pub fn complete(&self, destination: Destination) -> Destination {
-        if destination.address.is_some() { destination } else { self.destinations(&destination.url).swap_remove(0) }
+    /// The destinations of several endpoints. Each gets its turn before any gets a second, whose address may lead to the same server.
+    pub fn interleaved(&self, urls: &[Url]) -> Vec<Destination> {
+        let mut ranked: Vec<_> = urls.iter().flat_map(|url| self.destinations(url).into_iter().enumerate()).collect();
+        ranked.sort_by_key(|(rank, _)| *rank);
+        ranked.into_iter().map(|(_, destination)| destination).collect()
+    }
+
+    /// The destination that a connection to `destination` leads to, after the last lookup: itself, or else the first of its endpoint.
+    pub fn resolve(&self, destination: Destination) -> Destination {
+        let mut current = self.destinations(&destination.url);
+        if current.contains(&destination) { destination } else { current.swap_remove(0) }
     }
 
     /// Forgets all other endpoints.
@@ -67,7 +75,7 @@ impl AddressBook {
         lock(&self.0).retain(|url, _| urls.contains(url));
     }
 
-    /// Records the lookups of a connection, and puts the destination's address first.
+    /// Records the lookups of a connection, and selects the destination's address with its fallbacks.
     pub fn order_for(&self, destination: &Destination) -> AddressOrder {
         let book = self.clone();
         let destination = destination.clone();
@@ -82,9 +90,9 @@ impl AddressBook {
                 }
             }
 
-            let mut ordered = known.clone();
-            ordered.rotate_left(known.iter().position(|ip| Some(*ip) == destination.address).unwrap_or(0));
-            ordered
+            let Some(own) = destination.address.filter(|ip| known.contains(ip)).or(known.first().copied()) else { return Vec::new() };
+            let fallbacks = known.iter().enumerate().filter(|(rank, ip)| ip.is_ipv4() != own.is_ipv4() || *rank >= ADDRESSES_MAX);
+            std::iter::once(own).chain(fallbacks.map(|(_, ip)| *ip)).collect()
         })
     }
 }
@@ -104,11 +112,25 @@ mod tests {
         assert_eq!(look_up(None, &[b]), [b]);
         assert_eq!(book.destinations(&url), [at(None)]);
 
-        assert_eq!(look_up(None, &[a, b, c, a]), [b, a, c]);
-        assert_eq!(book.complete(at(None)), at(Some(b)));
-        assert_eq!(look_up(Some(a), &[c, b, a]), [a, c, b]);
+        assert_eq!(look_up(None, &[a, b, c, a]), [b]);
+        assert_eq!(book.resolve(at(None)), at(Some(b)));
+        assert_eq!(look_up(Some(a), &[c, b, a]), [a]);
 
-        assert_eq!(look_up(Some(a), &[d, c, b]), [b, c, d]);
+        assert_eq!(look_up(Some(a), &[d, c, b]), [b]);
+        assert_eq!(book.resolve(at(Some(a))), at(Some(b)));
         assert_eq!(book.destinations(&url), [b, c, d].map(Some).map(at));
+    }
+
+    #[test]
+    fn both_addresses_of_one_server_do_not_delay_the_next_server() {
+        let urls = ["http://first:2379", "http://second:2379"].map(|url| url.parse::<Url>().unwrap());
+        let found: Vec<IpAddr> = vec!["::1".parse().unwrap(), "127.0.0.1".parse().unwrap()];
+        let book = AddressBook::default();
+        for url in &urls {
+            assert_eq!(book.order_for(&url.clone().into())(found.clone()), found);
+        }
+
+        let turns: Vec<_> = book.interleaved(&urls).into_iter().map(|destination| destination.url).collect();
+        assert_eq!(turns, [urls.clone(), urls].concat());
     }
 }

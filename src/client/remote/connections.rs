@@ -52,7 +52,7 @@ pub(super) struct Connections {
     /// The endpoints that the caller configured.
     configured: Receiver<Vec<Url>>,
     addresses: AddressBook,
-    /// The only destination of a pinned client.
+    /// The only endpoint of a pinned client, and perhaps its only address.
     pinned: Option<Destination>,
     state: Mutex<ConnectionState>,
     connector: AuthConnector,
@@ -136,8 +136,8 @@ impl Connections {
     /// The destinations of all endpoints.
     pub fn destinations(&self) -> Vec<Destination> {
         match &self.pinned {
-            Some(pinned) => vec![pinned.clone()],
-            None => self.endpoints().iter().flat_map(|url| self.addresses.destinations(url)).collect(),
+            Some(pinned) if pinned.address.is_some() => vec![pinned.clone()],
+            _ => self.addresses.interleaved(&self.endpoints()),
         }
     }
 
@@ -254,7 +254,7 @@ impl Connections {
         while let Some(next) = self.destinations_from(first.as_ref()).into_iter().find(|destination| !tried.contains(destination)) {
             let connected = self.connect(&next, timers).await;
             tried.push(next.clone());
-            let destination = self.addresses.complete(next);
+            let destination = self.addresses.resolve(next);
             let mut state = lock(&self.state);
             match connected {
                 Ok(channel) => {
@@ -281,7 +281,8 @@ impl Connections {
         let all = self.destinations();
         let mut state = lock(&self.state);
         state.silence.retain(|destination, _| all.contains(destination));
-        let after_failed = all.iter().skip_while(|destination| Some(*destination) != state.failed.as_ref()).nth(1);
+        let failed = state.failed.clone().map(|failed| self.addresses.resolve(failed));
+        let after_failed = all.iter().skip_while(|destination| Some(*destination) != failed.as_ref()).nth(1);
         state.preferred.take().filter(|preferred| all.contains(preferred)).or(after_failed.cloned())
     }
 

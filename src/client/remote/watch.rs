@@ -38,7 +38,7 @@ use crate::api::methods;
 use crate::api::watch::REPORT_REWINDS;
 use crate::client::RETRY_BACKOFF;
 use crate::client::events::WatchMessage;
-use crate::client::resume::{Cursor, Engine, HistoryCheck, Inbox, Reaction, WatchId};
+use crate::client::resume::{Cursor, Engine, HistoryCheck, Inbox, Opening, Reaction, WatchId};
 use crate::client::runtime::Task;
 use crate::error::{Error, ErrorKind, Result};
 use crate::proto::etcdserverpb::watch_client::WatchClient;
@@ -112,12 +112,6 @@ impl RemoteBackend {
         [&caller, &None].into_iter().filter_map(failed_at).any(|since| since.elapsed() >= CUT_OFF_AFTER)
     }
 
-    /// As [`Engine::ignores_progress_requests`], for the client's own watches.
-    pub(in crate::client) fn ignores_progress_requests(&self) -> bool {
-        let stream = lock(&self.shared.watch_streams.0).get(&None).and_then(Weak::upgrade);
-        stream.is_some_and(|stream| lock(&stream.shared.engine).ignores_progress_requests())
-    }
-
     /// Starts or continues a watch. If `is_notified` is set, it gets a progress notification every few seconds while the store changes.
     pub(in crate::client) fn watch(&self, cursor: Cursor, is_notified: bool) -> RemoteWatch {
         let caller = self.forwarded.as_ref().map(|forwarded| forwarded.token.clone());
@@ -153,6 +147,11 @@ impl RemoteWatch {
 
     pub fn request_progress(&self) {
         self.stream.shared.update(|engine| engine.request_progress(self.id));
+    }
+
+    /// As [`Engine::opening_without_progress`].
+    pub fn opening_without_progress(&self) -> Option<Opening> {
+        lock(&self.stream.shared.engine).opening_without_progress(self.id)
     }
 
     /// As [`Engine::remove`].
@@ -247,6 +246,8 @@ impl Driver {
             Err(err) => (None, StreamEnd::Failed(err)),
         };
 
+        // The addresses of one name may all lead to the refusing server, so they get only the limited retries of any refusal.
+        let has_other_endpoints = self.remote.shared.connections.endpoints().len() > 1;
         let has_new_token = |err: &Error| token.is_some_and(|token| connection.channel.invalidate_token(token, err));
         match end {
             StreamEnd::Closed => return false,
@@ -255,7 +256,7 @@ impl Driver {
                 tracing::debug!(endpoint = %connection.destination, error = %err, "the watch stream broke");
                 self.remote.shared.connections.discard(connection);
             }
-            StreamEnd::Failed(err) if err.is_transient() || self.remote.may_be_stranger(connection, &err) => {
+            StreamEnd::Failed(err) if err.is_transient() || (has_other_endpoints && self.remote.may_be_stranger(connection, &err)) => {
                 self.remote.shared.connections.discard(connection);
             }
             StreamEnd::Failed(err) if lock(&self.shared.engine).end_culprit(&err) => {}

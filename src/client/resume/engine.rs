@@ -116,6 +116,13 @@ struct OpenWatch {
     fragments: Fragments,
 }
 
+/// One creation of a watch at a server. A resumed watch has another.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::client) struct Opening {
+    stream: u64,
+    id: i64,
+}
+
 /// A create request in flight.
 struct Creation {
     watch: WatchId,
@@ -417,9 +424,11 @@ impl Engine {
         }
     }
 
-    /// Whether the server of this stream is etcd's proxy, or as old as etcd 3.3. Neither uses requested IDs, nor answers progress requests.
-    pub fn ignores_progress_requests(&self) -> bool {
-        !self.stream.open.is_empty() && !self.stream.is_pipelined
+    /// Identifies the watch at its server, if it is open at etcd's proxy or at etcd 3.3. Those ignore progress requests, and are recognised
+    /// because they also ignore requested IDs.
+    pub fn opening_without_progress(&self, id: WatchId) -> Option<Opening> {
+        let State::Open(open) = &self.watches.get(&id)?.state else { return None };
+        (!self.stream.is_pipelined).then_some(Opening { stream: self.stream.number, id: open.stream_id })
     }
 
     /// The create request of the next waiting watch, if the limit of creations in flight allows one.

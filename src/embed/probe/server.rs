@@ -72,6 +72,11 @@ impl ServerProbe {
         Ok(Destination { url: self.endpoint.parse()?, address: self.address })
     }
 
+    /// The endpoint, with the address if it has several.
+    pub fn name(&self) -> String {
+        self.address.map_or_else(|| self.endpoint.clone(), |address| format!("{} at {address}", self.endpoint))
+    }
+
     /// Closes the connection once the probes in flight have finished. The next probe opens it again.
     pub fn close(&self) {
         *lock(&self.opening) = None;
@@ -139,7 +144,7 @@ impl ServerProbe {
         match outcome {
             Ok(Ok(response)) => Ok((began.elapsed(), Some(response))),
             Ok(Err(Error::Apply(ApplyError::PermissionDenied | ApplyError::InvalidAuthToken))) => Ok((began.elapsed(), None)),
-            Ok(Err(err)) => Err(ProbeFailure::Transient(describe(&self.endpoint, &err))),
+            Ok(Err(err)) => Err(ProbeFailure::Transient(describe(&self.name(), &err))),
             Err(_) => {
                 client.doubt_token();
                 Err(ProbeFailure::Transient("request timed out".into()))
@@ -162,7 +167,7 @@ impl ServerProbe {
 
     fn open(&self) -> Opening {
         let store = self.store.clone();
-        let endpoint = self.endpoint.clone();
+        let endpoint = self.name();
         let destination = self.destination();
         let task = AbortOnDropHandle::new(tokio::spawn(async move {
             let pinned = async { store.pinned(destination?).await };

@@ -274,11 +274,16 @@ impl StoreProber {
     fn connect(&mut self) -> Vec<Arc<ServerProbe>> {
         let before = std::mem::take(&mut self.connections);
         let router = &self.targets.router;
+        let in_use = router.remote_destination();
         for endpoint in self.targets.endpoints.borrow().iter() {
-            let addresses = match endpoint.parse() {
+            let mut addresses = match endpoint.parse() {
                 Ok(url) => router.destinations_of(&url).into_iter().map(|destination| destination.address).collect(),
                 Err(_) => vec![None],
             };
+            // The connection in use may be older than the last change of the name's records.
+            let used = in_use.as_ref().filter(|in_use| endpoint.parse().ok().as_ref() == Some(&in_use.url));
+            addresses.extend(used.map(|used| used.address).filter(|address| !addresses.contains(address)));
+
             for address in addresses {
                 let known = before.iter().find(|connection| connection.endpoint == *endpoint && connection.address == address).cloned();
                 self.connections.push(known.unwrap_or_else(|| Arc::new(ServerProbe::new(endpoint.clone(), address, router.client()))));
@@ -458,7 +463,6 @@ async fn probe_servers(servers: Vec<Arc<ServerProbe>>, with_alarms: bool, router
 fn explain(failures: Vec<(&ServerProbe, ProbeFailure)>) -> Probe {
     // All servers have the same users, so one refused login applies to all servers.
     let is_refused = failures.iter().any(|(_, failure)| matches!(failure, ProbeFailure::Refused(_)));
-    let why =
-        failures.into_iter().map(|(server, failure)| format!("{}: {}", server.endpoint, failure.why())).collect::<Vec<_>>().join("; ");
+    let why = failures.into_iter().map(|(server, failure)| format!("{}: {}", server.name(), failure.why())).collect::<Vec<_>>().join("; ");
     if is_refused { Probe::Refused(why) } else { Probe::Bad(why) }
 }

@@ -18,7 +18,7 @@ pub(super) fn size_of_events(events: &[WatchEvent]) -> usize {
 }
 
 /// Unread events may take the pool's memory for events divided by this. The rest is for one further message of each watch, and for the
-/// events of a member in the same process. A client without a pool has one without a limit, and so 256 MiB.
+/// events of a member in the same process. Without `memory-limit`, the share is 256 MiB.
 const POOL_SHARE: usize = 2;
 
 /// A proxy holds a revision's events this often: as they arrive, as it sends them, and encoded.
