@@ -117,9 +117,11 @@ fn needs_walk(member: &Member, request: &RangeRequest) -> bool {
 
 /// Pins the revision of a range that [needs a walk](needs_walk), and counts its keys. The answer has no hits.
 async fn read_for_walk(member: &Arc<Member>, call: &mut CallInfo, request: &RangeRequest) -> Result<RangeAnswer> {
+    let mut answer = read(member, call, &RangeRequest { count_only: true, ..request.clone() }).await?;
+    // A list that waits for its quorum holds no memory.
+    answer.charge = None;
     let account = call.account();
     let charge = account.admit_read(2 * RANGE_CHUNK_BYTES + member.options.max_request_bytes + account.read_overhead).await?;
-    let mut answer = read(member, call, &RangeRequest { count_only: true, ..request.clone() }).await?;
     answer.result.more = request.limit > 0 && answer.result.count > request.limit;
     Ok(RangeAnswer { charge, chunk_bytes: RANGE_CHUNK_BYTES, ..answer })
 }

@@ -32,7 +32,7 @@ use super::{Api, permissions, status};
 
 mod large;
 
-use large::Output;
+use large::{Output, Sending};
 
 /// Maximum responses queued in a session before the client's next request is read. Beyond it, the client has to read responses first: its
 /// requests wait in the connection, and eventually in the client.
@@ -211,7 +211,14 @@ impl WatchStream {
 
         let allows_fragments = answer.allows_fragments;
         let head = Frame::new(&self.member, answer, Vec::new()).head;
-        self.large = Some(large::outputs(self.member.clone(), self.account.clone(), head, revision, allows_fragments));
+        let sending = Sending {
+            member: self.member.clone(),
+            account: self.account.clone(),
+            head,
+            allows_fragments,
+            has_turn: self.session.holds_read_memory(),
+        };
+        self.large = Some(sending.outputs(revision));
         Ok(None)
     }
 }

@@ -260,6 +260,7 @@ impl ClientMemory {
         charge
     }
 
+    /// The memory that connections hold together, counted once.
     pub fn shared(&self) -> usize {
         self.shared.load(Relaxed)
     }
@@ -305,6 +306,7 @@ impl Account {
         self.held.load(Relaxed)
     }
 
+    /// The part of the [shared](ClientMemory::shared) memory that this connection keeps from being freed.
     pub fn held_shared(&self) -> usize {
         self.held_shared.load(Relaxed)
     }

@@ -10,7 +10,7 @@ use crate::proto::etcdserverpb::{DeleteRangeRequest, RequestOp, TxnRequest};
 use crate::state::auth::Caller;
 use crate::state::mvcc::KeyRange;
 use crate::state::mvcc::allowance::Allowance;
-use crate::state::mvcc::response_size::{costlier_branch, may_return_many, result_bytes};
+use crate::state::mvcc::response_size::{costlier_branch, has_filter, may_return_many, result_bytes};
 use crate::util::sync::lock;
 
 const SMALLER_RESULT: &str = "ask for fewer keys, or leave out prev_kv";
@@ -22,9 +22,9 @@ impl Member {
     /// # Errors
     /// A refusal, if the result would pass the ceiling, or if there is no room to wait.
     pub async fn reserve_txn_result(&self, caller: &Caller, request: &TxnRequest, account: &Account) -> Result<Option<Charge>> {
-        // Measuring takes time, and shows the size of the keys. A caller without permission is refused by apply.
+        // A Txn that will be refused anyway is not measured: that would take time, and reveal the size of keys that its caller may not read.
         let is_permitted = || self.machine.check_access(|auth| auth.check_txn(caller, request, &lock(&self.machine.lessor))).is_ok();
-        if !may_return_many(request) || !is_permitted() {
+        if !may_return_many(request) || self.proposer.checked_txn(request.clone()).await.is_err() || !is_permitted() {
             return Ok(None);
         }
 
@@ -39,7 +39,9 @@ impl Member {
             };
             self.long_reads.run(measure).await?
         };
-        account.memory.check_ceiling(bytes, SMALLER_RESULT)?;
+        if !has_filter(request) {
+            account.memory.check_ceiling(bytes, SMALLER_RESULT)?;
+        }
         account.reserve_result(bytes).await
     }
 

@@ -11,7 +11,7 @@ use tonic::transport::{Channel, Endpoint};
 
 use super::Server;
 use crate::api::Port;
-use crate::budget::memory::{Buffer, ClientMemory, Part, Queued, Standing};
+use crate::budget::memory::{Buffer, Ceiling, ClientMemory, Part, Queued, Standing};
 use crate::config::{Budget, Config, MEMORY_LIMIT_MIN, Url};
 use crate::proto::etcdserverpb::kv_client::KvClient;
 use crate::proto::etcdserverpb::lease_client::LeaseClient;
@@ -205,5 +205,66 @@ async fn large_reads_are_served_while_memory_is_scarce() {
         assert!(kv.range(request).await.unwrap().into_inner().kvs == all);
     }
     until("no read is counted", async || budget.memory.total(&[Queued::Reads, Queued::HugeReads]) == 0).await;
+    server.shutdown().await.unwrap();
+}
+
+/// In unit tests, a few hundred keys are too many for a scan.
+#[tokio::test]
+async fn long_lists_are_walked_at_their_revision() {
+    const KEYS: usize = 300;
+    let (_dir, server, _) = start(|_| {}).await;
+    let mut kv = KvClient::new(connect(server.client_addrs()[0]));
+    let key = |number: usize| format!("key{number:03}");
+    let put = |number| RequestOp::from(PutRequest { key: key(number).into(), value: "value".into(), ..PutRequest::default() });
+    let mut revision = 0;
+    for first in (0..KEYS).step_by(100) {
+        let written = kv.txn(TxnRequest { success: (first..first + 100).map(put).collect(), ..TxnRequest::default() }).await.unwrap();
+        revision = written.into_inner().header.unwrap().revision;
+    }
+
+    for (limit, keys_only, revision) in [(0, false, 0), (250, true, 0), (0, false, revision), (250, false, revision)] {
+        if revision > 0 {
+            kv.delete_range(DeleteRangeRequest::prefix("key")).await.unwrap();
+        }
+        let request = RangeRequest { limit, keys_only, revision, ..RangeRequest::prefix("key") };
+        let list = kv.range(request.clone()).await.unwrap().into_inner();
+        assert_eq!((list.count, list.more), (KEYS as i64, limit > 0));
+
+        let pairs = list.kvs.iter().map(|pair| pair.decode().unwrap()).map(|pair| (pair.key, pair.value.is_empty()));
+        let expected = (0..if limit > 0 { limit as usize } else { KEYS }).map(|number| (key(number).into(), keys_only));
+        assert!(pairs.eq(expected));
+
+        let mut chunks = kv.range_stream(request).await.unwrap().into_inner();
+        let mut streamed = Vec::new();
+        while let Some(chunk) = chunks.message().await.unwrap() {
+            streamed.extend(chunk.range_response.unwrap().kvs);
+        }
+        assert!(streamed == list.kvs);
+    }
+    server.shutdown().await.unwrap();
+}
+
+#[tokio::test]
+async fn full_memory_stops_puts_until_a_delete_is_compacted() {
+    let memory = ClientMemory::new(MEMORY_LIMIT_MIN).with_ceiling(Some(Ceiling::new(4 << 20, 0, 0)));
+    let (_dir, server, budget) = start(|budget| budget.memory = memory.into()).await;
+    let client = server.client();
+    let put = async |number: usize| client.put(format!("{number}/{}", "k".repeat(100_000)), "value").await;
+    let mut written = 0;
+    while put(written).await.is_ok() {
+        written += 1;
+        assert!(written < 100, "the keys have no bound");
+    }
+    assert!(matches!(put(written).await, Err(crate::Error::Apply(crate::error::ApplyError::NoSpace))));
+    assert!(budget.memory.is_low());
+    assert!(status_page(&server).await.contains("The memory for keys, revisions and leases is used up"));
+
+    let deleted = client.delete_with(DeleteRangeRequest::prefix("")).await.unwrap();
+    client.compact(deleted.header.unwrap().revision).await.unwrap();
+    until("the alarm is disarmed", async || put(written).await.is_ok()).await;
+    // These need the memory of the keys that were deleted at the compacted revision.
+    for number in written + 1..written * 7 / 4 {
+        put(number).await.unwrap();
+    }
     server.shutdown().await.unwrap();
 }

@@ -418,10 +418,13 @@ impl Store {
         (state.compacted_deletions as f64 / state.index.len().max(1) as f64).min(1.0)
     }
 
-    /// An upper bound of the keys in a range at any revision.
-    pub fn keys_ever_in(&self, range: &KeyRange) -> usize {
+    /// Whether a range has more than `count` keys, including the deleted ones that the index still has.
+    pub fn has_more_entries(&self, range: &KeyRange, count: usize) -> bool {
         let state = self.state();
-        range.span().map_or(1, |(start, end)| state.index.count_live(start, end) + state.index.len() - state.index.live())
+        let deleted_keys = state.index.len() - state.index.live();
+        range.span().is_some_and(|(start, end)| {
+            state.index.count_live(start, end) + deleted_keys > count && state.index.range(start, end).nth(count).is_some()
+        })
     }
 
     /// The events of the revision that was just finished, before its entry is committed.

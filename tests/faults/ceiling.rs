@@ -257,3 +257,25 @@ async fn watch_gets_previous_values_that_exceed_the_limit() {
         finish_step(&cluster, &format!("watch with fragment={fragment}"));
     }
 }
+
+/// Together their catch-up steps fill the memory for reads, and each needs more of it for the previous values.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
+async fn crowd_catches_up_over_a_large_delete() {
+    const WATCHES: usize = 40;
+    const KEYS: usize = 15_000;
+    let mut cluster = cluster(1);
+    start(&mut cluster).await;
+    let value = blob(1000);
+    let write = async |number| _ = cluster[0].client().put(&key(number), value.clone()).await.unwrap();
+    stream::iter(0..KEYS).for_each_concurrent(32, write).await;
+    let revision = kv(&cluster[0]).delete_range(delete("/", "0")).await.unwrap().into_inner().header.unwrap().revision;
+
+    let catch_up = async |_| {
+        let request = WatchCreateRequest { prev_kv: true, ..watch("/", "0", revision) };
+        let mut watch = Watch::confirmed(cluster[0].client().reconnect().channel(), request, false).await;
+        assert_eq!(watch.answers.message().await.unwrap().unwrap().events.len(), KEYS);
+    };
+    tokio::time::timeout(PATIENCE, stream::iter(0..WATCHES).for_each_concurrent(None, catch_up)).await.unwrap();
+    finish_step(&cluster, "watches");
+}

@@ -7,7 +7,7 @@ use futures_util::stream::{self, BoxStream};
 use futures_util::{StreamExt, TryFutureExt};
 
 use super::Frame;
-use crate::budget::memory::Account;
+use crate::budget::memory::{Account, Queued};
 use crate::error::Result;
 use crate::member::Member;
 use crate::proto::etcdserverpb::WatchResponse;
@@ -22,39 +22,51 @@ pub(super) enum Output {
     Continuation(Bytes),
 }
 
-/// The messages for a revision. Each has the fields of `head`.
-pub(super) fn outputs(
-    member: Arc<Member>,
-    account: Account,
-    head: WatchResponse,
-    revision: LargeRevision,
-    allows_fragments: bool,
-) -> BoxStream<'static, Result<Output>> {
-    let admitted = async move {
-        let mut unmeasured = revision.clone();
-        let mut sizes = EventSizes::default();
-        let sizes = member.long_reads.run(move |allowance| unmeasured.measure(&mut sizes, allowance).map(|()| sizes)).await?;
+/// The stream and the watch that a revision is sent to.
+pub(super) struct Sending {
+    pub member: Arc<Member>,
+    pub account: Account,
+    /// The fields of each message.
+    pub head: WatchResponse,
+    pub allows_fragments: bool,
+    /// Whether the stream already holds memory for reads. It must then not wait for more, because such streams would wait for each other.
+    pub has_turn: bool,
+}
 
-        // One turn covers all chunks. The gateway holds a conversion meanwhile, so waiting again could close a cycle.
-        let charge = account.admit_step(2 * (CHUNK_BYTES + sizes.largest)).await?;
-        let begin = (member, head, revision, sizes.total, charge);
-        Ok(stream::try_unfold(begin, move |(member, head, mut revision, left, charge)| async move {
-            if left == 0 {
-                return Ok(None);
-            }
-            let (chunk, revision) = member.blocking(move || revision.read(CHUNK_BYTES).map(|chunk| (chunk, revision))).await??;
-            let is_first = left == sizes.total;
-            let left = left.checked_sub(chunk.len()).filter(|_| !chunk.is_empty()).ok_or_else(LargeRevision::interrupted)?;
+impl Sending {
+    pub fn outputs(self, revision: LargeRevision) -> BoxStream<'static, Result<Output>> {
+        let Sending { member, account, head, allows_fragments, has_turn } = self;
+        let admitted = async move {
+            let mut unmeasured = revision.clone();
+            let mut sizes = EventSizes::default();
+            let sizes = member.long_reads.run(move |allowance| unmeasured.measure(&mut sizes, allowance).map(|()| sizes)).await?;
 
-            let output = if allows_fragments {
-                Output::Message(Frame { head: WatchResponse { fragment: left > 0, ..head.clone() }, bodies: vec![chunk], later_bytes: 0 })
-            } else if is_first {
-                Output::Message(Frame { head: head.clone(), bodies: vec![chunk], later_bytes: left })
-            } else {
-                Output::Continuation(chunk)
-            };
-            Ok(Some((output, (member, head, revision, left, charge))))
-        }))
-    };
-    admitted.try_flatten_stream().boxed()
+            // One turn covers all chunks. The gateway holds a conversion meanwhile, so waiting again could close a cycle.
+            let bytes = 2 * (CHUNK_BYTES + sizes.largest);
+            let charge = if has_turn { account.charge(Queued::Reads, bytes) } else { account.admit_step(bytes).await? };
+            let begin = (member, head, revision, sizes.total, charge);
+            Ok(stream::try_unfold(begin, move |(member, head, mut revision, left, charge)| async move {
+                if left == 0 {
+                    return Ok(None);
+                }
+                let (chunk, revision) = member.blocking(move || revision.read(CHUNK_BYTES).map(|chunk| (chunk, revision))).await??;
+                let is_first = left == sizes.total;
+                let left = left.checked_sub(chunk.len()).filter(|_| !chunk.is_empty()).ok_or_else(LargeRevision::interrupted)?;
+
+                let output = if allows_fragments {
+                    Output::Message(Frame {
+                        head: WatchResponse { fragment: left > 0, ..head.clone() },
+                        bodies: vec![chunk],
+                        later_bytes: 0,
+                    })
+                } else if is_first {
+                    Output::Message(Frame { head: head.clone(), bodies: vec![chunk], later_bytes: left })
+                } else {
+                    Output::Continuation(chunk)
+                };
+                Ok(Some((output, (member, head, revision, left, charge))))
+            }))
+        };
+        admitted.try_flatten_stream().boxed()
+    }
 }

@@ -307,11 +307,9 @@ impl RangeScan {
 
     /// Whether the Range returns more keys than a scan should hold, and a [`RangeWalk`](super::range_walk::RangeWalk) can serve it.
     pub fn needs_walk(&self, store: &Store) -> bool {
-        let is_many = |keys: usize| keys.min(self.wanted()) > SCANNED_KEYS_MAX;
-        self.sort.is_none()
-            && !self.selects()
-            && is_many(store.keys_ever_in(&self.range))
-            && (!self.is_newest || is_many(store.keys_in(&self.range)))
+        let may_walk = self.sort.is_none() && !self.selects() && self.wanted() > SCANNED_KEYS_MAX;
+        may_walk
+            && (store.keys_in(&self.range) > SCANNED_KEYS_MAX || (!self.is_newest && store.has_more_entries(&self.range, SCANNED_KEYS_MAX)))
     }
 
     /// The number of keys that the walk collects.

@@ -23,6 +23,7 @@ pub(crate) struct RangeWalk {
     /// The key at which the next step begins; `None` after the last step.
     from: Option<Vec<u8>>,
     step: std::vec::IntoIter<Hit>,
+    uncharged_work: usize,
 }
 
 impl RangeWalk {
@@ -35,6 +36,7 @@ impl RangeWalk {
             left: usize::try_from(request.limit).ok().filter(|limit| *limit > 0).unwrap_or(usize::MAX),
             from: Some(request.key.to_vec()),
             step: Vec::new().into_iter(),
+            uncharged_work: 0,
         }
     }
 
@@ -43,11 +45,13 @@ impl RangeWalk {
     /// # Errors
     /// A record cannot be read, or `allowance` has ended. In the second case the call may be repeated.
     pub fn next_size(&mut self, pin: &Pin, allowance: &Allowance) -> Result<Option<usize>> {
-        let is_cached = |hit: &Hit| hit.kv.is_some() || self.store.history().reader().cached_size(hit.revision).is_some();
-        allowance.charge(if self.step.as_slice().first().is_some_and(is_cached) { 1 } else { DISK_WORK })?;
+        // The work is charged afterwards, so that even the smallest allowance makes progress.
+        allowance.charge(std::mem::take(&mut self.uncharged_work))?;
 
         let Some(hit) = self.next() else { return Ok(None) };
-        match self.store.history().reader().cached_size(hit.revision).filter(|_| !self.keys_only) {
+        let cached_size = self.store.history().reader().cached_size(hit.revision);
+        self.uncharged_work = if hit.kv.is_some() || cached_size.is_some() { 1 } else { DISK_WORK };
+        match cached_size.filter(|_| !self.keys_only) {
             Some(len) => Ok(Some(len)),
             None => hit.fetch(Some(pin), self.keys_only).map(|kv| Some(kv.encoded_len())),
         }

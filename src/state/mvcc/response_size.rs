@@ -57,24 +57,38 @@ pub(crate) fn may_return_many(txn: &TxnRequest) -> bool {
 /// # Errors
 /// A record cannot be read, or `allowance` has ended. Another call starts over.
 pub(crate) fn result_bytes(txn: &TxnRequest, store: &Arc<Store>, allowance: &Allowance) -> Result<usize> {
-    let branch = |ops: &[RequestOp]| -> Result<usize> {
+    // Enough for two full branches, however many are nested.
+    measure(txn, store, allowance, &mut (2 * ANSWER_BYTES_MAX))
+}
+
+fn measure(txn: &TxnRequest, store: &Arc<Store>, allowance: &Allowance, bytes_left: &mut usize) -> Result<usize> {
+    let mut branch = |ops: &[RequestOp]| -> Result<usize> {
         let mut bytes = 0;
         for op in ops.iter().filter_map(|op| op.request.as_ref()) {
             if let Request::RequestTxn(nested) = op {
-                bytes += result_bytes(nested, store, allowance)?;
+                bytes += measure(nested, store, allowance, bytes_left)?;
             }
             // If the revision cannot be read, apply refuses the Txn.
             let Some((read, pin)) = read_of(op).and_then(|read| store.pin(read.revision).ok().map(|pin| (read, pin))) else { continue };
             let mut walk = RangeWalk::new(&read, pin.store(), pin.at());
             while bytes < ANSWER_BYTES_MAX
+                && *bytes_left > 0
                 && let Some(len) = walk.next_size(&pin, allowance)?
             {
                 bytes += len + PAIR_OVERHEAD_BYTES;
+                *bytes_left = bytes_left.saturating_sub(len + PAIR_OVERHEAD_BYTES);
             }
         }
         Ok(bytes.min(ANSWER_BYTES_MAX))
     };
     Ok(branch(&txn.success)?.max(branch(&txn.failure)?))
+}
+
+/// Whether a read of the Txn filters by revisions, so that [`result_bytes`] may be far too high.
+pub(crate) fn has_filter(txn: &TxnRequest) -> bool {
+    let filters =
+        |read: &RangeRequest| read.min_mod_revision | read.max_mod_revision | read.min_create_revision | read.max_create_revision != 0;
+    costlier_branch(txn, &|op| usize::from(matches!(op, Request::RequestRange(read) if filters(read)))) > 0
 }
 
 /// The total cost of a transaction's costlier branch, including nested transactions.

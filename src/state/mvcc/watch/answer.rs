@@ -45,8 +45,9 @@ impl WatchAnswer {
     /// The events, if they have to be read while they are sent. They replace the [bodies](Self::bodies).
     pub fn large_revision(&self, store: &Arc<Store>) -> Option<LargeRevision> {
         let (range, filter) = self.selection.as_deref()?;
-        let batch = self.batches.first().filter(|batch| batch.is_large(self.prev_kv))?;
-        Some(LargeRevision::new(store, batch.revision, range.clone(), *filter, self.prev_kv))
+        // Another stream may make a batch large at any time. If it already shares a response with others, it is cheap to encode.
+        let [batch] = &self.batches[..] else { return None };
+        batch.is_large(self.prev_kv).then(|| LargeRevision::new(store, batch.revision, range.clone(), *filter, self.prev_kv))
     }
 
     /// The encoded events, each with the tag of `WatchResponse.events`.

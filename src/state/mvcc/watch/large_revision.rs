@@ -3,10 +3,10 @@
 //! A response begins with its length, so the revision is visited twice: once for the sizes, and once for the bytes.
 //!
 //! # Invariants
-//! - No pin is held, so a paused client delays no compaction. If a compaction overtakes the reading, that fails with `Unavailable`, and
-//!   the client resumes its watches.
+//! - No pin is held, so a paused client delays no compaction. If a compaction overtakes the reading, the stream fails, perhaps in the
+//!   middle of a message. Clients resume their watches after such a failure, and then learn of the compaction.
 
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
 use prost::Message;
@@ -19,10 +19,9 @@ use crate::state::mvcc::{Event, KeyRange, Store};
 use crate::storage::Revision;
 
 /// The events of a revision that match one watch, and the position within them.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub(crate) struct LargeRevision {
-    /// Weak, so that a paused client does not keep the index of a store that a snapshot has replaced.
-    store: Weak<Store>,
+    store: Arc<Store>,
     range: KeyRange,
     filter: EventFilter,
     prev_kv: bool,
@@ -40,7 +39,7 @@ impl LargeRevision {
     pub(super) fn new(store: &Arc<Store>, revision: i64, range: KeyRange, filter: EventFilter, prev_kv: bool) -> LargeRevision {
         // As in etcd, the events at the compacted revision have no previous pairs.
         let prev_kv = prev_kv && store.revisions().1 < revision;
-        LargeRevision { store: Arc::downgrade(store), range, filter, prev_kv, next: Revision { main: revision, sub: 0 } }
+        LargeRevision { store: store.clone(), range, filter, prev_kv, next: Revision { main: revision, sub: 0 } }
     }
 
     /// Skips all events, and adds their sizes to `sizes`.
@@ -60,7 +59,7 @@ impl LargeRevision {
     /// Encodes the next events, until they have `bytes`.
     ///
     /// # Errors
-    /// A record cannot be read; `Unavailable` if the revision has been compacted, or the store replaced.
+    /// A record cannot be read; `Unavailable` if the revision has been compacted.
     pub fn read(&mut self, bytes: usize) -> Result<Bytes> {
         let prev_kv = self.prev_kv;
         let mut encoded = BytesMut::new();
@@ -74,7 +73,7 @@ impl LargeRevision {
 
     /// Passes the next events to `visit`, until it returns false.
     fn visit(&mut self, allowance: &Allowance, mut visit: impl FnMut(&Event, &Store) -> Result<bool>) -> Result<()> {
-        let store = self.store.upgrade().ok_or_else(LargeRevision::interrupted)?;
+        let store = self.store.clone();
         let main = self.next.main;
         store.history().scan(self.next, Revision { main: main + 1, sub: 0 }, &mut |revision, record| {
             let event = Event::of_record(revision, record).ok_or_else(|| store.history().missing(revision))?;

@@ -218,6 +218,11 @@ impl Session {
         self
     }
 
+    /// Whether the session holds memory for reading the history, or is about to get some. Only polling it frees that memory.
+    pub fn holds_read_memory(&self) -> bool {
+        self.step_charge.is_some() || self.admission.is_some() || self.step.is_some()
+    }
+
     /// Returns a response only once encoding it is cheap, or as a [large revision](WatchAnswer::large_revision). For a session whose
     /// responses are sent as bytes.
     pub fn encoding_elsewhere(mut self, encoder: LongEncoder) -> Self {
