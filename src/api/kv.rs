@@ -200,8 +200,8 @@ pub(super) async fn range_stream(member: Arc<Member>, mut call: CallInfo, reques
     Ok(chunks(member, answer, walk, CHUNK_KEYS, usize::MAX, |chunk| RangeStreamResponse { range_response: Some(chunk) }).boxed())
 }
 
-/// Reads the pairs of an answer, or of its walk, in chunks of up to `keys` keys (doubled each time) and `bytes` bytes. The last chunk carries
-/// the remaining fields. `convert` runs on the reading thread, so that its copying does not block connections.
+/// Reads the pairs of an answer, or of its walk, in chunks of up to `keys` keys (doubled each time) and `bytes` bytes. The last chunk
+/// carries the remaining fields. `convert` runs on the reading thread, so that its copying does not block connections.
 fn chunks<T: Send + 'static>(
     member: Arc<Member>,
     answer: RangeAnswer,

@@ -121,20 +121,23 @@ impl Config {
         self.shared_budget = Some(self.budget());
     }
 
+    pub(super) fn validate_ceiling(&self) -> Result<()> {
+        match self.memory_ceiling.filter(|ceiling| self.memory_limit.is_none_or(|limit| *ceiling < limit)) {
+            Some(ceiling) => {
+                let expected = "it needs a memory-limit that does not exceed it, usually four fifths of it";
+                Err(invalid("memory-ceiling", format!("{ceiling} bytes"), expected))
+            }
+            None => Ok(()),
+        }
+    }
+
     pub(crate) fn validate_budget(&self) -> Result<()> {
         if let Some(connections) = self.max_connections.filter(|connections| *connections < SLOTS_MIN) {
             let expected = format!("it must be at least {SLOTS_MIN}, because peers and health checks keep a share");
             return Err(invalid("max-connections", connections, expected));
         }
 
-        if let Some(ceiling) = self.memory_ceiling.filter(|ceiling| self.memory_limit.is_none_or(|limit| *ceiling < limit)) {
-            return Err(invalid(
-                "memory-ceiling",
-                format!("{ceiling} bytes"),
-                "it needs a memory-limit, which is usually four fifths of it",
-            ));
-        }
-
+        self.validate_ceiling()?;
         let Some(limit) = self.memory_limit else { return Ok(()) };
         if limit < MEMORY_LIMIT_MIN {
             return Err(invalid("memory-limit", format!("{limit} bytes"), format!("it must be at least {MEMORY_LIMIT_MIN} (128 MiB)")));

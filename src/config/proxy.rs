@@ -84,6 +84,7 @@ impl ProxyConfig {
             _ => {}
         }
         self.server.validate_tls()?;
+        self.server.validate_ceiling()?;
         self.server.listen_client_urls.iter().try_for_each(|url| self.server.validate_listener("listen-addr", url))
     }
 }

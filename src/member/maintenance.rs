@@ -1,4 +1,4 @@
-//! Bounds storage use: the space quota, and compaction of old revisions. The [bound on the state's memory](super::memory) acts like the quota.
+//! Bounds storage use: the space quota, and compaction of old revisions. The [bound on memory](super::memory) acts like the quota.
 //!
 //! ```text
 //! put over the quota       ->  NOSPACE alarm for this member, put rejected      every member rejects puts

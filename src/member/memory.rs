@@ -7,9 +7,9 @@
 //! | deleting all keys in one revision, as when their lease expires | their tombstones, until they are written |
 //! | installing a snapshot, if there are other members | a second state |
 //!
-//! A compaction keeps the keys that were deleted exactly at its revision. After a large delete and a compaction at its revision, a full store
-//! could therefore never make room, since it accepts no further revision. So those keys count as *reclaimable*: writes resume, and when the
-//! bound is reached, the member compacts one revision further.
+//! A compaction keeps the keys that were deleted exactly at its revision. After a large delete and a compaction at its revision, a full
+//! store could therefore never make room, since it accepts no further revision. So those keys count as *reclaimable*: writes resume, and
+//! when the bound is reached, the member compacts one revision further.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;

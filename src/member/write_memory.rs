@@ -22,7 +22,7 @@ impl Member {
     /// # Errors
     /// A refusal, if the result would pass the ceiling, or if there is no room to wait.
     pub async fn reserve_txn_result(&self, caller: &Caller, request: &TxnRequest, account: &Account) -> Result<Option<Charge>> {
-        // A Txn that will be refused anyway is not measured: that would take time, and reveal the size of keys that its caller may not read.
+        // A Txn that will be refused anyway is not measured. That would take time, and reveal the size of forbidden keys.
         let is_permitted = || self.machine.check_access(|auth| auth.check_txn(caller, request, &lock(&self.machine.lessor))).is_ok();
         if !may_return_many(request) || self.proposer.checked_txn(request.clone()).await.is_err() || !is_permitted() {
             return Ok(None);

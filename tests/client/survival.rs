@@ -8,7 +8,8 @@ use futures_util::FutureExt;
 use futures_util::future::try_join_all;
 use harness::{Kind, Member, Process, eventually, in_process, nodes, ports, until, waiters};
 use quorate::client::WatchMessage;
-use quorate::proto::etcdserverpb::{Compare, TxnRequest, WatchCreateRequest};
+use quorate::proto::etcdserverpb::{Compare, RangeRequest, TxnRequest, WatchCreateRequest};
+use quorate::proxy::{GrpcProxy, ProxyConfig};
 use quorate::testing::{Fault, TestServer};
 use quorate::{ApplyError, Client, Error, Server};
 
@@ -222,4 +223,28 @@ async fn mirror_with_an_idle_prefix_stays_current_behind_etcds_proxy() {
     put(&client, "unmirrored", "").await;
     let written = std::time::SystemTime::now();
     until("the mirror is confirmed", async || mirror.get("busy/1").unwrap().confirmed >= Some(written)).await;
+}
+
+/// etcd's proxy caches serializable reads, such as the one with which our proxy checks that a change is public.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs etcd: set QUORATE_REFERENCE_DIR"]
+async fn mirror_of_our_proxy_stays_current_behind_etcds_proxy() {
+    let member = Member::start(Kind::Etcd(harness::reference().etcd), &[]).await;
+    let port = ports::free_port();
+    let (_etcd_proxy, _) = etcd_proxy(&member, port, &[]).await;
+    let dir = tempfile::tempdir().unwrap();
+    let mut config = ProxyConfig::default();
+    config.endpoints = vec![ports::url(port).parse().unwrap()];
+    config.mirror = vec!["busy/".into(), "idle/".into()];
+    config.server.data_dir = Some(dir.path().into());
+    config.server.listen_client_urls = vec![url(([127, 0, 0, 1], 0).into())];
+    let proxy = GrpcProxy::start(config).await.unwrap();
+
+    let reader = remote(&[url(proxy.client_addrs()[0])]);
+    for count in 1..=3 {
+        member.client().put(&format!("busy/{count}"), "").await.unwrap();
+        let list = RangeRequest::prefix("busy/").with_serializable(true);
+        until("the write is shown", async || reader.range(list.clone()).await.unwrap().count == count).await;
+    }
+    proxy.shutdown().await;
 }

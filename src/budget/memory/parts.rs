@@ -1,5 +1,5 @@
-//! The uses of the pool. Each class has a type of its own, because each has its own rule: a caller cannot wait for a part that has no queue,
-//! or be refused for one that has no level.
+//! The uses of the pool. Each class has a type of its own, because each has its own rule: a caller cannot wait for a part that has no
+//! queue, or be refused for one that has no level.
 
 /// More than any single value or ordinary page takes.
 pub(super) const HUGE_BYTES: usize = 4 << 20;

@@ -21,6 +21,7 @@ use super::{LocalCopy, Mirror, Shared, Source, is_lasting};
 use crate::client::revision_of;
 use crate::error::Result;
 use crate::proto::etcdserverpb::{RangeRequest, RangeResponse};
+use crate::runtime::environment;
 use crate::util::sync::{lock, read};
 
 /// How long the result of a check remains valid for calls, if the mirror does not change.
@@ -94,7 +95,10 @@ impl PublicAccess {
 
 /// Reads at a revision without credentials, and returns the store's current revision.
 async fn read_anonymously(shared: &Shared, revision: i64) -> Result<i64> {
+    // etcd's proxy answers a repeated serializable read from its cache. A limit changes nothing here, but makes each request unique.
+    let limit = i64::from(environment::random() as u32);
     let request = RangeRequest::key(CHECKED_KEY).with_count_only(true).with_serializable(true).with_revision(revision);
+    let request = RangeRequest { limit, ..request };
     Ok(revision_of(&shared.client.on_behalf_of(None).range(request).await?.header))
 }
 

@@ -5,8 +5,8 @@
 //!
 //! # Caveats
 //! - A read cannot see a key that was created and deleted again. Its events have [`QUIET_PERIOD`] to arrive. So only a watch that has
-//!   been open at the same server for that long is checked. If the events come later, some revisions of the mirror have lacked that key, and
-//!   the follower ends the copy's watches as after a restore.
+//!   been open at the same server for that long is checked. If the events come later, some revisions of the mirror have lacked that key,
+//!   and the follower ends the copy's watches as after a restore.
 //! - etcd's proxy may drop events. After [`MISMATCHES_MAX`] checks have found a change that no event reports, the keys are fetched again.
 //! - etcd loads all keys of the prefix for such a read, so the checks are [paced](PAUSE_FACTOR).
 
