@@ -21,7 +21,7 @@ use harness::{Cluster, Member, binary, eventually, http1, until_within};
 use tonic::transport::Channel;
 
 const MIB: usize = 1 << 20;
-const PATIENCE: Duration = Duration::from_secs(120);
+const STEP_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The puts of one Txn.
 const BATCH: usize = 1000;
@@ -82,7 +82,7 @@ async fn count(member: &Member) -> Result<(usize, i64), tonic::Status> {
 async fn until_all_have(cluster: &Cluster, keys: usize) -> i64 {
     let mut revision = 0;
     for member in cluster.iter() {
-        let (found, at) = eventually("a count", PATIENCE, async || count(member).await).await;
+        let (found, at) = eventually("a count", STEP_TIMEOUT, async || count(member).await).await;
         assert_eq!(found, keys);
         revision = at;
     }
@@ -92,7 +92,7 @@ async fn until_all_have(cluster: &Cluster, keys: usize) -> i64 {
 /// Compacts the whole history, which must end a NOSPACE alarm.
 async fn compact_and_write(cluster: &Cluster, revision: i64) {
     cluster[0].client().compact(revision).await.unwrap();
-    eventually("a put", PATIENCE, async || cluster[0].client().put("room", "again").await).await;
+    eventually("a put", STEP_TIMEOUT, async || cluster[0].client().put("room", "again").await).await;
     finish_step(cluster, "compaction");
 }
 
@@ -156,7 +156,7 @@ async fn lagging_member_replaces_a_full_store() {
     let value = blob(MIB);
     for _ in 0..600 {
         let client = cluster[leader].client();
-        let revision = eventually("a put", PATIENCE, async || client.put("large", value.clone()).await).await;
+        let revision = eventually("a put", STEP_TIMEOUT, async || client.put("large", value.clone()).await).await;
         client.compact(revision).await.unwrap();
     }
 
@@ -223,7 +223,7 @@ async fn full_store_is_backed_up_deleted_and_restored() {
     let revision = until_all_have(&cluster, 1).await;
     let saved = format!("\nquorate_backup_saved_revision {revision}\n");
     let metrics = || http1::request(cluster[0].client().address(), &http1::get("/metrics"), "").unwrap().body;
-    until_within("the delete is saved", PATIENCE, async || metrics().contains(&saved)).await;
+    until_within("the delete is saved", STEP_TIMEOUT, async || metrics().contains(&saved)).await;
     finish_step(&cluster, "delete");
 
     cluster[0].kill();
@@ -276,6 +276,6 @@ async fn crowd_catches_up_over_a_large_delete() {
         let mut watch = Watch::confirmed(cluster[0].client().reconnect().channel(), request, false).await;
         assert_eq!(watch.answers.message().await.unwrap().unwrap().events.len(), KEYS);
     };
-    tokio::time::timeout(PATIENCE, stream::iter(0..WATCHES).for_each_concurrent(None, catch_up)).await.unwrap();
+    tokio::time::timeout(STEP_TIMEOUT, stream::iter(0..WATCHES).for_each_concurrent(None, catch_up)).await.unwrap();
     finish_step(&cluster, "watches");
 }
