@@ -10,7 +10,7 @@ use super::members::{self, Connected, MissingMembers};
 use super::page;
 use super::status::ClusterStatus;
 use crate::cli::{AccessFlags, ClusterSource};
-use crate::client::{Client, RemoteOptions, Secret};
+use crate::client::{Client, Destination, RemoteOptions, Secret};
 use crate::config::Url;
 use crate::embed::admin::Admin;
 use crate::embed::{Backend, EmbedConfig};
@@ -137,9 +137,15 @@ impl Cluster {
         let ports = timeout_at(deadline, self.client_ports()).await;
         let (urls, options) = ports.map_err(|_| Error::Unavailable("no server has issued a certificate in time".into()))??;
         let connector = page::connector(&options)?;
-        let answers = join_all(urls.iter().map(|url| timeout_at(deadline, page::fetch(&connector, url, &options)))).await;
-        let answers = answers.into_iter().map(|answer| answer.unwrap_or_else(|_| Err("no answer in time".into())));
-        Ok(urls.iter().map(Url::to_string).zip(answers).collect())
+        let fetch = async |destination| {
+            timeout_at(deadline, page::fetch(&connector, &destination, &options)).await.unwrap_or_else(|_| Err("no answer in time".into()))
+        };
+        let ask = async |url: &Url| {
+            let destinations = timeout_at(deadline, Destination::all_of(url)).await.unwrap_or_else(|_| vec![url.clone().into()]);
+            let answers = members::best_of(join_all(destinations.into_iter().map(&fetch)).await);
+            answers.into_iter().map(|answer| (url.to_string(), answer)).collect::<Vec<_>>()
+        };
+        Ok(join_all(urls.iter().map(ask)).await.concat())
     }
 }
 

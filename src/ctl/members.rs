@@ -9,7 +9,7 @@ use tonic::Code;
 use tonic::metadata::MetadataMap;
 
 use crate::api::methods::Method;
-use crate::client::Client;
+use crate::client::{Client, Destination};
 use crate::config::Url;
 use crate::error::{ApplyError, Error, Result};
 use crate::proto::RawMessage;
@@ -29,12 +29,22 @@ pub(super) struct Connected {
 }
 
 impl Connected {
-    async fn to(client: &Client, url: &Url) -> Result<Connected, String> {
-        let client = client.pinned(url.clone().into()).await.map_err(explain)?;
+    /// Connects to each address of each URL. Returns the [best](best_of) outcomes, each with its URL.
+    async fn to_all<'a>(client: &Client, urls: &'a [Url]) -> (Vec<&'a Url>, Vec<Result<Connected, String>>) {
+        let to_addresses = async |url| {
+            let outcomes = join_few(Destination::all_of(url).await.into_iter().map(|destination| Connected::to(client, destination))).await;
+            best_of(outcomes).into_iter().map(move |outcome| (url, outcome))
+        };
+        join_few(urls.iter().map(to_addresses)).await.into_iter().flatten().unzip()
+    }
+
+    async fn to(client: &Client, destination: Destination) -> Result<Connected, String> {
+        let name = destination.url.to_string();
+        let client = client.pinned(destination).await.map_err(explain)?;
         let header = client.member_status().await.map_err(explain)?.header.unwrap_or_default();
         // A learner does not list the members.
         let listed = client.member_list().await.unwrap_or_default();
-        Ok(Connected { name: url.to_string(), header, clients: vec![client], listed })
+        Ok(Connected { name, header, clients: vec![client], listed })
     }
 
     /// Calls a method of the [diagnostics service](crate::api::diagnostics).
@@ -59,6 +69,16 @@ impl Connected {
         let _ = responses.next().await;
         R::decode(response.0).map_err(|err| format!("its response is invalid: {err}"))
     }
+}
+
+/// The answers from the addresses of one name, or else the first failure. The members themselves report it if one of them is missing.
+pub(super) fn best_of<T>(mut outcomes: Vec<Result<T, String>>) -> Vec<Result<T, String>> {
+    if outcomes.iter().any(Result::is_ok) {
+        outcomes.retain(Result::is_ok);
+    } else {
+        outcomes.truncate(1);
+    }
+    outcomes
 }
 
 fn explain(error: Error) -> String {
@@ -143,7 +163,7 @@ pub(super) async fn connect(client: &Client, endpoints: &[Url]) -> Result<(Vec<C
 /// # Errors
 /// As [`largest_cluster`].
 pub(super) async fn without_strangers(client: &Client, urls: Vec<Url>) -> Result<Vec<Url>> {
-    let outcomes = join_few(urls.iter().map(|url| Connected::to(client, url))).await;
+    let outcomes = join_few(urls.iter().map(|url| Connected::to(client, url.clone().into()))).await;
     let own = largest_cluster(&outcomes)?;
 
     let mut members = Vec::new();
@@ -192,7 +212,7 @@ struct Search {
 
 impl Search {
     async fn try_urls(&mut self, client: &Client, urls: &[Url]) -> Result<()> {
-        let outcomes = join_few(urls.iter().map(|url| Connected::to(client, url))).await;
+        let (urls, outcomes) = Connected::to_all(client, urls).await;
         let cluster_id = match self.found.values().next() {
             Some(member) => Some(member.header.cluster_id),
             None => largest_cluster(&outcomes)?,

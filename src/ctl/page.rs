@@ -6,16 +6,14 @@ use bytes::Bytes;
 use http::header::{AUTHORIZATION, HOST};
 use http::{Request, StatusCode};
 use http_body_util::{BodyExt, Empty, Limited};
-use hyper_util::client::legacy::connect::dns::GaiResolver;
 use hyper_util::rt::TokioIo;
 use serde_json::Value;
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::client::RemoteOptions;
-use crate::config::Url;
+use crate::client::{Destination, RemoteOptions};
 use crate::config::tls::FileNames;
 use crate::error::Result;
-use crate::net::channel::{ChannelConnector, error_chain};
+use crate::net::channel::{ChannelConnector, SystemResolver, error_chain};
 use crate::net::tls;
 
 /// Maximum size of a response. A larger one counts as no answer.
@@ -35,7 +33,8 @@ pub(super) fn connector(options: &RemoteOptions) -> Result<ChannelConnector> {
 
 /// # Errors
 /// The reason why there is no status.
-pub(super) async fn fetch(connector: &ChannelConnector, url: &Url, options: &RemoteOptions) -> Result<Value, String> {
+pub(super) async fn fetch(connector: &ChannelConnector, destination: &Destination, options: &RemoteOptions) -> Result<Value, String> {
+    let url = &destination.url;
     let address = url.to_string();
     let host = match address.split_once("://") {
         Some((_, host)) if url.socket_path().is_none() => host,
@@ -49,7 +48,7 @@ pub(super) async fn fetch(connector: &ChannelConnector, url: &Url, options: &Rem
     }
     let request = request.body(Empty::<Bytes>::new()).map_err(|err| error_chain(&err))?;
 
-    let stream = connector.connect_http1(url, GaiResolver::new()).await.map_err(|err| error_chain(&err))?;
+    let stream = connector.connect_http1(url, SystemResolver(Some(destination.address_order()))).await.map_err(|err| error_chain(&err))?;
     let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.map_err(|err| error_chain(&err))?;
     let _connection = AbortOnDropHandle::new(tokio::spawn(connection));
     let hint = if url.is_tls() { "the port may require --cert and --key" } else { "the port may require https:// and --cacert" };

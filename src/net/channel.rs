@@ -227,7 +227,7 @@ impl<R> Resolve for R where
 
 /// The system's resolver, with an optional order of its results.
 #[derive(Clone)]
-struct SystemResolver(Option<AddressOrder>);
+pub(crate) struct SystemResolver(pub Option<AddressOrder>);
 
 impl Service<Name> for SystemResolver {
     type Response = std::vec::IntoIter<SocketAddr>;

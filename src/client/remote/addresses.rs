@@ -4,7 +4,7 @@
 //! client treats each address of such a name as a [`Destination`] of its own, and fails over between them as between endpoints.
 //!
 //! # Invariants
-//! - Each connection looks its name up again. Nothing else does, so the client knows a name's addresses from its first connection on.
+//! - Each connection looks its name up again. The client makes no other lookup, so it knows a name's addresses from its first connection on.
 //! - A connection leads to its destination's address, or else to the first address if that is gone from the name. Only the addresses of the
 //!   other IP version are a fallback, so that a server that lacks IPv6 is reached as quickly as without destinations.
 
@@ -30,6 +30,26 @@ pub(crate) struct Destination {
 impl From<Url> for Destination {
     fn from(url: Url) -> Self {
         Destination { url, address: None }
+    }
+}
+
+impl Destination {
+    /// Looks up the destinations of an endpoint. If that fails, a connection to the only result reports the reason.
+    #[cfg(feature = "cli")]
+    pub async fn all_of(url: &Url) -> Vec<Destination> {
+        let book = AddressBook::default();
+        if url.socket_path().is_none()
+            && let Ok(found) = tokio::net::lookup_host((url.server_name(), 0)).await
+        {
+            book.order_for(&url.clone().into())(found.map(|address| address.ip()).collect());
+        }
+        book.destinations(url)
+    }
+
+    /// The order of addresses for a single connection.
+    #[cfg(feature = "cli")]
+    pub fn address_order(&self) -> AddressOrder {
+        AddressBook::default().order_for(self)
     }
 }
 
