@@ -8,7 +8,7 @@
 //! | a node | it has joined another cluster | |
 //! | a write, or a linearizable Range | another cluster ID; a lower revision than in a response that preceded the call | |
 //! | a watch | the store lacks a [change or revision](super::resume) that it has delivered | ends with `Compacted` |
-//! | a session | the store has undone one of its [locks or releases](super::session) | is lost |
+//! | a session | the store has undone one of its [locks, releases or values](super::session) | is lost |
 //! | a login | its token has a lower log index than the previous one | is repeated |
 //! | a mirror | that of its calls and watches | lists its keys again |
 //!

@@ -173,6 +173,35 @@ async fn restore_without_a_sign_ends_the_sessions_whose_keys_it_has_changed() {
     until("the new value is registered again", is_registered).await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs etcd: set QUORATE_REFERENCE_DIR"]
+async fn reverted_value_of_a_registration_reveals_a_restore_with_a_bump() {
+    let mut cluster = Cluster::builder(harness::reference().etcd).size(1).start().await;
+    let address = cluster[0].client().address();
+    let client = remote(&[url(address)]);
+    let idle = client.session(LONG_TTL).await.unwrap();
+    let registration = client.register("node", "old", LONG_TTL);
+    let _tenure = registration.registered().await.unwrap();
+    let snapshot = cluster.path("snapshot").display().to_string();
+    harness::run(etcd_tools::etcdctl(address).args(["snapshot", "save", &snapshot]));
+
+    // A later event on the same stream shows that the registration's own watch has seen the new value.
+    registration.set_value("new");
+    let is_registered = async || client.get("node").await.is_ok_and(|kv| kv.is_some_and(|kv| kv.value == "new"));
+    until("the new value is registered", is_registered).await;
+    let mut watcher = client.key("marker").watch().unwrap();
+    within(watcher.started()).await.unwrap();
+    put(&client, "marker", "").await;
+    within(watcher.next()).await.unwrap();
+    drop(watcher);
+
+    cluster[0].kill();
+    etcd_tools::restore(&cluster[0], &snapshot, &["--bump-revision=1000000", "--mark-compacted"]);
+    cluster[0].spawn();
+    within(idle.lost()).await;
+    until("the new value is registered again", is_registered).await;
+}
+
 #[tokio::test]
 async fn reconnect_keeps_the_login() {
     let server = TestServer::start().await.unwrap();

@@ -7,6 +7,7 @@
 //! | a new key of a released lock | a request whose outcome was unknown has arrived late | delete the key |
 //! | the old key of a released lock | a restore | end the [epoch](crate::client::epoch) |
 //! | no trace of a held lock | a restore | end the epoch |
+//! | an older value of a watched key | a restore, even one with a bump | end the epoch |
 //! | the deletion of a held lock | another client | lose that lock; the session's other keys are intact |
 //! | neither a held lock nor recent history | a restore with a bump, or a deletion compacted before a watch saw it | lose the session |
 //!
@@ -186,6 +187,16 @@ impl Audit {
         let Some(held) = lock(&self.keys).held.get(key).cloned() else { return };
         // After an error, the next audit tries again.
         let _ = self.check_held(key, held, verified_at).await;
+    }
+
+    /// Ends the epoch if the store has a key from before its write at revision `written`. A get has suggested that, but it may come from
+    /// the leasing cache of etcd's proxy, which a range passes.
+    pub async fn check_rollback(&self, key: &Bytes, written: i64) {
+        let only_key = RangeRequest { range_end: [key, &b"\0"[..]].concat().into(), ..RangeRequest::key(key) };
+        let stored = self.client.range(only_key).await.and_then(|response| response.key_values());
+        if stored.is_ok_and(|kvs| kvs.iter().any(|kv| kv.mod_revision < written)) {
+            self.client.backend.epochs().end(self.epoch, "it has undone a write to a session's key");
+        }
     }
 
     /// `verified_at` must precede this audit, whose other reads may already be those of a restored store.

@@ -29,14 +29,22 @@ impl Session {
     pub(in crate::client) async fn wait_while(&self, key: &Bytes, condition: impl Fn(&KeyValue) -> bool) -> Result<()> {
         let mut backoff = RETRY_BACKOFF;
         let mut refusals = 0;
+        // The revision of the key's last write that a read or the watch has shown.
+        let mut written = 0;
         loop {
             match self.retry(|| self.client().range(RangeRequest::key(key))).await {
                 Ok(response) => {
                     refusals = 0;
                     let Some(kv) = response.key_values()?.pop().filter(&condition) else { return Ok(()) };
+                    if kv.mod_revision < written {
+                        self.audit().check_rollback(key, written).await;
+                    }
+
+                    written = written.max(kv.mod_revision);
+                    let watch = self.watch_while(&kv, revision_of(&response.header), &condition, &mut written);
                     let has_changed = tokio::select! {
                         biased;
-                        has_changed = self.unless_lost(self.watch_while(&kv, revision_of(&response.header), &condition)) => has_changed?,
+                        has_changed = self.unless_lost(watch) => has_changed?,
                         () = self.poll_while(key, &condition) => false,
                     };
                     if has_changed {
@@ -62,8 +70,9 @@ impl Session {
         }
     }
 
-    /// Watches a key that was read at `revision`. Returns false if the watch ends first: after an error, a compaction or a restore.
-    async fn watch_while(&self, kv: &KeyValue, revision: i64, condition: impl Fn(&KeyValue) -> bool) -> bool {
+    /// Watches a key that was read at `revision`, and raises `written` to each event. Returns false if the watch ends first: after an
+    /// error, a compaction or a restore.
+    async fn watch_while(&self, kv: &KeyValue, revision: i64, condition: impl Fn(&KeyValue) -> bool, written: &mut i64) -> bool {
         let mut watcher = self.client().watch_after_read(WatchCreateRequest::key(&kv.key), revision, Some(kv));
         while let Ok(Some(message)) = watcher.next().await {
             let WatchMessage::Events(events) = message else { continue };
@@ -74,6 +83,7 @@ impl Session {
             if !events.iter().all(|event| condition(&event.kv)) {
                 return true;
             }
+            *written = events.iter().map(|event| event.kv.mod_revision).fold(*written, i64::max);
         }
         false
     }

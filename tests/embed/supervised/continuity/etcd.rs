@@ -212,15 +212,20 @@ impl Etcd {
     }
 }
 
-/// The time from `since` until the next election was won, according to the members' logs.
+/// The time from `since` until a new leader was at work, according to the members' logs. A new leader's Raft loop blocks for a second at a
+/// time if the former leader's late answers to reads reach it.
 pub fn time_to_election(fleet: &Fleet, since: SystemTime) -> Option<Duration> {
-    let logs = MEMBERS.map(|member| fleet.log(member));
-    let elections = logs.iter().flat_map(|log| log.lines()).filter(|line| line.contains("became leader at term"));
-    let time_of = |line| {
-        let entry: serde_json::Value = serde_json::from_str(line).unwrap();
-        SystemTime::from(entry["ts"].as_str().unwrap().parse::<DateTime<Utc>>().unwrap())
+    let times_of = |log: &str, message: &str| -> Vec<Duration> {
+        let time_of = |line| {
+            let entry: serde_json::Value = serde_json::from_str(line).unwrap();
+            SystemTime::from(entry["ts"].as_str().unwrap().parse::<DateTime<Utc>>().unwrap())
+        };
+        log.lines().filter(|line| line.contains(message)).filter_map(|line| time_of(line).duration_since(since).ok()).collect()
     };
-    elections.filter_map(|line| time_of(line).duration_since(since).ok()).min()
+
+    let logs = MEMBERS.map(|member| fleet.log(member));
+    let (elected, log) = logs.iter().filter_map(|log| Some((*times_of(log, "became leader at term").first()?, log))).min()?;
+    Some(times_of(log, "timed out sending read state").into_iter().fold(elected, Duration::max))
 }
 
 /// Restores and starts all members, whose directories must be gone.

@@ -74,6 +74,8 @@ struct Host {
 struct State {
     /// The current sessions by their TTLs, each with the time after its creation.
     sessions: BTreeMap<i64, (Session, SystemTime)>,
+    /// The session that lasts for the client's whole epoch, and the time before its creation.
+    epoch: Option<(Session, SystemTime)>,
     /// The private lock that the short session is acquiring or releasing. All earlier ones are released.
     private_lock: u64,
     /// The time for which the inspections have seen each key without an owner, while the store was writable.

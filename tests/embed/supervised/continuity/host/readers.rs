@@ -59,8 +59,8 @@ impl Host {
     /// Keeps a plain watch, and replaces it only after it has reported its end.
     async fn watch(&self) {
         loop {
+            let since = self.epoch_start();
             let mut watcher = self.client().watch(WatchCreateRequest::key(self.heartbeat_key())).unwrap();
-            let since = SystemTime::now();
             let mut last_version = None;
             let mut last_revision = 0;
             while let Some(Some(message)) = self.checked("watch", watcher.next().await).await {

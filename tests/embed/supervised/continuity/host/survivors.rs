@@ -4,6 +4,7 @@ use std::time::{Duration, SystemTime};
 
 use futures_util::future::select_all;
 use futures_util::{StreamExt, TryStreamExt, stream};
+use harness::lock;
 use quorate::client::{Candidacy, RemoteOptions};
 use quorate::embed::{Backend, EmbedConfig, Node};
 use quorate::{Client, Result};
@@ -36,9 +37,15 @@ impl Host {
         loop {
             let since = SystemTime::now();
             let Some(session) = self.checked("session", self.client().session(ENDLESS_TTL).await).await else { continue };
+            lock(&self.state).epoch = Some((session.clone(), since));
             session.lost().await;
             self.report_end("its epoch", since).await;
         }
+    }
+
+    /// The time since which a restore may end a new handle. The client may have yet to notice one, and then ends its whole epoch.
+    pub(super) fn epoch_start(&self) -> SystemTime {
+        lock(&self.state).epoch.as_ref().filter(|(session, _)| !session.is_lost()).map_or_else(SystemTime::now, |(_, since)| *since)
     }
 
     /// Reports the end of a handle that only a restore may end. If the node has ended, this is cancelled.
