@@ -58,7 +58,9 @@ pub(crate) mod watch;
 
 #[cfg(feature = "internals")]
 pub(crate) use grpc::frame;
-pub(crate) use grpc::{Admission, CallInfo, Credentials, MESSAGE_OVERHEAD, OpenedStream, Requests, Responses, Router, STREAM_STALL};
+pub(crate) use grpc::{
+    Admission, CallInfo, Credentials, MESSAGE_OVERHEAD, OpenedStream, PREFIX, Requests, Responses, Router, STREAM_STALL,
+};
 use limits::ConnectionUsage;
 pub(crate) use limits::{Limits, ServeOptions};
 pub(crate) use transport::{App, ConnectionThreads, Listener, Serving};

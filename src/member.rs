@@ -294,6 +294,9 @@ impl Member {
             }
         }
         ctx.spawn(memory::count_state(ctx.clone()));
+        if ctx.options.budget.memory.ceiling.is_some() {
+            ctx.spawn(self.maintenance.clone().enforce_memory_bound());
+        }
         if !self.options.corrupt_check_time.is_zero() {
             ctx.spawn(self.corruption.clone().check_history());
         }

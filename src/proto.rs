@@ -338,6 +338,11 @@ impl EncodedKv {
     }
 }
 
+/// The encoded size of a field that has `len` bytes, and a tag of one byte.
+pub(crate) fn field_len(len: usize) -> usize {
+    1 + prost::encoding::encoded_len_varint(len as u64) + len
+}
+
 /// Extracts the key from a prefix of an encoded pair; `None` if the prefix does not contain the whole key.
 pub(crate) fn leading_key(head: &Bytes) -> Option<Bytes> {
     let mut rest = head.as_ref();

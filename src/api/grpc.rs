@@ -73,7 +73,7 @@ use call::{ServerCall, deadline_exceeded};
 pub(super) use duplex::begin_message;
 pub(crate) use duplex::{OpenedStream, Replies, Requests};
 #[cfg(feature = "gateway")]
-pub(super) use format::PREFIX;
+pub(crate) use format::PREFIX;
 #[cfg(any(feature = "gateway", feature = "internals"))]
 pub(crate) use format::frame;
 pub(super) use format::undecodable;

@@ -13,7 +13,6 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures_util::{Stream, StreamExt, TryStreamExt};
 use prost::Message;
-use prost::encoding::encoded_len_varint;
 use tonic::Code;
 
 use crate::error::{ApplyError, Error, Result};
@@ -22,6 +21,7 @@ use crate::proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use crate::proto::etcdserverpb::{
     DeleteRangeRequest, DeleteRangeResponse, RangeRequest, RangeResponse, RangeStreamResponse, TxnRequest, TxnResponse,
 };
+use crate::proto::field_len;
 use crate::state::mvcc::allowance::{Allowance, record_work};
 use crate::state::mvcc::range::{self, RangeResult, RangeScan};
 use crate::state::mvcc::range_walk::RangeWalk;
@@ -129,11 +129,6 @@ async fn read_for_walk(member: &Arc<Member>, call: &mut CallInfo, request: &Rang
 fn walk_of(answer: &RangeAnswer, request: &RangeRequest) -> Result<RangeWalk> {
     let pin = answer.pin.as_ref().ok_or_else(|| Error::Failed("a range of many keys is not pinned".into()))?;
     Ok(RangeWalk::new(request, pin.store(), answer.result.at))
-}
-
-/// The bytes that a pair takes in a response.
-fn field_len(pair_len: usize) -> usize {
-    1 + encoded_len_varint(pair_len as u64) + pair_len
 }
 
 pub(super) async fn range(member: Arc<Member>, mut call: CallInfo, request: RangeRequest) -> Result<MaybeStreamed<RangeResponse>> {
@@ -255,8 +250,7 @@ fn unsupported_in_stream(request: &RangeRequest) -> Option<&'static str> {
     if request.sort_order != SortOrder::None as i32 && !by_key {
         return Some("RangeStream does not support custom sort orders");
     }
-    let filters = [request.min_mod_revision, request.max_mod_revision, request.min_create_revision, request.max_create_revision];
-    (filters != [0; 4]).then_some("RangeStream does not support revision filters")
+    range::has_revision_filter(request).then_some("RangeStream does not support revision filters")
 }
 
 #[cfg(test)]

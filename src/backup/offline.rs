@@ -109,6 +109,17 @@ impl OfflineState {
         Ok(None)
     }
 
+    /// Carries out the compactions that the applied entries have requested.
+    ///
+    /// # Errors
+    /// `Corrupt` or `Io` if a record cannot be read or written.
+    pub fn compact(&self) -> Result<()> {
+        while self.machine.store().compact_step()?.is_some() {
+            self.write_if_due()?;
+        }
+        Ok(())
+    }
+
     /// Flushes applied records to storage once they fill a batch.
     ///
     /// # Errors

@@ -28,6 +28,9 @@ use crate::telemetry::status::unix_ms;
 const READERS_MIN: usize = 4;
 const READ_AHEAD_BYTES: u64 = 16 << 20;
 
+/// The log's compactions are carried out after this many bytes of records. Otherwise the index would keep all revisions of a long log.
+const COMPACTION_BYTES: u64 = 8 << 20;
+
 /// A restore from a store: the chosen backup, and the log that follows it.
 pub(super) struct RestorePlan {
     store: Arc<dyn BackupStore>,
@@ -133,6 +136,7 @@ impl RestorePlan {
 
         let mut has_reached_time = false;
         let mut last = None;
+        let mut compacted_at = 0;
         let replayed = read_ahead(&*self.store, &self.chain.segments, |stored, fetched| {
             // A segment beyond the wanted revision may be damaged, and be the reason for choosing that revision.
             if is_done(header) {
@@ -151,6 +155,11 @@ impl RestorePlan {
                 if entry.log_id.index > header.applied.index && !is_done(header) {
                     state.machine.apply_until(&entry, false, options.to_revision)?;
                     state.write_if_due()?;
+                    let written = state.machine.store().history().appended_bytes();
+                    if written > compacted_at + COMPACTION_BYTES {
+                        state.compact()?;
+                        compacted_at = written;
+                    }
                     header.applied.term = *entry.log_id.leader_id;
                     header.applied.index = entry.log_id.index;
                     header.revision = state.machine.store().revision();

@@ -55,7 +55,7 @@ use crate::raft::members::{META_ATTRIBUTES, Members};
 use crate::raft::restored::{self, is_kept, renewed};
 use crate::raft::seed::{self, Meta, Seed};
 use crate::raft::timeline::META_TIMELINE;
-use crate::runtime::environment;
+use crate::runtime::{environment, threads};
 use crate::server::{IdScheme, bootstrap_identity, initial_members};
 use crate::state::auth::Caller;
 use crate::state::auth::store::META_ENABLED;
@@ -140,11 +140,15 @@ pub(crate) fn restore_as(file: &Path, options: &RestoreOptions, destination: Des
     let log = options.wal_dir.as_deref().map(|wal| (wal, Owner::of(wal)));
 
     let restore = |plan| restore_planned(file, plan, options, destination, takeover, &owner);
-    let restored = if options.chooses_state() || options.planned_index.is_some() {
-        RestorePlan::run(file, options, |plan| restore(Some(plan)))
-    } else {
-        restore(None).map_err(as_damage)
+    let run = || {
+        if options.chooses_state() || options.planned_index.is_some() {
+            RestorePlan::run(file, options, |plan| restore(Some(plan)))
+        } else {
+            restore(None).map_err(as_damage)
+        }
     };
+    // A member may start in this process next, and can then reuse the memory.
+    let restored = if environment::is_simulated() { run() } else { threads::run_apart("quorate-restore", run) };
 
     // Even a failed restore may have created the lock file.
     owner.give(&member.join("LOCK"));

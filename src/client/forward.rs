@@ -11,6 +11,7 @@ use tonic::metadata::MetadataMap;
 use super::backend::ClientBackend;
 use super::local::LocalBackend;
 use super::remote::RemoteBackend;
+use super::resume::{Cursor, SeenHistory};
 use super::{Client, Gate, Mirror, Watcher};
 use crate::api::methods::Method;
 use crate::budget::memory::Account;
@@ -101,10 +102,15 @@ impl Client {
         }
     }
 
+    /// Forwards a watch, whose large events wait for their memory in `account`.
+    pub(crate) fn forward_watch(&self, request: WatchCreateRequest, account: Account) -> Watcher {
+        let cursor = Cursor { account: Some(account), ..Cursor::new(self.namespaced_watch(request), SeenHistory::default()) };
+        Watcher::new(self.backend.clone(), self.namespace.clone(), cursor)
+    }
+
     /// Creates a watch on a mirror, if the mirror has the keys and all callers may see them. Also returns the mirror's revision.
     pub(crate) async fn watch_from(&self, mirror: &Mirror, request: &WatchCreateRequest, account: Account) -> Option<(Watcher, i64)> {
-        let request = self.namespace.as_ref().map_or_else(|| request.clone(), |namespace| namespace.watch(request.clone()));
-        mirror.watch_publicly(self, request, account).await
+        mirror.watch_publicly(self, self.namespaced_watch(request.clone()), account).await
     }
 
     /// Builds a response header with the given revision. The IDs are those of the in-process member, or of the member that responded last.

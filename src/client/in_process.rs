@@ -24,6 +24,7 @@ use crate::api::Api;
 use crate::api::kv::collect;
 use crate::api::methods;
 use crate::api::request_keys::RequestKeys;
+use crate::budget::memory::Account;
 use crate::error::{ApplyError, Error};
 use crate::member::{Health, Member};
 use crate::proto::etcdserverpb::{
@@ -291,11 +292,11 @@ pub(super) struct InProcessWatch {
 }
 
 impl InProcessWatch {
-    /// Creates a watch, and also returns the member's revision at that time.
+    /// Creates a watch, and also returns the member's revision at that time. With an `account`, large events wait for their memory.
     ///
     /// # Errors
     /// As [`Watcher::next`](super::Watcher::next).
-    pub fn new(local: &InProcess, request: &WatchCreateRequest) -> Result<(Self, i64)> {
+    pub fn new(local: &InProcess, request: &WatchCreateRequest, account: Option<Account>) -> Result<(Self, i64)> {
         local.check_running()?;
         let member = local.member();
         if member.is_quarantined() {
@@ -305,6 +306,10 @@ impl InProcessWatch {
         session.attribute_to(local.client_id(), &member.sampler);
         member.create_watch(&mut session, Ok(local.caller()), request);
         let revision = confirm_creation(&mut session)?;
+        if let Some(account) = account {
+            session = session.copying(account);
+        }
+
         let progress_ticks = request.progress_notify.then(|| {
             let _entered = member.runtime().enter();
             let every = local.api().info.watch_progress_interval;

@@ -163,7 +163,7 @@ impl Watch {
         }
 
         cursor.seen.cluster = header.cluster_id;
-        match member.upgrade().and_then(|member| InProcessWatch::new(&member, &cursor.request)) {
+        match member.upgrade().and_then(|member| InProcessWatch::new(&member, &cursor.request, cursor.account.clone())) {
             Ok((watch, revision)) => self.set_local(LocalWatch::new(LocalStore::Member(Box::new(watch)), cursor, revision)),
             Err(err) if self.can_recover_from(&err) => self.open(cursor, true),
             Err(Error::Stopped) => self.source = WatchSource::Stopped,
@@ -376,5 +376,10 @@ impl Watcher {
     /// Returns `None` unless the watch is open at a server that ignores progress requests.
     pub(super) fn opening_without_progress(&mut self) -> Option<Opening> {
         if let WatchSource::Remote(watch) = &self.0.source().source { watch.opening_without_progress() } else { None }
+    }
+
+    /// As [`RemoteWatch::assume_progress`].
+    pub(super) fn assume_progress(&mut self, opening: Opening, revision: i64) -> bool {
+        matches!(&self.0.source().source, WatchSource::Remote(watch) if watch.assume_progress(opening, revision))
     }
 }

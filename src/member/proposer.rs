@@ -28,11 +28,14 @@ use super::request_size::request_bytes;
 use crate::error::{ApplyError, Error, Result};
 use crate::net::peer::{MESSAGE_BYTES_MAX, Request as _};
 use crate::proto::etcdserverpb::TxnRequest;
+use crate::proto::etcdserverpb::response_op::Response;
 use crate::proto::internal::command::{Op, Users};
 use crate::proto::internal::{AuthChange, Command};
 use crate::proto::peer::{Nothing, ProposeRequest, Proposed};
 use crate::proto::stream::ProposeResponse;
+use crate::raft::apply::FROM_ETCD;
 use crate::raft::{Outcome, Reply, log_id};
+use crate::runtime::environment;
 use crate::state::auth::Caller;
 use crate::state::mvcc::response_size::{delete_pairs, txn_pairs};
 use crate::state::mvcc::txn;
@@ -88,6 +91,27 @@ impl Proposer {
         self.finish(self.begin(command))
     }
 
+    /// Like [`propose`](Self::propose), and [claims](crate::state::mvcc::claims) the response of a Txn or a DeleteRange.
+    pub(super) async fn propose_claimed(&self, command: Command) -> Result<Reply> {
+        // Lower ids have other meanings.
+        let id = environment::random().max(FROM_ETCD + 1);
+        let claim = self.ctx.store().claims.claim(id);
+        let pending = self.begin(Command { id, ..command })?;
+
+        let outcome = async move {
+            match self.outcome(pending).await {
+                // The leader has not reported the outcome, but this member may have applied the command.
+                Err(unknown @ (Error::Timeout | Error::Apply(ApplyError::TimeoutLeaderFail))) => match claim.take() {
+                    Some(Response::ResponseTxn(response)) => Ok(Reply::Txn(response)),
+                    Some(Response::ResponseDeleteRange(response)) => Ok(Reply::DeleteRange(response)),
+                    _ => Err(unknown),
+                },
+                outcome => outcome,
+            }
+        };
+        self.finish(Ok(Pending::Slow(Box::pin(outcome)))).await
+    }
+
     /// The first half of [`propose`](Self::propose).
     pub(super) fn begin(&self, command: Command) -> Result<Pending<'_>> {
         self.ctx.admission.check()?;
@@ -120,12 +144,15 @@ impl Proposer {
         if bytes > self.ctx.options.max_request_bytes { Err(ApplyError::RequestTooLarge) } else { Ok(()) }
     }
 
-    pub(super) async fn finish(&self, pending: Result<Pending<'_>>) -> Result<Reply> {
-        let outcome = match pending? {
+    async fn outcome(&self, pending: Pending<'_>) -> Result<Reply> {
+        match pending {
             Pending::Queued(wait, deadline) => self.queue.outcome(wait, deadline).await,
             Pending::Slow(rest) => rest.await,
-        };
+        }
+    }
 
+    pub(super) async fn finish(&self, pending: Result<Pending<'_>>) -> Result<Reply> {
+        let outcome = self.outcome(pending?).await;
         if matches!(outcome, Err(Error::Timeout | Error::Apply(ApplyError::TimeoutLeaderFail))) {
             self.ctx.counters().proposals_failed.inc();
         }

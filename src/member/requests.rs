@@ -25,7 +25,6 @@ use super::proposer::{Pending, response_bytes};
 use crate::budget::memory::{Account, Charge, SMALL_BYTES, Ticket};
 use crate::error::{ApplyError, Error, Result};
 use crate::proto::etcdserverpb::alarm_request::AlarmAction;
-use crate::proto::etcdserverpb::response_op::Response;
 use crate::proto::etcdserverpb::{
     AlarmRequest, AlarmResponse, AlarmType, CompactionRequest, CompactionResponse, DeleteRangeRequest, DeleteRangeResponse,
     LeaseGrantRequest, LeaseGrantResponse, LeaseRevokeRequest, LeaseRevokeResponse, PutRequest, PutResponse, RangeRequest, ResponseHeader,
@@ -36,7 +35,6 @@ use crate::proto::internal::{ClusterVersion, Command};
 use crate::raft::Reply;
 use crate::raft::apply::TTL_IS_FINAL;
 use crate::raft::machine::snapshots::SnapshotStart;
-use crate::runtime::environment;
 use crate::state::auth::Caller;
 use crate::state::auth::store::AuthStore;
 use crate::state::mvcc::allowance::Allowance;
@@ -44,6 +42,7 @@ use crate::state::mvcc::budget::ANSWER_BYTES_MAX;
 use crate::state::mvcc::hash::KvHash;
 use crate::state::mvcc::range::{self, HOLD_BYTES, Hit, RangeResult, RangeScan};
 use crate::state::mvcc::read_txn::{self, Evaluated, Started};
+use crate::state::mvcc::response_size::FEW_PAIRS;
 use crate::state::mvcc::watch::Session;
 use crate::state::mvcc::{Pin, txn};
 use crate::util::sync::{lock, read};
@@ -172,30 +171,14 @@ impl Member {
         response!(self, Txn, self.propose_reading(Command::of_caller(caller, Op::Txn(request))).await?)
     }
 
-    /// Proposes a Txn or a DeleteRange. If the response may be too large for the leader to send back, this member
-    /// [claims](crate::state::mvcc::claims) the response that it computes when it applies the command itself.
+    /// Proposes a Txn or a DeleteRange, and [claims](crate::state::mvcc::claims) its response if that may be large.
     async fn propose_reading(&self, command: Command) -> Result<Reply> {
-        if self.ctx.leadership.is_sole_voter() || response_bytes(&command, self.options.max_request_bytes) <= ANSWER_BYTES_MAX {
+        let bytes = response_bytes(&command, self.options.max_request_bytes);
+        if self.ctx.leadership.is_sole_voter() || bytes <= ANSWER_BYTES_MAX.min(FEW_PAIRS * self.options.max_request_bytes) {
             return self.proposer.propose(command).await;
         }
         // Boxed, to keep the future of the common case small.
-        Box::pin(self.propose_claimed(command)).await
-    }
-
-    async fn propose_claimed(&self, command: Command) -> Result<Reply> {
-        // The id 0 means that no response is claimed.
-        let id = environment::random().max(1);
-        let claim = self.store().claims.claim(id);
-
-        match self.proposer.propose(Command { id, ..command }).await {
-            // The leader has not reported the outcome, but this member may have applied the command.
-            Err(unknown @ (Error::Timeout | Error::Apply(ApplyError::TimeoutLeaderFail))) => match claim.take() {
-                Some(Response::ResponseTxn(response)) => Ok(Reply::Txn(response)),
-                Some(Response::ResponseDeleteRange(response)) => Ok(Reply::DeleteRange(response)),
-                _ => Err(unknown),
-            },
-            outcome => outcome,
-        }
+        Box::pin(self.proposer.propose_claimed(command)).await
     }
 
     /// Like [`txn`](Self::txn), for a [read-only](txn::is_read_only) transaction. With an `account`, a large one waits for its memory.

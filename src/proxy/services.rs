@@ -13,7 +13,7 @@ use tonic::{Code, Status};
 use super::watch::LEADER_CHECK_INTERVAL;
 use super::{MemberList, Proxy};
 use crate::api::maintenance::BACKUP;
-use crate::api::methods::{self, CallKind};
+use crate::api::methods::{self, CallKind, Method};
 use crate::api::services::OTHER_CLUSTER;
 use crate::api::watch::requires_leader;
 use crate::api::{Admission, CallInfo, MESSAGE_OVERHEAD, Responses, Router, STREAM_STALL, health, kv, status};
@@ -21,6 +21,7 @@ use crate::budget::memory::Ticket;
 use crate::client::{Client, READ_ONLY, read_within, write_within};
 use crate::config::Config;
 use crate::error::{ApplyError, Error, Result};
+use crate::net::channel::STREAM_WINDOW;
 use crate::net::peer::unary::CLUSTER as CLUSTER_HEADER;
 use crate::proto::RawMessage;
 use crate::proto::etcdserverpb::request_op::Request;
@@ -41,6 +42,9 @@ const ELECTION: &str = "v3electionpb.Election";
 
 /// How long a read waits for the mirror to catch up with an earlier write through the same proxy. After that it is forwarded.
 const OWN_WRITE_TIMEOUT: Duration = Duration::from_millis(100);
+
+/// The memory of a forwarded transfer: its flow control window, and a response of the usual maximum size in the decoder's buffer.
+const TRANSFER_BYTES: usize = STREAM_WINDOW as usize + (2 << 20);
 
 /// The field that all of etcd's unary responses begin with.
 #[derive(Clone, PartialEq, Message)]
@@ -94,7 +98,7 @@ pub(super) fn router(proxy: &Arc<Proxy>, config: &Config) -> Router {
             metadata
                 .as_mut()
                 .extend(call.headers.iter().filter(|(name, _)| *name == BACKUP).map(|(name, value)| (name.clone(), value.clone())));
-            proxy.caller(&call).forward_stream(methods::SNAPSHOT, request, &metadata).await
+            forward_transfer(&proxy.caller(&call), &call, methods::SNAPSHOT, request, &metadata).await
         });
     // Like a member without a leader, a proxy without its store still serves some reads.
     router = health::add_methods(router, &proxy.stop, Arc::new(|| health::constant(ServingStatus::Serving)));
@@ -123,6 +127,23 @@ pub(super) fn router(proxy: &Arc<Proxy>, config: &Config) -> Router {
         }
     }
     router
+}
+
+/// Forwards a finite stream of large responses, once there is memory for those in flight.
+async fn forward_transfer(
+    client: &Client,
+    call: &CallInfo,
+    method: Method,
+    request: RawMessage,
+    metadata: &MetadataMap,
+) -> Result<Responses<RawMessage>> {
+    let charge = call.account().admit_read(TRANSFER_BYTES).await?;
+    let responses = client.forward_stream(method, request, metadata).await?;
+    let keep_charge = move |response| {
+        let _held = &charge;
+        response
+    };
+    Ok(responses.map(keep_charge).boxed())
 }
 
 /// Restores the code `Unknown`, with which the Lock and Election services return the store's errors.
@@ -269,7 +290,7 @@ impl Proxy {
         let may_lag = request.serializable && self.written.load(Ordering::Relaxed) > 0;
         if !(is_mirrored || may_lag || client.has_namespace() || self.orders_reads || client.is_store_lost()) {
             let method = methods::RANGE_STREAM.with_kind(CallKind::of_range(&request));
-            return client.forward_stream(method, RawMessage::of(&request), &MetadataMap::new()).await;
+            return forward_transfer(&client, &call, method, RawMessage::of(&request), &MetadataMap::new()).await;
         }
 
         // The proxy has to inspect or change this read, so it serves a Range, and sends that as a stream of one response.

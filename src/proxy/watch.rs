@@ -305,13 +305,13 @@ impl WatchStream {
 async fn create(proxy: &Proxy, client: &Client, request: WatchCreateRequest, account: Account) -> Created {
     if let Some(mirror) = &proxy.mirror {
         proxy.await_own_writes(client).await;
-        if let Some((watcher, revision)) = client.watch_from(mirror, &request, account).await {
+        if let Some((watcher, revision)) = client.watch_from(mirror, &request, account.clone()).await {
             return Ok((watcher, revision, true));
         }
     }
 
     let is_from_now = request.start_revision == 0;
-    let mut watcher = client.watch(request)?;
+    let mut watcher = client.forward_watch(request, account);
     // The host has no other endpoint to try, and its client library may not reopen the stream.
     let limit = if proxy.is_for_host { Duration::MAX } else { CREATE_TIMEOUT };
     let start = unless_silent(limit, watcher.started()).await.ok_or(Error::Timeout)??;

@@ -14,7 +14,7 @@
 //! # Invariants
 //! - A command's outcome depends only on the state and the command. An [`ApplyError`] is an outcome. Any other error, such as an unreadable
 //!   record, is a fault: the member replaces its state or stops, because it would otherwise diverge. The one exception to determinism is a
-//!   lease grant proposed by an earlier release: see [`TTL_IS_FINAL`].
+//!   lease grant proposed by an earlier release: see [`TTL_IS_FINAL`]. A large response exists only at the member that has claimed it.
 //! - The store calls neither watchers nor the lessor. Both are updated here, after the commit and before the response.
 //! - The lessor's lock is a leaf: it is taken while the store's writer is held, never the other way round.
 
@@ -30,11 +30,9 @@ use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder};
 use prost::Message;
 
 use crate::error::{ApplyError, Error, Result};
-use crate::proto::EncodedKv;
 use crate::proto::etcdserverpb::response_op::Response;
 use crate::proto::etcdserverpb::{
-    AlarmRequest, AlarmResponse, CompactionResponse, DeleteRangeResponse, LeaseCheckpoint, LeaseGrantResponse, LeaseRevokeResponse,
-    PutResponse, ResponseHeader, TxnResponse,
+    AlarmRequest, AlarmResponse, CompactionResponse, LeaseCheckpoint, LeaseGrantResponse, LeaseRevokeResponse, ResponseHeader,
 };
 use crate::proto::internal::auth_change::Change;
 use crate::proto::internal::{self, command};
@@ -76,6 +74,9 @@ pub(crate) const FROM_ETCD: u64 = 3;
 /// response.
 const ENTRY_RESPONSE_BYTES_MAX: usize = 128 << 20;
 
+/// Maximum bytes of key-value pairs that a member keeps of a response that another member has claimed.
+const UNCLAIMED_BYTES_MAX: usize = 1 << 20;
+
 /// Maximum total cost of evaluating one entry's Txns, enforced like [`ENTRY_RESPONSE_BYTES_MAX`]; see `Tally::work`.
 const ENTRY_WORK_MAX: u64 = 16 << 20;
 
@@ -116,17 +117,15 @@ impl StateMachine {
     ) -> Result<Vec<Outcome>> {
         let mut outcomes = Vec::with_capacity(if wants_outcomes { commands.len() } else { 0 });
         let mut tally = Tally::default();
-        // Count the bytes even if the outcomes are not wanted, so that the outcomes are the same on every member and in every replay.
-        let mut response_bytes = 0;
         for command in commands {
             if last_revision.is_some_and(|last| self.store().revision() >= last) {
                 break;
             }
 
-            let is_full = response_bytes > ENTRY_RESPONSE_BYTES_MAX || tally.work > ENTRY_WORK_MAX;
+            // The tally also counts the pairs that are not kept, so that the outcomes are the same on every member and in every replay.
+            let is_full = tally.pair_bytes > ENTRY_RESPONSE_BYTES_MAX || tally.work > ENTRY_WORK_MAX;
             let outcome = if is_full && reads(command) { Err(ApplyError::TooManyRequests) } else { apply(command, &mut tally)? };
 
-            response_bytes += outcome.as_ref().map_or(0, pairs_bytes);
             // If this member has proposed the command, it may have claimed the response under the command's id.
             if command.id != 0
                 && let Ok(reply) = &outcome
@@ -191,9 +190,11 @@ impl StateMachine {
                 self.write(tally, pause, |writer, leases| txn::unanswered_txn(writer, request, leases)).map(|()| DONE)
             }
             Some(command::Op::DeleteRange(request)) => {
-                self.write(tally, pause, |writer, _| txn::delete_range(writer, request)).map(Reply::DeleteRange)
+                self.write_claimable(command.id, tally, pause, |writer, _| txn::delete_range(writer, request)).map(Reply::DeleteRange)
             }
-            Some(command::Op::Txn(request)) => self.write(tally, pause, |writer, leases| txn::txn(writer, request, leases)).map(Reply::Txn),
+            Some(command::Op::Txn(request)) => {
+                self.write_claimable(command.id, tally, pause, |writer, leases| txn::txn(writer, request, leases)).map(Reply::Txn)
+            }
             Some(command::Op::Compaction(request)) => self
                 .store()
                 .compact(request.revision)
@@ -338,6 +339,24 @@ impl StateMachine {
         Ok(response)
     }
 
+    /// As [`write`](Self::write), for the command with this id. If another member has [claimed](crate::state::mvcc::claims) a large
+    /// response, this member builds none, and reports the outcome as unknown.
+    fn write_claimable<T>(
+        &self,
+        id: u64,
+        tally: &mut Tally,
+        pause: Pause<'_>,
+        request: impl FnOnce(&mut Writer<'_>, &dyn Fn(i64) -> bool) -> Result<T>,
+    ) -> Result<T> {
+        let bytes_max = if id == 0 || self.store().claims.contains(id) { usize::MAX } else { UNCLAIMED_BYTES_MAX };
+        let before = tally.pair_bytes;
+        let response = self.write(tally, pause, |writer, leases| {
+            writer.limit_pairs(bytes_max);
+            request(writer, leases)
+        })?;
+        if tally.pair_bytes - before > bytes_max { Err(ApplyError::TimeoutLeaderFail.into()) } else { Ok(response) }
+    }
+
     fn finish_in_steps(&self, writer: Writer<'_>, store: &Store, pause: &dyn Fn()) {
         self.are_keys_moving.store(true, Ordering::SeqCst);
         let committed = writer.finish();
@@ -448,35 +467,6 @@ fn claimable(reply: &Reply) -> Option<Response> {
         Reply::DeleteRange(response) => Some(Response::ResponseDeleteRange(response.clone())),
         _ => None,
     }
-}
-
-/// Bytes of the key-value pairs in a reply.
-fn pairs_bytes(reply: &Reply) -> usize {
-    match reply {
-        Reply::Put(response) => put_bytes(response),
-        Reply::DeleteRange(response) => delete_bytes(response),
-        Reply::Txn(response) => txn_bytes(response),
-        _ => 0,
-    }
-}
-
-fn put_bytes(response: &PutResponse) -> usize {
-    response.prev_kv.as_ref().map_or(0, EncodedKv::encoded_len)
-}
-
-fn delete_bytes(response: &DeleteRangeResponse) -> usize {
-    response.prev_kvs.iter().map(EncodedKv::encoded_len).sum()
-}
-
-fn txn_bytes(response: &TxnResponse) -> usize {
-    let responses = response.responses.iter().filter_map(|op| op.response.as_ref());
-    let bytes = responses.map(|one| match one {
-        Response::ResponseRange(response) => response.kvs.iter().map(EncodedKv::encoded_len).sum(),
-        Response::ResponsePut(response) => put_bytes(response),
-        Response::ResponseDeleteRange(response) => delete_bytes(response),
-        Response::ResponseTxn(nested) => txn_bytes(nested),
-    });
-    bytes.sum()
 }
 
 /// Adapts the state machine to openraft.
@@ -636,6 +626,18 @@ mod tests {
         let request = TxnRequest { success, ..Default::default() };
         assert_eq!(txn::check_txn(&request, 128), Err(ApplyError::ResponseTooLarge));
         let reply = apply(2, 0, command::Op::Txn(request)).unwrap();
-        assert!(pairs_bytes(&reply) > 70 << 20);
+        assert!(matches!(reply, Reply::Txn(response) if response.encoded_len() > 70 << 20));
+    }
+
+    #[test]
+    fn large_response_that_another_member_has_claimed_is_not_built() {
+        let outcome = |value_bytes| {
+            let put = Request::RequestPut(PutRequest { key: "k".into(), value: vec![0; value_bytes].into(), ..Default::default() });
+            let get = Request::RequestRange(RangeRequest { key: "k".into(), ..Default::default() });
+            let success = [put, get].map(|request| RequestOp { request: Some(request) }).into();
+            apply(2, 77, command::Op::Txn(TxnRequest { success, ..Default::default() }))
+        };
+        assert!(matches!(outcome(UNCLAIMED_BYTES_MAX / 2), Ok(Reply::Txn(_))));
+        assert!(matches!(outcome(UNCLAIMED_BYTES_MAX), Err(ApplyError::TimeoutLeaderFail)));
     }
 }

@@ -20,6 +20,7 @@ use tokio::sync::Notify;
 use crate::error::{ApplyError, Error, Result};
 use crate::proto::etcdserverpb::{AlarmMember, AlarmType};
 use crate::proto::internal;
+use crate::runtime::threads::JobThread;
 use crate::state::auth::store::AuthStore;
 use crate::state::auth::tokens::SimpleTokens;
 use crate::state::lease::{Lease, Lessor, STEP_LEASES};
@@ -92,6 +93,7 @@ pub(crate) struct StateMachine {
     installed: Option<LogId>,
     /// Stores that were replaced. Each is kept until its last reader is done.
     retired: Mutex<Vec<RetiredStore>>,
+    pub(super) long_entry_thread: Mutex<Option<Arc<JobThread>>>,
     gate: Gate,
     pub transfers: Arc<SnapshotTransfers>,
 }
@@ -184,6 +186,7 @@ impl StateMachine {
             exposed: Mutex::default(),
             installed,
             retired: Mutex::default(),
+            long_entry_thread: Mutex::default(),
             gate: Gate::default(),
             transfers,
         })
@@ -275,6 +278,7 @@ impl StateMachine {
 
     /// Closes the files of all stores, including those that still have readers.
     pub fn close(&self) {
+        lock(&self.long_entry_thread).take();
         self.close_retired();
         self.store().history().backend().close();
     }

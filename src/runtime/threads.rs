@@ -12,7 +12,7 @@ use std::fmt;
 use std::io;
 use std::os::fd::OwnedFd;
 use std::panic::{AssertUnwindSafe, RefUnwindSafe, UnwindSafe, catch_unwind, resume_unwind};
-use std::sync::{Arc, mpsc};
+use std::sync::{Arc, Mutex, mpsc};
 use std::thread::{Builder, JoinHandle, Scope, ScopedJoinHandle};
 use std::time::Duration;
 
@@ -23,6 +23,7 @@ use tokio::runtime::{Handle, Runtime};
 
 use super::tasks::{BoxedOutput, BoxedWork};
 use crate::util::shortage::RETRY_INTERVAL;
+use crate::util::sync::lock;
 
 /// Distinguishes our runtimes from the host's.
 const RUNTIME_NAME: &str = "quorate";
@@ -121,6 +122,62 @@ pub(crate) fn spawn_scoped<'scope, T: Send + 'scope>(
         run_hook(hook);
         run()
     })
+}
+
+/// Runs work that takes much memory once, on a new thread or else on this one. glibc keeps the memory that a thread has freed for that
+/// thread, and passes it on to the next new one when the thread has ended.
+pub(crate) fn run_apart<T: Send>(name: &str, work: impl Fn() -> T + Sync) -> T {
+    let dispatcher = tracing::dispatcher::get_default(Clone::clone);
+    let span = tracing::Span::current();
+    let traced = || tracing::dispatcher::with_default(&dispatcher, || span.in_scope(&work));
+    std::thread::scope(|scope| match spawn_scoped(scope, name, traced) {
+        Ok(thread) => thread.join().unwrap_or_else(|panic| resume_unwind(panic)),
+        Err(_) => work(),
+    })
+}
+
+type Job = Box<dyn FnOnce() + Send>;
+
+/// A thread that runs jobs in turn. They reuse each other's memory, whereas each thread of a pool would keep its own peak. Dropping this
+/// joins the thread.
+pub(crate) struct JobThread {
+    /// Holds at most one job for each waiting caller. `None` only during the drop.
+    jobs: Option<mpsc::Sender<Job>>,
+    thread: Mutex<Option<JoinHandle<()>>>,
+}
+
+impl JobThread {
+    pub fn start(name: &str) -> io::Result<JobThread> {
+        let (jobs, queue) = mpsc::channel::<Job>();
+        let thread = spawn(name, move || queue.into_iter().for_each(|job| job()))?;
+        Ok(JobThread { jobs: Some(jobs), thread: Mutex::new(Some(thread)) })
+    }
+
+    /// Queues a job. After a panic of any job, the receiver reports that it is disconnected.
+    pub fn submit<T: Send + 'static>(&self, job: impl FnOnce() -> T + Send + 'static) -> mpsc::Receiver<T> {
+        let (sender, outcome) = mpsc::sync_channel(1);
+        if let Some(jobs) = &self.jobs {
+            let _ = jobs.send(Box::new(move || drop(sender.send(job()))));
+        }
+        outcome
+    }
+
+    /// Keeps the drop from waiting for a job that may never end.
+    pub fn detach(&self) {
+        lock(&self.thread).take();
+    }
+}
+
+impl Drop for JobThread {
+    fn drop(&mut self) {
+        self.jobs = None;
+        if let Some(thread) = lock(&self.thread).take() {
+            let name = thread.thread().name().map(str::to_owned);
+            if thread.join().is_err() {
+                tracing::error!(name, "a thread has panicked");
+            }
+        }
+    }
 }
 
 /// Builds a current-thread runtime for the calling thread, which must not be within another runtime. Its blocking pool has one thread at

@@ -40,12 +40,13 @@ use std::ops::Deref;
 use std::sync::{Arc, Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 use bytes::Bytes;
+use prost::Message;
 
 use crate::error::{ApplyError, Error, Result};
 use crate::proto::{EncodedKv, KeyValue, KeyValueRef, leading_key};
 use crate::runtime::throttle::sort_yielding;
 pub(crate) use crate::storage::history::Saved;
-use crate::storage::history::{History, HistoryOptions, Reader, deletion_cost};
+use crate::storage::history::{History, HistoryOptions, Reader, deletion_cost, deletion_memory};
 use crate::storage::{Backend, Record, Revision};
 use crate::util::sync::{lock, read, write};
 
@@ -96,13 +97,14 @@ pub(crate) const INLINE_OPS: usize = 4 * STEP_KEYS;
 /// exceeded by the revisions of one step or of one key.
 const DYING_MAX: usize = if cfg!(any(test, fuzzing)) { 20 } else { 1 << 20 };
 
-/// A [sparing](Writer::sparing) writer keeps no more events than this.
+/// A [sparing](Writer::sparing) writer keeps no more events than this, and no more bytes of deleted keys in them.
 const KEPT_EVENTS_MAX: usize = 2 * INLINE_OPS;
+const KEPT_KEY_BYTES_MAX: usize = 2 << 20;
 
 /// The number of keys that one step of a compaction changes while it holds the lock.
 const COMPACT_KEYS: usize = if cfg!(any(test, fuzzing)) { 2 } else { 128 };
 
-/// The bytes of records that one step of a compaction's hash reads. The limit may be exceeded by one record.
+/// The bytes that one step of a compaction's hash or of a delete reads. The limit may be exceeded by one record.
 const STEP_BYTES: usize = if cfg!(any(test, fuzzing)) { 100 } else { 1 << 20 };
 
 /// The maximum length of the two keys of a range whose results are cached. Requests for longer keys do the work each time.
@@ -217,11 +219,17 @@ struct StoreState {
     revision: i64,
     /// The revision of the last requested compaction; reads below it are refused. It is -1 before the first compaction, as in etcd.
     compacted: i64,
-    /// The sum of the [`deletion_cost`] of all live keys.
-    deletion_bytes: u64,
+    deletion: DeletionCost,
     /// The keys that the last completed compaction has kept, because they were deleted exactly at its revision.
     compacted_deletions: usize,
     page_counts: PageCounts,
+}
+
+/// The cost of deleting all live keys.
+#[derive(Default)]
+struct DeletionCost {
+    disk_bytes: u64,
+    memory_bytes: u64,
 }
 
 /// Progress of the background compaction.
@@ -308,7 +316,7 @@ impl Store {
         let path = backend.path();
         let mut index: Tree<KeyIndex> = Tree::new();
         let mut revision = FIRST_REVISION;
-        let mut deletion_bytes = 0;
+        let mut deletion = DeletionCost::default();
         let (history, saved) = History::open(backend, options, &mut |rev, record| {
             let damaged = |what: String| Error::Corrupt {
                 path: path.clone(),
@@ -326,7 +334,7 @@ impl Store {
                 )));
             }
             let meta = (!record.tombstone).then_some(meta);
-            write_key(&mut index, &mut deletion_bytes, kv.key, rev, meta);
+            write_key(&mut index, &mut deletion, kv.key, rev, meta);
             revision = rev.main;
             Ok(())
         })?;
@@ -343,7 +351,7 @@ impl Store {
                 index,
                 revision: revision.max(compacted),
                 compacted,
-                deletion_bytes,
+                deletion,
                 compacted_deletions: 0,
                 page_counts: PageCounts::default(),
             }),
@@ -404,12 +412,8 @@ impl Store {
 
     /// An estimate of the memory that deleting this many keys in one revision takes, until their tombstones are written.
     pub fn deletion_memory(&self, keys: usize) -> usize {
-        // Measured: the share of a tombstone in sled's copies of pages, and in the descriptions of its block.
-        const BATCH_BYTES_PER_KEY: usize = 60;
-
         let state = self.state();
-        let block_bytes = (state.deletion_bytes as usize).checked_div(state.index.live()).unwrap_or(0);
-        (block_bytes + BATCH_BYTES_PER_KEY).saturating_mul(keys)
+        (state.deletion.memory_bytes as usize).checked_div(state.index.live()).unwrap_or(0).saturating_mul(keys)
     }
 
     /// The share of the index that only holds keys deleted at the compacted revision. As in etcd, it takes a later compaction to drop them.
@@ -440,7 +444,7 @@ impl Store {
 
     /// The disk space that deleting all keys would take before a compaction frees any.
     pub fn deletion_bytes(&self) -> u64 {
-        read(&self.state).deletion_bytes
+        read(&self.state).deletion.disk_bytes
     }
 
     /// Counts the index entries in a range, including those of deleted keys, up to `max`.
@@ -533,8 +537,19 @@ impl Store {
 
     fn begin_with<'a>(&'a self, state: LockedState<'a>) -> Writer<'a> {
         let main = state.revision + 1;
-        let tally = Tally::default();
-        Writer { store: self, state, main, sub: 0, events: Vec::new(), events_max: usize::MAX, leases: Vec::new(), tally, steps: None }
+        Writer {
+            store: self,
+            state,
+            main,
+            sub: 0,
+            events: Vec::new(),
+            is_sparing: false,
+            deleted_key_bytes: 0,
+            pair_bytes_max: usize::MAX,
+            leases: Vec::new(),
+            tally: Tally::default(),
+            steps: None,
+        }
     }
 
     /// Stores the compaction mark for a request to compact at `at`; [`compact_step`](Self::compact_step) does the work.
@@ -683,15 +698,15 @@ fn leased_keys(index: &Tree<KeyIndex>) -> impl Iterator<Item = (Bytes, i64)> {
 }
 
 /// Adds a write to the index, and updates the cost of deleting all live keys.
-fn write_key(index: &mut Tree<KeyIndex>, deletion_bytes: &mut u64, key: &[u8], revision: Revision, meta: Option<Meta>) {
+fn write_key(index: &mut Tree<KeyIndex>, deletion: &mut DeletionCost, key: &[u8], revision: Revision, meta: Option<Meta>) {
     let was_live = index.update(key, |entry| {
         let was_live = entry.as_ref().is_some_and(|entry| entry.current().is_some());
         (write_entry(entry, revision, meta).0, was_live)
     });
-    match (was_live, meta.is_some()) {
-        (false, true) => *deletion_bytes += deletion_cost(key.len()),
-        (true, false) => *deletion_bytes = deletion_bytes.saturating_sub(deletion_cost(key.len())),
-        _ => {}
+    if was_live != meta.is_some() {
+        let change = if was_live { u64::saturating_sub } else { u64::saturating_add };
+        deletion.disk_bytes = change(deletion.disk_bytes, deletion_cost(key.len()));
+        deletion.memory_bytes = change(deletion.memory_bytes, deletion_memory(key.len()));
     }
 }
 
@@ -746,7 +761,10 @@ pub(crate) struct Writer<'a> {
     main: i64,
     sub: u32,
     events: Vec<Event>,
-    events_max: usize,
+    is_sparing: bool,
+    deleted_key_bytes: usize,
+    /// The response keeps no further pairs once they have more bytes than this.
+    pair_bytes_max: usize,
     leases: Vec<(Bytes, i64, i64)>,
     /// The operations performed so far, counted even if the request is eventually refused.
     pub tally: Tally,
@@ -758,7 +776,19 @@ impl Writer<'_> {
     /// Drops the events if there are many, because they would take several times the memory of their records. Such a commit has to be
     /// [published in steps](watch::WatchHub::publish_in_steps).
     pub fn sparing(self) -> Self {
-        Writer { events_max: KEPT_EVENTS_MAX, ..self }
+        Writer { is_sparing: true, ..self }
+    }
+
+    /// Leaves the pairs beyond `bytes_max` out of the response, for a member that does not send it. The [tally](Tally::pair_bytes) still
+    /// counts them.
+    pub fn limit_pairs(&mut self, bytes_max: usize) {
+        self.pair_bytes_max = bytes_max;
+    }
+
+    /// Counts a pair of the response, and returns it if it is [kept](Self::limit_pairs).
+    fn count_pair(&mut self, kv: EncodedKv) -> Option<EncodedKv> {
+        self.tally.pair_bytes += kv.encoded_len();
+        (self.tally.pair_bytes <= self.pair_bytes_max).then_some(kv)
     }
 
     /// The revision at which this request reads: the newest, or, after its first write, the revision that it creates.
@@ -798,13 +828,14 @@ impl Writer<'_> {
         if lease != 0 {
             self.leases.push((key.clone(), lease, 0));
         }
+        self.deleted_key_bytes += key.len();
         let tombstone = EncodedKv::encode(&KeyValue { key: key.clone(), ..KeyValue::default() });
         self.record(key, revision, None, Record { bytes: tombstone.to_bytes(), tombstone: true });
         self.keep_event(|| Event { key: key.clone(), revision, delete: true, kv: deleted(key, revision.main) });
     }
 
     fn has_dropped_events(&self) -> bool {
-        self.sub as usize > self.events_max
+        self.is_sparing && (self.sub as usize > KEPT_EVENTS_MAX || self.deleted_key_bytes > KEPT_KEY_BYTES_MAX)
     }
 
     fn keep_event(&mut self, event: impl FnOnce() -> Event) {
@@ -816,8 +847,8 @@ impl Writer<'_> {
         let bytes = record.bytes.len();
         let LockedState::Exclusive(state) = &mut self.state else { unreachable!("write in a read-only request") };
         self.store.history.append(revision, record);
-        let StoreState { index, deletion_bytes, .. } = &mut **state;
-        write_key(index, deletion_bytes, key, revision, meta);
+        let StoreState { index, deletion, .. } = &mut **state;
+        write_key(index, deletion, key, revision, meta);
         self.sub += 1;
         self.count_record(bytes);
     }

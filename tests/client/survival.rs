@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::future::try_join_all;
-use harness::{Kind, Member, Process, eventually, in_process, nodes, ports, until, waiters};
+use harness::watch::Watch;
+use harness::{Kind, Member, Process, build, eventually, in_process, nodes, ports, until, waiters};
 use quorate::client::WatchMessage;
 use quorate::proto::etcdserverpb::{Compare, RangeRequest, TxnRequest, WatchCreateRequest};
 use quorate::proxy::{GrpcProxy, ProxyConfig};
@@ -231,7 +232,7 @@ async fn mirror_with_an_idle_prefix_stays_current_behind_etcds_proxy() {
 async fn mirror_of_our_proxy_stays_current_behind_etcds_proxy() {
     let member = Member::start(Kind::Etcd(harness::reference().etcd), &[]).await;
     let port = ports::free_port();
-    let (_etcd_proxy, _) = etcd_proxy(&member, port, &[]).await;
+    let (mut between, _) = etcd_proxy(&member, port, &[]).await;
     let dir = tempfile::tempdir().unwrap();
     let mut config = ProxyConfig::default();
     config.endpoints = vec![ports::url(port).parse().unwrap()];
@@ -241,10 +242,26 @@ async fn mirror_of_our_proxy_stays_current_behind_etcds_proxy() {
     let proxy = GrpcProxy::start(config).await.unwrap();
 
     let reader = remote(&[url(proxy.client_addrs()[0])]);
-    for count in 1..=3 {
-        member.client().put(&format!("busy/{count}"), "").await.unwrap();
+    let write_and_read = async |count: i64| {
+        let revision = member.client().put(&format!("busy/{count}"), "").await.unwrap();
         let list = RangeRequest::prefix("busy/").with_serializable(true);
-        until("the write is shown", async || reader.range(list.clone()).await.unwrap().count == count).await;
+        until("the write is shown", async || reader.range(list.clone()).await.is_ok_and(|list| list.count == count)).await;
+        revision
+    };
+    write_and_read(1).await;
+
+    // The watch of an idle prefix gets no progress from etcd's proxy, and must still outlast compactions.
+    let mut idle =
+        Watch::confirmed(channel(&url(proxy.client_addrs()[0]).to_string()).await, build::watch("idle/", "idle0", 0), false).await;
+    for round in 0..2 {
+        write_and_read(2 + 3 * round).await;
+        write_and_read(3 + 3 * round).await;
+        member.client().compact(write_and_read(4 + 3 * round).await).await.unwrap();
+        drop(between);
+        (between, _) = etcd_proxy(&member, port, &[]).await;
     }
+    member.client().put("idle/1", "").await.unwrap();
+    assert_eq!(within(idle.answers.message()).await.unwrap().unwrap().events.len(), 1);
+    drop(between);
     proxy.shutdown().await;
 }

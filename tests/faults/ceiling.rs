@@ -3,6 +3,7 @@
 //! The tests print the peak of each step. `QUORATE_CEILING_LIMIT_MIB` (default 128) sets the limit, and `QUORATE_CEILING_KEYS` stops the
 //! filling early.
 
+use std::net::SocketAddr;
 use std::process::Command;
 use std::time::Duration;
 
@@ -13,12 +14,13 @@ use harness::pb::kv_client::KvClient;
 use harness::pb::lease_client::LeaseClient;
 use harness::pb::maintenance_client::MaintenanceClient;
 use harness::pb::request_op::Request;
+use harness::pb::response_op::Response;
 use harness::pb::{
     DefragmentRequest, HashKvRequest, LeaseRevokeRequest, LeaseTimeToLiveRequest, PutRequest, RangeRequest, RequestOp, WatchCreateRequest,
 };
 use harness::watch::Watch;
-use harness::{Cluster, Member, binary, eventually, http1, until_within};
-use tonic::transport::Channel;
+use harness::{Client, Cluster, Member, Process, binary, eventually, http1, until_within};
+use tonic::transport::{Channel, Endpoint};
 
 const MIB: usize = 1 << 20;
 const STEP_TIMEOUT: Duration = Duration::from_secs(120);
@@ -278,4 +280,94 @@ async fn crowd_catches_up_over_a_large_delete() {
     };
     tokio::time::timeout(STEP_TIMEOUT, stream::iter(0..WATCHES).for_each_concurrent(None, catch_up)).await.unwrap();
     finish_step(&cluster, "watches");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
+async fn full_store_of_large_keys_is_deleted() {
+    for key_bytes in [10_000, 100_000] {
+        let mut cluster = cluster(1);
+        start(&mut cluster).await;
+        let mut keys = 0;
+        while cluster[0].client().put(&format!("{}{}", key(keys), "k".repeat(key_bytes)), "").await.is_ok() {
+            keys += 1;
+        }
+
+        let response = kv(&cluster[0]).delete_range(delete("/", "0")).await.unwrap().into_inner();
+        assert_eq!(response.deleted as usize, keys);
+        compact_and_write(&cluster, response.header.unwrap().revision).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
+async fn writes_through_all_members_return_large_results() {
+    const KEYS: usize = 200;
+    const WRITERS: usize = 12;
+    let mut cluster = cluster(3);
+    start(&mut cluster).await;
+    let value = blob(100_000);
+    for number in 0..KEYS {
+        cluster[0].client().put(&key(number), value.clone()).await.unwrap();
+    }
+
+    let write = async |writer: usize| {
+        let ops = [Request::RequestPut(put("writer", "")), Request::RequestRange(range("/", "0"))];
+        let response = kv(&cluster[writer % 3]).txn(txn(ops.map(|op| RequestOp { request: Some(op) }))).await.unwrap().into_inner();
+        assert!(matches!(&response.responses[1].response, Some(Response::ResponseRange(list)) if list.kvs.len() == KEYS));
+    };
+    stream::iter(0..3 * WRITERS).for_each_concurrent(WRITERS, write).await;
+    finish_step(&cluster, "writes");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
+async fn smaller_member_stops_the_writes_of_other_members_clients() {
+    let mut cluster = Cluster::builder(binary()).size(3).flag(format!("--max-txn-ops={BATCH}")).flag("--election-timeout=3000").build();
+    cluster[2].add_flag("--memory-limit=128Mi");
+    cluster[2].add_flag("--memory-ceiling=160Mi");
+    start(&mut cluster).await;
+
+    let keys = fill(&cluster[0], |number| put(&key(number), "value")).await;
+    until_all_have(&cluster, keys).await;
+    assert!(cluster[2].log().contains("memory-ceiling leaves: raising the NOSPACE alarm"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "slow"]
+async fn proxy_serves_a_reader_beside_paused_watches_and_transfers() {
+    const PAUSED: usize = 150;
+    const VALUES: usize = 8;
+    let cluster = Cluster::builder(binary()).size(1).start().await;
+    let address = SocketAddr::from(([127, 0, 0, 1], harness::ports::free_port()));
+    let mut command = Process::command(&binary());
+    command.args(["grpc-proxy", "start", "--memory-limit=128Mi", "--endpoints", &cluster[0].url(), "--listen-addr", &address.to_string()]);
+    let proxy = Process::logged(command.arg("--data-dir").arg(cluster.path("proxy")), &cluster.path("proxy.log"));
+    eventually("the proxy answers", STEP_TIMEOUT, async || Client::at(address).put("up", "").await).await;
+
+    // With the default window, a paused caller would still take in all events.
+    let small_window = || Endpoint::from_shared(format!("http://{address}")).unwrap().initial_stream_window_size(65_535).connect_lazy();
+    let mut paused = Vec::new();
+    for _ in 0..PAUSED {
+        paused.push(Watch::confirmed(small_window(), watch("/", "0", 0), false).await);
+    }
+    let mut reader = Watch::confirmed(Client::at(address).channel(), watch("/", "0", 0), false).await;
+    for number in 0..VALUES {
+        cluster[0].client().put(&key(number), blob(1_000_000)).await.unwrap();
+    }
+    let mut revisions = Vec::new();
+    while revisions.len() < VALUES {
+        let events = tokio::time::timeout(STEP_TIMEOUT, reader.answers.message()).await.unwrap().unwrap().unwrap().events;
+        revisions.extend(events.iter().map(|event| event.kv.as_ref().unwrap().decode().unwrap().mod_revision));
+    }
+    assert_eq!(revisions, Vec::from_iter(revisions[0]..revisions[0] + VALUES as i64));
+    println!("watches: {} MiB", proxy.take_peak_memory().unwrap() >> 20);
+    drop(paused);
+
+    let transfer = async |_| {
+        let _paused = KvClient::new(small_window()).range_stream(range("/", "0")).await;
+        std::future::pending().await
+    };
+    let _ = tokio::time::timeout(Duration::from_secs(5), stream::iter(0..PAUSED).for_each_concurrent(None, transfer)).await;
+    println!("transfers: {} MiB", proxy.take_peak_memory().unwrap() >> 20);
 }

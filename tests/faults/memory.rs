@@ -41,7 +41,7 @@ fn status_field(member: &Member, name: &str) -> usize {
 }
 
 fn anonymous_mib(member: &Member) -> usize {
-    status_field(member, "RssAnon:") >> 10
+    member.process().memory().unwrap() as usize >> 20
 }
 
 /// The highest memory in MiB, threads and descriptors of any of the members, over a period.

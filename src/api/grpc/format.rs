@@ -18,7 +18,7 @@ use super::super::limits::ConnectionUsage;
 use crate::error::ApplyError;
 
 /// A message's prefix: one byte of flags, four of length.
-pub(in crate::api) const PREFIX: usize = 5;
+pub(crate) const PREFIX: usize = 5;
 
 /// Maximum output that is decompressed on the connection's thread, which takes about 0.2 ms. Larger messages go to a blocking thread,
 /// because two kilobytes can expand to two megabytes.
@@ -28,13 +28,18 @@ const GRPC: HeaderValue = HeaderValue::from_static("application/grpc");
 const GRPC_STATUS: HeaderName = HeaderName::from_static("grpc-status");
 const GRPC_MESSAGE: HeaderName = HeaderName::from_static("grpc-message");
 
-/// Encodes a message with its prefix, in one buffer of exactly that size.
+/// glibc always maps a buffer of this capacity, and unmaps it when it is freed. A smaller one may stay with the thread that has encoded it,
+/// so a message beyond [`MAPPED_FROM`] gets this much. The unused part takes no memory.
+const MAPPED_CAPACITY: usize = 32 << 20;
+const MAPPED_FROM: usize = 4 << 20;
+
+/// Encodes a message with its prefix, in one buffer.
 ///
 /// # Errors
 /// If the message exceeds gRPC's maximum size.
 pub(crate) fn frame(message: &impl prost::Message) -> Result<Bytes, Status> {
     let len = message.encoded_len();
-    let mut buf = BytesMut::with_capacity(PREFIX + len);
+    let mut buf = BytesMut::with_capacity(PREFIX + if len > MAPPED_FROM { len.max(MAPPED_CAPACITY) } else { len });
     buf.put_slice(&prefix(len)?);
     message.encode_raw(&mut buf);
     Ok(buf.freeze())

@@ -129,7 +129,7 @@ async fn follow(shared: &Shared, member: Option<LocalBackend>, is_replaced: &mut
         let request = WatchCreateRequest::prefix(prefix).with_start_revision(start + 1).with_progress_notify(true);
         let watcher = shared.client.watch_after(request, seen);
         let idle = IdleState { keys, opening: None, quiet_since: Instant::now(), mismatches: 0 };
-        PrefixWatch { prefix: prefix.clone(), watcher, position: start, received: start, idle, requested: 0, has_request: false }
+        PrefixWatch { prefix: prefix.clone(), watcher, position: start, idle, requested: 0, has_request: false }
     };
     let watches = shared.prefixes.iter().zip(listings).map(watch).collect();
 
@@ -236,8 +236,6 @@ struct PrefixWatch {
     watcher: Watcher,
     /// All events up to this revision were received.
     position: i64,
-    /// The position that the watch itself has reported, and resumes from. Idle checks may move `position` beyond it.
-    received: i64,
     idle: IdleState,
     /// The revision that the last progress request was meant to reach.
     requested: i64,
@@ -316,7 +314,7 @@ impl Follower<'_> {
                     }
                     if !self.receive(index, message) {
                         // A watch ends in the same way after a compaction and after a restore.
-                        break !is_compacted(shared, self.watches[index].received + 1).await?;
+                        break !is_compacted(shared, self.watches[index].position + 1).await?;
                     }
                 }
                 () = shared.refresh.notified() => {
@@ -385,7 +383,6 @@ impl Follower<'_> {
                     // The replica recognises a deletion by its version 0.
                     let version = if event.kind == EventKind::Delete { 0 } else { event.kv.version };
                     watch.position = event.kv.mod_revision;
-                    watch.received = watch.position;
                     watch.idle.keys += i64::from(version == 1) - i64::from(version == 0);
                     self.pending_bytes += size_of_pair(&event.kv);
                     self.pending.entry(watch.position).or_default().push(KeyValue { version, ..event.kv });
@@ -393,7 +390,6 @@ impl Follower<'_> {
             }
             Some(WatchMessage::Progress { revision }) => {
                 watch.position = watch.position.max(revision);
-                watch.received = watch.received.max(revision);
                 watch.has_request = false;
             }
             Some(WatchMessage::Compacted { .. }) | None => return false,
@@ -489,7 +485,11 @@ impl Follower<'_> {
                 continue;
             }
             match finding {
-                Finding::UnchangedAt(revision) => watch.position = watch.position.max(revision),
+                Finding::UnchangedAt(revision) => {
+                    if watch.watcher.assume_progress(check.opening, revision) {
+                        watch.position = watch.position.max(revision);
+                    }
+                }
                 Finding::Changed => watch.idle.mismatches += 1,
             }
         }

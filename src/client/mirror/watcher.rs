@@ -61,7 +61,7 @@ impl Mirror {
         // Reads see this revision too, so a caller that watches and then lists misses nothing.
         let public = copy.admit(&self.shared, oldest, client.is_store_lost()).await?;
         let start = if request.start_revision == 0 { public + 1 } else { request.start_revision };
-        let cursor = Cursor::new(request.with_start_revision(start), SeenHistory::default());
+        let cursor = Cursor { account: Some(account.clone()), ..Cursor::new(request.with_start_revision(start), SeenHistory::default()) };
 
         let mut session = copy.replica.watch();
         session.create(&cursor.request);

@@ -18,12 +18,10 @@ use tokio::sync::Notify;
 use tonic::body::Body;
 
 use super::activity::Activity;
+use crate::api::PREFIX;
 use crate::budget::memory::{Account, Charge, Queued, SMALL_BYTES, Ticket};
 use crate::error::Result;
 use crate::util::sync::lock;
-
-/// The flags and the length of a gRPC message.
-const PREFIX_BYTES: usize = 5;
 
 /// A response is in memory twice: as it was received, and as it is sent.
 const COPIES: usize = 2;
@@ -87,10 +85,10 @@ impl ResponseMemory {
     pub fn gate(self: Arc<Self>, body: Body, activity: Option<Activity>) -> Body {
         let mut prefix = Vec::new();
         let frames = BodyStream::new(body).then(move |frame| {
-            let data = frame.as_ref().ok().and_then(|frame| frame.data_ref()).filter(|_| prefix.len() < PREFIX_BYTES);
+            let data = frame.as_ref().ok().and_then(|frame| frame.data_ref()).filter(|_| prefix.len() < PREFIX);
             let len = data.and_then(|data| {
-                prefix.extend(data.iter().take(PREFIX_BYTES - prefix.len()));
-                (prefix.len() == PREFIX_BYTES).then(|| (&prefix[1..]).get_u32() as usize)
+                prefix.extend(data.iter().take(PREFIX - prefix.len()));
+                (prefix.len() == PREFIX).then(|| (&prefix[1..]).get_u32() as usize)
             });
 
             let admission = len.filter(|len| *len > SMALL_BYTES).map(|len| Box::pin(self.clone().admit(len, activity.clone())));

@@ -154,6 +154,11 @@ impl RemoteWatch {
         lock(&self.stream.shared.engine).opening_without_progress(self.id)
     }
 
+    /// As [`Engine::assume_progress`].
+    pub fn assume_progress(&self, opening: Opening, revision: i64) -> bool {
+        lock(&self.stream.shared.engine).assume_progress(self.id, opening, revision)
+    }
+
     /// As [`Engine::remove`].
     pub fn remove(&self) -> (Inbox, Option<Cursor>) {
         self.stream.shared.update(|engine| engine.remove(self.id))

@@ -4,6 +4,7 @@
 //! because that header carries the current revision even if the source is still catching up.
 
 use super::history::SeenHistory;
+use crate::budget::memory::Account;
 use crate::client::events::WatchMessage;
 use crate::proto::etcdserverpb::WatchCreateRequest;
 
@@ -15,11 +16,13 @@ pub(in crate::client) struct Cursor {
     pub seen: SeenHistory,
     /// The first revision, once the watch is created.
     pub start: Option<i64>,
+    /// For a proxy's watch, the connection of its caller. Large events wait for their memory there.
+    pub account: Option<Account>,
 }
 
 impl Cursor {
     pub fn new(request: WatchCreateRequest, seen: SeenHistory) -> Cursor {
-        Cursor { request: WatchCreateRequest { watch_id: 0, fragment: false, ..request }, seen, start: None }
+        Cursor { request: WatchCreateRequest { watch_id: 0, fragment: false, ..request }, seen, start: None, account: None }
     }
 
     /// The first revision that was not delivered.

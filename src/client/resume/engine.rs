@@ -12,7 +12,7 @@
 //! - Each event is delivered once, and none is skipped. Fragments are joined first, so a failure between two of them loses nothing.
 //! - A watch that has seen some history is created on a new stream only after the store has passed its [check](super::history).
 //! - The stream is always read. A watch whose caller does not read is cancelled at the server, and later created again at its position, so
-//!   it delays no other watch.
+//!   it delays no other watch. So is a proxy's watch for whose events there is no [memory].
 //! - No watch prevents progress responses for long. Servers send none while a watch of the stream starts in the future, or has been
 //!   compacted and not cancelled.
 
@@ -35,6 +35,7 @@ use crate::proto::etcdserverpb::watch_request::RequestUnion;
 use crate::proto::etcdserverpb::{WatchCancelRequest, WatchCreateRequest, WatchProgressRequest};
 
 mod inbox;
+mod memory;
 mod progress;
 mod responses;
 #[cfg(test)]
@@ -42,6 +43,7 @@ mod tests;
 
 pub(in crate::client) use inbox::Inbox;
 use inbox::{Fragments, Unread};
+use memory::EventMemory;
 use progress::ProgressRequests;
 
 /// Maximum create requests in flight. Further watches wait. The limit is high, because watches that arrive together share the server's
@@ -84,6 +86,7 @@ struct Watch {
     cursor: Cursor,
     state: State,
     inbox: Inbox,
+    memory: EventMemory,
     waker: Option<Waker>,
     /// Whether the caller gets the engine's periodic progress.
     is_notified: bool,
@@ -178,8 +181,16 @@ impl Engine {
     /// Adds a watch that starts or continues at the cursor. If `is_notified` is set, it gets the progress of each [refresh](Self::refresh).
     pub fn add(&mut self, cursor: Cursor, is_notified: bool) -> WatchId {
         self.last_id += 1;
-        let inbox = Inbox::default();
-        let watch = Watch { cursor, state: State::Waiting, inbox, waker: None, is_notified, wants_progress: None, rejections: 0 };
+        let watch = Watch {
+            memory: EventMemory::new(cursor.account.clone()),
+            cursor,
+            state: State::Waiting,
+            inbox: Inbox::default(),
+            waker: None,
+            is_notified,
+            wants_progress: None,
+            rejections: 0,
+        };
         self.stream.admit(self.last_id, &watch.cursor);
         self.watches.insert(self.last_id, watch);
         self.active += 1;
@@ -212,8 +223,15 @@ impl Engine {
         let message = watch.inbox.pop();
         self.unread.remove(before - watch.inbox.bytes());
 
+        if message.is_none()
+            && let Err(err) = watch.memory.advance(waker)
+        {
+            self.close(id, State::Ended);
+            return Poll::Ready(Err(err));
+        }
+
         // A paused watch resumes once its caller has read all events. Its history needs another check only if the stream has changed.
-        if matches!(watch.state, State::Paused) && watch.inbox.bytes() == 0 {
+        if matches!(watch.state, State::Paused) && watch.inbox.bytes() == 0 && !watch.memory.is_short() {
             watch.state = State::Waiting;
             if watch.cursor.seen.origin == Origin::Stream(self.stream.number) {
                 self.stream.unsent.push_back((id, false));
@@ -288,6 +306,7 @@ impl Engine {
         // A paused watch joins the new stream later, when its caller has read its events.
         for (id, watch) in self.watches.iter_mut().filter(|(_, watch)| !matches!(watch.state, State::Paused | State::Ended)) {
             watch.state = State::Waiting;
+            watch.memory.give_up_turn();
             self.stream.admit(*id, &watch.cursor);
         }
     }
@@ -429,6 +448,15 @@ impl Engine {
     pub fn opening_without_progress(&self, id: WatchId) -> Option<Opening> {
         let State::Open(open) = &self.watches.get(&id)?.state else { return None };
         (!self.stream.is_pipelined).then_some(Opening { stream: self.stream.number, id: open.stream_id })
+    }
+
+    /// Advances a watch as a progress notification would, so that it can resume after a compaction. The caller knows by other means that
+    /// the keys are unchanged up to `revision`. Returns false, and does nothing, if the watch has unread events or another opening.
+    pub fn assume_progress(&mut self, id: WatchId, opening: Opening, revision: i64) -> bool {
+        let is_same = self.opening_without_progress(id) == Some(opening);
+        let Some(watch) = self.watches.get_mut(&id).filter(|watch| is_same && watch.inbox.bytes() == 0) else { return false };
+        watch.advance(revision, false, false);
+        true
     }
 
     /// The create request of the next waiting watch, if the limit of creations in flight allows one.

@@ -74,7 +74,7 @@ impl ServerProbe {
 
     /// The endpoint, with the address if it has several.
     pub fn name(&self) -> String {
-        self.address.map_or_else(|| self.endpoint.clone(), |address| format!("{} at {address}", self.endpoint))
+        self.destination().map_or_else(|_| self.endpoint.clone(), |destination| destination.to_string())
     }
 
     /// Closes the connection once the probes in flight have finished. The next probe opens it again.

@@ -19,7 +19,7 @@ use std::sync::{Arc, mpsc};
 use openraft::EntryPayload;
 use tokio::runtime::Handle;
 
-use crate::error::{ApplyError, Result};
+use crate::error::{ApplyError, Error, Result};
 use crate::proto::etcdserverpb::request_op::Request;
 use crate::proto::etcdserverpb::{DeleteRangeRequest, LeaseRevokeRequest, TxnRequest};
 use crate::proto::internal::command::Op;
@@ -27,6 +27,7 @@ use crate::proto::internal::{Command, LeaseExpiry};
 use crate::raft::machine::{StateMachine, on_blocking_thread};
 use crate::raft::{Outcome, RaftEntry};
 use crate::runtime::environment;
+use crate::runtime::threads::JobThread;
 use crate::state::mvcc::STEP_KEYS;
 use crate::state::mvcc::watch::FanOut;
 use crate::util::sync::lock;
@@ -111,6 +112,15 @@ impl StateMachine {
         are_few.then_some(fan_out.deliveries)
     }
 
+    /// The thread for long entries, which starts with the first one. They may take much memory, which only one thread should keep.
+    fn long_entry_thread(&self) -> Option<Arc<JobThread>> {
+        let mut thread = lock(&self.long_entry_thread);
+        if thread.is_none() && !environment::is_simulated() {
+            *thread = JobThread::start("quorate-apply").ok().map(Arc::new);
+        }
+        thread.clone()
+    }
+
     /// Applies an entry of commands. The caller holds the state.
     async fn apply_long(self: &Arc<Self>, entry: &RaftEntry, wants_outcomes: bool) -> Result<Vec<Outcome>> {
         let EntryPayload::Normal(proposal) = &entry.payload else { return self.apply_entry(entry, wants_outcomes) };
@@ -136,7 +146,11 @@ impl StateMachine {
             })
         };
         lock(&self.long_entry_times).begin(began);
-        let outcomes = on_blocking_thread(apply).await;
+        let outcomes = match self.long_entry_thread() {
+            // A thread of the pool waits, so that a shutdown waits too.
+            Some(thread) => on_blocking_thread(move || thread.submit(apply).recv().map_err(Error::failed)?).await,
+            None => on_blocking_thread(apply).await,
+        };
         lock(&self.long_entry_times).end(self.now());
         let outcomes = outcomes?;
 

@@ -1,7 +1,7 @@
 //! Responses that a member computes when it applies a command, kept for the commands that it has forwarded to the leader.
 //!
-//! If a response exceeds the maximum size of a peer message, the leader cannot send it and reports the outcome as unknown. However, every
-//! member computes the same response. So the proposing member claims the response by the command's id, and apply leaves a copy here.
+//! Every member can compute the same response. So the proposing member claims one that may be large by the command's id, and apply leaves a
+//! copy here. The other members then need no memory for it, and the leader does not send it: it reports the outcome as unknown.
 //!
 //! # Invariants
 //! - A response is kept only while its [`Claim`] exists, so memory use is bounded by the number of requests in flight.
@@ -25,6 +25,10 @@ impl Claims {
     pub fn claim(&self, id: u64) -> Claim {
         lock(&self.0).insert(id, None);
         Claim { claims: self.clone(), id }
+    }
+
+    pub fn contains(&self, id: u64) -> bool {
+        lock(&self.0).contains_key(&id)
     }
 
     /// Keeps the response to a command if it is claimed.

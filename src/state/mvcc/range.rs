@@ -218,13 +218,16 @@ pub(crate) struct RangeResult {
     pub held: bool,
 }
 
+pub(crate) fn has_revision_filter(request: &RangeRequest) -> bool {
+    request.min_mod_revision | request.max_mod_revision | request.min_create_revision | request.max_create_revision != 0
+}
+
 impl RangeResult {
     /// The fast path for the most frequent request: one key at the newest revision, whose record is in memory. Returns the result and its
     /// revision. This path needs two lookups and no pin. Returns `None` if the request needs the full path.
     pub fn of_one(store: &Store, request: &RangeRequest) -> Option<(RangeResult, i64)> {
         let RangeRequest { keys_only, count_only, .. } = *request;
-        let filtered = request.min_mod_revision | request.max_mod_revision | request.min_create_revision | request.max_create_revision != 0;
-        if !request.range_end.is_empty() || request.revision > 0 || keys_only || count_only || filtered {
+        if !request.range_end.is_empty() || request.revision > 0 || keys_only || count_only || has_revision_filter(request) {
             return None;
         }
         let (found, revision) = {

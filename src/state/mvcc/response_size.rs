@@ -5,13 +5,14 @@ use std::sync::Arc;
 use super::Store;
 use super::allowance::Allowance;
 use super::budget::{ANSWER_BYTES_MAX, PAIR_OVERHEAD_BYTES};
+use super::range::has_revision_filter;
 use super::range_walk::RangeWalk;
 use crate::error::Result;
 use crate::proto::etcdserverpb::request_op::Request;
 use crate::proto::etcdserverpb::{DeleteRangeRequest, RangeRequest, RequestOp, TxnRequest};
 
 /// This many single keys are not measured, so that an ordinary compare-and-swap never waits.
-const FEW_PAIRS: usize = 4;
+pub(crate) const FEW_PAIRS: usize = 4;
 
 /// The read whose pairs an operation returns, if any.
 fn read_of(op: &Request) -> Option<RangeRequest> {
@@ -86,9 +87,7 @@ fn measure(txn: &TxnRequest, store: &Arc<Store>, allowance: &Allowance, bytes_le
 
 /// Whether a read of the Txn filters by revisions, so that [`result_bytes`] may be far too high.
 pub(crate) fn has_filter(txn: &TxnRequest) -> bool {
-    let filters =
-        |read: &RangeRequest| read.min_mod_revision | read.max_mod_revision | read.min_create_revision | read.max_create_revision != 0;
-    costlier_branch(txn, &|op| usize::from(matches!(op, Request::RequestRange(read) if filters(read)))) > 0
+    costlier_branch(txn, &|op| usize::from(matches!(op, Request::RequestRange(read) if has_revision_filter(read)))) > 0
 }
 
 /// The total cost of a transaction's costlier branch, including nested transactions.

@@ -38,7 +38,7 @@ use super::budget::{Budget, PAIRS_UNMEASURED, READ_COST, VISIT_COST, WORK_MAX};
 use super::index::{KeyState, Meta};
 use super::range::{self, INLINE_KEYS, RangeScan};
 use super::tree::Bound;
-use super::{INLINE_OPS, KeyRange, STEP_KEYS, Store, Writer, own_reads};
+use super::{INLINE_OPS, KeyRange, STEP_BYTES, STEP_KEYS, Store, Writer, own_reads};
 
 /// The maximum depth of nested Txns; a deeper Txn is refused as having too many operations. The limit ensures that every log entry can be
 /// decoded: protobuf decoding stops at a depth of 100, each Txn takes two levels, and the enclosing log entry takes a few more.
@@ -54,6 +54,8 @@ pub(crate) struct Tally {
     pub txns: u64,
     /// The total size of the puts' keys and values, in bytes.
     pub put_bytes: u64,
+    /// The bytes of the key-value pairs in the responses.
+    pub pair_bytes: usize,
     /// The cost of evaluating Txns; see [`WORK_MAX`].
     pub work: u64,
     /// The number of puts, deletes and ranges before the current transaction began.
@@ -76,6 +78,7 @@ impl Tally {
         self.ranges += other.ranges;
         self.txns += other.txns;
         self.put_bytes += other.put_bytes;
+        self.pair_bytes += other.pair_bytes;
         self.work += other.work;
         self.before = self.puts + self.deletes + self.ranges;
     }
@@ -327,7 +330,8 @@ fn do_put(writer: &mut Writer<'_>, request: &PutRequest) -> Result<PutResponse> 
         _ => request.lease,
     };
     writer.put(&request.key, &value, lease);
-    Ok(PutResponse { header: header(writer.at()), prev_kv: if request.prev_kv { prev } else { None } })
+    let prev_kv = prev.filter(|_| request.prev_kv).and_then(|kv| writer.count_pair(kv));
+    Ok(PutResponse { header: header(writer.at()), prev_kv })
 }
 
 /// Executes a DeleteRange outside a Txn.
@@ -351,8 +355,9 @@ fn do_delete_range(writer: &mut Writer<'_>, request: &DeleteRangeRequest) -> Res
     let mut prev_kvs = Vec::new();
     if request.prev_kv {
         writer.tally.ranges += 1;
-        for (_, found) in writer.find(&range, range.start()) {
-            prev_kvs.push(writer.fetch(found)?);
+        for found in Vec::from_iter(writer.find(&range, range.start()).map(|(_, found)| found)) {
+            let kv = writer.fetch(found)?;
+            prev_kvs.extend(writer.count_pair(kv));
         }
     }
 
@@ -360,11 +365,19 @@ fn do_delete_range(writer: &mut Writer<'_>, request: &DeleteRangeRequest) -> Res
     let mut deleted = 0;
     let mut from = range.start().clone();
     loop {
-        let mut step: Vec<Bytes> = writer.find(&range, &from).take(STEP_KEYS).map(|(key, _)| key).collect();
+        let mut bytes = 0;
+        let has_room = |key: &Bytes| {
+            bytes += key.len();
+            bytes - key.len() < STEP_BYTES
+        };
+        let keys = writer.find(&range, &from).take(STEP_KEYS).map(|(key, _)| key);
+        let mut step: Vec<Bytes> = keys.take_while(has_room).collect();
+        let is_full = step.len() == STEP_KEYS || bytes >= STEP_BYTES;
+
         step.iter().for_each(|key| writer.delete(key));
         writer.admit_readers();
         deleted += step.len() as i64;
-        let Some(last) = step.pop().filter(|_| step.len() + 1 == STEP_KEYS) else { break };
+        let Some(last) = step.pop().filter(|_| is_full) else { break };
         from = last;
     }
     Ok(DeleteRangeResponse { header: header(writer.at()), deleted, prev_kvs })
@@ -376,7 +389,8 @@ fn range_in(writer: &mut Writer<'_>, request: &RangeRequest) -> Result<RangeResp
     let newest = writer.at();
     // A revision below 0 means the newest. A revision below the compaction was refused before the first write.
     let at = if request.revision <= 0 { newest } else { request.revision };
-    let result = RangeScan::new(request, at, usize::MAX).run_in(writer)?;
+    let result = RangeScan::new(request, at, writer.pair_bytes_max.saturating_sub(writer.tally.pair_bytes)).run_in(writer)?;
+    writer.tally.pair_bytes += result.hits.iter().map(|hit| hit.len).sum::<usize>();
     let kvs = result.hits.into_iter().filter_map(|hit| hit.kv).collect();
     Ok(RangeResponse { header: header(newest), kvs, more: result.more, count: result.count })
 }

@@ -42,8 +42,9 @@ const META_OVERHEAD: usize = 256;
 /// until the batch completes. An allocator keeps such a peak, because the pages that remain are scattered among the copies.
 const META_PAGE_BYTES: usize = 2 << 10;
 
-/// Tombstones are packed once an entry has this many in a row.
+/// Tombstones are packed once an entry has this many in a row, or this many bytes of them.
 const PACKED_RUN: usize = if cfg!(any(test, fuzzing)) { 40 } else { 16 * BLOCK_RECORDS_READ };
+const PACKED_RUN_BYTES: usize = 1 << 20;
 
 /// Consecutive records of the tail.
 #[derive(Debug)]
@@ -129,8 +130,8 @@ pub(super) struct Tail {
     /// The meta value changes of the entry that is being applied; its commit moves them to `active.metas`.
     open_metas: BTreeMap<Vec<u8>, Option<Bytes>>,
     open_bytes: usize,
-    /// The tombstones at the end of that entry that may be packed.
-    loose_tombstones: usize,
+    /// The number and the bytes of the tombstones at the end of that entry that may be packed.
+    loose_tombstones: (usize, usize),
     dead: BTreeSet<Revision>,
     last: Revision,
     records: usize,
@@ -170,18 +171,20 @@ impl Tail {
         assert!(rev > self.last && rev.main >= 0, "revision {rev:?} is appended after {:?}", self.last);
         let bytes = record.bytes.len() + RECORD_OVERHEAD as usize;
         self.last = rev;
-        self.loose_tombstones = if record.tombstone && record.bytes.len() <= INLINE_BYTES_MAX { self.loose_tombstones + 1 } else { 0 };
+        let is_packable = record.tombstone && record.bytes.len() <= INLINE_BYTES_MAX;
+        let (loose, loose_bytes) = if is_packable { (self.loose_tombstones.0 + 1, self.loose_tombstones.1 + bytes) } else { (0, 0) };
+        self.loose_tombstones = (loose, loose_bytes);
         self.active.records.push(TailItem::Record(rev, record));
         self.records += 1;
         self.grow(bytes);
-        if self.loose_tombstones == PACKED_RUN {
+        if loose == PACKED_RUN || loose_bytes >= PACKED_RUN_BYTES {
             self.pack_tombstones();
         }
     }
 
     fn pack_tombstones(&mut self) {
         let records = &mut self.active.records;
-        let first = records.len() - std::mem::take(&mut self.loose_tombstones);
+        let first = records.len() - std::mem::take(&mut self.loose_tombstones).0;
         let items: Vec<_> =
             records[first..].iter().flat_map(TailItem::records).map(|(rev, record)| BlockItem::new(rev, &record).0).collect();
         records.truncate(first);
@@ -241,7 +244,7 @@ impl Tail {
         self.committed_records = self.active.records.len();
         self.committed_dead = self.active.dead.len();
         self.committed = true;
-        self.loose_tombstones = 0;
+        self.loose_tombstones = (0, 0);
         if self.active.bytes >= self.change_set_bytes {
             self.seal();
         }

@@ -12,14 +12,12 @@
 //! opening a database allocates 8 MB, which glibc would keep in the arena of each new thread.
 
 use std::io;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
-use std::thread::JoinHandle;
+use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::time::Duration;
 
 use ::sled::Db;
 
-use crate::runtime::threads;
+use crate::runtime::threads::{self, JobThread};
 use crate::system;
 
 /// The timeout of a flush. A disk of 1 MB/s writes the largest batch in a tenth of this time.
@@ -37,50 +35,23 @@ const SCRATCH_SEGMENT_BYTES: usize = 4096;
 const SCRATCH_VALUE: [u8; 512] = [0; 512];
 const SCRATCH_WRITES: usize = 96;
 
-type Job = Box<dyn FnOnce() + Send>;
-
 /// The thread. Dropping this joins it, unless a call has timed out.
-pub(super) struct WatchedThread {
-    /// Holds at most one job for each waiting caller. Both fields are `None` only during the drop.
-    jobs: Option<mpsc::Sender<Job>>,
-    thread: Option<JoinHandle<()>>,
-    is_stuck: AtomicBool,
-}
+pub(super) struct WatchedThread(JobThread);
 
 impl WatchedThread {
     pub fn start() -> io::Result<WatchedThread> {
-        let (jobs, queue) = mpsc::channel::<Job>();
-        let thread = threads::spawn("quorate-flush", move || queue.into_iter().for_each(|job| job()))?;
-        Ok(WatchedThread { jobs: Some(jobs), thread: Some(thread), is_stuck: AtomicBool::new(false) })
+        JobThread::start("quorate-flush").map(WatchedThread)
     }
 
     /// Runs a call that must not panic. Returns `None` after [`TIMEOUT`].
     pub fn run<T: Send + 'static>(&self, call: impl FnOnce() -> T + Send + 'static) -> Option<T> {
-        watch(&self.submit(call)).inspect_err(|_| self.is_stuck.store(true, Ordering::Relaxed)).ok()
+        watch(&self.0.submit(call)).inspect_err(|_| self.0.detach()).ok()
     }
 
     /// As [`run`](Self::run), for a call that may take any time.
     pub fn run_to_end<T: Send + 'static>(&self, call: impl FnOnce() -> T + Send + 'static) -> Option<T> {
-        let outcome = self.submit(call);
+        let outcome = self.0.submit(call);
         std::iter::repeat_with(|| watch(&outcome)).find(|watched| !matches!(watched, Err(RecvTimeoutError::Timeout)))?.ok()
-    }
-
-    fn submit<T: Send + 'static>(&self, call: impl FnOnce() -> T + Send + 'static) -> Receiver<T> {
-        let (sender, outcome) = mpsc::sync_channel(1);
-        if let Some(jobs) = &self.jobs {
-            // If the thread is gone, the receiver reports that.
-            let _ = jobs.send(Box::new(move || drop(sender.send(call()))));
-        }
-        outcome
-    }
-}
-
-impl Drop for WatchedThread {
-    fn drop(&mut self) {
-        self.jobs = None;
-        if !*self.is_stuck.get_mut() && self.thread.take().is_some_and(|thread| thread.join().is_err()) {
-            tracing::error!("the thread that flushes the state has panicked");
-        }
     }
 }
 

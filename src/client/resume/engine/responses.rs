@@ -3,6 +3,7 @@
 use super::super::history::Origin;
 use super::inbox::{Fragments, size_of_events};
 use super::{Creation, Engine, OpenWatch, Reaction, State, WatchId};
+use crate::budget::memory::SMALL_BYTES;
 use crate::client::events::{WatchMessage, cancelled, decode_event};
 use crate::client::revision_of;
 use crate::error::{ErrorKind, Result};
@@ -160,15 +161,19 @@ impl Engine {
                 return Reaction::Diverged(revision);
             }
             Ok((_, events)) if events.is_empty() => {}
-            // A caller that is not waiting gets these events from the server again, when it next asks.
-            Ok((_, events))
-                if watch.waker.is_none() && self.unread.exceeds_share(watch.inbox.bytes() + size_of_events(&events), self.active) =>
-            {
-                self.close(id, State::Paused);
-            }
             Ok((_, events)) => {
-                // The new events do not count, so that one large message does not pause a caller that keeps up.
                 let unread = watch.inbox.bytes();
+                let total = unread + size_of_events(&events);
+                let exceeds_share = self.unread.exceeds_share(total, self.active);
+                let needs_memory = exceeds_share || total > SMALL_BYTES || watch.memory.has_turn();
+                if (exceeds_share && watch.waker.is_none()) || (needs_memory && !watch.memory.cover(total)) {
+                    // The caller gets these events from the server again, when it next asks.
+                    watch.wake();
+                    self.close(id, State::Paused);
+                    return Reaction::Continue;
+                }
+
+                // The new events do not count, so that one large message does not pause a caller that keeps up.
                 let is_full = unread > INBOX_BYTES_MAX;
 
                 let message = WatchMessage::Events(events);

@@ -6,12 +6,12 @@ use std::sync::{Arc, Mutex, OnceLock};
 
 use bytes::{Bytes, BytesMut};
 use prost::Message;
-use prost::encoding::{WireType, encode_key, encode_varint, encoded_len_varint};
+use prost::encoding::{WireType, encode_key, encode_varint};
 
 use super::LIMITS;
 use crate::budget::memory::{Buffer, Charge, SMALL_BYTES, guarded};
 use crate::error::Result;
-use crate::proto::EncodedKv;
+use crate::proto::{EncodedKv, field_len};
 use crate::state::mvcc::allowance::{Allowance, record_work};
 use crate::state::mvcc::range::InlineBudget;
 use crate::state::mvcc::{Event, KeyRange, Store};
@@ -202,11 +202,6 @@ impl Batch {
         };
         Ok(EncodedEvents { bytes, ends })
     }
-}
-
-/// The size of a field with `len` bytes. All fields here have a tag of one byte.
-fn field_len(len: usize) -> usize {
-    1 + encoded_len_varint(len as u64) + len
 }
 
 fn event_len(event: &Event, prev_len: Option<usize>) -> usize {

@@ -1,0 +1,90 @@
+//! The memory for the large events of a proxy's watch. Each watch gets its own copy of an event, so a crowd of them has to take turns.
+//!
+//! The stream cannot wait for one watch. So events without memory are dropped, and their watch is paused until its turn has come:
+//!
+//! ```text
+//! Free ── events ──> Holding ── the caller asks for more ──> Free
+//!   └── no memory ──> Waiting ──> Granted ── the same events again ──> Holding
+//! ```
+
+use std::task::{Context, Poll, Waker};
+
+use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
+
+use crate::budget::memory::{Account, Ticket};
+use crate::error::Result;
+
+/// Events are in memory twice: as they were received, and as they are sent.
+const COPIES: usize = 2;
+
+pub(super) struct EventMemory {
+    /// `None` for the client's own watches, which never wait.
+    account: Option<Account>,
+    state: State,
+}
+
+enum State {
+    Free,
+    /// The ticket may also be short of the memory for further events.
+    Holding(Ticket),
+    Waiting(BoxFuture<'static, Result<Ticket>>),
+    Granted(Ticket),
+}
+
+impl EventMemory {
+    pub fn new(account: Option<Account>) -> EventMemory {
+        EventMemory { account, state: State::Free }
+    }
+
+    /// Whether the watch may have unread events of this size. If not, it has to be paused.
+    pub fn cover(&mut self, bytes: usize) -> bool {
+        let Some(account) = &self.account else { return true };
+        let mut ticket = match std::mem::replace(&mut self.state, State::Free) {
+            State::Holding(ticket) | State::Granted(ticket) => ticket,
+            State::Free | State::Waiting(_) => Ticket::for_step(Some(account)),
+        };
+        let is_covered = ticket.cover(COPIES * bytes);
+        self.state = State::Holding(ticket);
+        is_covered
+    }
+
+    /// Whether a turn is reserved for the next events.
+    pub fn has_turn(&self) -> bool {
+        matches!(self.state, State::Granted(_))
+    }
+
+    pub fn is_short(&self) -> bool {
+        match &self.state {
+            State::Holding(ticket) => ticket.is_short(),
+            State::Waiting(_) => true,
+            State::Free | State::Granted(_) => false,
+        }
+    }
+
+    /// Frees the memory of the events that the caller has read, and waits for a turn if the watch is short of memory.
+    ///
+    /// # Errors
+    /// As [`Ticket::wait`].
+    pub fn advance(&mut self, waker: &Waker) -> Result<()> {
+        self.state = match std::mem::replace(&mut self.state, State::Free) {
+            State::Holding(ticket) if ticket.is_short() => State::Waiting(ticket.wait().boxed()),
+            State::Holding(_) => State::Free,
+            other => other,
+        };
+        if let State::Waiting(turn) = &mut self.state
+            && let Poll::Ready(ticket) = turn.poll_unpin(&mut Context::from_waker(waker))
+        {
+            self.state = State::Free;
+            self.state = State::Granted(ticket?);
+        }
+        Ok(())
+    }
+
+    /// Frees an unused turn, because the store may be unreachable for long.
+    pub fn give_up_turn(&mut self) {
+        if self.has_turn() {
+            self.state = State::Free;
+        }
+    }
+}
