@@ -13,6 +13,7 @@ pub(crate) mod channel;
 pub(crate) mod dns;
 pub(crate) mod http2;
 pub(crate) mod peer;
+pub(crate) mod resolver;
 #[cfg(feature = "tls")]
 pub(crate) mod tls;
 #[cfg(not(feature = "tls"))]

@@ -11,7 +11,7 @@
 //! The `object_store` crate defines the URLs and the credential variables: `AWS_*` for `s3://`, `GOOGLE_*` for `gs://`, `AZURE_*` for
 //! `az://`.
 //!
-//! A failed request is retried up to ten times. Uploads get a SHA-256 checksum once the bucket asks for one, as Object Lock does.
+//! A failed request is retried up to ten times, and a throttled one for as long as others succeed. Uploads get a SHA-256 checksum once the bucket asks for one, as Object Lock does.
 //!
 //! # Invariants
 //! - An object becomes visible only when its upload completes. A failed backup aborts its upload and removes its object.

@@ -9,13 +9,16 @@
 //! # Invariants
 //! - The `timeout` option limits the time without progress: in sending the request, in waiting for the response headers, and between two
 //!   chunks of the response. The connection is closed when the response is dropped.
+//! - All requests share the lookups of a name, and a [pace](pacer) that follows the store's limits.
 //! - Plain HTTP is rejected unless the options allow it.
 //!
 //! # Caveats
 //! - HTTP/2 and unverified certificates are not supported: options that request them are rejected. Redirects are not followed.
 
+mod pacer;
 mod proxy;
 
+use std::net::IpAddr;
 use std::pin::Pin;
 use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, ready};
@@ -37,13 +40,14 @@ use object_store::{ClientConfigKey, ClientOptions};
 use rustls::ClientConfig;
 use rustls::pki_types::ServerName;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio::time::{Instant, Sleep};
 use tokio_rustls::TlsConnector;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::config::parse_duration;
+use crate::net::resolver::Resolver;
+use pacer::Pacer;
 use proxy::Proxies;
 
 /// A request's body is passed to the connection in chunks of this size, each of which counts as progress.
@@ -58,10 +62,20 @@ const DRAIN_BYTES_PER_SECOND: u64 = 32 << 10;
 /// process may just have been out of descriptors.
 type Roots = Arc<OnceLock<Arc<ClientConfig>>>;
 
-/// Creates HTTP clients. Clones share the root certificates.
-#[derive(Clone, Debug, Default)]
+/// The addresses of a store change often, and backups may be hours apart. So older ones are looked up again before they are used.
+const ADDRESS_AGE_MAX: Duration = Duration::from_secs(30);
+
+/// Creates HTTP clients. Clones share the root certificates and the resolver.
+#[derive(Clone, Debug)]
 pub(super) struct StoreConnector {
     roots: Roots,
+    resolver: Resolver,
+}
+
+impl Default for StoreConnector {
+    fn default() -> Self {
+        StoreConnector { roots: Roots::default(), resolver: Resolver::new(ADDRESS_AGE_MAX, |lookup| drop(tokio::spawn(lookup))) }
+    }
 }
 
 impl HttpConnector for StoreConnector {
@@ -90,6 +104,8 @@ impl HttpConnector for StoreConnector {
         };
         Ok(HttpClient::new(StoreTransport {
             roots: self.roots.clone(),
+            resolver: self.resolver.clone(),
+            pacer: Pacer::default(),
             proxies: Proxies::new(option(ClientConfigKey::ProxyUrl), option(ClientConfigKey::ProxyExcludes)).map_err(invalid)?,
             allow_http: is_set(ClientConfigKey::AllowHttp),
             connect_timeout: duration(ClientConfigKey::ConnectTimeout, "connect_timeout", Duration::from_secs(5))?,
@@ -106,9 +122,11 @@ pub(super) fn is_true(text: &str) -> bool {
 #[derive(Debug)]
 struct StoreTransport {
     roots: Roots,
+    resolver: Resolver,
+    pacer: Pacer,
     proxies: Proxies,
     allow_http: bool,
-    /// Maximum time to establish a connection, including the TLS handshake.
+    /// Maximum time for a lookup, and then to establish a connection, including the TLS handshake.
     connect_timeout: Duration,
     /// Timeout for the response headers, and for each chunk of the body.
     response_timeout: Duration,
@@ -133,6 +151,12 @@ fn hyper_error(err: hyper::Error) -> HttpError {
 #[async_trait]
 impl HttpService for StoreTransport {
     async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
+        self.pacer.send(|| self.attempt(request.clone())).await
+    }
+}
+
+impl StoreTransport {
+    async fn attempt(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
         let (mut parts, body) = request.into_parts();
         let to = parts.uri.clone();
         let (Some(scheme), Some(authority)) = (to.scheme(), to.authority()) else {
@@ -152,6 +176,8 @@ impl HttpService for StoreTransport {
         if !parts.headers.contains_key(HOST) {
             parts.headers.insert(HOST, HeaderValue::from_str(&host).map_err(|err| error(HttpErrorKind::Unknown, err))?);
         }
+
+        self.look_up(host_of(proxy.as_ref().map_or(&to, Intercept::uri))).await?;
         let connected = tokio::time::timeout(self.connect_timeout, self.connect(&to, is_tls, proxy)).await;
         let (mut sender, connection) = connected.map_err(|_| timed_out("no connection", self.connect_timeout))??;
         let limit = self.response_timeout;
@@ -159,15 +185,21 @@ impl HttpService for StoreTransport {
         let body = ResponseBody { body, _connection: connection, limit, deadline: Box::pin(tokio::time::sleep(limit)) };
         Ok(HttpResponse::from_parts(head, HttpResponseBody::new(body)))
     }
-}
 
-impl StoreTransport {
+    /// Waits until the resolver has the addresses of a host, so that a failure of DNS is reported as such.
+    async fn look_up(&self, host: &str) -> Result<(), HttpError> {
+        if host.parse::<IpAddr>().is_ok() {
+            return Ok(());
+        }
+        match tokio::time::timeout(self.connect_timeout, self.resolver.resolve(host)).await {
+            Ok(found) => found.map(drop).map_err(|err| error(HttpErrorKind::Connect, format!("DNS {err}"))),
+            Err(_) => Err(error(HttpErrorKind::Connect, format!("DNS has not resolved {host} within {:?}", self.connect_timeout))),
+        }
+    }
+
     async fn connect(&self, to: &Uri, is_tls: bool, proxy: Option<Intercept>) -> Result<HttpConnection, HttpError> {
         let failed = |err: std::io::Error| error(HttpErrorKind::Connect, err);
-        let stream = match proxy {
-            Some(proxy) => proxy::connect(&proxy, is_tls.then_some(to)).await.map_err(|why| error(HttpErrorKind::Connect, why))?,
-            None => TcpStream::connect((host_of(to), to.port_u16().unwrap_or(if is_tls { 443 } else { 80 }))).await.map_err(failed)?,
-        };
+        let stream = proxy::connect(to, proxy.as_ref(), self.resolver.clone()).await.map_err(|why| error(HttpErrorKind::Connect, why))?;
         stream.set_nodelay(true).map_err(failed)?;
         if !is_tls {
             return start_http(stream).await;

@@ -14,7 +14,7 @@
 //! | [`method`] | the methods, and their lanes |
 //! | [`frame`], `link/stream` | the wire format of a stream; a stream's calls, pings and shutdown |
 //! | [`link`], `link/dial`, `link/ping` | the streams to one member; the task that dials them; the pings of a link without streams |
-//! | [`handshake`], [`address`], [`resolver`] | opening a stream; a member's URLs; cached name lookups |
+//! | [`handshake`], [`address`] | opening a stream; a member's URLs |
 //! | `round_trips` | a connection's latest round-trip times |
 //! | [`unary`] | one gRPC call per message, for releases without streams |
 //!
@@ -39,6 +39,7 @@ use tokio_util::task::TaskTracker;
 use tonic::{Code, Status};
 
 use crate::net::channel::{ByteStream, ChannelConnector};
+use crate::net::resolver::Resolver;
 use crate::net::tls::ClientCertificate;
 use crate::proto::stream::{Condition, Hello, Lane};
 use crate::runtime::environment;
@@ -55,7 +56,6 @@ pub(crate) mod frame;
 mod handshake;
 mod link;
 mod method;
-mod resolver;
 mod round_trips;
 #[cfg(test)]
 mod tests;
@@ -144,6 +144,12 @@ impl Local {
 
     fn handler(&self) -> Result<&dyn Handler, Status> {
         self.handler.get().map(AsRef::as_ref).ok_or_else(|| Status::unavailable("the member is starting"))
+    }
+
+    /// A resolver for one member's names. It keeps their addresses for as long as the name server is down.
+    fn resolver(self: &Arc<Self>) -> Resolver {
+        let local = self.clone();
+        Resolver::new(Duration::MAX, move |lookup| local.spawn(local.draining.clone().run_until_cancelled_owned(lookup).map(drop)))
     }
 
     /// Runs a task until the transport stops.

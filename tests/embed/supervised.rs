@@ -19,6 +19,7 @@ mod life;
 mod loopback;
 mod machines;
 mod maintenance;
+mod names;
 mod placement;
 mod recovery;
 mod roles;

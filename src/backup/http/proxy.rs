@@ -18,6 +18,8 @@ use tokio::net::TcpStream;
 use tonic::codegen::Service;
 
 use super::host_of;
+use crate::net::channel::error_chain;
+use crate::net::resolver::Resolver;
 
 /// Chooses the proxy for a request.
 #[derive(Debug)]
@@ -72,14 +74,16 @@ fn is_local(host: &str) -> bool {
     }
 }
 
-/// Connects to a proxy, and has it open a tunnel if `tunnel_to` is set.
-pub(super) async fn connect(proxy: &Intercept, tunnel_to: Option<&Uri>) -> Result<TcpStream, String> {
-    let connected = match tunnel_to {
-        None => call(HttpConnector::new(), proxy.uri()).await,
-        Some(to) => {
-            let tunnel = Tunnel::new(proxy.uri().clone(), HttpConnector::new());
-            call(proxy.basic_auth().into_iter().cloned().fold(tunnel, Tunnel::with_auth), to).await
-        }
+/// Connects to the host of a URL, or else to its proxy, which opens a tunnel for `https`.
+pub(super) async fn connect(to: &Uri, proxy: Option<&Intercept>, resolver: Resolver) -> Result<TcpStream, String> {
+    let mut tcp = HttpConnector::new_with_resolver(resolver);
+    tcp.enforce_http(false);
+    let Some(proxy) = proxy else { return call(tcp, to).await };
+
+    let connected = if to.scheme() == Some(&Scheme::HTTPS) {
+        call(proxy.basic_auth().into_iter().cloned().fold(Tunnel::new(proxy.uri().clone(), tcp), Tunnel::with_auth), to).await
+    } else {
+        call(tcp, proxy.uri()).await
     };
     connected.map_err(|why| format!("cannot connect through the proxy {}: {why}", proxy.uri()))
 }
@@ -89,10 +93,7 @@ async fn call(mut connector: impl Service<Uri, Response = TokioIo<TcpStream>, Er
         poll_fn(|cx| connector.poll_ready(cx)).await?;
         connector.call(to.clone()).await
     };
-    connect.await.map(TokioIo::into_inner).map_err(|err| {
-        let causes = std::iter::successors(err.source(), |cause| (*cause).source());
-        causes.fold(err.to_string(), |text, cause| format!("{text}: {cause}"))
-    })
+    connect.await.map(TokioIo::into_inner).map_err(|err| error_chain(&err))
 }
 
 #[cfg(test)]

@@ -20,9 +20,9 @@ use tonic::Status;
 
 use super::Local;
 use super::frame::{self, Decoder, Header, kind};
-use super::resolver::Resolver;
 use crate::config::Url;
 use crate::net::channel::{ByteStream, error_chain};
+use crate::net::resolver::Resolver;
 use crate::proto::stream::{Hello, Lane};
 use crate::util::silence::unless_silent;
 

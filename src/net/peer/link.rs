@@ -18,11 +18,11 @@ use tonic::{Code, Status};
 
 use super::address::Addresses;
 use super::handshake::Opened;
-use super::resolver::Resolver;
 use super::round_trips::RoundTrips;
 use super::{CallError, DUPLICATE, Local, Method, Request, decode_response, stopping, unary};
 use crate::config::Url;
 use crate::net::channel::peer::PeerChannel;
+use crate::net::resolver::Resolver;
 use crate::proto::RawMessage;
 use crate::proto::peer::MembersRequest;
 use crate::proto::stream::{Condition, Hello, Lane};
@@ -122,7 +122,7 @@ impl Link {
         let unary = (!local.has_streams).then(|| LANES.map(|_| PeerChannel::new(local.connector.to_member(id))));
         let link = Arc::new(Link {
             id,
-            resolver: Resolver::new(local.clone()),
+            resolver: local.resolver(),
             state: Mutex::new(State { unary, ..State::default() }),
             changed: watch::Sender::default(),
             demand: Notify::new(),

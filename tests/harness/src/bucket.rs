@@ -10,11 +10,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{BufRead, BufReader, Read, Write};
-use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
+use std::net::{Ipv4Addr, Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::ops::Bound;
 use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
@@ -58,6 +58,8 @@ pub enum Fault {
     Slow,
     /// Takes 100 ms for each request.
     Distant,
+    /// Answers 429 beyond this many requests in a second.
+    Throttled(usize),
 }
 
 #[derive(Default)]
@@ -75,6 +77,18 @@ struct State {
     archived: BTreeSet<String>,
     /// Connections that the store holds open without responding.
     hanging: Vec<TcpStream>,
+    /// The times of the accepted requests in the last second, while the store is throttled.
+    accepted: Vec<Instant>,
+}
+
+impl State {
+    /// Whether a request is within a limit for each second.
+    fn accept(&mut self, limit: usize) -> bool {
+        self.accepted.retain(|at| at.elapsed() < Duration::from_secs(1));
+        let has_room = self.accepted.len() < limit;
+        self.accepted.extend(has_room.then(Instant::now));
+        has_room
+    }
 }
 
 pub struct Store {
@@ -85,7 +99,12 @@ pub struct Store {
 
 impl Store {
     pub fn start() -> Store {
-        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        Store::start_at(Ipv4Addr::LOCALHOST)
+    }
+
+    /// Drop the store in the network namespace in which it was started.
+    pub fn start_at(ip: Ipv4Addr) -> Store {
+        let listener = TcpListener::bind((ip, 0)).unwrap();
         let at = listener.local_addr().unwrap();
         let state: Arc<Mutex<State>> = Arc::default();
         let shared = state.clone();
@@ -111,10 +130,15 @@ impl Store {
         "s3://bucket/some/prefix".into()
     }
 
-    /// The options that a client needs.
+    /// The options that a client needs. They reach the store by the name in `QUORATE_BUCKET_HOST`, if that is set.
     pub fn options(&self) -> Vec<(&'static str, String)> {
+        self.options_at(&std::env::var("QUORATE_BUCKET_HOST").unwrap_or_else(|_| self.at.ip().to_string()))
+    }
+
+    /// As [`options`](Self::options), with a name for the store's address.
+    pub fn options_at(&self, host: &str) -> Vec<(&'static str, String)> {
         vec![
-            ("aws_endpoint", format!("http://{}", self.at)),
+            ("aws_endpoint", format!("http://{host}:{}", self.at.port())),
             ("aws_region", "nowhere-1".into()),
             ("aws_access_key_id", KEY.into()),
             ("aws_secret_access_key", SECRET.into()),
@@ -297,6 +321,7 @@ fn answer(stream: TcpStream, state: &Mutex<State>) -> std::io::Result<()> {
     }
     let refusal = match (fault, method.as_str()) {
         (_, "GET") if lock(state).archived.contains(&key) => Some(("409 Conflict", "BlobArchived", "")),
+        (Fault::Throttled(limit), _) if !lock(state).accept(limit) => Some(("429 Too Many Requests", "TooManyRequests", "")),
         (Fault::Skewed, _) => Some(("403 Forbidden", "RequestTimeTooSkewed", "")),
         (Fault::Undeletable, "DELETE") => Some(("403 Forbidden", "AccessDenied", "")),
         (Fault::ObjectLock, "PUT") if !headers.contains_key("x-amz-checksum-sha256") => {

@@ -14,7 +14,7 @@ use serde_json::Value;
 use tempfile::TempDir;
 
 use crate::client::http_get;
-use crate::dns::{NameServer, POOL, peer_name};
+use crate::dns::{Dns, NameServer, POOL, peer_name};
 use crate::host::Host;
 use crate::network::{self, member_ip};
 use crate::{Client, Network, Process, eventually, http1};
@@ -125,6 +125,10 @@ impl Fleet {
     pub fn name(&mut self, node: usize) -> String {
         self.name_server.get_or_insert_with(|| NameServer::start(&self.hosts, self.dir.path()));
         peer_name(self.nodes[node].host)
+    }
+
+    pub fn set_dns(&self, behaviour: Dns) {
+        self.name_server.as_ref().expect("a name is in use").set(behaviour);
     }
 
     /// Gives each of these stopped nodes the address of the next one, and the last node the address of the first.

@@ -1,9 +1,10 @@
-//! Name lookups for one member, done in the background.
+//! Name lookups for peers and object stores, done in the background. Concurrent connections to a name share one lookup.
 //!
-//! A dial immediately uses the addresses from the last successful lookup, and starts a new lookup for the next dial. A name server that is
-//! slow or down therefore delays only the first connection to a member.
+//! A connection immediately uses the addresses from the last successful lookup, and starts a new lookup for the next connection. A name
+//! server that is slow or down therefore delays only the first connection.
 
 use std::collections::BTreeMap;
+use std::fmt;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex};
@@ -16,7 +17,6 @@ use hyper_util::client::legacy::connect::dns::Name;
 use tokio::time::Instant;
 use tonic::codegen::Service;
 
-use super::Local;
 use crate::util::sync::lock;
 
 /// How long the result of a lookup is reused, even if the lookup failed.
@@ -26,22 +26,25 @@ type Lookup = Shared<BoxFuture<'static, Result<Vec<IpAddr>, String>>>;
 
 /// A caching DNS resolver. Clones share the cache.
 #[derive(Clone)]
-pub(super) struct Resolver {
-    local: Arc<Local>,
+pub(crate) struct Resolver {
+    spawn: Arc<dyn Fn(BoxFuture<'static, ()>) + Send + Sync>,
+    /// Older addresses are used only if a new lookup fails.
+    age_max: Duration,
     hosts: Arc<Mutex<BTreeMap<String, Host>>>,
 }
 
 struct Host {
-    /// The result of the last lookup that succeeded.
-    addresses: Vec<IpAddr>,
+    /// The result and the time of the last lookup that succeeded.
+    found: Option<(Vec<IpAddr>, Instant)>,
     newest: Lookup,
     /// When the latest lookup finished; `None` while it is running.
     ended: Option<Instant>,
 }
 
 impl Resolver {
-    pub fn new(local: Arc<Local>) -> Resolver {
-        Resolver { local, hosts: Arc::default() }
+    /// `spawn` runs each lookup to its end, so that its result is kept even if no connection waits for it.
+    pub fn new(age_max: Duration, spawn: impl Fn(BoxFuture<'static, ()>) + Send + Sync + 'static) -> Resolver {
+        Resolver { spawn: Arc::new(spawn), age_max, hosts: Arc::default() }
     }
 
     /// Drops all cached names except `names`, and starts lookups for names that are not cached yet.
@@ -49,27 +52,27 @@ impl Resolver {
         let mut hosts = lock(&self.hosts);
         hosts.retain(|name, _| names.contains(&name.as_str()));
         for name in names {
-            hosts.entry((*name).to_owned()).or_insert_with(|| self.start_lookup(name, Vec::new()));
+            hosts.entry((*name).to_owned()).or_insert_with(|| self.start_lookup(name, None));
         }
     }
 
-    /// Returns the addresses of a name. Waits only if no lookup of the name has ever succeeded.
+    /// Returns the addresses of a name. Waits only if it has no recent ones.
     pub async fn resolve(&self, name: &str) -> io::Result<Vec<IpAddr>> {
-        let lookup = {
+        let (lookup, old) = {
             let mut hosts = lock(&self.hosts);
-            let host = hosts.entry(name.to_owned()).or_insert_with(|| self.start_lookup(name, Vec::new()));
+            let host = hosts.entry(name.to_owned()).or_insert_with(|| self.start_lookup(name, None));
             if host.ended.is_some_and(|ended| ended.elapsed() >= LOOKUP_PAUSE) {
-                *host = self.start_lookup(name, std::mem::take(&mut host.addresses));
+                *host = self.start_lookup(name, host.found.take());
             }
-            if !host.addresses.is_empty() {
-                return Ok(host.addresses.clone());
+            match host.found.clone().filter(|(addresses, _)| !addresses.is_empty()) {
+                Some((addresses, at)) if at.elapsed() < self.age_max => return Ok(addresses),
+                old => (host.newest.clone(), old),
             }
-            host.newest.clone()
         };
-        lookup.await.map_err(io::Error::other)
+        lookup.await.or_else(|why| old.map(|(addresses, _)| addresses).ok_or(why)).map_err(io::Error::other)
     }
 
-    fn start_lookup(&self, name: &str, addresses: Vec<IpAddr>) -> Host {
+    fn start_lookup(&self, name: &str, found: Option<(Vec<IpAddr>, Instant)>) -> Host {
         let hosts = Arc::downgrade(&self.hosts);
         let name = name.to_owned();
         let lookup = async move {
@@ -79,14 +82,14 @@ impl Resolver {
             {
                 host.ended = Some(Instant::now());
                 if let Ok(found) = &found {
-                    host.addresses.clone_from(found);
+                    host.found = Some((found.clone(), Instant::now()));
                 }
             }
             found
         };
         let newest = lookup.boxed().shared();
-        self.local.spawn(self.local.draining.clone().run_until_cancelled_owned(newest.clone()).map(drop));
-        Host { addresses, newest, ended: None }
+        (self.spawn)(newest.clone().map(drop).boxed());
+        Host { found, newest, ended: None }
     }
 }
 
@@ -96,6 +99,12 @@ async fn lookup(name: &str) -> io::Result<Vec<IpAddr>> {
         return lookup.await;
     }
     Ok(tokio::net::lookup_host((name, 0)).await?.map(|address| address.ip()).collect())
+}
+
+impl fmt::Debug for Resolver {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Resolver").finish_non_exhaustive()
+    }
 }
 
 /// Lets hyper's connector use this resolver. The connector sets the port and tries the addresses.

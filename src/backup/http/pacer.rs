@@ -1,0 +1,136 @@
+//! Slows the requests to a store that answers `429 Too Many Requests` or `503 Slow Down`.
+//!
+//! Requests leave in order, an interval apart. A refusal lengthens the interval, and each other response shortens it, until it is zero again.
+//! `object_store` gives a request up after ten retries, which one among a hundred concurrent requests soon needs. So a refused request is
+//! repeated here, without counting, for as long as other requests succeed.
+
+use std::sync::Mutex;
+use std::time::Duration;
+
+use http::{Response, StatusCode};
+use tokio::time::{Instant, sleep_until};
+
+use crate::util::sync::lock;
+
+const INTERVAL_MIN: Duration = Duration::from_millis(4);
+const INTERVAL_MAX: Duration = Duration::from_secs(1);
+
+/// The factors by which a refusal and a success change the interval.
+const SLOWDOWN: f64 = 1.25;
+const SPEEDUP: f64 = 0.95;
+
+#[derive(Debug, Default)]
+pub(super) struct Pacer {
+    /// The queue of first attempts. Repeated ones pass it, or an unlucky request would wait for all others again and again.
+    entrance: tokio::sync::Mutex<()>,
+    /// The time at which the last request has left. Both locks are fair.
+    last_sent: tokio::sync::Mutex<Option<Instant>>,
+    pace: Mutex<Pace>,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+struct Pace {
+    interval: Duration,
+    slowdowns: u64,
+    successes: u64,
+}
+
+impl Pacer {
+    /// Makes attempts at a request, until the store accepts one or has stopped making progress.
+    pub async fn send<B, E, F: Future<Output = Result<Response<B>, E>>>(&self, attempt: impl Fn() -> F) -> Result<Response<B>, E> {
+        let mut successes = lock(&self.pace).successes;
+        let mut entered = Some(self.entrance.lock().await);
+        loop {
+            let slowdowns = self.wait_for_turn().await;
+            drop(entered.take());
+            let response = attempt().await?;
+
+            let mut pace = lock(&self.pace);
+            if ![StatusCode::TOO_MANY_REQUESTS, StatusCode::SERVICE_UNAVAILABLE].contains(&response.status()) {
+                pace.successes += 1;
+                pace.interval = if pace.interval < INTERVAL_MIN { Duration::ZERO } else { pace.interval.mul_f64(SPEEDUP) };
+                return Ok(response);
+            }
+
+            // The requests that were in flight together count as one refusal.
+            if pace.slowdowns == slowdowns {
+                pace.slowdowns += 1;
+                pace.interval = pace.interval.mul_f64(SLOWDOWN).clamp(INTERVAL_MIN, INTERVAL_MAX);
+            }
+            if std::mem::replace(&mut successes, pace.successes) == pace.successes {
+                return Ok(response);
+            }
+        }
+    }
+
+    /// Returns the number of slowdowns so far.
+    async fn wait_for_turn(&self) -> u64 {
+        let mut last_sent = self.last_sent.lock().await;
+        let interval = lock(&self.pace).interval;
+        if let Some(last_sent) = last_sent.filter(|_| !interval.is_zero()) {
+            sleep_until(last_sent + interval).await;
+        }
+        *last_sent = Some(Instant::now());
+        lock(&self.pace).slowdowns
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+
+    use futures_util::{StreamExt, stream};
+    use tokio::time::sleep;
+
+    use super::*;
+
+    const ROUND_TRIP: Duration = Duration::from_millis(50);
+
+    /// Makes 1000 requests, 128 at a time, to a store whose `accepts` gets the time. Returns their duration, and the most retries that any
+    /// has left to `object_store`.
+    async fn read_many(accepts: impl Fn(Duration) -> bool) -> (Duration, usize) {
+        let pacer = Pacer::default();
+        let began = Instant::now();
+        let attempt = async || {
+            let status = if accepts(began.elapsed()) { StatusCode::OK } else { StatusCode::TOO_MANY_REQUESTS };
+            sleep(ROUND_TRIP).await;
+            Response::builder().status(status).body(())
+        };
+        let read = async |_| {
+            let mut retries = 0;
+            while pacer.send(&attempt).await.unwrap().status() != StatusCode::OK {
+                retries += 1;
+            }
+            retries
+        };
+
+        let retries: Vec<usize> = stream::iter(0..1000).map(read).buffer_unordered(128).collect().await;
+        (began.elapsed(), retries.into_iter().max().unwrap())
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn requests_follow_the_limit_of_a_store() {
+        for limit in [2, 25, 200] {
+            let window = Cell::new((0, 0));
+            let accepts = |now: Duration| {
+                let count = if window.get().0 == now.as_secs() { window.get().1 + 1 } else { 1 };
+                window.set((now.as_secs(), count));
+                count <= limit
+            };
+            let (duration, retries) = read_many(accepts).await;
+            assert!(retries < 5 && duration.as_secs() <= 3 * 1000 / limit, "{limit}: {retries} retries, {duration:?}");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn passing_refusals_slow_only_a_few_requests() {
+        let (duration, _) = read_many(|now| !(ROUND_TRIP..2 * ROUND_TRIP).contains(&now)).await;
+        assert!(duration < Duration::from_secs(1), "{duration:?}");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn refusal_without_progress_is_passed_on() {
+        let refuse = async || Response::builder().status(StatusCode::SERVICE_UNAVAILABLE).body(());
+        assert_eq!(Pacer::default().send(refuse).await.unwrap().status(), StatusCode::SERVICE_UNAVAILABLE);
+    }
+}
