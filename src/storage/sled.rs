@@ -74,6 +74,7 @@ mod rewrite;
 mod salvage;
 mod scrub;
 mod stale_lock;
+mod summary;
 #[cfg(test)]
 mod tests;
 mod values;

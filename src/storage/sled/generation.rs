@@ -11,8 +11,8 @@
 //!   the end of `db`) before sled gets a batch: a batch that does not fit is refused without any change. Part of the reserve is kept for
 //!   very small batches, so that deletes still work on a full disk and free space inside the file. If sled runs out of space anyway, the
 //!   handle can no longer be used for reads or writes. Without fsync, no space is reserved.
-//! - **sled leaves a half-written summary of its pages** (`snap.*.generating`) if it is killed or runs out of space while opening the
-//!   database. The next open treats the summary as corrupt. Such files are removed before every open.
+//! - **sled trusts the newest [summary](super::summary) of its pages,** even one that is half written or ahead of its log. Such files are
+//!   removed first.
 //! - **sled's cache has no effective bound.** Each of 256 queues must collect 64 page accesses before anything is evicted:
 //!   with pages of 100 KiB that is 1.6 GB, whatever `cache_capacity` says. The [`CacheTrimmer`] therefore keeps a second tree of tiny
 //!   pages, at least one per queue, and touches them in proportion to the bytes read and written. This limits sled's memory to the
@@ -58,13 +58,12 @@ use super::guard::{guarded, is_lock_held};
 use super::retained::RetainedCopy;
 use super::retired::Retired;
 use super::stale_lock::{self, LOCK_PAUSE, LOCK_TRIES};
+use super::summary::{remove_unfinished, small_files};
 use super::watched::WatchedThread;
 use crate::error::{Error, Result};
 use crate::runtime::throttle::yield_if_throttled;
 use crate::storage::damage::{damaged, length_if_existing, retry_read};
-use crate::storage::files::{
-    DirLock, check_in_place, failed_sync, free_bytes, list_with_prefix, make_dir, remove_tree, share_dir, sync_dir,
-};
+use crate::storage::files::{DirLock, check_in_place, failed_sync, free_bytes, make_dir, remove_tree, share_dir, sync_dir};
 use crate::system;
 
 /// Size of sled's log segments. A page larger than a quarter of a segment goes to a blob file; see the module docs.
@@ -469,22 +468,6 @@ impl Drop for Generation {
             });
         }
     }
-}
-
-/// The files of a generation that sled reads only when it is opened: its settings, and the summaries of its pages.
-pub(super) fn small_files(path: &Path) -> impl Iterator<Item = PathBuf> {
-    let files = list_with_prefix(path, "").unwrap_or_default().into_iter();
-    files.filter(|(name, _)| name == "conf" || (name.starts_with("snap.") && !name.ends_with(".generating"))).map(|(_, file)| file)
-}
-
-/// Removes an unfinished summary of sled's pages (its "snapshot"), which sled would treat as corrupt. The previous summary, or the
-/// log alone, holds the same information.
-fn remove_unfinished(path: &Path) -> Result<()> {
-    for (_, file) in list_with_prefix(path, "")?.iter().filter(|(name, _)| name.ends_with(".generating")) {
-        // If the file cannot be removed, the error that sled returns on opening names the file.
-        let _ = fs::remove_file(file);
-    }
-    Ok(())
 }
 
 /// Allocates up to [`RESERVE_BYTES`] past the end of the file, as far as there is space.

@@ -15,8 +15,9 @@ use std::ffi::OsString;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use super::log_check::{LogFindings, check_log};
+use super::log_check::check_log;
 use super::retired::remove_or_defer;
+use super::summary;
 use crate::error::{Error, Result};
 use crate::storage::damage::retry_read;
 use crate::storage::files::{copy_dir, remove_tree, sync_dir};
@@ -32,7 +33,8 @@ pub(super) struct RetainedCopy {
 }
 
 impl RetainedCopy {
-    /// Copies a generation if its log may be damaged. `segment` is the log's segment size in bytes.
+    /// Copies a generation if its log may be damaged, or if it has an [unusable](summary::unusable) summary, which is then removed.
+    /// `segment` is the log's segment size in bytes.
     ///
     /// # Errors
     /// `Io`.
@@ -40,20 +42,27 @@ impl RetainedCopy {
         let db = path.join("db");
         // A missing file is reported later, when the database is opened.
         let Ok(meta) = fs::metadata(&db) else { return Ok(None) };
-        let LogFindings { suspect, ambiguous_end, .. } = retry_read(|| check_log(&db, segment))?;
-        if let Some((offset, what)) = suspect {
+        let findings = retry_read(|| check_log(&db, segment))?;
+        let unusable = summary::unusable(path, &findings)?;
+        if let Some((offset, what)) = findings.suspect {
             // A power cut in the middle of a write leaves the same traces, but is not corruption.
             tracing::warn!(path = %db.display(), offset, what, "the state's log may be damaged; keeping a copy until it is verified");
-        } else if !ambiguous_end || meta.len() > COPY_BYTES {
+        } else if unusable.is_empty() && (!findings.ambiguous_end || meta.len() > COPY_BYTES) {
             return Ok(None);
         }
-        match RetainedCopy::make(path) {
-            Err(error) if error.is_disk_full() && suspect.is_none() => {
+
+        let copy = match RetainedCopy::make(path) {
+            Err(error) if error.is_disk_full() && findings.suspect.is_none() => {
                 tracing::warn!(path = %db.display(), "no space for a copy of the state's log, opening the state without a copy");
-                Ok(None)
+                None
             }
-            made => made.map(Some),
+            made => Some(made?),
+        };
+        for file in unusable {
+            tracing::warn!(path = %file.display(), "this summary does not match the state's log: reading the whole log instead");
+            fs::remove_file(&file).map_err(|err| Error::io("remove", &file, err))?;
         }
+        Ok(copy)
     }
 
     /// Copies the directory with its content, and syncs the copy.

@@ -6,8 +6,6 @@ use bytes::Bytes;
 
 use super::Sled;
 use super::current::{Current, GENERATION, VALUES, directories, read_current, write_current};
-use super::generation::small_files;
-use super::scrub::verify_small_file;
 use super::values::Pointer;
 use crate::error::{Error, Result};
 use crate::storage::damage::copy_readable;
@@ -45,12 +43,6 @@ impl DamagedStore {
             write_current(copy, Current { generation: *generation, values: values.first().map(|(number, _)| *number) })?;
         }
 
-        // sled rebuilds a missing summary of its pages from its log.
-        for file in generations.iter().flat_map(|(_, path)| small_files(path)) {
-            if !file.ends_with("conf") && verify_small_file(&file).is_err() {
-                std::fs::remove_file(&file).map_err(|err| Error::io("remove", &file, err))?;
-            }
-        }
         Sled::open_files(copy, false).map(DamagedStore)
     }
 

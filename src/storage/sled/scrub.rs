@@ -3,15 +3,13 @@
 //! A step blocks no writer, so a concurrent change can look like damage. A step that fails is therefore repeated while writers are
 //! excluded, and only that outcome counts.
 
-use std::path::Path;
-
 use super::current::{CURRENT, decode_current};
-use super::generation::{Chunk, SEGMENT_BYTES, small_files};
+use super::generation::{Chunk, SEGMENT_BYTES};
 use super::log_check::check_live_segment;
+use super::summary::{small_files, verify_small_file};
 use super::values::Pointer;
 use super::{CHUNK_BYTES, CHUNK_ENTRIES, Sled};
 use crate::error::{Error, Result};
-use crate::storage::damage::damaged;
 use crate::storage::{Backend, ScrubCursor, uncached};
 use crate::util::sync::lock;
 
@@ -72,15 +70,5 @@ impl Sled {
             pointers.iter().try_for_each(|pointer| self.values.read(*pointer).map(drop))?;
         }
         Ok((bytes as u64 + self.values.verify_uncached(&pointers)?, next))
-    }
-}
-
-/// Verifies one of the [`small_files`]. Each ends in a CRC-32, before which a summary has a length that the checksum does not cover.
-pub(super) fn verify_small_file(path: &Path) -> Result<()> {
-    let bytes = uncached::read_all(path)?;
-    let uncovered = if path.ends_with("conf") { 0 } else { 8 };
-    match bytes.split_last_chunk() {
-        Some((body, crc)) if crc32fast::hash(&body[..body.len().saturating_sub(uncovered)]) == u32::from_le_bytes(*crc) => Ok(()),
-        _ => Err(damaged(path, "the checksum does not match")),
     }
 }

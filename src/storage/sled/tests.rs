@@ -84,6 +84,52 @@ fn assert_corrupt(error: &Error, file: &str) {
 }
 
 #[test]
+fn copy_opens_after_it_was_copied_back_over_its_directory() {
+    let reopen = |state: &Path| {
+        let backend = Sled::open(state).unwrap();
+        backend.accept().unwrap();
+        backend
+    };
+
+    // The later writes stay in the copy's last segment, or go far beyond it. A copy may have a summary of its own.
+    for (later_keys, restarts) in [(10, 0), (10, 1), (20_000, 0), (20_000, 1)] {
+        let dir = tempdir();
+        let [state, copy] = ["state", "copy"].map(|name| dir.path().join(name));
+        let write = |batch: &WriteBatch| {
+            let backend = reopen(&state);
+            backend.apply(batch).unwrap();
+            backend.sync().unwrap();
+        };
+        let early = puts(0..200, 1, 300);
+        (0..=restarts).for_each(|_| write(&early));
+        crate::storage::files::copy_dir(&state, &copy).unwrap();
+        write(&puts(100..100 + later_keys, 2, 300));
+        drop(reopen(&state));
+
+        assert!(std::process::Command::new("cp").arg("-r").arg(copy.join(".")).arg(&state).status().unwrap().success());
+        for _ in 0..2 {
+            assert_eq!(dump(&reopen(&state)).unwrap(), replay([&early]));
+        }
+    }
+}
+
+#[test]
+fn summary_of_an_ordinary_restart_is_used() {
+    let dir = tempdir();
+    let generation = dir.path().join("gen-0000001");
+    for round in 0..20 {
+        let backend = Sled::open(dir.path()).unwrap();
+        backend.accept().unwrap();
+        backend.apply(&puts(0..round % 4 * 1500, round, 300)).unwrap();
+        backend.sync().unwrap();
+        drop(backend);
+
+        let findings = log_check::check_log(&generation.join("db"), generation::SEGMENT_BYTES).unwrap();
+        assert_eq!(summary::unusable(&generation, &findings).unwrap(), Vec::<PathBuf>::new());
+    }
+}
+
+#[test]
 fn layout_and_permissions_match_docs() {
     let dir = tempdir();
     let state = dir.path().join("a/state");
