@@ -63,6 +63,7 @@ use crate::net::channel::ChannelConnector;
 use crate::net::tls::Tls;
 use crate::server::{Reason, Server, StandaloneHooks, Waiting};
 use crate::storage::replace::MEMBER;
+use crate::telemetry::status::NodeNotes;
 use crate::telemetry::status::Readiness;
 
 /// A member, from the start of its process to the end.
@@ -156,7 +157,9 @@ impl Machine for Host<'_> {
         let config = &self.member.config;
         let mut tls = Tls::open(config)?;
         tls.open_generated(config)?;
-        let mut waiting = Waiting::start(config, &tls, 0, Reason { label: None, text: "asking the other members".into() }).await?;
+        let reason = Reason { label: None, text: "asking the other members".into() };
+        let notes = NodeNotes { is_auto: true, has_backup_store: self.member.options.backups().is_some(), ..NodeNotes::default() };
+        let mut waiting = Waiting::start(config, &tls, 0, reason, notes).await?;
         waiting.serve_peers(config, &tls, |router| standalone_router(router, &self.member.port.handler())).await?;
 
         let connector = ChannelConnector::for_peers(tls.connector, config.member_address());

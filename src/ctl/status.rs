@@ -162,6 +162,15 @@ mod tests {
     }
 
     #[test]
+    fn only_the_local_problems_of_a_node_that_is_cut_off_are_shown() {
+        let mut cut_off = report("a", false, &[("no-quorum", "critical"), ("token-refused", "warning")]);
+        cut_off.1.as_mut().unwrap()["problems"][1]["local"] = true.into();
+        let status = ClusterStatus::from_answers(vec![cut_off, report("b", true, &[("server-away", "warning")])]).unwrap();
+        let ids: Vec<_> = status.combined.problems.iter().map(|(problem, _)| problem.id.as_str()).collect();
+        assert_eq!(ids, ["server-away", "token-refused"]);
+    }
+
+    #[test]
     fn problem_of_another_node_is_added_once() {
         let stale = [("mirror-stale", "warning")];
         let status =

@@ -61,6 +61,7 @@ pub(super) struct Report {
     name: String,
     zone: String,
     misread_settings: Vec<String>,
+    has_backup_store: bool,
     pub availability: watch::Receiver<Availability>,
     peers: watch::Receiver<Vec<Peer>>,
     foreign_clusters: watch::Receiver<Vec<ForeignCluster>>,
@@ -136,6 +137,7 @@ impl Report {
             name: config.hostname.clone(),
             zone: config.zone.clone(),
             misread_settings: config.misread.iter().map(|(_, warning)| warning.clone()).collect(),
+            has_backup_store: config.backup.is_some(),
             availability,
             peers,
             foreign_clusters,
@@ -264,6 +266,7 @@ impl Report {
             is_starting: is_unprobed && self.waiting_for().is_none(),
             awaits_restore: self.awaits_restore(),
             is_auto: false,
+            has_backup_store: self.has_backup_store,
             clients: None,
         }
     }

@@ -60,7 +60,7 @@ pub(super) async fn convert(config: &Config, tls: &mut Tls, given_up: &(dyn Fn()
 
     tls.open_generated(config)?;
     let checking = Reason { label: Some("converting"), text: "checking etcd's data directory".into() };
-    let mut waiting = Waiting::start(config, tls, etcd.member_id, checking).await?;
+    let mut waiting = Waiting::start(config, tls, etcd.member_id, checking, Default::default()).await?;
     let converted = async {
         let mut etcd = etcd;
         if !config.force_new_cluster && etcd.members.members.len() > 1 {

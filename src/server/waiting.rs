@@ -21,7 +21,7 @@ use crate::net::tls::Tls;
 use crate::runtime::environment;
 use crate::runtime::tasks::join_few;
 use crate::telemetry::metrics::{ClosedConnections, Gauges, Metrics, WriteGauges};
-use crate::telemetry::status::{LocalHealth, Status, StatusSource};
+use crate::telemetry::status::{LocalHealth, NodeNotes, Status, StatusSource};
 use crate::util::sync::lock;
 
 /// Maximum size of a request to a waiting member.
@@ -43,16 +43,18 @@ pub(crate) struct Waiting {
 }
 
 impl Waiting {
+    /// The `notes` select the remedy on the status page.
+    ///
     /// # Errors
     /// `Io` if a port cannot be opened.
-    pub async fn start(config: &Config, tls: &Tls, member_id: u64, reason: Reason) -> Result<Waiting> {
+    pub async fn start(config: &Config, tls: &Tls, member_id: u64, reason: Reason, notes: NodeNotes) -> Result<Waiting> {
         let reason = Arc::new(Mutex::new(reason));
         let metrics = Metrics::new(ETCD_VERSION, MINOR_VERSION);
         let gauges = Gauges { member_id, quota_bytes: config.quota().unwrap_or(u64::MAX), ..Gauges::default() };
         metrics.set_source(Some(Arc::new(move || gauges.clone())));
         let current = reason.clone();
         metrics.set_write_source(Arc::new(move || WriteGauges { conversion: lock(&current).label, ..WriteGauges::default() }));
-        let status = Arc::new(WaitingStatus { name: config.name.clone(), reason: reason.clone(), since: environment::now() });
+        let status = Arc::new(WaitingStatus { name: config.name.clone(), reason: reason.clone(), notes, since: environment::now() });
         let http = |hosts: &[String]| {
             let versions = Versions { server: ETCD_VERSION, cluster: STORAGE_VERSION, storage: STORAGE_VERSION };
             let access = Access { origins: config.cors.clone(), hosts: hosts.to_vec(), refuses_pages: false };
@@ -112,13 +114,14 @@ impl Waiting {
 struct WaitingStatus {
     name: String,
     reason: Arc<Mutex<Reason>>,
+    notes: NodeNotes,
     since: SystemTime,
 }
 
 impl StatusSource for WaitingStatus {
     fn status(&self) -> BoxFuture<'_, Status> {
-        let Reason { label, text } = lock(&self.reason).clone();
-        Box::pin(std::future::ready(Status::of_waiting_member(self.name.clone(), text, label.is_none(), self.since)))
+        let text = lock(&self.reason).text.clone();
+        Box::pin(std::future::ready(Status::of_waiting_member(self.name.clone(), text, self.notes.clone(), self.since)))
     }
 }
 

@@ -130,7 +130,7 @@ impl ServerStatus {
 
 impl Status {
     /// The status of a [waiting](NodeRole::Waiting) member, which knows nothing but its reason.
-    pub fn of_waiting_member(name: String, reason: String, is_auto: bool, since: SystemTime) -> Status {
+    pub fn of_waiting_member(name: String, reason: String, notes: NodeNotes, since: SystemTime) -> Status {
         Status {
             at: environment::now(),
             name,
@@ -141,7 +141,7 @@ impl Status {
             store: None,
             backups: None,
             samples: Vec::new(),
-            notes: NodeNotes { is_auto, ..NodeNotes::default() },
+            notes,
         }
     }
 

@@ -44,10 +44,11 @@ pub(super) async fn apply_rule(node: &NodeContext, ours: &ClusterView, cluster: 
     verdict
 }
 
-/// Whether two nodes count as listing each other. Two clusters that have both started empty do not: the younger gives way, see
-/// [`meet_foreign`].
+/// Whether two nodes count as listing each other: they have the same JOIN list, and the younger cluster was restored. One that has started
+/// empty gives way instead, see [`meet_foreign`].
 fn are_listed_together(own: &Report, theirs: &Report) -> bool {
-    own.join_digest == theirs.join_digest && own.origin.iter().chain(&theirs.origin).any(|origin| origin.is_restored)
+    let younger = own.origin.iter().chain(&theirs.origin).max_by_key(|origin| (origin.created_ms, origin.is_restored));
+    own.join_digest == theirs.join_digest && younger.is_some_and(|origin| origin.is_restored)
 }
 
 fn verdict_of(own: Option<&LogSummary>, theirs: &ServerProfile) -> Verdict {

@@ -37,6 +37,8 @@ impl Published {
             detail: text(&found["detail"]),
             action: text(&found["action"]),
             server: optional(&found["server"]),
+            // Releases up to 0.1.7 do not publish this.
+            is_local: found["local"].as_bool().unwrap_or(found["id"] == "certificate-expired"),
         };
 
         let servers = || document["servers"].as_array().into_iter().flatten();
@@ -96,8 +98,9 @@ impl Combined {
         let mut problems: Vec<_> = basis.problems.iter().map(|problem| (problem.clone(), None)).collect();
         let misses_server = basis.problems.iter().any(|problem| problem.id.starts_with("server-"));
         for other in others {
-            // The remedies of another cluster are left out: a former member would advise forcing yet another one.
-            if let Some(problem) = other.other_cluster(&basis) {
+            // The remedies of another cluster are left out: a former member would advise forcing yet another one. An abandoned restore is
+            // such a cluster, but knows its own remedy.
+            if let Some(problem) = other.other_cluster(&basis).filter(|_| !other.has_problem("restore-abandoned")) {
                 // The remedy for a divergence needs the servers of both sides.
                 problems.extend((!basis.has_problem("diverged")).then_some((problem, None)));
                 continue;
@@ -112,8 +115,7 @@ impl Combined {
                 }
 
                 let is_cause = basis.problems.iter().any(|known| known.is_effect_of(&problem));
-                // An expired certificate is no effect of being cut off, and may be the reason.
-                let is_other_side = is_cut_off && problem.id != "certificate-expired";
+                let is_other_side = is_cut_off && !problem.is_local;
                 let is_known = problems.iter().any(|(known, _)| (&known.id, &known.title) == (&problem.id, &problem.title));
                 if is_cause || !(is_other_side || is_known) {
                     problems.push((problem, Some(other.name.clone())));

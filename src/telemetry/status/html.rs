@@ -112,8 +112,10 @@ impl Status {
         match self.backups.as_ref().map(|backups| backups.newest) {
             None if matches!(self.role, NodeRole::Starting | NodeRole::Waiting) => "<p>Unknown until the node has started.</p>".into(),
             None if self.role == NodeRole::Member => {
-                "<p>This member makes no automatic backups: set <code>--backup-store</code>, or run <code>quorate backup save</code>.</p>"
-                    .into()
+                format!(
+                    "<p>{}</p>",
+                    with_code("This member makes no automatic backups: set `--backup-store`, or run `quorate backup save`.")
+                )
             }
             None => "<p>Not configured: set <code>KV_BACKUP_STORE</code> and <code>KV_BACKUP_SCHEDULE</code>.</p>".into(),
             Some(None) => "<p>This node sees no backups. The leader makes them: check its page.</p>".into(),
@@ -142,7 +144,10 @@ fn problem(problem: &Problem) -> String {
 
 /// Escapes text, and marks the parts between backquotes as code.
 fn with_code(text: &str) -> String {
-    escape(text).split('`').enumerate().map(|(at, part)| if at % 2 == 1 { format!("<code>{part}</code>") } else { part.into() }).collect()
+    // A browser would break a line after the dashes of a flag.
+    let word = |word: &str| if word.starts_with('-') { format!(r#"<span class="flag">{word}</span>"#) } else { word.into() };
+    let code = |part: &str| format!("<code>{}</code>", part.split(' ').map(word).collect::<Vec<_>>().join(" "));
+    escape(text).split('`').enumerate().map(|(at, part)| if at % 2 == 1 { code(part) } else { part.into() }).collect()
 }
 
 fn escape(text: &str) -> String {

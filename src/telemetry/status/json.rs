@@ -65,8 +65,8 @@ impl Status {
 
 impl Problem {
     pub fn to_json(&self) -> Value {
-        let Problem { id, severity, title, detail, action, server } = self;
-        json!({ "id": id, "severity": severity.name(), "title": title, "detail": detail, "action": action, "server": server })
+        let Problem { id, severity, title, detail, action, server, is_local } = self;
+        json!({ "id": id, "severity": severity.name(), "title": title, "detail": detail, "action": action, "server": server, "local": is_local })
     }
 }
 

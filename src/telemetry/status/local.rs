@@ -145,9 +145,7 @@ impl fmt::Display for Obstacle<'_> {
             Obstacle::Stopped => f.write_str("this member has stopped"),
             Obstacle::Quarantined => f.write_str("the CORRUPT alarm is raised: this member's data differs from the majority's"),
             Obstacle::Inconsistent => f.write_str("the CORRUPT alarm is raised: servers differ in their data"),
-            Obstacle::Alarm(alarm) if alarm == AlarmType::Nospace as i32 => {
-                f.write_str("the NOSPACE alarm is raised: the space quota is used up")
-            }
+            Obstacle::Alarm(alarm) if alarm == AlarmType::Nospace as i32 => f.write_str("the NOSPACE alarm is raised: the store is full"),
             Obstacle::Alarm(alarm) => write!(f, "the {} alarm is raised", alarm_name(alarm)),
             Obstacle::Shortage(cause) => write!(f, "the process is short of file descriptors or threads: {cause}"),
             Obstacle::Unfit(cause) => write!(f, "this member is unfit: {}", cause.description()),

@@ -32,6 +32,7 @@ pub(crate) struct NodeNotes {
     pub awaits_restore: bool,
     /// Whether the members are standalone, and replace a lost one by themselves.
     pub is_auto: bool,
+    pub has_backup_store: bool,
     /// The clients that a server has heard from in the last day. Only a [`Status`] has them.
     pub clients: Option<Clients>,
 }
@@ -113,6 +114,18 @@ impl Expiry {
 }
 
 impl NodeWarning {
+    /// As [`Problem::is_local`](super::problems::Problem::is_local).
+    pub(super) fn is_local(&self) -> bool {
+        use NodeWarning::*;
+        match self {
+            RestoreAbandoned(_) | WritesSetAside(_) | BackendSwitched(_) | ServerFailed(_) | DiskFull(_) | MirrorFailed(_) => true,
+            SettingMisread(_) | TokenRefused(_) | CertificateExpiring(_) | CertificateExpired(_) | ListOutdated(_) => true,
+            OlderCluster(_) | OlderClusterSeen(_) | Diverged(_) | StoreOpen(_) | PasswordRefused(_) | MemoryPressure(_) => false,
+            MirrorStale(_) | StrandedBackups(_) | BackupStore(_) | DuplicateNode(_) | ClockOffset(_) | JoinUnreachable(_) => false,
+            CredentialsExpiring(_) | TlsIncomplete(_) | NotRedundant(_) | ServersChanging(_) => false,
+        }
+    }
+
     /// Returns the warning's stable identifier and its description.
     pub fn parts(&self) -> (&'static str, &str) {
         match self {

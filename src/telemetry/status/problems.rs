@@ -48,10 +48,13 @@ pub(crate) struct Problem {
     pub action: String,
     /// The name of the server that the problem is about, if it is about one.
     pub server: Option<String>,
+    /// Whether the problem lies with the reporting node itself. Any other may be an effect of that node's being cut off.
+    pub is_local: bool,
 }
 
 pub(super) fn warning(id: &'static str, title: impl Into<String>, detail: impl Into<String>, action: impl Into<String>) -> Problem {
-    Problem { id: id.into(), server: None, severity: Severity::Warning, title: title.into(), detail: detail.into(), action: action.into() }
+    let [title, detail, action] = [title.into(), detail.into(), action.into()];
+    Problem { id: id.into(), server: None, is_local: false, severity: Severity::Warning, title, detail, action }
 }
 
 pub(super) fn critical(id: &'static str, title: impl Into<String>, detail: impl Into<String>, action: impl Into<String>) -> Problem {
@@ -59,12 +62,14 @@ pub(super) fn critical(id: &'static str, title: impl Into<String>, detail: impl 
 }
 
 impl Problem {
-    /// Whether this only shows from outside that a server is down, and `cause` is that server's own account.
+    /// Whether this only shows from outside that a server is down or foreign, and `cause` is that server's own account.
     pub(super) fn is_effect_of(&self, cause: &Problem) -> bool {
-        self.id == "server-away"
-            && ["server-failed", "starting"].contains(&cause.id.as_str())
-            && self.server.is_some()
-            && self.server == cause.server
+        let is_same_server = self.server.is_some() && self.server == cause.server;
+        match (self.id.as_str(), cause.id.as_str()) {
+            ("server-away", "server-failed" | "starting" | "restore-abandoned") => is_same_server,
+            ("foreign-cluster", "restore-abandoned") => true,
+            _ => false,
+        }
     }
 }
 
@@ -82,6 +87,10 @@ fn replace_command(server: &str) -> String {
 }
 
 fn node_problem(node: &str, role: NodeRole, found: &NodeWarning) -> Problem {
+    Problem { is_local: found.is_local(), ..describe(node, role, found) }
+}
+
+fn describe(node: &str, role: NodeRole, found: &NodeWarning) -> Problem {
     let (id, text) = found.parts();
     let detail = format!("Reason: {text}.");
     let recover = if role == NodeRole::Member { "quorate cluster recover" } else { "quorate node recover" };
@@ -102,10 +111,10 @@ fn node_problem(node: &str, role: NodeRole, found: &NodeWarning) -> Problem {
         NodeWarning::RestoreAbandoned(_) => {
             let action = format!(
                 "If the former cluster serves, move this node's directory away to join it. To roll it back, stop all nodes, and restore \
-                 again. If it is lost by now, run `{recover}`. For a rehearsal, restore without `--rejoin`, with a `JOIN` of its own and no \
-                 backup store (docs/recovery.md)."
+                 again. If it is lost by now, run `{recover}`. For a rehearsal, restore without `--rejoin`, with a `JOIN` of its own, and \
+                 leave out any backup settings (docs/recovery.md)."
             );
-            critical(id, "This node's restored cluster does not start", detail, action)
+            Problem { server: Some(node.into()), ..critical(id, "This node's restored cluster does not start", detail, action) }
         }
         NodeWarning::OlderCluster(_) => {
             let action = "To keep this cluster, stop the older one, and run `quorate node resume`. To keep the older one, restart this \
@@ -327,6 +336,9 @@ impl Status {
         }
 
         let action = match obstacle {
+            _ if self.role == NodeRole::EtcdClient => {
+                "Check that etcd's members run and have a leader, and that this node reaches them with its certificates and its user."
+            }
             Some(Obstacle::Unfit(Cause::DiskFull) | Obstacle::QuorumFull) => {
                 "Free up space on the full disks; writes resume automatically (docs/recovery.md). `quorate usage` shows the keys that \
                  fill the store."
@@ -372,11 +384,13 @@ impl Status {
         }
         if self.role == NodeRole::Waiting {
             let action = if self.notes.is_auto {
-                "A watch of the backup store ends by itself. Otherwise start all members of `--initial-cluster`, and check that they \
-                 reach each other's peer ports and their backup store. If the others' data is lost for good, `quorate cluster recover` \
-                 shows what is left (docs/recovery.md)."
+                let store = if self.notes.has_backup_store { " and their backup store. A watch of that store ends by itself" } else { "" };
+                format!(
+                    "Start all members of `--initial-cluster`, and check that they reach each other's peer ports{store}. If the others' \
+                     data is lost for good, `quorate cluster recover` shows what is left (docs/recovery.md)."
+                )
             } else {
-                "Start quorate in the place of etcd on all members; the conversion then goes on by itself (docs/migration.md)."
+                "Start quorate in the place of etcd on all members; the conversion then goes on by itself (docs/migration.md).".into()
             };
             let waiting = critical("starting", format!("Member {} is waiting", self.name), format!("Reason: {reason}."), action);
             return Some(Problem { server: Some(self.name.clone()), ..waiting });
@@ -388,10 +402,14 @@ impl Status {
         let unreachable: Vec<String> = self.servers.iter().filter(|server| server.answer.is_err()).map(ServerStatus::label).collect();
         let last_resort = match self.role {
             NodeRole::EtcdClient => "restore the etcd cluster from a snapshot",
+            NodeRole::Member if self.notes.is_auto => "run `quorate cluster recover` (docs/recovery.md)",
             NodeRole::Member => {
                 "start the remaining member with `--force-new-cluster`. If its previous start had that flag too, it needs one start \
-                 without it first. If the members have `--initial-cluster-state=auto`, run `quorate cluster recover` instead \
-                 (docs/recovery.md)"
+                 without it first (docs/recovery.md)"
+            }
+            _ if up == 0 && !self.notes.has_backup_store => {
+                "run `quorate node recover`, with all remaining nodes in `JOIN`. To use a saved backup, instead stop a node, run \
+                 `quorate restore FILE --node --rejoin` with its variables, and start it (docs/recovery.md)"
             }
             _ if up == 0 => {
                 "run `quorate node recover`, with all remaining nodes in `JOIN`. For a backup outside `KV_BACKUP_STORE`, instead stop a \
@@ -461,7 +479,7 @@ impl Status {
             _ if self.notes.is_auto => {
                 "move its data away, and start it again with all members in `--initial-cluster`: it then replaces itself".into()
             }
-            _ if server.member.id == 0 => "remove it from `KV_ADDR`".into(),
+            NodeRole::EtcdClient if server.member.id == 0 => "remove it from `KV_ADDR`".into(),
             _ => format!("remove it with `etcdctl member remove {:x} {}`, and add a new member", server.member.id, self.endpoints()),
         };
         let action = format!("Restart it, or check the network to it. If it is lost for good, {replace}.");
@@ -488,7 +506,7 @@ impl Status {
             "Raise the limits of its process, such as `LimitNOFILE` and `TasksMax` under systemd, or the setting that the reason names, \
              or find out what uses them up. The process resumes automatically (docs/limits.md).",
         );
-        Some(Problem { severity: if shortage.blocks_writes { Severity::Critical } else { Severity::Warning }, ..found })
+        Some(Problem { is_local: true, severity: if shortage.blocks_writes { Severity::Critical } else { Severity::Warning }, ..found })
     }
 
     fn corruption(&self) -> Option<Problem> {
@@ -498,8 +516,13 @@ impl Status {
 
         let named: Vec<String> = self.servers.iter().filter(|server| self.is_named_corrupt(server)).map(ServerStatus::label).collect();
         let named = if named.is_empty() { "an unknown server".into() } else { named.join(", ") };
+        let repair = if self.role == NodeRole::EtcdClient {
+            "replace the named one by a new member"
+        } else {
+            "stop the named one, move its `member/state` aside, start it"
+        };
         let action = format!(
-            "If the other servers are a majority, stop the named one, move its `member/state` aside, start it, and run \
+            "If the other servers are a majority, {repair}, and run \
              `etcdctl alarm disarm {}`. Otherwise keep all data directories, and decide which is right (docs/clusters.md).",
             self.endpoints()
         );
@@ -509,14 +532,22 @@ impl Status {
     fn space_problem(&self) -> Option<Problem> {
         let revision = self.store.as_ref()?.header.as_ref()?.revision;
         let at = self.endpoints();
-        // The alarm stays until there is a tenth of room again.
-        let is_memory_full = self.health.low_memory.and_then(|low| low.ceiling).is_some_and(|(_, percent)| percent >= 90);
-        let rest = match self.role {
-            _ if is_memory_full => format!("Or give the servers more memory, and raise `{}` and any ceiling.", self.memory_setting()),
-            NodeRole::EtcdClient => format!("Then run `etcdctl defrag --cluster {at}` and `etcdctl alarm disarm {at}`."),
-            NodeRole::Member => "Or raise `--quota-backend-bytes`, and restart the members one at a time.".into(),
-            _ => "Or raise `KV_QUOTA_BYTES`, and restart the servers one at a time.".into(),
+        let is_quota_near = self.space().is_some_and(|(used, quota)| quota.is_some_and(|it| percent(used, it) >= SPACE_WARNING_PERCENT));
+        let is_memory_near = self.health.low_memory.is_some_and(|low| low.ceiling.is_some());
+        let quota_setting = if self.role == NodeRole::Member { "--quota-backend-bytes" } else { "KV_QUOTA_BYTES" };
+        let more_quota = format!("raise `{quota_setting}`");
+        let more_memory = format!("give the servers more memory, and raise `{}` and any ceiling", self.memory_setting());
+        let raise = |steps: &str| format!("Or {steps}. Restart the servers one at a time for that.");
+        let (title, rest) = match (is_quota_near, is_memory_near) {
+            _ if self.role == NodeRole::EtcdClient => {
+                ("The quota is used up", format!("Then run `etcdctl defrag --cluster {at}` and `etcdctl alarm disarm {at}`."))
+            }
+            (true, false) => ("The quota is used up", raise(&more_quota)),
+            (false, true) => ("The memory for keys, revisions and leases is used up", raise(&more_memory)),
+            // Another server may have raised the alarm, or room has just been made.
+            _ => ("The store is full", raise(&format!("{more_quota}, or {more_memory}"))),
         };
+
         let usage = match self.role {
             NodeRole::EtcdClient => String::new(),
             _ => format!("`quorate usage {at}` shows the keys that fill the store. "),
@@ -527,12 +558,11 @@ impl Status {
         );
         if self.health.has_alarm(AlarmType::Nospace) {
             let detail = "The NOSPACE alarm is raised: puts and new leases are refused. Reads and deletes work.";
-            let title = if is_memory_full { "The memory for keys, revisions and leases is used up" } else { "The quota is used up" };
             return Some(critical("no-space", title, detail, action));
         }
         let (used, Some(quota)) = self.space()? else { return None };
         let detail = format!("{} of {} are in use. Writes stop when the quota is reached.", bytes(used), bytes(quota));
-        (percent(used, quota) >= SPACE_WARNING_PERCENT).then(|| warning("low-space", "The quota is nearly used up", detail, action))
+        is_quota_near.then(|| warning("low-space", "The quota is nearly used up", detail, action))
     }
 
     fn memory_setting(&self) -> &'static str {
@@ -559,8 +589,8 @@ impl Status {
             format!("Keys, revisions and leases take {} of the limit of {}. {consequence}", bytes(low.state_bytes), bytes(low.limit));
         let setting = self.memory_setting();
         let action = format!(
-            "Give the servers more memory, raise `{setting}` and any ceiling, and restart them one at a time. Or revoke leases, delete keys, \
-             and compact the history: `quorate usage {}` shows the keys.",
+            "Give the servers more memory, raise `{setting}` and any ceiling, and restart them one at a time. Or revoke leases or delete \
+             keys, and compact the history after one further write: `quorate usage {}` shows the keys.",
             self.endpoints()
         );
         Some(warning("low-memory", "Keys and leases leave too little memory", detail, action))

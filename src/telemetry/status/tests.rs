@@ -4,6 +4,8 @@ use super::samples::{INTERVAL, RecentSamples, Timed, Totals};
 use super::*;
 use crate::proto::etcdserverpb::{AlarmMember, AlarmType, ResponseHeader};
 
+mod remedies;
+
 fn healthy() -> Status {
     let server = |id| ServerStatus {
         member: Member { id, name: format!("n{id}"), client_urls: vec![format!("http://n{id}:1")], ..Member::default() },
@@ -150,6 +152,26 @@ fn name_that_a_shell_would_interpret_stays_out_of_commands() {
         let server = if name.is_empty() { "3" } else { "SERVER" };
         assert!(action.contains(&format!("`quorate node replace {server} CLIENT_HOST`")), "{action}");
     }
+}
+
+#[test]
+fn full_store_is_blamed_on_the_limit_that_is_near() {
+    let title = |used_bytes, percent: Option<u64>| {
+        let mut status = healthy();
+        status.health.alarms = alarm(AlarmType::Nospace, 2);
+        status.store.as_mut().unwrap().db_size_in_use = used_bytes;
+        status.health.low_memory = percent.map(|percent| LowMemory { state_bytes: 1, limit: 2, ceiling: Some((3, percent)) });
+        status.problems().remove(0).title
+    };
+    assert_eq!(title(990, None), "The quota is used up");
+    assert_eq!(title(10, Some(85)), "The memory for keys, revisions and leases is used up");
+    assert_eq!(title(10, None), "The store is full");
+}
+
+#[test]
+fn flags_on_the_page_do_not_break() {
+    let status = Status { health: LocalHealth::of_client(alarm(AlarmType::Corrupt, 1)), ..healthy() };
+    assert!(status.to_html(false).contains(r#"<code>etcdctl alarm disarm <span class="flag">--endpoints</span> http://n2:1</code>"#));
 }
 
 #[test]

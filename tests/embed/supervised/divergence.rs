@@ -324,6 +324,32 @@ async fn restore_replaces_a_cluster_only_once_that_is_stopped() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow"]
+async fn empty_start_does_not_stop_a_cluster_that_was_once_restored() {
+    let store = tempfile::tempdir().unwrap();
+    let mut fleet = loopback_fleet(binary(), 3, 1);
+    fleet.start(&[0]);
+    put(&fleet, "in the backup").await;
+    let backup = back_up(&fleet, store.path());
+    fleet.kill(&[0]);
+    run(fleet.node_command(0).arg("restore").arg(&backup).args(["--node", "--rejoin"]));
+    fleet.start(&SERVERS);
+    until_writable(&fleet, &SERVERS).await;
+    command(&fleet, &["grow", "n1", "n2"]).await;
+    until_role(&fleet, &SERVERS, "server").await;
+    until_settled(&fleet, &SERVERS).await;
+
+    fleet.kill(&SERVERS);
+    fleet.wipe(&[0]);
+    fleet.start(&[0]);
+    put(&fleet, "in the empty cluster").await;
+    fleet.start(&[1, 2]);
+    until_warned(&fleet, &[0], "older-cluster").await;
+    eventually("a put", TIMEOUT, async || client_of(&fleet, 1).put("key", "later").await).await;
+    assert!(!has_warning(&fleet.health(1).await, "diverged"));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "slow"]
 async fn rollback_finds_servers_outside_join_and_reports_no_loss_once_they_were_stopped() {
     let store = tempfile::tempdir().unwrap();
     let mut fleet = loopback_fleet(binary(), 3, 1);
@@ -345,6 +371,11 @@ async fn rollback_finds_servers_outside_join_and_reports_no_loss_once_they_were_
     eventually("a put", TIMEOUT, async || client_of(&fleet, 1).put("key", "later").await).await;
     roll_back(&mut fleet);
     until_warned(&fleet, &[0], "restore-abandoned").await;
+    harness::until("the status has the remedy of the abandoned restore, and no other", async || {
+        let status = outcome(fleet.node_command(1).arg("status")).1;
+        status.contains("stop all nodes, and restore again") && !status.contains("quorate node replace") && !status.contains("Decide which")
+    })
+    .await;
 
     fleet.kill(&SERVERS);
     roll_back(&mut fleet);
