@@ -9,7 +9,8 @@ use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::parser::ValueSource;
 use clap::{ArgMatches, Command};
 
-use super::flag::{Flag, boolean};
+use super::flag::Flag;
+use super::slips;
 use crate::error::{Error, Result};
 
 /// The result of parsing a well-formed command line.
@@ -21,13 +22,13 @@ pub(super) enum Matched {
 /// # Errors
 /// `Config` for an unknown command or flag, and for a missing or surplus argument.
 pub(super) fn match_args(mut command: Command, args: &[String]) -> Result<Matched> {
-    let args = with_two_dashes(&command, args);
-    match command.try_get_matches_from_mut(args) {
+    let rewritten = with_two_dashes(&command, args);
+    match command.try_get_matches_from_mut(rewritten) {
         Ok(matches) => Ok(Matched::Command(matches)),
         Err(help) if matches!(help.kind(), ErrorKind::DisplayHelp | ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand) => {
             Ok(Matched::Help(help.to_string()))
         }
-        Err(error) => Err(Error::Config(describe(error))),
+        Err(error) => Err(Error::Config(slips::explain(&command, &error, args).unwrap_or_else(|| describe(error, args)))),
     }
 }
 
@@ -59,25 +60,18 @@ fn with_two_dashes(mut command: &Command, args: &[String]) -> Vec<String> {
 }
 
 /// Formats a clap error as one line, without the usage.
-fn describe(mut error: clap::Error) -> String {
-    if let Some(ContextValue::String(word)) = error.get(ContextKind::InvalidSubcommand).or_else(|| error.get(ContextKind::InvalidArg)) {
-        if word == "gateway" {
-            return "etcd's command gateway is not supported: use grpc-proxy, or put a TCP load balancer in front".into();
-        }
-        // The value may be a secret.
-        if let Some((name, _)) = word.split_once('=').filter(|_| word.starts_with(char::is_uppercase)) {
-            return format!("unexpected argument '{}=...'; set a variable before the program's name", name.escape_debug());
-        }
-        if boolean(word).is_ok() {
-            return format!("unexpected argument '{word}'; a boolean flag is set with --flag={word}");
-        }
-    }
-    // clap takes any word after a member's flags for a subcommand.
-    if error.kind() == ErrorKind::ArgumentConflict
-        && let Some(word) = error.get(ContextKind::InvalidSubcommand)
+fn describe(mut error: clap::Error, args: &[String]) -> String {
+    // Name an unknown flag as it was written. A single letter resembles no flag.
+    if let Some(ContextValue::String(flag)) = error.get(ContextKind::InvalidArg).cloned()
+        && let Some(written) = flag.strip_prefix('-').filter(|written| args.iter().any(|arg| arg.split('=').next() == Some(written)))
+        && error.kind() == ErrorKind::UnknownArgument
     {
-        return format!("unexpected argument '{}'; a command comes before all flags", word.to_string().escape_debug());
+        error.insert(ContextKind::InvalidArg, ContextValue::String(written.into()));
+        if written.len() == 2 {
+            error.remove(ContextKind::SuggestedArg);
+        }
     }
+
     error.remove(ContextKind::Usage);
     // This tip explains how to pass an unknown flag as an operand, which is rarely the intention.
     error.remove(ContextKind::Suggested);

@@ -14,6 +14,20 @@ const DESCRIPTION: &str = "Without a command, start a member of an etcd-compatib
 A flag is written --flag value, --flag=value or -flag=value; a boolean flag also as --flag alone. Each flag of a member can be set by an \
 environment variable, too: --data-dir by ETCD_DATA_DIR. A flag takes precedence over its variable.";
 
+/// The flags of the short help, each with its meaning.
+const COMMON_FLAGS: [(&str, &str); 10] = [
+    ("name", "The name of this member."),
+    ("data-dir", "The directory of its data."),
+    ("listen-client-urls", "The URLs that it serves clients on, by default http://localhost:2379."),
+    ("advertise-client-urls", "The URLs at which clients reach it."),
+    ("listen-peer-urls", "The URLs that it serves other members on, by default http://localhost:2380."),
+    ("initial-advertise-peer-urls", "The URLs at which other members reach it."),
+    ("initial-cluster", "The first members, as a=http://10.0.0.1:2380,b=..."),
+    ("initial-cluster-state", "Whether the cluster is new or existing; auto finds that out."),
+    ("auto-compaction-retention", "How long old revisions are kept, such as 1h."),
+    ("backup-store", "The directory or bucket for backups."),
+];
+
 /// The help has a fixed width, so that parsing does not depend on the terminal.
 const HELP_WIDTH: usize = 120;
 
@@ -44,6 +58,22 @@ pub(super) fn tree() -> Command {
         .subcommand(Command::new("completions").about("Print the completions for a shell.").arg(shell))
         .subcommand(Command::new("man").about("Print the manual page, for `man -l -`."))
         .subcommand(Command::new("version").about("Print the version."))
+}
+
+/// The help for `-h`, which fits one screen: the commands and the common flags.
+pub(super) fn short_help() -> String {
+    let tree = tree();
+    let mut help =
+        String::from("Usage: quorate [FLAGS]    Start a member of an etcd-compatible cluster.\n       quorate COMMAND\n\nCommands:\n");
+    for command in tree.get_subcommands() {
+        help += &format!("  {:<13}{}\n", command.get_name(), command.get_about().cloned().unwrap_or_default());
+    }
+
+    help += "\nCommon flags:\n";
+    for (flag, example) in COMMON_FLAGS {
+        help += &format!("  --{flag:<30}{example}\n");
+    }
+    help + "\n`quorate --help` describes all flags, and `quorate COMMAND --help` a command. Use etcdctl to read and write keys.\n"
 }
 
 /// The completion script for a shell.

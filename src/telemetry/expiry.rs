@@ -2,8 +2,9 @@
 
 use std::time::{Duration, SystemTime};
 
-/// A certificate is reported in the last tenth of its lifetime, which tools that renew it do not reach, and for 30 days at most.
-const LIFETIME_DIVISOR: u32 = 10;
+/// A certificate is reported in the last fifteenth of its lifetime, and for 30 days at most. Tools renew it earlier, some only 7 days before
+/// the end of 90.
+const LIFETIME_DIVISOR: u32 = 15;
 const NOTICE_MAX: Duration = Duration::from_secs(30 * 24 * 3600);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -32,7 +33,7 @@ mod tests {
     #[test]
     fn notice_depends_on_the_lifetime() {
         let hour = |hours: u64| SystemTime::UNIX_EPOCH + Duration::from_secs(hours * 3600);
-        for (lifetime, last_quiet) in [(24, 21), (87_600, 86_879)] {
+        for (lifetime, last_quiet) in [(24, 22), (90 * 24, 84 * 24 - 1), (87_600, 86_879)] {
             let expiry = Expiry { name: "cert-file".into(), valid_from: hour(0), valid_until: hour(lifetime) };
             let ids = [last_quiet, last_quiet + 1, lifetime + 1].map(|now| expiry.warning(hour(now)).map(|warning| warning.parts().0));
             assert_eq!(ids, [None, Some("certificate-expiring"), Some("certificate-expired")]);

@@ -41,7 +41,7 @@ fn start(mut command: Command) -> (Process, BufReader<std::process::ChildStderr>
 
 #[test]
 fn help_and_version_go_to_stdout() {
-    for args in [["--help"], ["-h"], ["-help"], ["help"]] {
+    for args in [["--help"], ["-help"], ["help"]] {
         let (code, stdout, stderr) = run(&args);
         assert_eq!((code, stderr.as_str()), (0, ""));
         assert!(stdout.contains("--listen-client-urls <LIST>") && stdout.contains("http://localhost:2379]"), "{stdout}");
@@ -53,6 +53,18 @@ fn help_and_version_go_to_stdout() {
     assert!(lines[3].starts_with("Go OS/Arch: linux/"), "{stdout}");
     assert_eq!(lines[4..], [concat!("quorate Version: ", env!("CARGO_PKG_VERSION"))]);
     assert_eq!(run(&["version"]).1, stdout);
+}
+
+#[test]
+fn short_help_fits_a_screen_and_names_real_flags() {
+    let (code, short, _) = run(&["-h"]);
+    assert_eq!(code, 0);
+    assert!(short.lines().count() <= 40 && short.lines().all(|line| line.len() <= 120), "{short}");
+
+    let long = run(&["--help"]).1;
+    let flags: Vec<&str> = short.lines().filter_map(|line| line.split_whitespace().next()).filter(|word| word.starts_with("--")).collect();
+    assert_eq!(flags.len(), 10);
+    assert!(flags.iter().all(|flag| long.contains(&format!("{flag} <"))), "{flags:?}");
 }
 
 #[test]

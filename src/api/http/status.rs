@@ -1,5 +1,7 @@
 //! Serves the [status page](crate::telemetry::status) at `/status`, and its data at `/status.json`.
 //!
+//! A browser at `/` is redirected to the page. Other clients get a 404 there, as from etcd.
+//!
 //! On a client port, the page has the same access rule as the Status call: once authentication is enabled, the client must log in as some
 //! user. Browsers have no token, so HTTP basic authentication is also accepted. The password is checked against this member's local state,
 //! which needs no quorum.
@@ -9,7 +11,7 @@ use std::sync::Arc;
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
-use http::header::{AUTHORIZATION, CACHE_CONTROL, CONTENT_SECURITY_POLICY, WWW_AUTHENTICATE};
+use http::header::{ACCEPT, AUTHORIZATION, CACHE_CONTROL, CONTENT_SECURITY_POLICY, LOCATION, WWW_AUTHENTICATE};
 use http::request::Parts;
 use http::{HeaderMap, HeaderValue, Method, Response, StatusCode};
 
@@ -38,13 +40,25 @@ impl StatusPage {
     }
 
     pub(super) fn takes(request: &Parts) -> bool {
-        matches!(request.uri.path(), "/status" | "/status.json") && request.method != Method::OPTIONS
+        let is_browser = || request.headers.get(ACCEPT).and_then(|types| types.to_str().ok()).is_some_and(|it| it.starts_with("text/html"));
+        match request.uri.path() {
+            "/status" | "/status.json" => request.method != Method::OPTIONS,
+            "/" => request.method == Method::GET && is_browser(),
+            _ => false,
+        }
     }
 
     pub(super) async fn answer(&self, request: &Parts, certificate: Option<&Arc<ClientCertificate>>) -> Response<Bytes> {
         if request.method != Method::GET && request.method != Method::HEAD {
             return only_get();
         }
+        if request.uri.path() == "/" {
+            // A relative location also works behind a proxy that adds a prefix.
+            let mut response = plain_text(StatusCode::FOUND, "");
+            response.headers_mut().insert(LOCATION, HeaderValue::from_static("status"));
+            return response;
+        }
+
         let mut response = match self.admit(&request.headers, certificate).await {
             Ok(()) if request.uri.path() == "/status" => {
                 let refreshes = values(request.uri.query().unwrap_or_default(), "refresh").next().is_some();

@@ -136,12 +136,12 @@ mod tests {
             record.credentials_warning(SystemTime::UNIX_EPOCH + Duration::from_millis(day * DAY_MS)).is_some()
         };
 
-        assert_eq!([330, 340, 370, 400].map(|day| is_reported(&[issued(1, 366)], day)), [false, true, true, false]);
-        assert!(!is_reported(&[issued(1, 366), issued(339, 700)], 340));
+        assert_eq!([330, 345, 370, 400].map(|day| is_reported(&[issued(1, 366)], day)), [false, true, true, false]);
+        assert!(!is_reported(&[issued(1, 366), issued(344, 700)], 345));
         let far_apart = [issued(1, 366), issued(100, 700)];
-        assert!(is_reported(&far_apart, 340));
-        assert!(!is_reported(&far_apart.map(|entry| Credentials { name: "admin".into(), ..entry }), 340));
-        assert!(!is_reported(&[Credentials { is_revoked: true, ..issued(1, 366) }], 340));
-        assert!(!is_reported(&[issued(339, 340)], 340));
+        assert!(is_reported(&far_apart, 345));
+        assert!(!is_reported(&far_apart.map(|entry| Credentials { name: "admin".into(), ..entry }), 345));
+        assert!(!is_reported(&[Credentials { is_revoked: true, ..issued(1, 366) }], 345));
+        assert!(!is_reported(&[issued(344, 345)], 345));
     }
 }

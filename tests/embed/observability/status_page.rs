@@ -173,6 +173,8 @@ async fn page_requires_the_authentication_of_its_port() {
         login.map(|login| token = login.into_inner().token).is_ok()
     })
     .await;
+    let root = |accept| harness::http1::request(&at, &format!("{}\r\nAccept: {accept}", harness::http1::get("/")), "").unwrap().status;
+    assert_eq!([root("text/html,*/*;q=0.8"), root("*/*")], [302, 404]);
     trio[1].kill();
     trio[2].kill();
     until_status(&metrics, &["no-quorum"], |status| column(&status["problems"], "action")[0].contains("--force-new-cluster")).await;
