@@ -11,8 +11,8 @@
 //!   the end of `db`) before sled gets a batch: a batch that does not fit is refused without any change. Part of the reserve is kept for
 //!   very small batches, so that deletes still work on a full disk and free space inside the file. If sled runs out of space anyway, the
 //!   handle can no longer be used for reads or writes. Without fsync, no space is reserved.
-//! - **sled trusts the newest [summary](super::summary) of its pages,** even one that is half written or ahead of its log. Such files are
-//!   removed first.
+//! - **sled trusts the newest [summary](super::summary) of its pages,** even one that is half written or describes another log. So
+//!   summaries are removed first.
 //! - **sled's cache has no effective bound.** Each of 256 queues must collect 64 page accesses before anything is evicted:
 //!   with pages of 100 KiB that is 1.6 GB, whatever `cache_capacity` says. The [`CacheTrimmer`] therefore keeps a second tree of tiny
 //!   pages, at least one per queue, and touches them in proportion to the bytes read and written. This limits sled's memory to the
@@ -55,10 +55,11 @@ use rustix::io::Errno;
 use super::cache::{CacheTrimmer, free_replaced_pages};
 use super::current::{GENERATION, directory_name};
 use super::guard::{guarded, is_lock_held};
+use super::log_check::check_log;
 use super::retained::RetainedCopy;
 use super::retired::Retired;
 use super::stale_lock::{self, LOCK_PAUSE, LOCK_TRIES};
-use super::summary::{remove_unfinished, small_files};
+use super::summary::{self, remove_unfinished, small_files};
 use super::watched::WatchedThread;
 use crate::error::{Error, Result};
 use crate::runtime::throttle::yield_if_throttled;
@@ -177,8 +178,12 @@ impl Generation {
         for file in small_files(&path) {
             retry_read(|| fs::read(&file).map_err(|err| Error::io("read", &file, err)))?;
         }
-        let copy = RetainedCopy::make_if_suspect(&path, SEGMENT_BYTES)?;
-        match Generation::open(dir, number, fsync) {
+
+        // A missing file is reported when the database is opened.
+        let db = path.join("db");
+        let log = if db.exists() { retry_read(|| check_log(&db, SEGMENT_BYTES))? } else { Default::default() };
+        let copy = RetainedCopy::make_if_suspect(&path, &log)?;
+        match summary::discard(&path, &log).and_then(|()| Generation::open(dir, number, fsync)) {
             Ok(generation) => Ok((generation, copy)),
             Err(error) => {
                 // If another handle has locked the files, they must stay as they are.

@@ -62,8 +62,6 @@ pub(super) struct LogFindings {
     pub ambiguous_end: bool,
     /// The offset of the ambiguous bytes, if they start with a message header of this segment. In that case the message is damaged or torn.
     pub damaged_end: Option<u64>,
-    /// The log position after the last intact message of the newest segment.
-    pub end: u64,
 }
 
 impl LogFindings {
@@ -98,8 +96,7 @@ fn check_file(file: &File, segment_bytes: usize) -> io::Result<LogFindings> {
         match segment {
             Segment::Unused => {}
             Segment::Damaged(what) => findings.report(segment_offset, what),
-            Segment::Used { position, end, early_end } => {
-                findings.end = findings.end.max(position.unsigned_abs().saturating_add(end as u64));
+            Segment::Used { position, early_end } => {
                 newest = newest.max(Some((position, segment_offset)));
                 early_ends.extend(early_end.map(|offset| EarlyEnd { position, segment_offset, offset }));
             }
@@ -151,10 +148,9 @@ impl EarlyEnd {
 enum Segment {
     Unused,
     Damaged(&'static str),
-    /// `end` is the offset after the last intact message. `early_end` is the same, if more than zeros follow.
+    /// `early_end` is the offset of the first bytes that are neither a message nor zeros.
     Used {
         position: i64,
-        end: usize,
         early_end: Option<usize>,
     },
 }
@@ -183,10 +179,7 @@ fn check_segment(bytes: &[u8], segment_bytes: usize) -> Segment {
     let is_complete = header.len() == SEGMENT_HEADER;
     match segment_position(header) {
         Some(position) if is_complete => {
-            let end = find_end(bytes, segment_bytes, segment_number(position, segment_bytes));
-            // When sled truncates its log on open, it leaves the segment's last byte unchanged.
-            let rest = bytes.get(end..bytes.len().min(segment_bytes.saturating_sub(1))).unwrap_or_default();
-            Segment::Used { position, end, early_end: rest.iter().any(|byte| *byte != 0).then_some(end) }
+            Segment::Used { position, early_end: find_early_end(bytes, segment_bytes, segment_number(position, segment_bytes)) }
         }
         _ if header.iter().all(|byte| *byte == 0) => Segment::Unused,
         _ if is_complete => Segment::Damaged("a segment's header does not match its checksum"),
@@ -203,7 +196,7 @@ pub(super) fn check_live_segment(path: &Path, at: u64, bytes: &[u8], segment_byt
         |offset: usize, what: &str| Err(Error::Corrupt { path: path.to_owned(), offset: Some(at + offset as u64), what: what.into() });
     let (position, end) = match check_segment(bytes, segment_bytes) {
         Segment::Damaged(what) => return suspect(0, what),
-        Segment::Used { position, early_end: Some(end), .. } => (position, end),
+        Segment::Used { position, early_end: Some(end) } => (position, end),
         _ => return Ok(()),
     };
 
@@ -259,17 +252,22 @@ fn segment_position(header: &[u8]) -> Option<i64> {
     (position >= 0).then_some(position)
 }
 
-/// Walks over the intact messages. Returns the offset after the last one, or the segment's size if no further message may follow.
-fn find_end(bytes: &[u8], segment_bytes: usize, number: u64) -> usize {
+/// Walks over the messages. Returns the offset of the first bytes that are neither a message nor zeros.
+fn find_early_end(bytes: &[u8], segment_bytes: usize, number: u64) -> Option<usize> {
     let mut at = SEGMENT_HEADER;
     while at + MESSAGE_HEADER_MAX <= segment_bytes {
         match intact_message(bytes, at, number) {
-            Some(Message { kind: KIND_CAP, .. }) => break,
+            Some(Message { kind: KIND_CAP, .. }) => return None,
             Some(message) => at = message.end,
-            None => return at,
+            None => {
+                // When sled truncates its log on open, it leaves the segment's last byte unchanged.
+                let rest = bytes.get(at..).unwrap_or_default();
+                let rest = if bytes.len() == segment_bytes { rest.split_last().map_or(rest, |(_, rest)| rest) } else { rest };
+                return rest.iter().any(|byte| *byte != 0).then_some(at);
+            }
         }
     }
-    segment_bytes
+    None
 }
 
 /// A message with a plausible header.
@@ -470,7 +468,7 @@ mod tests {
         db.insert("key", "the last value").unwrap();
         db.flush().unwrap();
         let mut bytes = std::fs::read(dir.path().join("db")).unwrap();
-        assert_eq!(LogFindings { end: 0, ..check_bytes(dir.path(), &bytes) }, LogFindings::default());
+        assert_eq!(check_bytes(dir.path(), &bytes), LogFindings::default());
 
         let at = bytes.windows(4).rposition(|window| window == b"last").unwrap();
         bytes[at] ^= 1;

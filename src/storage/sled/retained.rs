@@ -15,11 +15,9 @@ use std::ffi::OsString;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use super::log_check::check_log;
+use super::log_check::LogFindings;
 use super::retired::remove_or_defer;
-use super::summary;
 use crate::error::{Error, Result};
-use crate::storage::damage::retry_read;
 use crate::storage::files::{copy_dir, remove_tree, sync_dir};
 
 /// A log up to this size is copied before opening even if it merely has an ambiguous end (its last message may be incomplete), which is the
@@ -33,36 +31,28 @@ pub(super) struct RetainedCopy {
 }
 
 impl RetainedCopy {
-    /// Copies a generation if its log may be damaged, or if it has an [unusable](summary::unusable) summary, which is then removed.
-    /// `segment` is the log's segment size in bytes.
+    /// Copies a generation if its log may be damaged.
     ///
     /// # Errors
     /// `Io`.
-    pub fn make_if_suspect(path: &Path, segment: usize) -> Result<Option<RetainedCopy>> {
+    pub fn make_if_suspect(path: &Path, log: &LogFindings) -> Result<Option<RetainedCopy>> {
         let db = path.join("db");
         // A missing file is reported later, when the database is opened.
         let Ok(meta) = fs::metadata(&db) else { return Ok(None) };
-        let findings = retry_read(|| check_log(&db, segment))?;
-        let unusable = summary::unusable(path, &findings)?;
-        if let Some((offset, what)) = findings.suspect {
+        let LogFindings { suspect, ambiguous_end, .. } = *log;
+        if let Some((offset, what)) = suspect {
             // A power cut in the middle of a write leaves the same traces, but is not corruption.
             tracing::warn!(path = %db.display(), offset, what, "the state's log may be damaged; keeping a copy until it is verified");
-        } else if unusable.is_empty() && (!findings.ambiguous_end || meta.len() > COPY_BYTES) {
+        } else if !ambiguous_end || meta.len() > COPY_BYTES {
             return Ok(None);
         }
-
-        let copy = match RetainedCopy::make(path) {
-            Err(error) if error.is_disk_full() && findings.suspect.is_none() => {
+        match RetainedCopy::make(path) {
+            Err(error) if error.is_disk_full() && suspect.is_none() => {
                 tracing::warn!(path = %db.display(), "no space for a copy of the state's log, opening the state without a copy");
-                None
+                Ok(None)
             }
-            made => Some(made?),
-        };
-        for file in unusable {
-            tracing::warn!(path = %file.display(), "this summary does not match the state's log: reading the whole log instead");
-            fs::remove_file(&file).map_err(|err| Error::io("remove", &file, err))?;
+            made => made.map(Some),
         }
-        Ok(copy)
     }
 
     /// Copies the directory with its content, and syncs the copy.

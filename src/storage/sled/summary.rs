@@ -1,7 +1,8 @@
 //! sled's summaries of its pages (`snap.POSITION`), which it writes when it opens a database, and reads at the next open.
 //!
-//! A summary only saves time: the log alone holds the same information. So one that cannot be used is removed, and the history's checksums
-//! decide whether the state is intact.
+//! The log alone holds the same information, and sled trusts a summary blindly. If a copy of the directory is copied back over it, the
+//! remaining summary describes another log, and sled fails, or overwrites intact pages. So a summary is used only to get past damage in the
+//! log. Either way, the history's checksums decide whether the state is intact.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -31,23 +32,17 @@ pub(super) fn verify_small_file(path: &Path) -> Result<()> {
     }
 }
 
-/// The summaries that are damaged, or that end beyond the log. A copy of the directory that was copied back over it leaves such a summary.
+/// Removes the summaries before a generation is opened. Intact ones stay if the log is suspect, because sled then skips its older part.
 ///
 /// # Errors
 /// `Io`.
-pub(super) fn unusable(path: &Path, log: &LogFindings) -> Result<Vec<PathBuf>> {
-    let mut found = Vec::new();
-    for (position, file) in list_with_prefix(path, PREFIX)? {
-        let Ok(position) = u64::from_str_radix(&position, 16) else { continue };
-        // A damaged log may seem to end early, and its summary then lets sled skip the damage.
-        let is_ahead = log.suspect.is_none() && position > log.end;
-        match verify_small_file(&file) {
-            Ok(()) if !is_ahead => {}
-            Ok(()) | Err(Error::Corrupt { .. }) => found.push(file),
-            Err(err) => return Err(err),
+pub(super) fn discard(path: &Path, log: &LogFindings) -> Result<()> {
+    for file in small_files(path).filter(|file| !file.ends_with("conf")) {
+        if log.suspect.is_none() || matches!(verify_small_file(&file), Err(Error::Corrupt { .. })) {
+            fs::remove_file(&file).map_err(|err| Error::io("remove", &file, err))?;
         }
     }
-    Ok(found)
+    Ok(())
 }
 
 /// Removes the summary that sled leaves half written if it is killed, or runs out of space, while it opens a database.

@@ -84,48 +84,31 @@ fn assert_corrupt(error: &Error, file: &str) {
 }
 
 #[test]
-fn copy_opens_after_it_was_copied_back_over_its_directory() {
-    let reopen = |state: &Path| {
-        let backend = Sled::open(state).unwrap();
-        backend.accept().unwrap();
-        backend
-    };
-
-    // The later writes stay in the copy's last segment, or go far beyond it. A copy may have a summary of its own.
-    for (later_keys, restarts) in [(10, 0), (10, 1), (20_000, 0), (20_000, 1)] {
+fn copies_open_after_they_were_copied_back_over_their_directory() {
+    // The later writes end before those of the second copy, just after them, or in another segment.
+    for later_keys in [10, 30, 100, 20_000] {
         let dir = tempdir();
-        let [state, copy] = ["state", "copy"].map(|name| dir.path().join(name));
+        let [state, first, second] = ["state", "first", "second"].map(|name| dir.path().join(name));
+        let open = || Sled::open(&state).inspect(|backend| backend.accept().unwrap()).unwrap();
         let write = |batch: &WriteBatch| {
-            let backend = reopen(&state);
+            let backend = open();
             backend.apply(batch).unwrap();
             backend.sync().unwrap();
         };
-        let early = puts(0..200, 1, 300);
-        (0..=restarts).for_each(|_| write(&early));
-        crate::storage::files::copy_dir(&state, &copy).unwrap();
-        write(&puts(100..100 + later_keys, 2, 300));
-        drop(reopen(&state));
+        let copy_back = |copy: &Path| {
+            drop(open());
+            assert!(std::process::Command::new("cp").arg("-r").arg(copy.join(".")).arg(&state).status().unwrap().success());
+            dump(&open()).unwrap()
+        };
 
-        assert!(std::process::Command::new("cp").arg("-r").arg(copy.join(".")).arg(&state).status().unwrap().success());
-        for _ in 0..2 {
-            assert_eq!(dump(&reopen(&state)).unwrap(), replay([&early]));
+        let batches = [puts(0..200, 1, 300), puts(100..160, 2, 300)];
+        for (batch, copy) in batches.iter().zip([&first, &second]) {
+            write(batch);
+            crate::storage::files::copy_dir(&state, copy).unwrap();
         }
-    }
-}
-
-#[test]
-fn summary_of_an_ordinary_restart_is_used() {
-    let dir = tempdir();
-    let generation = dir.path().join("gen-0000001");
-    for round in 0..20 {
-        let backend = Sled::open(dir.path()).unwrap();
-        backend.accept().unwrap();
-        backend.apply(&puts(0..round % 4 * 1500, round, 300)).unwrap();
-        backend.sync().unwrap();
-        drop(backend);
-
-        let findings = log_check::check_log(&generation.join("db"), generation::SEGMENT_BYTES).unwrap();
-        assert_eq!(summary::unusable(&generation, &findings).unwrap(), Vec::<PathBuf>::new());
+        assert_eq!(copy_back(&first), replay(&batches[..1]));
+        write(&puts(50..50 + later_keys, 3, 300));
+        assert_eq!(copy_back(&second), replay(&batches));
     }
 }
 
