@@ -211,11 +211,10 @@ pub fn parse_invocation(
     read_file: impl FnOnce(&Path) -> io::Result<Vec<u8>>,
 ) -> Result<Invocation> {
     let args = args.into_iter().map(|arg| utf8(arg, "argument")).collect::<Result<Vec<_>>>()?;
-    if args == ["-h"] {
-        return Ok(Invocation::Action(Action::Print(commands::short_help())));
-    }
-
     let matches = match match_args(commands::tree().args(ServerArgs::deprecated_flags(&args)), &args)? {
+        Matched::Help(_) if args.iter().any(|arg| arg == "-h") && args[0].starts_with('-') => {
+            return Ok(Invocation::Action(Action::Print(commands::short_help())));
+        }
         Matched::Help(text) => return Ok(Invocation::Action(Action::Print(text))),
         Matched::Command(matches) => matches,
     };

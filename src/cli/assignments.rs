@@ -50,6 +50,10 @@ impl ServerArgs {
         for (name, value) in given(matches) {
             let Some((flag, is_deprecated)) = server_flags::find(name) else { continue };
             let source = format!("--{name}");
+            // Any other value may look like a flag, as in etcd. This one would leave the store open, and put the password into the log.
+            if value.starts_with("--root-password") {
+                return Err(Error::Config(format!("{source} has taken --root-password as its value; is a variable empty?")));
+            }
             let value = value.to_owned();
             flag.apply(&mut discarded, &source, &value)?;
             match (&flag.effect, flag.name) {

@@ -29,6 +29,11 @@ const ETCDCTL_COMMANDS: [&str; 19] = [
     "watch",
 ];
 
+/// The flags whose names contain these words take secrets.
+const SECRETS: [&str; 3] = ["password", "user", "token"];
+
+const QUOTE: &str = "write the value without spaces, or quote it";
+
 /// The error for a word that clap has rejected, if there is a better one than clap's.
 pub(super) fn explain(command: &Command, error: &clap::Error, args: &[String]) -> Option<String> {
     let context = error.get(ContextKind::InvalidSubcommand).or_else(|| error.get(ContextKind::InvalidArg));
@@ -37,22 +42,34 @@ pub(super) fn explain(command: &Command, error: &clap::Error, args: &[String]) -
     if let Some((name, _)) = word.split_once('=').filter(|_| word.starts_with(char::is_uppercase)) {
         return Some(format!("unexpected argument '{}=...'; set a variable before the program's name", name.escape_debug()));
     }
-    if word.starts_with('-') || !args.contains(word) {
-        return None;
-    }
-    if args.first() == Some(word) && command.find_subcommand(word).is_none() {
+    if args.first() == Some(word) && !word.starts_with('-') && command.find_subcommand(word).is_none() {
         return of_command(word);
     }
+    if word.starts_with('-') {
+        return of_flag(command, word, args).filter(|_| error.kind() == ErrorKind::UnknownArgument);
+    }
 
-    let cause = match cause_of(command, word, args) {
-        Some(cause) => cause,
-        // clap takes any word after a member's flags for a subcommand.
-        None if error.kind() == ErrorKind::ArgumentConflict => String::new(),
-        None => return None,
-    };
-    // The word may be the rest of a password with a space.
-    let shown = if cause.contains("password") { "...".into() } else { without_user(word) };
-    Some(format!("unexpected argument '{}'{cause}", shown.escape_debug()))
+    let (stray, cause) = args.contains(word).then(|| cause_of(command, word, args))?.unwrap_or((word, String::new()));
+    // A word may be a login or a token, or the rest of one.
+    let is_secret = SECRETS.iter().any(|secret| cause.contains(secret));
+    let show = |word| if is_secret { "...".into() } else { without_user(word).escape_debug().to_string() };
+    match error.kind() {
+        _ if stray != word => Some(format!("unexpected argument '{}', or else '{}'{cause}", show(word), show(stray))),
+        ErrorKind::ArgumentConflict | ErrorKind::UnknownArgument => Some(format!("unexpected argument '{}'{cause}", show(word))),
+        _ => None,
+    }
+}
+
+/// The error for an unknown flag that belongs to a later command, or that is the rest of a secret.
+fn of_flag(root: &Command, flag: &str, args: &[String]) -> Option<String> {
+    let is_rest = |words: &&[String]| words[0].starts_with('-') && words[0].ends_with("password") && words[2] == flag[1..];
+    if let Some([secret, ..]) = args.windows(3).find(is_rest) {
+        return Some(format!("unexpected argument '...' after the value of {}; {QUOTE}", secret.escape_debug()));
+    }
+
+    let has_flag = |command: &&Command| command.get_arguments().any(|known| known.get_long() == Some(flag.trim_start_matches('-')));
+    let command = args.iter().filter_map(|arg| root.find_subcommand(arg)).find(has_flag).filter(|_| args[0].starts_with('-'))?;
+    Some(format!("{} is a flag of `quorate {command}`; a command comes before all flags", flag.escape_debug()))
 }
 
 /// The error for a first word that is no command.
@@ -65,18 +82,21 @@ fn of_command(word: &str) -> Option<String> {
     }
 }
 
-/// Names the flag before a stray word, and the likely cause. The flag's value is left out, because it may be a secret.
-fn cause_of(root: &Command, word: &str, args: &[String]) -> Option<String> {
+/// Finds the last stray word up to `word` that follows a flag: an earlier one may have taken the place of an operand. Returns it with that
+/// flag and the likely cause. The flag's value is left out, because it may be a secret.
+fn cause_of<'a>(root: &Command, word: &str, args: &'a [String]) -> Option<(&'a String, String)> {
     let mut command = root;
     let mut before: Option<(&str, Option<&str>)> = None;
-    let mut args = args.iter().map(String::as_str);
+    let mut stray = None;
+    let mut args = args.iter();
     while let Some(arg) = args.next() {
         if !arg.starts_with('-') {
-            match command.find_subcommand(arg).filter(|_| before.is_none()) {
-                Some(subcommand) => command = subcommand,
-                None if arg == word => break,
-                // An operand separates the word from any earlier flag.
-                None => before = None,
+            match before.take() {
+                Some(flag) => stray = Some((arg, flag)),
+                None => command = command.find_subcommand(arg).unwrap_or(command),
+            }
+            if arg == word {
+                break;
             }
             continue;
         }
@@ -85,13 +105,13 @@ fn cause_of(root: &Command, word: &str, args: &[String]) -> Option<String> {
         let takes_value = command.get_arguments().any(|known| known.get_long() == Some(name) && known.is_allow_hyphen_values_set());
         before = Some(match arg.split_once('=') {
             Some((flag, value)) => (flag, Some(value)),
-            None => (arg, if takes_value { args.next() } else { None }),
+            None => (arg.as_str(), if takes_value { args.next().map(String::as_str) } else { None }),
         });
     }
 
-    let (flag, value) = before?;
+    let (word, (flag, value)) = stray?;
     let flag = flag.escape_debug();
-    Some(match value {
+    let cause = match value {
         _ if root.find_subcommand(word).is_some() => format!(" after {flag}; a command comes before all flags"),
         None if boolean(word).is_ok() => format!("; a boolean flag is set with {flag}={word}"),
         None => format!(" after {flag}, which takes no value"),
@@ -100,6 +120,7 @@ fn cause_of(root: &Command, word: &str, args: &[String]) -> Option<String> {
             format!(" after {flag}, which has taken {next} as its value; is a variable empty?")
         }
         Some(value) if value.ends_with(',') || word.starts_with(',') => format!(" after {flag}; write a list without spaces"),
-        Some(_) => format!(" after the value of {flag}; write the value without spaces, or quote it"),
-    })
+        Some(_) => format!(" after the value of {flag}; {QUOTE}"),
+    };
+    Some((word, cause))
 }

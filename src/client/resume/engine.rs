@@ -223,8 +223,12 @@ impl Engine {
         let message = watch.inbox.pop();
         self.unread.remove(before - watch.inbox.bytes());
 
+        if watch.inbox.bytes() == 0 {
+            watch.memory.release();
+        }
+        // Only a caller that waits may queue for memory, or a stalled one would hold its turn.
         if message.is_none()
-            && let Err(err) = watch.memory.advance(waker)
+            && let Err(err) = watch.memory.poll_turn(waker)
         {
             self.close(id, State::Ended);
             return Poll::Ready(Err(err));

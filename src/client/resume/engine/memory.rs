@@ -3,7 +3,7 @@
 //! The stream cannot wait for one watch. So events without memory are dropped, and their watch is paused until its turn has come:
 //!
 //! ```text
-//! Free ── events ──> Holding ── the caller asks for more ──> Free
+//! Free ── events ──> Holding ── the caller takes them ──> Free
 //!   └── no memory ──> Waiting ──> Granted ── the same events again ──> Holding
 //! ```
 
@@ -62,16 +62,23 @@ impl EventMemory {
         }
     }
 
-    /// Frees the memory of the events that the caller has read, and waits for a turn if the watch is short of memory.
-    ///
-    /// # Errors
-    /// As [`Ticket::wait`].
-    pub fn advance(&mut self, waker: &Waker) -> Result<()> {
+    /// Frees the memory once the caller has taken all events. They count as its unread responses from then on.
+    pub fn release(&mut self) {
         self.state = match std::mem::replace(&mut self.state, State::Free) {
-            State::Holding(ticket) if ticket.is_short() => State::Waiting(ticket.wait().boxed()),
+            State::Holding(mut ticket) if ticket.is_short() => {
+                ticket.release();
+                State::Waiting(ticket.wait().boxed())
+            }
             State::Holding(_) => State::Free,
             other => other,
         };
+    }
+
+    /// Waits for a turn, if the watch is short of memory.
+    ///
+    /// # Errors
+    /// As [`Ticket::wait`].
+    pub fn poll_turn(&mut self, waker: &Waker) -> Result<()> {
         if let State::Waiting(turn) = &mut self.state
             && let Poll::Ready(ticket) = turn.poll_unpin(&mut Context::from_waker(waker))
         {

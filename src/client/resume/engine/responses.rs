@@ -163,9 +163,10 @@ impl Engine {
             Ok((_, events)) if events.is_empty() => {}
             Ok((_, events)) => {
                 let unread = watch.inbox.bytes();
-                let total = unread + size_of_events(&events);
+                let bytes = size_of_events(&events);
+                let total = unread + bytes;
                 let exceeds_share = self.unread.exceeds_share(total, self.active);
-                let needs_memory = exceeds_share || total > SMALL_BYTES || watch.memory.has_turn();
+                let needs_memory = exceeds_share || bytes > SMALL_BYTES || watch.memory.has_turn();
                 if (exceeds_share && watch.waker.is_none()) || (needs_memory && !watch.memory.cover(total)) {
                     // The caller gets these events from the server again, when it next asks.
                     watch.wake();
