@@ -15,6 +15,9 @@ use crate::util::sync::lock;
 const INTERVAL_MIN: Duration = Duration::from_millis(4);
 const INTERVAL_MAX: Duration = Duration::from_secs(1);
 
+/// A store that has accepted no request for this long makes no progress.
+const PROGRESS_TIMEOUT: Duration = Duration::from_secs(30);
+
 /// The factors by which a refusal and a success change the interval.
 const SLOWDOWN: f64 = 1.25;
 const SPEEDUP: f64 = 0.95;
@@ -32,13 +35,12 @@ pub(super) struct Pacer {
 struct Pace {
     interval: Duration,
     slowdowns: u64,
-    successes: u64,
+    last_success: Option<Instant>,
 }
 
 impl Pacer {
     /// Makes attempts at a request, until the store accepts one or has stopped making progress.
     pub async fn send<B, E, F: Future<Output = Result<Response<B>, E>>>(&self, attempt: impl Fn() -> F) -> Result<Response<B>, E> {
-        let mut successes = lock(&self.pace).successes;
         let mut entered = Some(self.entrance.lock().await);
         loop {
             let slowdowns = self.wait_for_turn().await;
@@ -47,18 +49,20 @@ impl Pacer {
 
             let mut pace = lock(&self.pace);
             if ![StatusCode::TOO_MANY_REQUESTS, StatusCode::SERVICE_UNAVAILABLE].contains(&response.status()) {
-                pace.successes += 1;
+                pace.last_success = Some(Instant::now());
                 pace.interval = if pace.interval < INTERVAL_MIN { Duration::ZERO } else { pace.interval.mul_f64(SPEEDUP) };
                 return Ok(response);
             }
 
+            // The store is down rather than busy. Without pacing, `object_store` soon gives up.
+            if pace.last_success.is_none_or(|at| at.elapsed() > PROGRESS_TIMEOUT) {
+                pace.interval = Duration::ZERO;
+                return Ok(response);
+            }
             // The requests that were in flight together count as one refusal.
             if pace.slowdowns == slowdowns {
                 pace.slowdowns += 1;
                 pace.interval = pace.interval.mul_f64(SLOWDOWN).clamp(INTERVAL_MIN, INTERVAL_MAX);
-            }
-            if std::mem::replace(&mut successes, pace.successes) == pace.successes {
-                return Ok(response);
             }
         }
     }
@@ -90,6 +94,7 @@ mod tests {
     /// has left to `object_store`.
     async fn read_many(accepts: impl Fn(Duration) -> bool) -> (Duration, usize) {
         let pacer = Pacer::default();
+        pacer.send(async || Response::builder().body(())).await.unwrap();
         let began = Instant::now();
         let attempt = async || {
             let status = if accepts(began.elapsed()) { StatusCode::OK } else { StatusCode::TOO_MANY_REQUESTS };
@@ -118,7 +123,7 @@ mod tests {
                 count <= limit
             };
             let (duration, retries) = read_many(accepts).await;
-            assert!(retries < 5 && duration.as_secs() <= 3 * 1000 / limit, "{limit}: {retries} retries, {duration:?}");
+            assert!(retries == 0 && duration.as_secs() <= 3 * 1000 / limit, "{limit}: {retries} retries, {duration:?}");
         }
     }
 
@@ -131,6 +136,13 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn refusal_without_progress_is_passed_on() {
         let refuse = async || Response::builder().status(StatusCode::SERVICE_UNAVAILABLE).body(());
-        assert_eq!(Pacer::default().send(refuse).await.unwrap().status(), StatusCode::SERVICE_UNAVAILABLE);
+        let pacer = Pacer::default();
+        let began = Instant::now();
+        assert_eq!(pacer.send(refuse).await.unwrap().status(), StatusCode::SERVICE_UNAVAILABLE);
+        assert_eq!(began.elapsed(), Duration::ZERO);
+
+        pacer.send(async || Response::builder().body(())).await.unwrap();
+        futures_util::future::try_join_all((0..128).map(|_| pacer.send(refuse))).await.unwrap();
+        assert!((PROGRESS_TIMEOUT..2 * PROGRESS_TIMEOUT).contains(&began.elapsed()), "{:?}", began.elapsed());
     }
 }
