@@ -72,7 +72,6 @@ pub(super) use call::{Failure, send_unless_stalled};
 use call::{ServerCall, deadline_exceeded};
 pub(super) use duplex::begin_message;
 pub(crate) use duplex::{OpenedStream, Replies, Requests};
-#[cfg(feature = "gateway")]
 pub(crate) use format::PREFIX;
 #[cfg(any(feature = "gateway", feature = "internals"))]
 pub(crate) use format::frame;

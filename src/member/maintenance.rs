@@ -163,10 +163,10 @@ impl Maintenance {
     /// Raises the alarm if the writes of other members' clients take this member to its bound on memory. Like the quota in etcd, the
     /// smallest bound of any voter then holds for all.
     pub async fn enforce_memory_bound(self: Arc<Self>) {
-        let mut checked = self.ctx.store().history().appended_bytes();
+        let mut checked = memory::written_bytes(&self.ctx);
         loop {
             self.ctx.next_tick(POLL_INTERVAL).await;
-            let written = self.ctx.store().history().appended_bytes();
+            let written = memory::written_bytes(&self.ctx);
             let has_grown = std::mem::replace(&mut checked, written) != written;
             if has_grown && self.ctx.leadership.check_voter().is_ok() && matches!(self.exceeded(0), Ok(Some(Exceeded::Memory))) {
                 // After a failure, the next write causes another attempt.

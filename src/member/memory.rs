@@ -43,7 +43,7 @@ pub(super) struct StateBound {
 impl StateBound {
     pub fn is_reached(&self, ctx: &MemberContext) -> bool {
         let Some(ceiling) = &ctx.options.budget.memory.ceiling else { return false };
-        let written = ctx.store().history().appended_bytes() + ctx.counters().leases_granted.get() * LEASE_BYTES as u64;
+        let written = written_bytes(ctx);
         if ceiling.is_full() || self.counted_at.load(Relaxed).abs_diff(written) >= RECOUNT_BYTES {
             self.counted_at.store(written, Relaxed);
             count(ctx);
@@ -53,6 +53,11 @@ impl StateBound {
         let (newest, compacted) = ctx.store().revisions();
         if newest == compacted { ceiling.fill() >= 1.0 } else { ceiling.is_full() }
     }
+}
+
+/// The bytes of all records and leases that were added since the start.
+pub(super) fn written_bytes(ctx: &MemberContext) -> u64 {
+    ctx.store().history().appended_bytes() + ctx.counters().leases_granted.get() * LEASE_BYTES as u64
 }
 
 /// Counts the state now, and returns its [share of the bound](Ceiling::fill); 0 without a ceiling.

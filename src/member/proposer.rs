@@ -95,7 +95,7 @@ impl Proposer {
     pub(super) async fn propose_claimed(&self, command: Command) -> Result<Reply> {
         // Lower ids have other meanings.
         let id = environment::random().max(FROM_ETCD + 1);
-        let claim = self.ctx.store().claims.claim(id);
+        let claim = self.ctx.machine.claims.claim(id);
         let pending = self.begin(Command { id, ..command })?;
 
         let outcome = async move {

@@ -130,7 +130,7 @@ impl StateMachine {
             if command.id != 0
                 && let Ok(reply) = &outcome
             {
-                self.store().claims.offer(command.id, || claimable(reply));
+                self.claims.offer(command.id, || claimable(reply));
             }
             if wants_outcomes {
                 outcomes.push(outcome);
@@ -348,7 +348,7 @@ impl StateMachine {
         pause: Pause<'_>,
         request: impl FnOnce(&mut Writer<'_>, &dyn Fn(i64) -> bool) -> Result<T>,
     ) -> Result<T> {
-        let bytes_max = if id == 0 || self.store().claims.contains(id) { usize::MAX } else { UNCLAIMED_BYTES_MAX };
+        let bytes_max = if id == 0 || self.claims.contains(id) { usize::MAX } else { UNCLAIMED_BYTES_MAX };
         let before = tally.pair_bytes;
         let response = self.write(tally, pause, |writer, leases| {
             writer.limit_pairs(bytes_max);

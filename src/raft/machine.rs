@@ -24,6 +24,7 @@ use crate::runtime::threads::JobThread;
 use crate::state::auth::store::AuthStore;
 use crate::state::auth::tokens::SimpleTokens;
 use crate::state::lease::{Lease, Lessor, STEP_LEASES};
+use crate::state::mvcc::claims::Claims;
 use crate::state::mvcc::watch::WatchHub;
 use crate::state::mvcc::{Current, PinnedHistory, Saved, Store};
 use crate::telemetry::metrics::Counters;
@@ -93,6 +94,8 @@ pub(crate) struct StateMachine {
     installed: Option<LogId>,
     /// Stores that were replaced. Each is kept until its last reader is done.
     retired: Mutex<Vec<RetiredStore>>,
+    /// The responses to this member's own proposals that may be large. They outlast a snapshot's replacement of the store.
+    pub claims: Claims,
     pub(super) long_entry_thread: Mutex<Option<Arc<JobThread>>>,
     gate: Gate,
     pub transfers: Arc<SnapshotTransfers>,
@@ -186,6 +189,7 @@ impl StateMachine {
             exposed: Mutex::default(),
             installed,
             retired: Mutex::default(),
+            claims: Claims::default(),
             long_entry_thread: Mutex::default(),
             gate: Gate::default(),
             transfers,

@@ -75,7 +75,6 @@ pub(crate) mod usage;
 mod value_order;
 pub(crate) mod watch;
 
-use claims::Claims;
 use hash::{HashScan, KvHash};
 use index::{KeyIndex, KeyState, Meta};
 use page_counts::PageCounts;
@@ -276,8 +275,6 @@ pub(crate) struct Store {
     /// The revisions of the most recently requested compactions. Compactions run one at a time, because the hash of each compaction depends
     /// on the previous compaction. When the queue is full, the oldest request is dropped, and the next compaction covers its work.
     requested: Mutex<VecDeque<i64>>,
-    /// Locally computed responses to requests that this member has forwarded to the leader.
-    pub claims: Claims,
     long_writes: long_write::LongWrites,
 }
 
@@ -363,7 +360,6 @@ impl Store {
             compaction: Mutex::new(Compaction { done: -1, hashed: -1, pass: None }),
             hashes: Mutex::default(),
             requested: Mutex::default(),
-            claims: Claims::default(),
             long_writes: long_write::LongWrites::default(),
         };
         Ok((store, saved))

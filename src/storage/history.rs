@@ -121,11 +121,10 @@ pub(crate) fn deletion_cost(key_bytes: usize) -> u64 {
 /// An estimate of the memory that deleting a key takes until its tombstone is written.
 pub(crate) fn deletion_memory(key_bytes: usize) -> u64 {
     // Measured: the share of a tombstone in sled's copies of pages, and in the descriptions of its block.
-    const BATCH_BYTES: u64 = 60;
-
+    let batch_bytes = (key_bytes as u64 / 3).max(60);
     // A tombstone that fits into no block is copied into chunks.
     let chunk_bytes = if key_bytes > block::INLINE_BYTES_MAX - 8 { key_bytes as u64 } else { 0 };
-    deletion_cost(key_bytes) + BATCH_BYTES + chunk_bytes
+    deletion_cost(key_bytes) + batch_bytes + chunk_bytes
 }
 
 /// Internal limits. Only tests use smaller values, so that the limits are easy to reach.

@@ -177,12 +177,16 @@ impl Ticket {
         self.wanted > 0
     }
 
+    pub fn release(&mut self) {
+        self.charge = None;
+    }
+
     /// Gives up the ticket's memory, and waits for the amount that it was short of.
     ///
     /// # Errors
     /// A refusal, if the read would pass the ceiling.
     pub async fn wait(mut self) -> Result<Ticket> {
-        self.charge = None;
+        self.release();
         if let Some(account) = &self.account {
             account.memory.check_ceiling(self.reached, SMALLER_READ)?;
             self.charge = Some(account.admit(Queued::of_read(self.wanted), std::mem::take(&mut self.wanted)).await?);

@@ -16,7 +16,7 @@ use std::sync::{Arc, Mutex};
 use crate::proto::etcdserverpb::response_op::Response;
 use crate::util::sync::lock;
 
-/// The claimed responses of one store, by command id.
+/// The claimed responses of one member, by command id.
 #[derive(Clone, Default)]
 pub(crate) struct Claims(Arc<Mutex<BTreeMap<u64, Option<Response>>>>);
 
