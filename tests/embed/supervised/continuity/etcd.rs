@@ -41,6 +41,7 @@ pub enum Route {
 pub const ROUTES: [Route; 6] = [Route::Addresses, Route::Names, Route::SharedName, Route::EtcdProxy, Route::Proxy, Route::Balancer];
 
 pub struct Etcd {
+    pub route: Route,
     proxies: Vec<Process>,
     /// The last count of each member's logins.
     logins: [u64; 3],
@@ -95,7 +96,7 @@ impl Etcd {
             hosts.iter().for_each(|host| fleet.set(*host, name, value));
         }
 
-        let mut etcd = Etcd { proxies: Vec::new(), logins: [0; 3], pki };
+        let mut etcd = Etcd { route: Route::Addresses, proxies: Vec::new(), logins: [0; 3], pki };
         etcd.until_healthy(fleet).await;
         etcd.lengthen_log(fleet);
         let grant = format!("role grant-permission host --prefix readwrite {NAMESPACE}");
@@ -108,6 +109,7 @@ impl Etcd {
 
     /// Starts the proxies of a route, and configures the stopped hosts for it.
     pub fn set_route(&mut self, fleet: &mut Fleet, hosts: &[usize], route: Route) {
+        self.route = route;
         self.proxies.clear();
         self.etcdctl(fleet, 0, &["auth", if route == Route::EtcdProxy { "disable" } else { "enable" }]).unwrap();
 

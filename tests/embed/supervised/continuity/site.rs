@@ -9,7 +9,7 @@ use harness::{Fleet, Home, binary, eventually, retry};
 use rand::SeedableRng;
 use rand::rngs::StdRng;
 
-use super::etcd::{self, Etcd};
+use super::etcd::{self, Etcd, Route};
 use super::events::{Event, FAULTS};
 use super::host;
 use super::journal::{Journal, Report};
@@ -132,12 +132,15 @@ impl Site {
 
     /// etcd may lack a leader for longer than a session can wait: a leader steps down just as its link returns, and its delayed
     /// heartbeats restart the election timers. A session must then end, because nobody can renew its lease.
+    ///
+    /// The same holds for any election behind etcd's proxy. That sends all renewals on one stream, and its member blocks the stream for its
+    /// whole request timeout if it forwards one to a leader that is gone.
     async fn excuse_long_election(&mut self, injected: SystemTime) {
         let Some(etcd) = &self.etcd else { return };
         etcd.until_healthy(&self.fleet).await;
 
         // A session renews after a third of its TTL, and gives up a quarter before the end.
-        let tolerated = self.ttl - self.ttl / 3 - self.ttl / 4;
+        let tolerated = if etcd.route == Route::EtcdProxy { Duration::ZERO } else { self.ttl - self.ttl / 3 - self.ttl / 4 };
         if let Some(outage) = etcd::time_to_election(&self.fleet, injected).filter(|outage| *outage > tolerated) {
             println!("  etcd had no leader for {outage:.1?}, so sessions may end");
             self.add_victims(&self.hosts.clone());
