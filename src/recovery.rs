@@ -1,9 +1,9 @@
-//! Decides between the timelines of a cluster, for embedded nodes and for members with `initial-cluster-state=auto`. The two modes supply
-//! their transport, the layout of their files, and their bootstrap.
+//! Decides between the timelines of a cluster, for embedded nodes and for members with `initial-cluster-state=auto`. Each mode supplies its
+//! own transport, file layout and bootstrap.
 //!
-//! A recovery, a self-restore or a restore with `--rejoin` makes a *successor*: a new cluster that claims the place of an earlier one. Its
-//! timeline records where it has forked, and which later writes an operator has agreed to lose. The old servers may return at any time, or
-//! may never have stopped. Any other restore makes a *copy*, which claims nothing.
+//! A recovery, a self-restore or a restore with `--rejoin` makes a *successor*: a new cluster that claims the place of an earlier one. The
+//! successor's timeline records where it forked, and which later writes an operator has agreed to lose. The old servers may return at any
+//! time, or may never have stopped. Any other restore makes a *copy*, which claims nothing.
 //!
 //! ```text
 //! two clusters meet   each server applies the rule: it joins the other, or both have diverged. The verdict is stored
@@ -15,9 +15,9 @@
 //! | module | job |
 //! |---|---|
 //! | [`rule`] | the verdict when two clusters meet; pure |
-//! | [`verdicts`] | one server's record of such meetings; pure |
+//! | [`verdicts`] | one server's record of its verdicts; pure |
 //! | [`lifecycle`] | whether a directory starts, waits, is set aside or is installed; pure |
-//! | [`arbiter`] | connects those three to a server, its disk and the backup store |
+//! | [`arbiter`] | connects the three modules above to a server, its disk and the backup store |
 //! | [`sources`] | a node's answer to a survey |
 //! | [`plan`] | the sides, and the choice among them; pure |
 //! | [`driver`], [`stall`] | the operator's command: checks the plan again, gives the order, and follows it |
@@ -27,9 +27,9 @@
 //! | [`server_dir`] | reads and saves the data of a server that does not run |
 //!
 //! # Invariants
-//! The simulation checks each of them under this name, and `exploration` checks them in every order of a few events.
-//! - *No silent loss:* if the serving cluster lacks an acknowledged write that a running node or the backup store has, then an operator
-//!   has accepted that, or health reports it.
+//! The simulation checks each invariant under the name given here, and `exploration` checks them for every ordering of a few events.
+//! - *No silent loss:* if the serving cluster lacks an acknowledged write that a running node or the backup store has, then an operator has
+//!   accepted the loss, or health reports it.
 //! - *No unasked rollback:* a cluster that has kept serving gives up a write only if an operator chooses the other side.
 //! - *No flip:* after two sides have met, at most one takes writes, and no restart or election changes which.
 //! - *A way out:* once the faults end, the cluster serves, or its status names a command that makes it serve.
@@ -41,8 +41,8 @@
 //!
 //! # Caveats
 //! - A partition that also hides the backup store looks like a loss. Both sides then take writes, until they meet.
-//! - Writes have no times. Those that old servers took after a recovery, and before their last restart, may count as the lost suffix that
-//!   an operator has accepted. They are then set aside and reported.
+//! - Writes carry no timestamps. So writes that old servers took after a recovery, but before their last restart, may be mistaken for the
+//!   *lost suffix*: the last writes before the disaster, whose loss an operator has accepted. Such writes are set aside and reported.
 //! - Servers of release 0.1.4 and earlier join any successor at once, and keep taking writes in a cluster that has diverged.
 
 pub(crate) mod arbiter;

@@ -1,5 +1,5 @@
-//! Follows one server, whether or not that runs: feeds its log and its meetings to its [verdicts](super::verdicts), stores those beside
-//! its data, and gathers the facts for its [lifecycle](super::lifecycle).
+//! Tracks one server, running or stopped. The arbiter updates the server's [verdicts](super::verdicts) from its log and from its meetings
+//! with other servers, and stores them beside its data. It also gathers the facts for the [lifecycle](super::lifecycle).
 //!
 //! ```text
 //! meet a server of another cluster --> Join or Abandon: the caller stops the server, and lets the arbiter `decide`
@@ -10,8 +10,9 @@
 //! ```
 //!
 //! # Invariants
-//! - A server leaves only on a verdict about its final log, after it has stopped. A write that arrives in between keeps it in place.
-//! - The reported log summary may lag. A peer's verdict on it is then too mild, and the next meeting corrects that.
+//! - A server leaves its cluster only if the verdict still holds for its final log, read after the server has stopped. So a write that
+//!   arrives between the meeting and the stop is taken into account.
+//! - The reported log summary may lag. Another server's verdict may then miss the latest writes; the next meeting corrects that.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -45,10 +46,10 @@ use crate::util::sync::lock;
 /// How often the log summary of a running server is updated, apart from meetings.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How long a server that starts waits for a backup store that does not answer. A restart must not depend on it.
+/// How long a starting server waits for an unresponsive backup store. A restart must not depend on the store.
 const STORE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The delays between the attempts to make up for a check of the backup store.
+/// The backoff for retrying a failed check of the backup store.
 const STORE_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
 
 /// How long a voter counts as running after its last message. Servers without a leader poll each other at least that often.
@@ -71,7 +72,7 @@ pub(crate) struct Arbiter {
     data_dir: PathBuf,
     settings: StoreSettings,
     state: Mutex<State>,
-    /// The content of the file. The lock is held during all work on the disk.
+    /// The verdicts as they are on disk. The lock is held during all disk I/O.
     stored: Arc<tokio::sync::Mutex<VerdictFile>>,
     store_check: tokio::sync::Mutex<StoreCheck>,
     store_reader: tokio::sync::Mutex<StoreReader<Vec<LogSummary>>>,
@@ -84,16 +85,17 @@ struct State {
     verdicts: Verdicts,
     member: Weak<Member>,
     has_leader: bool,
-    /// The voters that were heard running since the server last had a leader.
+    /// The other voters that have recently reported that they run. Empty while this server has a leader.
     heard: BTreeMap<u64, Contact>,
     /// Whether any server of this cluster has ever reported a write.
     has_peer_with_writes: bool,
-    /// Whether the log summary in the verdicts is that of the stopped server's whole log.
+    /// Whether `verdicts.log` was read after the server stopped, and so cannot change any more.
     is_final: bool,
-    /// The meeting that has told the server to leave, and whether its final log has confirmed one.
+    /// The meeting whose verdict tells the server to leave its cluster.
     leaving: Option<(ServerProfile, Meeting)>,
+    /// Whether the server's final log has confirmed a verdict to leave.
     has_left: bool,
-    /// Whether its cluster had a leader or a recent write at such a meeting.
+    /// Whether this cluster had a leader or a recent write when the server was told to leave.
     was_serving: bool,
     /// Whether the last search for a successor in the backup store has failed, or is unfinished.
     is_store_unchecked: bool,
@@ -125,7 +127,7 @@ impl Arbiter {
         }
     }
 
-    /// Locks the state, and counts the voters that run.
+    /// Locks the state, and recomputes which voters are running and whether they form a majority.
     fn state(&self) -> MutexGuard<'_, State> {
         let mut state = lock(&self.state);
         let State { verdicts, member, has_leader, heard, .. } = &mut *state;
@@ -138,12 +140,12 @@ impl Arbiter {
         state
     }
 
-    /// Restricts the claims of a node's cluster to these clusters, and to those that a recovery has decided on.
+    /// For an embedded node: restricts its cluster's claims to `clusters`, plus any clusters that a recovery has decided on.
     pub fn set_adopted(&self, clusters: Vec<u64>) {
         self.state().verdicts.adopted = Some(clusters);
     }
 
-    /// Follows a server that has just started.
+    /// Starts tracking a server that has just started.
     pub fn attach(&self, member: &Arc<Member>) {
         let mut state = self.state();
         state.member = Arc::downgrade(member);
@@ -165,7 +167,7 @@ impl Arbiter {
         state.verdicts.is_running = false;
     }
 
-    /// The server's description of itself. It waits for no disk.
+    /// The server's description of itself. Does no disk I/O.
     pub fn profile(&self) -> ServerProfile {
         let state = self.state();
         ServerProfile { name: self.name.clone(), has_quorum: state.has_leader, ..state.verdicts.profile() }
@@ -196,7 +198,8 @@ impl Arbiter {
         }
     }
 
-    /// Checks the backup store when the server's backups ask for that, and until the check of its start is finished.
+    /// Checks the backup store whenever the server's backup task requests it, and retries any check that failed or did not finish at
+    /// startup.
     async fn follow_store(&self) -> Infallible {
         let mut backoff = STORE_BACKOFF;
         let mut retry_at = Instant::now();
@@ -214,7 +217,8 @@ impl Arbiter {
         }
     }
 
-    /// Makes the checks that the lifecycle asks for, and returns its step. The server must be stopped. `peers` meets the other servers.
+    /// Runs the checks that the lifecycle asks for, and returns the resulting step. The server must be stopped. `peers` is awaited only if
+    /// the lifecycle asks for the other servers' answers.
     pub async fn decide(&self, mut facts: Facts, peers: impl Future<Output = Peers>) -> Step {
         let mut peers = pin!(peers);
         loop {
@@ -236,7 +240,8 @@ impl Arbiter {
         }
     }
 
-    /// Handles the profile of another server. If [`must_leave`](Self::must_leave) holds afterwards, the caller has to act on it.
+    /// Handles the profile of another server. If [`must_leave`](Self::must_leave) holds afterwards, the caller must stop the server and
+    /// call [`decide`](Self::decide).
     pub async fn meet(&self, other: &ServerProfile, are_listed_together: bool) -> Verdict {
         if other.cluster_id == self.cluster_id {
             self.meet_peer(other).await;
@@ -281,7 +286,8 @@ impl Arbiter {
             }
         }
 
-        // A peer without writes has to learn whether the whole cluster has none, and a server that starts has not read its log yet.
+        // A peer without writes needs this server's log summary to tell whether the whole cluster has none. A starting server has not read
+        // its log yet, so read it now.
         if has_writes == Some(false) && self.state().verdicts.log.is_none() {
             self.refresh().await;
         }
@@ -293,13 +299,13 @@ impl Arbiter {
         }
     }
 
-    /// Looks for a successor in the backup store. Returns false if the read makes progress, and needs a further call.
+    /// Looks for a successor in the backup store. Returns false if the read is still in progress; call again to continue it.
     async fn meet_store(&self, stall_timeout: Option<Duration>) -> Result<bool> {
         let Some(store) = &self.settings.store else { return Ok(true) };
         self.state().is_store_unchecked = true;
         let Some(ends) = self.store_reader.lock().await.successors(store, self.cluster_id, stall_timeout).await? else { return Ok(false) };
 
-        // The usual restart need not read its log twice.
+        // Skip the comparison if the store has only this cluster, so that an ordinary restart does not read its log twice.
         if ends.iter().any(|end| end.cluster_id != self.cluster_id) {
             self.refresh().await;
             self.state().verdicts.judge_store(&ends);
@@ -320,7 +326,7 @@ impl Arbiter {
         }
     }
 
-    /// Repeats a verdict to leave for the stopped server's final log, and returns the result.
+    /// Returns the fate of the stopped server. A pending verdict to leave is first checked against the final log.
     async fn fate(&self) -> Fate {
         if self.must_leave() {
             self.detach();
@@ -334,8 +340,8 @@ impl Arbiter {
         state.verdicts.fate(state.has_left)
     }
 
-    /// Judges the meeting that has told the server to leave again. If the verdict stands, saves the data and records the departure.
-    /// Returns whether the server leaves.
+    /// Applies the rule again to the meeting that told the server to leave. If the verdict stands, saves the data and records the
+    /// departure. Returns whether the server leaves.
     async fn leave(&self) -> bool {
         let Some((other, meeting)) = self.state().leaving.take() else { return false };
         let verdict = self.state().verdicts.judge(&other, meeting);
@@ -344,7 +350,8 @@ impl Arbiter {
                 let lost_writes = self.give_up(&other.log_summary.unwrap_or_default(), loss).await;
                 let is_reported = lost_writes.is_some();
                 self.set_yielded(true, lost_writes);
-                // Without the file, health would not report the lost suffix. The server stays, and tries again at the next meeting.
+                // Health reports a lost suffix from the verdict file. If that file cannot be written, the server stays, and tries again at
+                // the next meeting.
                 let is_recorded = self.store().await || !is_reported;
                 if !is_recorded {
                     self.set_yielded(false, None);
@@ -380,7 +387,8 @@ impl Arbiter {
 
         let kept = rule::forks_from(successor, &own).map(|fork| fork.revision).max().unwrap_or(0);
 
-        // A rollback that has started while it was cut off wins against a cluster that serves. That may be a mistake, so it is reported.
+        // A rollback that started while cut off from the old cluster wins, even if the old cluster was still serving. The operator may not
+        // have intended that, so the loss is reported.
         let is_overruled = self.state().was_serving && rule::is_rollback_of(successor, &own);
         let dir = self.dir.clone();
         let data_dir = self.data_dir.clone();
@@ -396,7 +404,7 @@ impl Arbiter {
         })
     }
 
-    /// Whether the server belongs to a restored cluster that has yet to serve, and still may.
+    /// Whether the server belongs to a restored cluster that has not served yet, and has not been abandoned.
     pub async fn is_unconfirmed(&self) -> bool {
         if self.state().verdicts.file.confirmation.is_none() {
             return false;
@@ -422,7 +430,8 @@ impl Arbiter {
         evidence
     }
 
-    /// Checks the backup store before the first start of a restored cluster, and abandons that if its predecessor has gone on.
+    /// Checks the backup store before the first start of a restored cluster, and abandons the restored cluster if its predecessor is still
+    /// active there.
     async fn check_predecessor(&self) -> Activity {
         if !self.is_unconfirmed().await {
             return Activity::Stopped;
@@ -441,7 +450,7 @@ impl Arbiter {
     /// Commits an operator's choice of this server's cluster to its log.
     ///
     /// # Errors
-    /// Those of a write.
+    /// As for any write.
     pub async fn keep(&self, forks: Vec<Fork>) -> Result<()> {
         let member = self.member().ok_or(Error::Stopped)?;
         tracing::warn!("an operator has chosen this cluster: the other sides join it");
@@ -456,7 +465,7 @@ impl Arbiter {
         self.state().member.upgrade()
     }
 
-    /// Reads the log summary again if it may have changed, and drops the verdicts that it has made obsolete.
+    /// Reads the log summary again if it may have changed, and drops the verdicts that are now obsolete.
     async fn refresh(&self) {
         let on_disk = self.stored.lock().await;
         let read = match self.member() {
@@ -482,14 +491,14 @@ impl Arbiter {
         let is_unchanged = earlier.as_ref().is_some_and(|earlier| earlier.end == member.wal().log_state().last.map(LogEnd::of));
 
         let read = move || loop {
-            // A snapshot changes the timeline and the log, and the two must fit together.
+            // Installing a snapshot changes both the timeline and the log. Retry if the timeline changed during the read.
             let timeline = member.timeline();
             let log_summary = LogSummary::of_log(cluster_id, &timeline, member.wal(), member.store().revision(), earlier.as_ref());
             if timeline == member.timeline() {
                 return Ok((log_summary, timeline));
             }
         };
-        // An idle server reads no entry, and need not wake another thread.
+        // If the log is unchanged, no entry has to be read, so a blocking thread is not needed.
         let (log_summary, timeline) = if is_unchanged { read()? } else { environment::try_blocking(read).await? };
 
         let verdicts = &mut self.state().verdicts;
@@ -523,8 +532,9 @@ impl Arbiter {
         let (log_summary, is_whole, membership) = read.await?;
 
         let mut state = self.state();
-        // The file lags the log, so it may lack the last change of the voters, or all of them. The first member of a cluster would then take
-        // itself for a majority, and a new one could not name its address. Only a whole log is sure to be newer than the file.
+        // The verdict file lags the log, so its list of voters may be stale or empty. A cluster's first member would then consider itself a
+        // majority, and a new member could not report its address. So take the voters from the log, but only if the whole log is readable:
+        // a partial log may be older than the file.
         if let Some((member_id, voters)) = membership.filter(|_| is_whole && log_summary.has_served()) {
             state.verdicts.file.member_id = member_id;
             state.verdicts.file.voters = voters;
@@ -542,7 +552,8 @@ impl Arbiter {
         }
     }
 
-    /// Puts the verdicts into effect, and then on the disk. Returns false if the write has failed; the next call repeats it.
+    /// Applies the verdicts to the running server, and then writes them to disk. Returns false if the write failed; the next call retries
+    /// it.
     async fn store(&self) -> bool {
         self.apply();
         let mut stored = self.stored.clone().lock_owned().await;

@@ -1,4 +1,5 @@
-//! Stands in for the log summaries that releases up to 0.1.4 do not send, and for the claims that release 0.1.5 keeps outside its forks.
+//! Compatibility with earlier releases: synthesizes the log summaries that releases up to 0.1.4 do not send, and converts the claims that
+//! release 0.1.5 keeps outside its forks.
 
 use crate::proto::internal::Fork;
 use crate::proto::internal::fork::Consent;
@@ -15,7 +16,7 @@ impl LogSummary {
 
     /// Makes the claims agree with the list `adopts` in a node's record. Adds a claim for each adopted cluster without a fork, because
     /// releases up to 0.1.3 restored without a timeline. Withdraws claims on clusters that are neither adopted nor decided on by a
-    /// recovery, because releases 0.1.4 and 0.1.5 showed only in that list whether a restore had `--rejoin`.
+    /// recovery, because releases 0.1.4 and 0.1.5 recorded a restore's `--rejoin` only in `adopts`.
     pub(super) fn apply_adopted(&mut self, adopted: &[u64]) {
         for &id in adopted {
             if self.forks.iter().all(|fork| fork.cluster_id != id) {
@@ -26,13 +27,13 @@ impl LogSummary {
         forks::disclaim(&mut self.forks, |fork| !adopted.contains(&fork.cluster_id) && !decided.contains(&fork.cluster_id));
     }
 
-    /// Repeats the unclaimed clusters in the list that release 0.1.5 reads.
+    /// Copies the ids of the unclaimed clusters into `separate`, which release 0.1.5 reads.
     pub(super) fn with_separate(self) -> LogSummary {
         let separate = self.forks.iter().map(|fork| fork.cluster_id).filter(|id| self.family().all(|claimed| claimed != *id)).collect();
         LogSummary { separate, ..self }
     }
 
-    /// Applies that list to the forks of a log summary that was received.
+    /// For a received log summary: marks the forks from the clusters in `separate` as unclaimed, and clears that list.
     pub(crate) fn without_separate(mut self) -> LogSummary {
         let separate = std::mem::take(&mut self.separate);
         forks::disclaim(&mut self.forks, |fork| separate.contains(&fork.cluster_id));
@@ -41,10 +42,10 @@ impl LogSummary {
 }
 
 impl ServerProfile {
-    /// The profile of a server whose cluster has served. It joins a successor whatever its writes, so they count as lying before
-    /// any fork.
+    /// A stand-in profile for a server that sends none, and whose cluster has served. Such a server joins a successor regardless of its own
+    /// writes, so the profile places those writes before any fork.
     pub(crate) fn assumed(cluster_id: u64, name: &str, former: &[u64], has_quorum: bool) -> ServerProfile {
-        // The real end is unknown. This one makes `has_served` true, and a last write at entry 0 is included in every fork.
+        // The real end is unknown. This placeholder makes `has_served` true, and a last write at entry 0 is included in every fork.
         let end = Some(LogEnd { term: 0, index: u64::MAX });
         let log_summary =
             LogSummary { last_write: Some(LogEnd::default()), has_majority: has_quorum, ..LogSummary::assumed(cluster_id, end, former) };

@@ -1,11 +1,11 @@
 //! Checks in the backup store that the clusters which a successor replaces have stopped.
 //!
-//! The operator's command [watches](Watch) the store before anything is changed. The new server [checks](StoreCheck) it again before it is
-//! installed, and before its first start, which may be much later.
+//! The operator's command [watches](Watch) the store before anything is changed. The new server [checks](StoreCheck) the store again before
+//! it is installed, and before its first start, which may be much later.
 //!
 //! For example, an operator restores cluster A's backup as cluster B, with `--rejoin`. The restore records A's [`Watermark`]: its last
-//! entry and heartbeat in the store. If that stays unchanged for the quiet time, B starts. If A was only cut off from the operator, it
-//! renews its heartbeat, and B is abandoned before it has served a client.
+//! entry and heartbeat in the store. If the watermark stays unchanged for its quiet period, B starts. If A was only cut off from the
+//! operator, it renews its heartbeat, and B is abandoned before it has served a client.
 
 use std::time::Duration;
 
@@ -17,14 +17,14 @@ use crate::config::BackupConfig;
 use crate::proto::recovery::confirmation::Cause;
 use crate::proto::recovery::{Confirmation, Watermark};
 
-/// The delay before a store that has failed is read again.
+/// The retry delay after a failed read of the store.
 const RETRY: Duration = Duration::from_secs(5);
 
 /// Compares the store with the watermarks that a restore has recorded.
 #[derive(Default)]
 pub(crate) struct StoreCheck {
     reader: StoreReader<Vec<Watermark>>,
-    /// The end of the first read that has succeeded.
+    /// When the first successful read finished. The quiet period starts then.
     since: Option<Instant>,
 }
 
@@ -36,7 +36,8 @@ impl StoreCheck {
             return Activity::Stopped;
         }
 
-        // An operator has vouched for the loss of the cluster. Without one, the store is the only evidence.
+        // In a manual restore or a recovery, an operator has confirmed that the old cluster is lost. In a self-restore the store is the
+        // only evidence, so it must be readable.
         let needs_store = restores && confirmation.cause() == Cause::SelfRestore;
         let wait = |problem: String| {
             let remedy = "To serve the restored data anyway, restart without self-restore (KV_RESTORE=never, or --restore=never)";
@@ -56,7 +57,7 @@ impl StoreCheck {
         }
     }
 
-    /// The meaning of the store's `watermarks`; `None` if it knows neither the successor nor the former clusters.
+    /// Interprets the store's `watermarks`. Returns `None` if the store has neither the successor nor any of the former clusters.
     fn judge(&mut self, cluster_id: u64, confirmation: &Confirmation, mut watermarks: Vec<Watermark>) -> Option<Activity> {
         // Other members of the successor have passed this check, and have served.
         if watermarks.iter().any(|watermark| watermark.cluster_id == cluster_id) {
@@ -66,7 +67,8 @@ impl StoreCheck {
         watermarks.retain(|watermark| watermark.is_among(&confirmation.watermarks));
         let mut watch = Watch::of_final(&confirmation.watermarks, *self.since.get_or_insert_with(Instant::now));
         (!watermarks.is_empty()).then(|| match watch.observe(&watermarks) {
-            // The other kinds of restore have watched the store before they began.
+            // Only a manual restore waits out the quiet period here. A recovery or a self-restore has already watched the store before it
+            // began.
             Activity::Wait(..) if confirmation.cause() != Cause::ManualRestore => Activity::Stopped,
             activity => activity,
         })

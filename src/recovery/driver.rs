@@ -1,7 +1,7 @@
 //! Carries out a plan that an operator has confirmed, for `quorate node recover` and `quorate cluster recover`.
 //!
-//! The operator may have taken long, so the plan is made again until the backup store has been quiet for long enough. The order is given
-//! only if the new plan gives up no more than the confirmed one. Each mode supplies a [`Transport`].
+//! The plan may be stale by the time the operator confirms it, so it is recomputed until the backup store has been quiet for long enough.
+//! The order is given only if the new plan gives up no more data than the confirmed plan. Each mode supplies a [`Transport`].
 
 use std::time::Duration;
 
@@ -23,27 +23,28 @@ const CHANGED: &str = "Changed";
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// How long the chosen side may still report a divergence. A verdict that is being lifted disappears within a poll of its servers.
+/// How long the chosen side may still report a divergence. A settled verdict disappears within one poll interval of that side's servers.
 const VERDICT_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// How long the nodes of a recovered cluster may take to let their hosts write. They need a few good probes of it.
+/// How long the nodes of a recovered cluster may take to let their hosts write. Each node first needs a few successful probes of the
+/// cluster.
 const WRITES_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The way to the nodes or members.
+/// Access to the embedded nodes or the standalone members.
 pub(crate) trait Transport {
     /// How long a recovery may go without visible progress.
     const STALL_TIMEOUT: Duration;
 
-    /// The result of a survey, as far as an order needs it.
+    /// The survey results that [`order`](Self::order) needs.
     type Answers;
 
-    /// Surveys all, and makes the plan again. `None` if another operator's recovery has begun meanwhile.
+    /// Surveys all nodes or members, and recomputes the plan. `None` if another operator's recovery has begun meanwhile.
     async fn replan(&mut self) -> Result<Option<(Plan, Self::Answers)>>;
 
-    /// Tells the holder of the chosen side to carry out the choice. It can be repeated.
+    /// Tells the node or member that has the chosen side's data to carry out the choice. Safe to retry.
     async fn order(&mut self, choice: &Choice, answers: Self::Answers) -> Result<()>;
 
-    /// Looks once at the cluster that results from the recovery. An error means that the recovery has failed.
+    /// Polls the cluster that results from the recovery. An error means that the recovery has failed.
     async fn observe(&mut self) -> Result<Observation>;
 }
 
@@ -62,18 +63,18 @@ pub(crate) enum Observation {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Progress {
     pub voters: usize,
-    /// The work that is left; `None` if the cluster has all its servers, and all others have joined it.
+    /// A description of the remaining work; `None` if the cluster has all its servers, and all other nodes have joined it.
     pub pending: Option<String>,
-    /// A number that falls as that work goes on; 0 if nothing more can happen until further machines start.
+    /// A measure of the remaining work, used to detect a stall; 0 if nothing more can happen until further machines start.
     pub remaining: usize,
     /// The name of a node that still tells its host not to write, and its reason.
     pub write_refusal: Option<(String, String)>,
 }
 
-/// Carries out the `confirmed` plan, and [follows](follow) it. `watch` has begun when the plan was made.
+/// Carries out the `confirmed` plan, and [follows](follow) it. `watch` must have been started when the plan was made.
 ///
 /// # Errors
-/// `Ineligible` if the plan needs a choice or no longer holds, or if the cluster still runs; those of the transport, and of [`follow`].
+/// `Ineligible` if the plan needs a choice or no longer holds, or if the cluster still runs; any error of the transport or of [`follow`].
 pub(crate) async fn recover<T: Transport>(transport: &mut T, confirmed: &Plan, mut watch: Watch) -> Result<Progress> {
     if confirmed.choice.is_none() {
         return Err(ineligible(AMBIGUOUS, "no side has all writes, so nothing was changed: choose one with --keep NAME"));
@@ -113,7 +114,8 @@ async fn try_order<T: Transport>(transport: &mut T, confirmed: &Plan, watch: &mu
     }
 }
 
-/// Whether an order may succeed later: another operator is at work, or a node has closed its port for a moment.
+/// Whether the error is transient, so that the order can be retried: another operator is at work, or a node has closed its port for a
+/// moment.
 fn may_pass(err: &Error) -> bool {
     match err {
         Error::Ineligible { reason, .. } => [reason::BUSY, UNREACHABLE].contains(&reason.as_str()),
@@ -124,7 +126,8 @@ fn may_pass(err: &Error) -> bool {
 /// Waits until the cluster serves, and has either completed its work or stopped making progress.
 ///
 /// # Errors
-/// `Failed` if it has met writes that the plan has not seen, and `OutcomeUnknown` if it does not appear; those of the transport.
+/// `Failed` if the cluster has found writes that the plan did not cover; `OutcomeUnknown` if the cluster does not appear; any error of the
+/// transport.
 pub(crate) async fn follow<T: Transport>(transport: &mut T) -> Result<Progress> {
     let mut stall = StallTimer::start(T::STALL_TIMEOUT);
     let mut undivided_at = Instant::now();
@@ -174,7 +177,7 @@ fn awaits_writes(progress: &Progress, completed_at: Instant) -> bool {
     !is_late
 }
 
-/// The error of a recovery that the node or member with this name has given up.
+/// The error for a recovery that failed on the named node or member.
 pub(crate) fn failed_at(name: &str, why: &str) -> Error {
     Error::Failed(format!("the recovery has failed at {name}: {why}. No data was deleted; run the command again for a new plan"))
 }

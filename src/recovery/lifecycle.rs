@@ -1,7 +1,7 @@
 //! Decides whether a directory with data may start, must wait, is set aside, or is installed. It is pure, and the same for both modes.
 //!
-//! The caller begins with the [`Facts`] that it has, and gathers another whenever [`next_step`] asks for a [`Check`]. So the order of the
-//! checks, on which safety depends, is written only here:
+//! The caller starts with the [`Facts`] that it already has, and adds a fact whenever [`next_step`] asks for a [`Check`]. Safety depends on
+//! the order of the checks, and this design keeps that order in one place:
 //!
 //! | order | check | reason |
 //! |---|---|---|
@@ -10,16 +10,16 @@
 //! | 3 | [`Log`](Check::Log) | Data is given up only on a verdict about the whole log of the stopped server. |
 //! | 4 | [`Store`](Check::Store) | The successor's servers may be down. A rolling restart skips it, and does not depend on the store. |
 //!
-//! A staged cluster checks the log of the server that it replaces before the peers, because saving that server's data takes long.
+//! For a staged cluster, checks 2 and 3 are swapped: saving the replaced server's data is slow, and the peers' answers must be fresh.
 //!
 //! For example, cluster A ran on a, b and c. While a and b were down, an operator recovered cluster B from c, and B has taken writes. Now
-//! a starts. It was not restored, so it has no predecessor to wait for. Among its peers it meets c, and the rule tells it to join B. Its
-//! whole log confirms that, so its data is set aside. If c is down too, no peer answers, and a reads the backup store. It finds B's writes
-//! there, and starts with its own writes stopped.
+//! server a starts. It was not restored, so it has no predecessor to wait for. It asks its peers and meets c, and the rule tells it to join
+//! B. The verdict also holds for a's whole log, so a's data is set aside. If c is down too, no peer answers, and a reads the backup store
+//! instead. It finds B's writes there, so it starts but refuses writes.
 //!
 //! # Invariants
-//! - A server never starts or is installed before all checks that apply to it.
-//! - A server that may not start still meets its peers, and so leaves once a successor tells it to.
+//! - A server is neither started nor installed until all applicable checks have run.
+//! - A server that may not start still contacts its peers, so it can learn of a successor and leave.
 
 use std::time::Duration;
 
@@ -47,7 +47,7 @@ pub(crate) enum Subject {
 pub(crate) enum Obstacle {
     /// A recovery has found damage.
     Damaged,
-    /// The data is that of a cluster at other URLs, such as this one.
+    /// The data belongs to a cluster at other URLs. The string is one of those URLs.
     Moved(String),
 }
 
@@ -62,13 +62,14 @@ pub(crate) struct Peers {
     pub running_predecessor: Option<String>,
 }
 
-/// The verdict on the whole log of a stopped server. For a staged cluster, that is the server which it replaces.
+/// The verdict on the whole log of a stopped server. For a staged cluster, the verdict is about the server being replaced.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Fate {
     Stays,
-    /// A successor has all of its writes that count.
+    /// A successor has all of the server's writes, except those whose loss an operator has accepted.
     Replaced,
-    /// Its restored cluster must never serve. `has_met_predecessor` says that it knows the running cluster to join.
+    /// The server's restored cluster must never serve. `has_met_predecessor` is set if the server has met the running cluster, and so knows
+    /// which cluster to join.
     Abandoned {
         reason: String,
         is_manual: bool,
@@ -76,7 +77,7 @@ pub(crate) enum Fate {
     },
 }
 
-/// The knowledge about a directory. A check that has not been made is `None`.
+/// The facts gathered about a directory so far. A check that has not been made is `None`.
 #[derive(Debug)]
 pub(crate) struct Facts {
     pub subject: Subject,
@@ -89,17 +90,17 @@ pub(crate) struct Facts {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Check {
-    /// For a restored cluster that has never served: whether the cluster that it replaces moves in the backup store.
+    /// For a restored cluster that has never served: check whether its predecessor is still writing to the backup store.
     Predecessor,
     /// Apply the rule to each server that answers.
     Peers,
-    /// Repeat a verdict to leave on the final log.
+    /// Check a verdict to leave against the stopped server's final log.
     Log,
-    /// Look for a successor in the backup store. One with writes stops the writes of this server, which starts in any case.
+    /// Look for a successor in the backup store. The server starts in any case, but refuses writes if a successor has saved writes there.
     Store,
 }
 
-/// Each text is a reason for the operator.
+/// The next action for a directory. Each string is a reason to show to the operator.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Step {
     Check(Check),
@@ -140,7 +141,8 @@ pub(crate) fn next_step(facts: &Facts) -> Step {
         None => return Step::Check(Check::Log),
         Some(Fate::Stays) => {}
         Some(Fate::Replaced) => return Step::SetAside("another cluster has replaced its cluster".into()),
-        // A member finds the running cluster through its list. A node has to be told which one to join.
+        // A standalone member finds the running cluster through `initial-cluster`. An embedded node must have met the cluster that it is to
+        // join.
         Some(Fate::Abandoned { reason, is_manual: false, has_met_predecessor })
             if *has_met_predecessor || facts.subject == Subject::Member =>
         {

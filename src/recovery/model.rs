@@ -1,4 +1,4 @@
-//! All small trees of timelines, with the set of writes that each copy really has.
+//! A model for tests: generates all small trees of timelines, and tracks which writes each copy really has.
 
 use crate::proto::internal::fork::Consent;
 use crate::proto::internal::{Fork, TimelinePoint};
@@ -9,7 +9,7 @@ use crate::raft::timeline::forks;
 #[derive(Clone, Debug)]
 pub(super) struct Replica {
     pub log_summary: LogSummary,
-    /// A bit for each write, also of the ancestors.
+    /// One bit for each write, including the writes inherited from ancestors.
     pub writes: u32,
 }
 
@@ -48,14 +48,14 @@ impl Replica {
         other.writes & !self.writes == 0
     }
 
-    /// The most that an operator has agreed to lose of the other's timeline.
+    /// The broadest consent in this replica's forks from the cluster of `other`.
     pub fn consent_about(&self, other: &Replica) -> Option<Consent> {
         self.log_summary.forks.iter().filter(|fork| fork.cluster_id == other.log_summary.cluster_id).map(Fork::consent).max()
     }
 }
 
-/// All trees with this many timelines. The root has two entries after its election, and the others one. Each may be a write, the root's
-/// last may be of a later term, and a timeline may fork from any entry with any consent.
+/// All trees with this many timelines. The root has two entries after its election, and the others one. Each entry may be a write, the
+/// root's last entry may be of a later term, and a timeline may fork from any entry with any consent.
 pub(super) fn trees(timelines: u64) -> Vec<Tree> {
     let mut all = Vec::new();
     if timelines == 1 {

@@ -1,19 +1,22 @@
 //! Groups all surveyed data into sides, and decides what a recovery does. All of it is pure.
 //!
-//! A *side* is a source that has writes which the others lack, together with the copies that it makes redundant. If there is one side, it
-//! is taken. Otherwise the operator names one. [`choice`] then works out the action and the forks for that side.
+//! A *side* is a source that has writes which the others lack, together with the copies that it makes redundant. If there is only one side,
+//! the plan chooses it. Otherwise the operator must name a side. [`choice`] then works out the action and the forks for that side.
 //!
 //! For example, cluster A ran on a, b and c, and only c answers. Its log ends at entry 90, and the backup store has A's log up to entry
-//! 100. The backup has all of c's writes, so there is one side. It has no quorum, so cluster B is [rebuilt](Action::Rebuild) from it.
+//! 100. The backup has all of c's writes, so there is one side. That side has no quorum, so cluster B is [rebuilt](Action::Rebuild) from
+//! the backup.
 //!
 //! Later it turns out that a and b were only cut off, and that A and B have both taken writes. Neither has all writes of the other, so
 //! there are two sides. The operator names c. B has a quorum, so it is [kept](Action::Keep): it commits a fork from A with the consent to
 //! lose all of A's later writes. By the [rule], a and b then join B.
 //!
 //! # Invariants
-//! - Without a name, the chosen source has every write of every other source, except those whose loss an operator has accepted before.
-//! - Without a name, a cluster that serves is never replaced by a backup, or by data that was set aside.
-//! - The choice depends only on the answers, not on their order, so operators who reach the same nodes choose alike. No clock takes part.
+//! - Unless the operator names a side, the chosen source has every write of every other source, except those whose loss an operator has
+//!   accepted before.
+//! - Unless the operator names a side, a cluster that serves is never replaced by a backup, or by data that was set aside.
+//! - The choice depends only on the answers, not on their order, so operators who reach the same nodes get the same plan. No clock is
+//!   involved.
 
 use std::cmp::Reverse;
 
@@ -29,17 +32,18 @@ mod tests;
 /// A node or a member that has answered a survey.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Participant {
-    /// Identifies it among the participants.
+    /// Unique among the participants.
     pub id: u128,
     pub name: String,
-    /// Its cluster, or 0 if it has none, and the clusters whose place that claims.
+    /// The id of its cluster, or 0 if it has none.
     pub cluster_id: u64,
+    /// The clusters that its cluster claims to replace.
     pub former_clusters: Vec<u64>,
     /// Whether its cluster is known to have had no write.
     pub has_never_served: bool,
     /// Whether its server is up, and so is a majority of its cluster.
     pub is_in_majority: bool,
-    /// Among equal sources, that of the participant with the highest value is used.
+    /// Breaks ties between equal sources: the participant with the highest value wins.
     pub suitability: u8,
     pub sources: Vec<Source>,
     pub rivals: Vec<Rival>,
@@ -48,23 +52,23 @@ pub(crate) struct Participant {
 /// One copy of a cluster's data.
 #[derive(Clone, Debug)]
 pub(crate) struct Candidate {
-    /// The participant that has it; `None` for a rival that is known only from a stored verdict.
+    /// The participant that has this copy; `None` for a rival that is known only from a stored verdict.
     pub holder: Option<u128>,
     pub holder_name: String,
     pub source: Source,
     pub log_summary: LogSummary,
     suitability: u8,
-    /// Whether it stands for a cluster with a quorum. Only the most current server of such a cluster does.
+    /// Whether this copy represents a cluster with a quorum. Set only for the most up-to-date server of such a cluster.
     has_quorum: bool,
-    /// Whether that cluster also has no rival.
+    /// Whether `has_quorum` is set and the cluster has no rival.
     is_serving: bool,
 }
 
 #[derive(Clone, Debug)]
 pub(crate) struct Side {
-    /// The name by which the operator chooses it.
+    /// The name by which the operator chooses this side.
     pub name: String,
-    /// The copy with all writes of the side, or the server through which its quorum is reached.
+    /// The copy that has all writes of the side. If the side has a quorum, this is its most up-to-date server.
     pub head: Candidate,
     /// The names of the participants whose servers are on its timeline.
     pub servers: Vec<String>,
@@ -93,7 +97,7 @@ pub(crate) struct Plan {
     pub sides: Vec<Side>,
     /// `None` if the operator has to name a side.
     pub choice: Option<Choice>,
-    /// Descriptions of writes that are known to exist, and are in no side.
+    /// Descriptions of writes that may be missing from every side.
     pub gaps: Vec<String>,
 }
 
@@ -114,7 +118,7 @@ impl Candidate {
         self.holder.is_some() && self.source.kind() == Kind::Server
     }
 
-    /// Whether this copy may take the place of `other` without a choice.
+    /// Whether this copy may take the place of `other` without an operator's choice.
     fn covers(&self, other: &Candidate) -> bool {
         let own = &self.log_summary;
         let theirs = &other.log_summary;
@@ -127,13 +131,13 @@ impl Candidate {
         }
 
         // The reverse direction: `other` has replaced this copy, as in a rollback, and an operator has accepted the loss of this copy's
-        // extra writes. Those writes must not win the place back.
+        // extra writes. Those writes must not make this copy win again.
         if matches!(rule::loss(theirs, own), Loss::Chosen | Loss::Suffix) {
             return false;
         }
 
-        // A successor that is only in the store may be a rehearsal. Its predecessor has outlived it if that has a quorum, or if the
-        // store lists both.
+        // A successor that exists only in the backup store may come from a trial restore. It does not replace a predecessor that still has
+        // a quorum, or whose own backups the store still lists as current.
         let is_successor = rule::succeeds(own, theirs);
         let is_running_successor = is_successor && self.is_server();
         let is_outlived = is_successor && self.source.kind() == Kind::Backup && (other.has_quorum || other.source.kind() == Kind::Backup);
@@ -141,7 +145,8 @@ impl Candidate {
             return false;
         }
 
-        // One restored server of several may be a mistake.
+        // A restored cluster that has never served and has no quorum does not replace a cluster with a quorum: the operator may have
+        // restored a single server by mistake.
         if other.has_quorum && !self.has_quorum && !own.has_served() {
             return false;
         }
@@ -228,14 +233,14 @@ fn candidates(participants: &[Participant]) -> Vec<Candidate> {
     distinct
 }
 
-/// Drops the data of other families: the backups of copies and of clusters that share the store, and the leftovers of a directory's
-/// earlier uses.
+/// Drops the candidates that are unrelated to the participants' clusters: backups of copies, backups of other clusters that share the
+/// store, and leftovers from a directory's earlier uses.
 fn retain_related(candidates: &mut Vec<Candidate>, participants: &[Participant]) {
     let mut named: Vec<u64> = participants.iter().flat_map(|it| it.former_clusters.iter().copied().chain([it.cluster_id])).collect();
     named.sort_unstable();
     named.dedup();
 
-    // The clusters that the participants name, and their rivals, may claim further ones.
+    // The clusters that the participants name, and their rivals, may claim further clusters, which are related too.
     let is_named = |it: &&Candidate| it.holder.is_none() || named.contains(&it.log_summary.cluster_id);
     let claimed: Vec<u64> = candidates.iter().filter(is_named).flat_map(|it| it.log_summary.family()).collect();
     candidates.retain(|it| it.log_summary.family().any(|id| named.contains(&id) || claimed.contains(&id)));
@@ -249,7 +254,7 @@ fn sides(candidates: &[Candidate]) -> Vec<Side> {
         }
     }
 
-    // A cluster that takes writes is ahead of any survey, so it stands for its whole timeline.
+    // A cluster with a quorum may have taken writes since the survey, so its server replaces every other head on the same timeline.
     for server in candidates.iter().filter(|it| it.has_quorum) {
         let is_same = |head: &&Candidate| head.holder.is_some() && head.log_summary.shares_timeline(&server.log_summary);
         if let Some(at) = heads.iter().position(is_same) {
@@ -258,8 +263,8 @@ fn sides(candidates: &[Candidate]) -> Vec<Side> {
         }
     }
 
-    // Set-aside writes that health reports become a side only while the one other side serves, so they never delay a rebuild. The
-    // operator can then accept their loss by keeping the serving side, or return to them.
+    // Set-aside writes that health reports form a side of their own only if there is exactly one other side, and that side is serving. So
+    // they never delay a rebuild. The operator can then keep the serving side to accept their loss, or choose them instead.
     if let [only] = heads[..]
         && only.is_serving
     {
@@ -273,7 +278,7 @@ fn sides(candidates: &[Candidate]) -> Vec<Side> {
     }
 
     let mut sides: Vec<Side> = heads.into_iter().map(|head| side(head, candidates)).collect();
-    // Host names need not be unique.
+    // Host names need not be unique, so rename ambiguous sides after their cluster and timeline.
     let ambiguous: Vec<bool> = sides.iter().map(|side| sides.iter().filter(|other| other.is_called(&side.name)).count() > 1).collect();
     for (side, _) in sides.iter_mut().zip(ambiguous).filter(|(_, is_ambiguous)| *is_ambiguous) {
         let LogSummary { cluster_id, timeline, end, .. } = side.head.log_summary;
@@ -333,7 +338,7 @@ fn gaps(candidates: &[Candidate], participants: &[Participant]) -> Vec<String> {
 }
 
 impl Plan {
-    /// Whether this plan does no more harm than the `confirmed` one, which the operator has seen.
+    /// Whether this plan gives up no more than the `confirmed` plan, which the operator has seen.
     pub fn is_within(&self, confirmed: &Plan) -> bool {
         let (Some(now), Some(before)) = (&self.choice, &confirmed.choice) else { return false };
         let is_known =
@@ -349,7 +354,8 @@ impl Plan {
             }
         };
 
-        // A backup store that fails during the watch does not show that a cluster has stopped.
+        // Every watched timeline must still be visible. If the backup store fails during the watch, that is no evidence that a cluster has
+        // stopped.
         let is_watched = now.action != Action::Rebuild
             || before.resolution.watermarks.iter().all(|watermark| watermark.is_among(&now.resolution.watermarks));
         has_no_new_side && keeps_as_much && is_watched

@@ -1,9 +1,9 @@
 //! The work of the node or member that a plan has chosen: it stages a new cluster from one of its sources, and confirms that the plan still
-//! holds. Only then does its mode install the result.
+//! holds. Only then does the embedded or standalone mode install the result.
 //!
 //! # Invariants
-//! - A failure leaves the survivor as it was. So does a crash, because an order is never stored.
-//! - The backup store is needed only if it is the source, and then is waited for only while it makes progress.
+//! - A failure leaves the node's existing data unchanged. So does a crash, because an order is never stored.
+//! - The backup store is needed only if it is the source, and even then the rebuild waits only while the store makes progress.
 
 use std::path::{Path, PathBuf};
 use std::pin::pin;
@@ -34,12 +34,13 @@ const SAVED: &str = "source.backup";
 /// How long a restore from the backup store may go without progress.
 const STALL_TIMEOUT: Duration = Duration::from_secs(90);
 
-/// A mode's files for a new cluster. All methods block on the disk.
+/// Creates the files of a new cluster in the layout of one mode. All methods block on the disk.
 pub(crate) trait Staging: Send + Sync {
     /// Creates the empty staging directory.
     fn begin(&self) -> Result<PathBuf>;
 
-    /// Restores a backup there, with the log up to `point` if it is in the store. Returns the new server's files.
+    /// Restores a backup into the staging directory. If the backup is from the store, also replays its log up to `point`. Returns the new
+    /// server's files.
     fn restore(&self, file: &Path, point: Option<&RestorePoint>, options: RestoreOptions, takeover: &Takeover) -> Result<ServerDir>;
 
     fn discard(&self);
@@ -51,12 +52,12 @@ pub(crate) struct Order {
     takeover: Takeover,
 }
 
-/// The part of one node or member in recoveries.
+/// Accepts and carries out rebuild orders on one node or member.
 pub(crate) struct Rebuilder {
     pub sources: Sources,
     state: Mutex<State>,
     ordered: Notify,
-    /// Held by the thread that stages, which cannot be cancelled.
+    /// Held by the staging thread, which cannot be cancelled.
     job: Arc<tokio::sync::Mutex<()>>,
 }
 
@@ -70,7 +71,7 @@ struct State {
 
 enum Built {
     Staged(ServerDir),
-    /// The source has less than it was chosen for. `end` is the last entry that can be recovered from it.
+    /// The source has less usable data than the survey reported. `end` is the last entry that can be recovered from it.
     Damaged {
         end: Option<LogEnd>,
         detail: String,
@@ -118,7 +119,7 @@ impl Rebuilder {
         }
     }
 
-    /// Whether an order is being worked on, and the reason that the last one has failed, which is empty if none has.
+    /// Returns whether an order is in progress, and why the last order failed (empty if it did not).
     pub fn progress(&self) -> (bool, String) {
         let state = lock(&self.state);
         (state.is_rebuilding, state.failure.clone())
@@ -131,7 +132,7 @@ impl Rebuilder {
 
     /// Stages and confirms the new cluster. Returns whether the caller is to install it; otherwise the order has failed.
     ///
-    /// `server` is the node's own, which must be stopped. `others` asks the other servers for their profiles, and is awaited last.
+    /// `server` is this node's server, which must be stopped. `others` asks the other servers for their profiles, and is awaited last.
     pub async fn stage(
         &self,
         order: Order,
@@ -187,7 +188,7 @@ impl Rebuilder {
         }
     }
 
-    /// Makes the checks that the lifecycle asks for, until the staged cluster may be installed.
+    /// Runs the checks that the lifecycle asks for, until the staged cluster may be installed.
     async fn confirm(&self, staged: ServerDir, server: Option<&Arbiter>, mut others: BoxFuture<'_, Vec<ServerProfile>>) -> Result<()> {
         let read = environment::try_blocking(move || {
             let Some(file) = staged.verdicts()? else { return Ok(None) };
@@ -218,12 +219,13 @@ impl Rebuilder {
         }
     }
 
-    /// Applies the rule to this node's own server, as the others do when they meet the new cluster.
+    /// Applies the rule to this node's own server, as the other servers do when they meet the new cluster.
     async fn replace_server(&self, server: Option<&Arbiter>, new: &LogSummary) -> Fate {
         let Some(server) = server else { return Fate::Replaced };
         let Some(own) = server.readable_summary().await else { return Fate::Replaced };
 
-        // The plan has not counted entries that are damaged, or a server that was not offered.
+        // If the server was damaged or not offered as a source, the plan did not count its writes. Their loss then does not block the
+        // recovery.
         let is_counted = self.sources.offer(&server.dir.name).is_some() && !self.sources.is_damaged(&server.dir.name);
         match rule::loss(new, &own) {
             Loss::None => {}

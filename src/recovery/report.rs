@@ -18,14 +18,14 @@ use crate::util::unix_time;
 pub enum RecoverySource {
     /// The node's server, with its whole log. Only writes that had not reached it are lost.
     Server,
-    /// A former server's data, in this directory below the node's data directory. The writes since its replacement are lost.
+    /// A former server's data, in this directory below the node's data directory. Writes made after that server was replaced are lost.
     SetAside(String),
     /// A backup in the node's backup store, with the log that was shipped after it. Later writes are lost.
     #[non_exhaustive]
     Backup {
         /// Its name.
         name: String,
-        /// The revision that is recovered at least.
+        /// A lower bound on the recovered revision.
         revision: i64,
         /// When it was made, or when its log was last known to be complete.
         created: SystemTime,
@@ -42,9 +42,9 @@ pub struct RecoverySide {
     pub cluster_id: u64,
     /// The names of the nodes whose servers are on this side.
     pub servers: Vec<String>,
-    /// The name of the node that has its newest data, or at which it was last seen.
+    /// The name of the node that has the side's newest data, or at which the side was last seen.
     pub node: String,
-    /// That data. `None` if it cannot be reached, so that the side cannot be kept.
+    /// The side's newest data. `None` if the data is unreachable; the side then cannot be kept.
     pub source: Option<RecoverySource>,
     /// The term of its last log entry.
     pub term: u64,
@@ -52,11 +52,12 @@ pub struct RecoverySide {
     pub index: u64,
     /// Whether it has writes that another side lacks.
     pub has_own_writes: bool,
-    /// Its revisions since it has parted from the other sides, as far as they are known. Each revision is one write.
+    /// The revisions that this side has written since it diverged from the other sides, if known. Each revision is one write.
     pub own_revisions: Option<RangeInclusive<i64>>,
-    /// Whether it may have further own writes: in a log that it has not applied, or from an earlier cluster.
+    /// Whether the side may have writes beyond `own_revisions`: log entries that it has not applied, or writes inherited from an earlier
+    /// cluster.
     pub may_have_more_writes: bool,
-    /// A time after its last write, by the clock of its leader. Only its backups record one.
+    /// An upper bound on the time of the side's last write, by its leader's clock. Known only if a backup has all of the side's writes.
     pub written_before: Option<SystemTime>,
     /// Whether a majority of its servers answers. Such a side is kept without a new cluster.
     pub has_quorum: bool,
@@ -67,11 +68,11 @@ pub struct RecoverySide {
 /// The part of a plan that both `recover` commands show.
 #[derive(Clone, Debug)]
 pub struct Outline {
-    /// The sides; none if a recovery has already begun.
+    /// The sides; empty if a recovery has already begun.
     pub sides: Vec<RecoverySide>,
     /// The names of the chosen side's servers that are not up.
     pub missing: Vec<String>,
-    /// The data that could not be considered.
+    /// Descriptions of data that could not be considered.
     pub warnings: Vec<String>,
     /// How long the backup store is watched before anything is changed.
     pub watch: Duration,
@@ -81,7 +82,7 @@ impl Outline {
     /// The name prefix of the backup files that the servers of the other sides leave in their data directories.
     pub const GIVEN_UP: &str = GIVEN_UP;
 
-    /// `sources` are all those from which the plan was made.
+    /// `sources` are all the sources from which the plan was made.
     pub(crate) fn new(plan: Option<&Plan>, sources: &[&Source], mut missing: Vec<String>, mut warnings: Vec<String>) -> Outline {
         missing.sort();
         warnings.extend(plan.iter().flat_map(|plan| plan.gaps.clone()));
@@ -96,7 +97,7 @@ impl Outline {
 }
 
 impl Plan {
-    /// Begins to watch the clusters that the plan takes for stopped.
+    /// Starts watching the backup store for activity of the clusters that the plan assumes have stopped.
     pub fn watch(&self) -> Watch {
         Watch::new(self.choice.as_ref().map_or(&[], |choice| &choice.resolution.watermarks))
     }
@@ -107,7 +108,7 @@ impl Plan {
     }
 }
 
-/// Words the error of a recovery for the operator.
+/// Formats the error of a recovery for the operator.
 pub fn explain(error: Error) -> String {
     match error {
         Error::Ineligible { what, .. } => format!("cannot recover: {what}"),
@@ -119,23 +120,29 @@ pub fn explain(error: Error) -> String {
     }
 }
 
+/// Describes a side for the operator, by comparing its log summary with those of the other sides.
 fn describe(side: &Side, plan: &Plan, sources: &[&Source]) -> RecoverySide {
     let Candidate { log_summary: own, source: head, .. } = &side.head;
     let others = || plan.sides.iter().filter(|other| other.name != side.name).map(|other| &other.head.log_summary);
 
-    // The side's own revisions begin after the last fork between it and another side, or else with its cluster. Sides on one timeline
-    // have no record of where they have parted.
+    // The side's own revisions start after the last fork at which another side branched off this cluster, or else after the cluster's first
+    // revision. Two sides on one timeline have no record of where they diverged, so no range is reported for them.
     let forks = others().flat_map(|other| rule::forks_from(other, own).chain(rule::forks_from(own, other)));
     let shared = forks.filter(|fork| fork.cluster_id == own.cluster_id).map(|fork| fork.revision).fold(own.first_revision, i64::max);
     let revision = own.revision.max(head.revision);
     let is_counted = revision > shared && !others().any(|other| other.shares_timeline(own));
 
+    // `revision` does not include entries that are only in the log. Without a quorum, a server cannot apply its uncommitted writes, and a
+    // backup's revision is only a lower bound.
     let has_all_applied = match head.kind() {
         Kind::Server => side.head.has_quorum() || own.last_write.is_none_or(|write| write.index <= own.committed),
         Kind::SetAside => true,
         Kind::Backup => false,
     };
+    // Without its last write, the summary has only the writes inherited from ancestors. If another side lacks any of those, this side has
+    // more writes of its own than `own_revisions` shows.
     let inherited = LogSummary { last_write: None, ..own.clone() };
+    // Writes carry no timestamps, so the earliest backup that has all of the side's writes gives the best bound on their time.
     let has_all_writes = |saved: &LogSummary| saved.shares_timeline(own) && rule::loss(saved, own) == Loss::None;
     let backups = sources.iter().filter(|source| source.kind() == Kind::Backup && source.log_summary.as_ref().is_some_and(has_all_writes));
 

@@ -1,23 +1,22 @@
 //! The rule for two clusters that meet. It is pure, and asks three questions.
 //!
 //! 1. **Do both belong to one deployment?** They do if they are of one [family](crate::raft::timeline::forks), or list each other. Any
-//!    other cluster is a stranger, and has no effect. So is a [self-restored one](rests_on_self_restore) with its own list and backup store.
+//!    other cluster is a stranger, and has no effect. A [self-restored cluster](rests_on_self_restore) with its own list and its own backup
+//!    store is a stranger too.
 //! 2. **Does one claim the other's place?** Only then does a server ever join another cluster by itself.
-//! 3. **What would be lost, and who has a quorum?** A cluster has one if a majority of its voters runs, with or without a leader.
+//! 3. **What would be lost, and who has a quorum?** A cluster has a quorum if a majority of its voters runs, with or without a leader.
 //!
-//! | the claimed side has | that side | the other side |
-//! |---|---|---|
-//! | no write that its successor lacks | joins | goes on |
-//! | only writes whose loss an operator has accepted | joins, and reports them | goes on |
-//! | other writes, and no quorum | keeps its data, and takes no write | goes on, and reports it |
-//! | other writes, and a quorum | keeps its data, and stops its writes | stops its writes |
+//! The table of outcomes is in `docs/recovery.md`, under "When old servers return". In short, the claimed side joins its successor unless
+//! that would lose writes without an operator's consent. Otherwise the clusters have *diverged*: both keep their data, and at most one
+//! takes writes.
 //!
-//! Without a claim nobody joins: a side without a quorum gives way to one with a quorum, and two quorums both stop.
-//! If only one of the two has ever taken a write, and it lacks none of the other's, it goes on.
+//! Without a claim, neither side joins the other. A side without a quorum gives way to a side with a quorum, and if both have a quorum,
+//! both stop their writes. However, if only one of the two quorums has ever taken a write, and it lacks none of the other side's inherited
+//! writes, it keeps serving.
 //!
-//! For example, cluster A runs on a, b and c. An operator takes a and b for lost, and recovers cluster B from c. If a returns with a write
-//! that had not reached c, it joins B and reports that write. If a and b were only cut off and have gone on writing, A and B both stop
-//! until the operator keeps one. If B is instead a copy of A's backup with its own list, neither takes notice of the other.
+//! For example, cluster A runs on a, b and c. An operator believes that a and b are lost, and recovers cluster B from c. If a returns with
+//! a write that had not reached c, it joins B and reports that write. If a and b were only cut off and have gone on writing, A and B both
+//! stop until the operator keeps one. If B is instead a copy of A's backup with its own list, the two clusters ignore each other.
 //!
 //! # The facts in a log summary
 //! | fact | meaning |
@@ -25,14 +24,14 @@
 //! | `end` is `None` | the log has no entry, because the server has only just joined |
 //! | `has_served()` | the cluster has had a leader since its bootstrap or restore. It need not have taken a write |
 //! | [`is_empty`] | the cluster was bootstrapped, not restored, and this log has no write |
-//! | `has_majority` | the cluster has a quorum. One that had already stopped for its successor without a quorum does not report one later |
+//! | `has_majority` | the cluster has a quorum. Stays false if the cluster stopped for its successor while it had no quorum |
 //! | `has_recent_write` | the server has received a write since its process started, so its cluster has kept serving |
 //!
 //! # Invariants
 //! - Terms and indexes are compared only within one timeline.
 //! - The two sides' verdicts fit together: at most one joins the other, and at most one keeps taking writes.
-//! - A cluster with a quorum stops only for another quorum, or for a successor that has writes. The exception is a cluster that has
-//!   started empty, and of which a majority has no write: it must not serve an empty store in the place of a real one.
+//! - A cluster with a quorum stops only for another quorum, or for a successor that has writes. The exception is a cluster that was
+//!   bootstrapped empty, and in which a majority of the servers has no write: it must not serve an empty store in place of the real data.
 
 use crate::proto::internal::Fork;
 use crate::proto::internal::fork::Consent;
@@ -46,10 +45,11 @@ mod tests;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Loss {
     None,
-    /// An operator has chosen against their side.
+    /// An operator has chosen the other side, and so has given up these writes.
     Chosen,
-    /// They are the last ones before a disaster, and an operator has accepted their loss unseen.
+    /// The lost suffix: the last writes before a disaster, whose loss an operator has accepted without seeing them.
     Suffix,
+    /// No operator has accepted the loss.
     Unaccepted,
 }
 
@@ -58,7 +58,7 @@ pub(crate) enum Loss {
 pub(crate) enum Verdict {
     /// The other cluster has no bearing on this one, at least not yet.
     Apart,
-    /// This cluster goes on, and lacks no write that counts.
+    /// This cluster goes on, and has all of the other cluster's writes, except those whose loss was accepted.
     Prevail,
     /// This server sets its data aside, and joins the other cluster.
     Join(Loss),
@@ -71,7 +71,8 @@ pub(crate) enum Verdict {
 /// The circumstances of a meeting.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Meeting {
-    /// The other cluster has a leader or a majority at this moment, even if it has stopped its writes. Only this abandons a restore.
+    /// The other cluster has a leader or a majority at this moment, even if it has stopped its writes. [`meet`] returns
+    /// [`Verdict::Abandon`] only if this is set.
     pub other_is_running: bool,
     /// Each of the two servers lists the other.
     pub are_listed_together: bool,
@@ -81,7 +82,8 @@ pub(crate) struct Meeting {
 
 impl Meeting {
     pub fn with(other: &ServerProfile, are_listed_together: bool) -> Meeting {
-        // `other.has_quorum` says that it has a leader. Without one, only a server that names its voters has counted them.
+        // `other.has_quorum` means that the server has a leader. Without a leader, trust `has_majority` only if `voters` is set: releases
+        // up to 0.1.5 send no voters, and do not count them.
         let has_majority = !other.voters.is_empty() && other.log_summary.as_ref().is_some_and(|log_summary| log_summary.has_majority);
         Meeting { other_is_running: other.has_quorum || has_majority, are_listed_together, ..Meeting::default() }
     }
@@ -96,7 +98,7 @@ pub(crate) fn meet(own: &LogSummary, other: &LogSummary, meeting: Meeting) -> Ve
     if succeeds(other, own) {
         return meet_successor(own, other);
     }
-    // This cluster was restored, and has not served yet. It is abandoned if a cluster that it took for lost still has a quorum.
+    // This cluster was restored, and has not served yet. It is abandoned if a cluster that was presumed lost still has a quorum.
     if !own.has_served() && !own.forks.is_empty() {
         return if meeting.other_is_running && must_have_stopped(own, other) { Verdict::Abandon } else { Verdict::Apart };
     }
@@ -110,7 +112,8 @@ pub(crate) fn meet(own: &LogSummary, other: &LogSummary, meeting: Meeting) -> Ve
 }
 
 fn meet_successor(own: &LogSummary, successor: &LogSummary) -> Verdict {
-    // A successor without a quorum and without writes may be the remains of a failed recovery. A quorum does not join those.
+    // A successor without a quorum and without writes may be the remains of a failed recovery. A cluster with a quorum does not join such a
+    // successor, and no cluster stops for it.
     let counts = successor.has_majority || successor.last_write.is_some() || is_chosen_over(successor, own);
     match loss(successor, own) {
         Loss::Unaccepted if counts => Verdict::Diverged { stops_writes: true },
@@ -120,7 +123,7 @@ fn meet_successor(own: &LogSummary, successor: &LogSummary) -> Verdict {
     }
 }
 
-/// The verdict between two clusters of one deployment of which neither claims the other, as after two recoveries.
+/// The verdict when two clusters belong to one deployment but neither claims the other, for example after two independent recoveries.
 fn meet_without_claim(own: &LogSummary, other: &LogSummary, meeting: Meeting) -> Verdict {
     let lacks_writes = loss(own, other) == Loss::Unaccepted;
     // A server without entries does not know its cluster's writes yet, and a new empty cluster may still dissolve by itself.
@@ -141,11 +144,11 @@ fn meet_without_claim(own: &LogSummary, other: &LogSummary, meeting: Meeting) ->
     // Otherwise the quorums decide.
     let is_only_writer = own.last_write.is_some() && other.last_write.is_none();
     match (own.has_majority, other.has_majority) {
-        // Neither can write. The first to have a quorum meets the other again.
+        // Neither cluster can write. The rule is applied again once either has a quorum.
         (false, false) => Verdict::Apart,
         (true, false) => go_on,
         (false, true) => stop,
-        // The other has never taken a write, so only it stops.
+        // The other cluster has never taken a write, so it stops and this cluster goes on.
         (true, true) if is_only_writer && !lacks_writes => go_on,
         (true, true) => stop,
     }
@@ -156,10 +159,11 @@ pub(super) fn is_empty(log_summary: &LogSummary) -> bool {
     log_summary.last_write.is_none() && log_summary.forks.is_empty()
 }
 
-/// The successor from which `own` has diverged, among the `ends` of the timelines that go on in the backup store.
+/// Finds a successor from which `own` has diverged. `ends` has the log summary of each current timeline in the backup store.
 pub(crate) fn successor_in_store<'a>(own: &LogSummary, ends: &'a [LogSummary]) -> Option<&'a LogSummary> {
     // `ends` omits the timelines that a successor has replaced. If this cluster is still listed, it has saved writes after its successor
-    // was made. Then the successor was a rehearsal, or both are running and a warning reports that. Neither case stops this cluster.
+    // was made. Then the successor was a trial restore, or both clusters are running and a warning reports that. Neither case stops this
+    // cluster.
     if ends.iter().any(|end| end.cluster_id == own.cluster_id) {
         return None;
     }
@@ -171,8 +175,8 @@ pub(crate) fn successor_in_store<'a>(own: &LogSummary, ends: &'a [LogSummary]) -
     ends.iter().filter(is_successor).find(|end| loss(&whole, end) != Loss::None)
 }
 
-/// Describes a cluster that the `staged` one takes for lost, and that has a quorum. It may have returned during the recovery, or be hidden
-/// only from the operator.
+/// Describes a cluster that `staged` presumes lost, but that has a quorum. That cluster may have returned during the recovery, or may be
+/// unreachable only for the operator.
 pub(crate) fn running_predecessor(staged: &LogSummary, others: &[ServerProfile]) -> Option<String> {
     let abandons = |other: &&ServerProfile| {
         other.log_summary.as_ref().is_some_and(|it| meet(staged, it, Meeting::with(other, false)) == Verdict::Abandon)
@@ -182,7 +186,8 @@ pub(crate) fn running_predecessor(staged: &LogSummary, others: &[ServerProfile])
 }
 
 /// Whether `other` is related to the family `own` only by the claim of a self-restore. No operator has stated that claim, and a staging
-/// cluster makes it too, from a copy of the backup store. So it counts only if the two list each other, or the own store shows `other`.
+/// cluster makes it too, from a copy of the backup store. So the claim counts only if the two clusters list each other, or if this server's
+/// backup store has backups of `other`.
 pub(crate) fn rests_on_self_restore(own: &[u64], other: &LogSummary) -> bool {
     let own = || own.iter().copied();
     are_related(own(), other.family()) && !are_related(own(), stated_family(other.cluster_id, &other.forks))
@@ -194,8 +199,9 @@ pub(crate) fn is_rollback_of(keeper: &LogSummary, other: &LogSummary) -> bool {
     succeeds(keeper, other) && has(ForkKind::Rollback) && !has(ForkKind::Decision)
 }
 
-/// Whether `own` is a rollback that has never served, and the cluster of `other` still does. The operator has then not stopped that
-/// cluster, and may have meant to repair one server. A majority that has only just started, together with the rollback, does not count.
+/// Whether `own` is a rollback that has never served, while the cluster of `other` is still serving. The operator has then not stopped the
+/// old cluster, and may have meant to repair only one server. An old majority with neither a leader nor a recent write does not count as
+/// serving: it may have just been started together with the rollback.
 pub(crate) fn is_premature_rollback(own: &LogSummary, other: &ServerProfile) -> bool {
     other.log_summary.as_ref().is_some_and(|theirs| {
         let serves = other.has_quorum || (theirs.has_majority && theirs.has_recent_write);
@@ -216,14 +222,15 @@ pub(crate) fn succeeds(later: &LogSummary, earlier: &LogSummary) -> bool {
     decision(later, earlier) > decision(earlier, later)
 }
 
-/// Whether an operator has chosen `keeper` over all writes of `other`.
+/// Whether an operator has chosen `keeper`, and has given up all writes of `other` that `keeper` lacks.
 pub(crate) fn is_chosen_over(keeper: &LogSummary, other: &LogSummary) -> bool {
     succeeds(keeper, other) && forks_from(keeper, other).any(|fork| fork.consent() == Consent::All)
 }
 
-/// Whether the loss of a `suffix` that was set aside has yet to be acknowledged. Its own cluster may have been kept after all.
+/// Whether an operator has yet to acknowledge the loss of the set-aside writes in `suffix`. False if `keeper` does not replace their
+/// cluster, for example because that cluster was kept after all.
 pub(crate) fn is_suffix_unacknowledged(keeper: &LogSummary, suffix: &LogSummary) -> bool {
-    // The readable part of a damaged suffix may show no loss.
+    // Check the fork's consent too, because `loss` sees only the readable part of a damaged suffix, which may show no loss.
     let is_left_behind = forks_from(keeper, suffix).any(|fork| fork.consent() == Consent::LostSuffix) || loss(keeper, suffix) != Loss::None;
     // A rollback does not acknowledge the writes of a cluster that was still serving.
     let is_acknowledged = is_chosen_over(keeper, suffix) && !(suffix.has_recent_write && is_rollback_of(keeper, suffix));
@@ -239,8 +246,8 @@ pub(crate) fn forks_from<'a>(keeper: &'a LogSummary, other: &'a LogSummary) -> i
 pub(crate) fn loss(keeper: &LogSummary, other: &LogSummary) -> Loss {
     let mut worst = loss_on_timeline(keeper, other);
 
-    // `other` also holds the writes of its ancestors. A keeper with any entry of its timeline has those too. Any other keeper must be checked
-    // against each ancestor. A fork's index is the last entry that the keeper has of that timeline.
+    // `other` also holds the writes of its ancestors. A keeper that has any entry of `other`'s timeline has those writes too. Any other
+    // keeper must be checked against each ancestor. A fork's index is the last entry that the keeper has of that timeline.
     let shares_an_entry = keeper.shares_timeline(other) || forks_from(keeper, other).any(|fork| fork.index > 0);
     if !shares_an_entry {
         for &Fork { cluster_id, timeline, term, index, .. } in other.forks.iter().filter(|fork| fork.is_ancestor) {
@@ -261,12 +268,13 @@ pub(crate) fn loss(keeper: &LogSummary, other: &LogSummary) -> Loss {
     }
 }
 
-/// As [`loss`], without the ancestors of `other`, and without choices.
+/// As [`loss`], but ignores the ancestors of `other`, and an operator's choice of a side.
 fn loss_on_timeline(keeper: &LogSummary, other: &LogSummary) -> Loss {
     let Some(write) = other.last_write else { return Loss::None };
 
-    // In Raft, a log with a later term has all committed entries of the earlier ones. That does not hold after a rollback of the
-    // machines, so it is trusted only for entries that may never have been committed.
+    // Whether a log that ends at `end` has `write`. In Raft, a log with a later term has all committed entries of earlier terms, but that
+    // no longer holds once machines have been rolled back. So a later term supersedes only entries that may never have been committed: the
+    // log must still reach the write's index or the commit index of `other`, whichever is lower.
     let includes_write = |end: LogEnd| match end.term {
         // The term is unknown, as in a fork from an earlier release.
         0 => write.index <= end.index,
@@ -278,7 +286,8 @@ fn loss_on_timeline(keeper: &LogSummary, other: &LogSummary) -> Loss {
 
     let at_fork = |fork: &Fork| {
         // The consent is for the last writes before a disaster. It does not cover a server that has kept serving. Writes of a later term
-        // may be from after the disaster too, so it covers them only if the source was a backup, and their cluster has no quorum.
+        // may be from after the disaster too, so the consent covers them only if the successor was built from a backup, and the old cluster
+        // has no quorum.
         let is_of_later_term = fork.term != 0 && write.term > fork.term;
         let is_beyond_suffix = other.has_recent_write || (is_of_later_term && (other.has_majority || !fork.covers_later_terms));
         if includes_write(LogEnd { term: fork.term, index: fork.index }) {
@@ -292,8 +301,8 @@ fn loss_on_timeline(keeper: &LogSummary, other: &LogSummary) -> Loss {
     forks_from(keeper, other).map(at_fork).min().unwrap_or(Loss::Unaccepted)
 }
 
-/// Whether `successor` may serve only if `other` has stopped. That is never so if an operator has chosen it over `other`. Otherwise it is
-/// so for its parent, and for any other cluster whose servers would not join it.
+/// Whether `successor` may serve only if `other` has stopped. False if an operator has chosen `successor` over `other`. Otherwise its
+/// parent must have stopped, and so must any other cluster whose servers would not join it.
 fn must_have_stopped(successor: &LogSummary, other: &LogSummary) -> bool {
     let is_parent = successor.forks.iter().find(|fork| fork.is_ancestor).is_some_and(|parent| parent.cluster_id == other.cluster_id);
     let would_join = succeeds(successor, other) && loss(successor, other) != Loss::Unaccepted;

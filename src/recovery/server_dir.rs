@@ -1,4 +1,4 @@
-//! Reads and saves the data of a server that does not run. All of it blocks on the disk.
+//! Reads and saves the data of a stopped server. All functions do blocking I/O.
 
 use std::path::{Path, PathBuf};
 
@@ -18,11 +18,11 @@ pub(super) const GIVEN_UP: &str = "given-up-";
 /// The files of a server, in use or set aside.
 #[derive(Clone, Debug)]
 pub(crate) struct ServerDir {
-    /// Its name for the operator, which is that of an entry of the data directory.
+    /// The name shown to the operator: the name of an entry in the data directory.
     pub name: String,
     /// The directory that holds `member`.
     pub path: PathBuf,
-    /// The log, unless `member` has it or points to it.
+    /// The log's directory. `None` if `member` contains the log or records its location.
     pub wal_dir: Option<PathBuf>,
 }
 
@@ -31,7 +31,8 @@ impl ServerDir {
         self.path.join(MEMBER)
     }
 
-    /// The ids of the server and of its cluster; `None` if they are missing or damaged. This and the next two fail only during a shortage.
+    /// The ids of the server and of its cluster; `None` if they are missing or damaged. This method, `cluster_id` and `verdicts` fail only
+    /// on a temporary shortage of resources, such as file descriptors.
     pub(super) fn identity(&self) -> Result<Option<Identity>> {
         Ok(if_usable(identity_in(&self.member()))?.flatten())
     }
@@ -44,7 +45,7 @@ impl ServerDir {
         self.cluster_id()?.map(|cluster_id| verdict_file::read(&self.member(), cluster_id)).transpose()
     }
 
-    /// The log up to its last readable entry, and whether that is its end.
+    /// Returns the log up to its last readable entry, and whether the whole log was readable.
     pub(super) fn readable_log(&self) -> Result<(Wal, bool)> {
         let wal_dir = self.wal_dir.clone().map_or_else(|| log_dir::last_used(&self.member()), Ok)?;
         let (log, damage) = wal::readable_part(&wal_dir);
@@ -52,15 +53,17 @@ impl ServerDir {
             return Err(error.clone());
         }
 
-        // The log's disk may be late. Only a server that has never run has no state either.
+        // A missing log may be on a disk that is not mounted yet. It counts as complete only if the state is missing too, which means that
+        // the server has never run.
         let is_whole = if log_dir::has_log(&wal_dir)? { damage.is_none() } else { !self.member().join("state").exists() };
         Ok((log, is_whole))
     }
 
-    /// The summary of the readable log, with the timeline in the server's verdicts. `None` if it has no data.
+    /// The summary of the readable log, with the timeline in the server's verdicts. `None` if the log is empty or unusable.
     pub(super) fn stored_summary(&self, file: &VerdictFile) -> Result<Option<LogSummary>> {
         let mut timeline = file.timeline.clone();
-        // Release 0.1.4 has kept it only in the state. The file spares the next survey that work, so a failure to write it is harmless.
+        // Release 0.1.4 stored the timeline only in the state, which is costly to open. Cache it in the verdict file for the next survey; a
+        // failed write is harmless.
         if timeline.is_none()
             && let Some(found) = self.timeline_in_state()?
         {
@@ -83,7 +86,8 @@ impl ServerDir {
         backup::inspect(&InspectOptions { wal_dir: self.wal_dir.clone(), save: Some(file.to_owned()), ..InspectOptions::new(&self.path) })
     }
 
-    /// The last revision of data that was set aside, if it was [saved](Self::save_given_up) before. Its log does not tell that.
+    /// The last revision of data that was set aside, if it was [saved](Self::save_given_up) before. The revision is read from the saved
+    /// backup, because the log does not record it.
     pub(super) fn given_up_revision(&self, log_summary: &LogSummary) -> Result<Option<i64>> {
         // The data directory is at most two levels up.
         for file in self.path.ancestors().take(3).map(|dir| given_up_file(log_summary, dir)) {
@@ -100,7 +104,7 @@ impl ServerDir {
     pub(super) fn save_given_up(&self, log_summary: &LogSummary, data_dir: &Path) -> Option<(PathBuf, i64)> {
         let file = given_up_file(log_summary, data_dir);
         let save = || {
-            // The name identifies the content, so an existing file is that of an interrupted attempt.
+            // The name identifies the content, so an existing file can only be left from an interrupted attempt, and may be replaced.
             let partial = file.with_extension("partial");
             files::if_existing(std::fs::remove_file(&partial)).map_err(|err| Error::io("remove", &partial, err))?;
             let found = self.save(&partial)?;

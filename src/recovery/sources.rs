@@ -23,8 +23,8 @@ use crate::runtime::environment;
 use crate::util::log_limiter::LogLimiter;
 use crate::util::sync::lock;
 
-/// How long a meeting waits for the list of clusters in the backup store, and how long that list is reused. A slower read goes on, and
-/// serves a later meeting.
+/// How long a meeting waits for the list of clusters in the backup store, and how long that list is reused. A slower read continues in the
+/// background, and a later meeting uses its result.
 const CLUSTERS_TIMEOUT: Duration = Duration::from_secs(1);
 const CLUSTERS_AGE_MAX: Duration = Duration::from_secs(5);
 
@@ -64,7 +64,8 @@ impl Offer {
 pub(crate) struct Sources {
     pub(super) store: Option<BackupConfig>,
     list_copies: ListCopies,
-    /// The runtime that reads the store. A survey may arrive on that of the server, which a hung store must not keep from stopping.
+    /// The runtime that reads the store. A survey may arrive on the server's runtime, but must not read there: a hung store would keep the
+    /// server from stopping.
     runtime: OnceLock<Handle>,
     reader: tokio::sync::Mutex<StoreReader<StoreContent>>,
     stored_clusters: tokio::sync::Mutex<StoredClusters>,
@@ -109,8 +110,8 @@ impl Sources {
         self.find_lost_suffixes().await;
     }
 
-    /// Whether two clusters that do not list each other are strangers, because their relation
-    /// [rests on a self-restore](rule::rests_on_self_restore) that the backup store of the claimed side does not show.
+    /// Whether two clusters that do not list each other are strangers. They are if only a [self-restore](rule::rests_on_self_restore)
+    /// relates them, and the claimed cluster's backup store has no backup of the self-restored cluster.
     pub async fn is_foreign_self_restore(&self, own: &ServerProfile, other: &ServerProfile) -> bool {
         let has_self_restored = |claimant: &ServerProfile, claimed: &ServerProfile| {
             let family: Vec<u64> = claimed.log_summary.iter().flat_map(LogSummary::family).chain([claimed.cluster_id]).collect();
@@ -119,7 +120,8 @@ impl Sources {
         let is_foreign = if has_self_restored(other, own) {
             !self.is_in_store(other.cluster_id).await
         } else {
-            // Only the other side knows its store. If it accepts the claim, it joins this cluster, or names it as its rival.
+            // If this cluster made the claim, only the other side can check its own store. If that side accepts the claim, it either joins
+            // this cluster or lists it as a rival.
             has_self_restored(own, other) && other.rivals.iter().all(|rival| rival.cluster_id() != own.cluster_id)
         };
 
@@ -133,7 +135,7 @@ impl Sources {
         is_foreign
     }
 
-    /// Whether the backup store has a backup of this cluster. An unreadable store shows nothing.
+    /// Whether the backup store has a backup of this cluster. False if the store is unreadable or too slow.
     async fn is_in_store(&self, cluster_id: u64) -> bool {
         let (Some(store), Some(runtime)) = (&self.store, self.runtime.get()) else { return false };
         let is_shown = async {
@@ -147,7 +149,7 @@ impl Sources {
         timeout(CLUSTERS_TIMEOUT, is_shown).await.unwrap_or(false)
     }
 
-    /// Lists the sources. `server` is the node's own, if it has one that counts.
+    /// Lists the sources. `server` is this node's server, unless it has none or its data must not be offered.
     pub async fn survey(&self, server: Option<&Arbiter>, request: &SurveyRequest) -> Inventory {
         let damaged = lock(&self.state).damaged.clone();
         let mut inventory = Inventory { damaged: damaged.keys().cloned().collect(), ..Inventory::default() };
@@ -185,7 +187,7 @@ impl Sources {
     }
 
     /// The peer URLs of this cluster's successors, as far as the last survey has found them in the backup store. A node that has missed a
-    /// recovery knows of them in no other way, and must not make a second one.
+    /// recovery has no other way to find the successors, and must not start a second recovery.
     pub fn successor_urls(&self, cluster_id: u64) -> Vec<String> {
         lock(&self.state).content.as_ref().map(|content| content.successor_urls(cluster_id)).unwrap_or_default()
     }
@@ -213,7 +215,7 @@ impl Sources {
                 inventory.is_partial = true;
                 inventory.warnings.push("it is still reading the backup store".into());
             }
-            // With a store on each node, only those that have led have the directory.
+            // If each node has a local store, its directory exists only on nodes that have been the leader.
             Err(err) if is_missing(&err) => {}
             Err(err) => inventory.warnings.push(format!("failed to read the backup store: {err}")),
         }
@@ -234,7 +236,7 @@ impl Sources {
         lock(&self.state).damaged.contains_key(name)
     }
 
-    /// Forgets the damage of a server that another has replaced under the same name.
+    /// Clears the recorded damage for `name`, after a new server has replaced the damaged one.
     pub fn forget_damage(&self, name: &str) {
         lock(&self.state).damaged.remove(name);
     }
@@ -253,7 +255,8 @@ impl Sources {
         }
     }
 
-    /// Describes the lost suffixes that no operator has acknowledged, by choosing the cluster with the log summary `current`.
+    /// Describes the lost suffixes that are still unacknowledged. An operator acknowledges them by choosing the cluster with the log
+    /// summary `current`.
     pub fn unacknowledged_suffixes(&self, current: &LogSummary) -> Option<String> {
         let state = lock(&self.state);
         let open = state.lost_suffixes.iter().filter(|(suffix, _)| rule::is_suffix_unacknowledged(current, suffix));

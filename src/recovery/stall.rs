@@ -1,5 +1,5 @@
-//! Decides when a command has stalled. Only a new low of the remaining work is progress, so a cluster that goes back and forth cannot keep
-//! a command running.
+//! Decides when a command has stalled. Only a new minimum of the remaining work counts as progress, so an oscillating cluster cannot keep a
+//! command running.
 
 use std::time::Duration;
 

@@ -2,13 +2,15 @@
 //! [arbiter](super::arbiter) supplies the log, and stores the file. A *rival* is a cluster from which this one has diverged.
 //!
 //! For example, cluster B was recovered from c, and its predecessor A has writes on a and b whose loss no operator has accepted.
-//! 1. a returns, and meets c. Each stores the other's cluster as a rival. A stops its writes; B goes on, because A has no quorum.
-//! 2. b returns, and [adopts](Verdicts::adopt) a's verdict. A majority of A now runs, but A had stopped before that, so B still goes on.
+//! 1. Server a returns, and meets c. Each stores the other's cluster as a rival. Cluster A stops its writes; B goes on, because A has no
+//!    quorum.
+//! 2. Server b returns, and [adopts](Verdicts::adopt) a's verdict. A majority of A now runs, but A had stopped before that, so B still goes
+//!    on.
 //! 3. An operator keeps B. That decision is in B's log, so c [drops](Verdicts::drop_settled) its rival. At the next meeting a and b join B.
 //!
 //! # Invariants
 //! - A rival is dropped only by an operator's decision in the server's own timeline, or once a new member has joined from the address of
-//!   each of the rival's servers. Its silence changes nothing.
+//!   each of the rival's servers. A rival is never dropped just because it is unreachable.
 //! - The unreadable part of a log counts as having writes.
 
 use std::collections::BTreeMap;
@@ -23,7 +25,7 @@ use crate::runtime::environment;
 #[cfg(test)]
 mod tests;
 
-/// Maximum stored rivals. Beyond it the last one is replaced, and its effect on the writes is kept.
+/// Maximum stored rivals. When full, a new rival replaces the last entry, and inherits that entry's `stops_writes` if set.
 const RIVALS_MAX: usize = 16;
 
 #[derive(Clone, Debug, Default)]
@@ -35,12 +37,13 @@ pub(super) struct Verdicts {
     pub is_cut_short: bool,
     /// The end of the log when the server first started in this process.
     pub index_at_start: Option<u64>,
-    /// Whether the server runs or is about to, and whether a majority of the voters does.
+    /// Whether the server is running or about to start.
     pub is_running: bool,
+    /// Whether a majority of the voters is running.
     pub has_majority: bool,
-    /// The voters that count towards that majority, unless the server has a leader.
+    /// The voters known to be running. Other voters are tracked only while this server has no leader.
     pub running_voters: Vec<u64>,
-    /// For a node: the clusters whose nodes its cluster takes over, according to its record.
+    /// For an embedded node: the list `adopts` in its cluster record, which names the clusters that this cluster replaces.
     pub adopted: Option<Vec<u64>>,
 }
 
@@ -70,7 +73,7 @@ impl Verdicts {
         Some(log_summary)
     }
 
-    /// The server's description of itself, without its name and its leader.
+    /// The server's description of itself, except for `name` and `has_quorum`, which the arbiter fills in.
     pub fn profile(&self) -> ServerProfile {
         ServerProfile {
             cluster_id: self.file.cluster_id,
@@ -96,11 +99,11 @@ impl Verdicts {
         verdict
     }
 
-    /// The addresses at which a rival may have servers, each with this cluster's voter there. The voter's id lets a later one be told
-    /// from it; 0 stands for none. A rival without a majority is not assumed to be at the addresses of this cluster's voters, unless it was
-    /// met there.
+    /// Maps each address at which the rival may have a server to the id of this cluster's current voter there, or to 0 if there is none. A
+    /// different id later shows that a new member has joined from that address. A rival without a majority is not assumed to be at the
+    /// addresses of this cluster's voters, unless it was met there.
     fn servers_of(&self, rival: &ServerProfile, has_majority: bool) -> BTreeMap<String, u64> {
-        // Without its voters, this server could not tell a new member from an old one.
+        // Without a list of its own cluster's voters, this server could not tell a new member from an old one.
         if self.file.voters.is_empty() {
             return BTreeMap::new();
         }
@@ -123,25 +126,26 @@ impl Verdicts {
             environment::count("finds its successor in the store");
             let rival =
                 Rival { name: "the backup store".into(), log_summary: Some(successor.clone()), stops_writes: true, ..Rival::default() };
-            // This cluster has not met the successor's servers, and so has no reason to stop them.
+            // This cluster has not met the successor's servers, so do not record a majority, which would make the successor stop too.
             self.add_rival(&rival, &LogSummary { has_majority: false, ..own });
         }
     }
 
-    /// Takes over the verdicts of another server of this cluster, so that the whole cluster stops together.
+    /// Copies the rivals of another server of this cluster, so that the whole cluster stops together.
     pub fn adopt(&mut self, peer: &ServerProfile) {
         let own = self.log_summary().unwrap_or_default();
         // A peer that has just started has not read its log yet. Its next profile says whether it had a majority.
         let witness = peer.log_summary.clone().unwrap_or_else(|| LogSummary { has_majority: false, ..own.clone() });
         for rival in &peer.rivals {
-            // The peer may not have applied the end of the verdict yet.
+            // Skip settled rivals: the peer may not have applied the entry that settles them yet.
             if !rival.is_settled(&own, &self.file.voters) {
                 self.add_rival(rival, &witness);
             }
         }
     }
 
-    /// Stores a rival, with the evidence of the server that has met it.
+    /// Stores a rival, or merges it into the entry for the same cluster. `witness` is the log summary of this cluster's server that met the
+    /// rival.
     fn add_rival(&mut self, rival: &Rival, witness: &LogSummary) {
         let last_write = |rival: &Rival| rival.log_summary.as_ref().and_then(|log_summary| log_summary.last_write).map(LogEnd::rank);
         self.file.has_recent_write |= witness.has_recent_write;
@@ -190,8 +194,9 @@ impl Verdicts {
         }
     }
 
-    /// Looks for a cluster that this server would [roll back while it serves](rule::is_premature_rollback), and returns the evidence. A
-    /// sole voter is abandoned, or it would win at that cluster's next restart. One of several may wait until the others are restored too.
+    /// Looks for a cluster that this server would [roll back while it serves](rule::is_premature_rollback), and returns the evidence. If
+    /// this server is the rollback's sole voter, the rollback is abandoned; otherwise it would win at the old cluster's next restart. If
+    /// there are several voters, this server may wait until the others are restored too.
     pub fn check_rollback(&mut self, others: &[ServerProfile], is_sole_voter: bool) -> Option<String> {
         let own = self.log_summary().filter(|_| self.is_manual_restore())?;
         let ServerProfile { cluster_id, name, .. } = others.iter().find(|other| rule::is_premature_rollback(&own, other))?;
@@ -223,8 +228,9 @@ impl Verdicts {
         }
     }
 
-    /// Whether this server was restored by hand, and the restore was abandoned. It does not join the running cluster, because it may be a
-    /// spare machine for trial restores. Once it was a member, the next restore in its directory would roll that cluster back.
+    /// Whether this server was restored by hand, and the restore was abandoned. Such a server does not join the running cluster, because it
+    /// may be a spare machine for trial restores. If it became a member, the next restore in its directory would roll the running cluster
+    /// back.
     pub fn stays_abandoned(&self) -> bool {
         self.is_manual_restore() && !self.file.abandoned.is_empty()
     }
@@ -239,7 +245,8 @@ impl Rival {
         self.log_summary.as_ref().is_some_and(|theirs| rule::succeeds(theirs, own))
     }
 
-    /// Whether the rival's servers would now join the cluster with the log summary `own` and these voters, or all have.
+    /// Whether the divergence is over: either the rival's servers would now join this cluster, or a new member has joined from each of
+    /// their addresses. `own` and `voters` describe this cluster.
     fn is_settled(&self, own: &LogSummary, voters: &BTreeMap<String, u64>) -> bool {
         let would_join = self.log_summary.as_ref().is_none_or(|it| rule::succeeds(own, it) && rule::loss(own, it) != Loss::Unaccepted);
         let has_new_member = |(url, earlier): (&String, &u64)| voters.get(url).is_some_and(|current| current != earlier);
@@ -255,7 +262,7 @@ impl ServerProfile {
         self.voters.get(url).copied().filter(|id| *id != self.member_id)
     }
 
-    /// This profile, without a majority that depends on the voter that `other` has replaced.
+    /// A copy of this profile, with `has_majority` cleared if the majority depends on a voter whose address now belongs to `other`.
     pub(super) fn seen_by(&self, other: &ServerProfile) -> ServerProfile {
         let mut profile = self.clone();
         if !self.has_quorum
@@ -267,7 +274,7 @@ impl ServerProfile {
         profile
     }
 
-    /// The effect of the rivals on the cluster, if it has any.
+    /// The effect of the rivals on this cluster; `None` if there are no rivals.
     pub(crate) fn divergence(&self) -> Option<Divergence> {
         let rival = self.rivals.iter().max_by_key(|rival| rival.stops_writes)?;
         let side = match self.log_summary.as_ref().zip(rival.log_summary.as_ref()) {

@@ -1,13 +1,13 @@
 //! Works out the consequences of keeping one side: the action, the forks that record the decision, and the timelines to watch meanwhile.
 //!
-//! The kept side gets a fork from every other timeline that the survey has found or heard of, so that a server of any of them joins it
-//! later. The fork's consent says what such a server may lose when it does.
+//! The kept side gets a fork from every other timeline that the survey has found or heard of, so that servers on those timelines join the
+//! kept side when they return. The fork's consent says which writes such a server may lose by joining.
 //!
 //! | the other timeline | consent |
 //! |---|---|
 //! | the operator has chosen against it | all its writes |
 //! | the kept side covers it, or only clients are left of it | none: a server that returns with further writes keeps them |
-//! | it is known only from another timeline's claim | that of the claim, [as far as it still holds](Fork::inherited) |
+//! | it is known only from another timeline's claim | the claim's consent, [as far as it still holds](Fork::inherited) |
 
 use super::{Action, Candidate, Choice, Participant, Side};
 use crate::proto::internal::Fork;
@@ -61,12 +61,13 @@ impl Survey<'_> {
         for id in self.other_clusters(kept) {
             self.add_claim(&mut decided, &Fork::replacing(id, 0, Consent::None), kept);
         }
-        // So do the clusters that any candidate has claimed before.
+        // The same applies to the clusters that any candidate has claimed before.
         for claim in self.known_forks().filter(|fork| fork.is_claim()) {
             self.add_claim(&mut decided, claim, kept);
         }
 
-        // A rebuilt cluster has a new timeline, which forks from that of its source. One that is kept in place needs no fork from itself.
+        // A rebuilt cluster has a new timeline, which forks from that of its source. A cluster that is kept in place needs no fork from
+        // itself.
         if kept.has_quorum {
             decided.retain(|fork| !kept.log_summary.is_on(fork.cluster_id, fork.timeline));
         }
@@ -80,24 +81,25 @@ impl Survey<'_> {
         self.candidates.iter().flat_map(|it| &it.log_summary.forks)
     }
 
-    /// Whether keeping `side` is the operator's consent to lose all writes of `other` that the side lacks.
+    /// Whether the operator, by keeping `side`, consents to losing all writes of `other` that `side` lacks.
     fn is_given_up(&self, other: &Candidate, side: &Side) -> bool {
         let kept = &side.head;
-        // The operator returns to set-aside writes that health reports. The rebuilt cluster has them, but their directory stays, and health
-        // reports it until the fork from its timeline has this consent.
+        // The operator has chosen set-aside writes that health reports. The rebuilt cluster will have those writes, but their directory
+        // remains, and health keeps reporting it until the fork from its timeline has `Consent::All`.
         if kept.source.is_reported && other.log_summary == kept.log_summary {
             return true;
         }
 
-        // Reported set-aside writes may be covered, and still be a side of their own.
+        // `covers` alone is not enough: reported set-aside writes can form their own side even though `kept` covers them.
         let heads_other_side = self.sides.iter().any(|it| it.name != side.name && it.head.log_summary == other.log_summary);
         self.sides.len() > 1 && (heads_other_side || !kept.covers(other))
     }
 
-    /// Adds a claim on a timeline, unless `decided` has a fork from it, or the kept side has one and no node of that cluster is left.
+    /// Adds a claim on a timeline to `decided`. Does nothing if `decided` already has a fork from that timeline, or if the kept side has
+    /// such a fork and no node of the claimed cluster is left.
     fn add_claim(&self, decided: &mut Vec<Fork>, claim: &Fork, kept: &Candidate) {
         let Fork { cluster_id, timeline, revision, .. } = *claim;
-        // A claim on timeline 0 is one on any timeline of the cluster, so any fork from that cluster matches it.
+        // Timeline 0 stands for any timeline of the cluster, so any fork from that cluster matches it.
         let is_in = |forks: &[Fork]| forks.iter().any(|it| it.cluster_id == cluster_id && (timeline == 0 || it.timeline == timeline));
         if is_in(decided) {
             return;
@@ -122,8 +124,8 @@ impl Survey<'_> {
 /// Records that `kept` takes the place of `other`.
 fn fork_from(other: &Candidate, kept: &Candidate, is_given_up: bool) -> Fork {
     let LogSummary { cluster_id, timeline, end, revision, .. } = other.log_summary;
-    // If `kept` has all writes of `other`, the fork is at the end of `other`, so that only a later write counts as missing. Otherwise it
-    // is at entry 0, which vouches for none of its writes.
+    // If `kept` has all writes of `other`, the fork is at the end of `other`, so that only a later write counts as missing. Otherwise the
+    // fork is at entry 0, so that all writes of `other` count as missing.
     let is_redundant = rule::loss(&kept.log_summary, &other.log_summary) == Loss::None;
     let LogEnd { term, index } = if is_redundant { end.unwrap_or_default() } else { LogEnd::default() };
     let consent = if is_given_up { Consent::All } else { Consent::None };
