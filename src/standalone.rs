@@ -22,16 +22,17 @@
 //! | [`admin`] | `quorate cluster shrink` and `recover` |
 //!
 //! # Reserved ids
-//! Only the member with the first name bootstraps. It has each of the others reserve a random id, and asks again: equal answers prove that
-//! all were empty at one moment. These ids become the member ids, so all listed members vote from the first entry on. A process keeps
-//! its reserved id in memory, and gives it up when it reserves another or acts. So an outdated answer commits it to nothing.
+//! Only the member with the first name bootstraps. It asks each of the other members to reserve a random id, and then surveys them again.
+//! If the ids are unchanged, all members were empty at the same moment. These ids become the member ids, so all listed members vote from
+//! the first entry on. A process keeps its reserved id only in memory, and drops it when it reserves another id or leaves the empty state.
+//! So an outdated answer does not bind the process.
 //!
 //! # Invariants
 //! - A member id is used by one data directory only, and each bootstrap has a new cluster id.
 //! - A cluster is created only if all listed members are empty. A member that is silent, or was removed, is not empty.
 //! - A member is replaced only if it is silent, and its replacement answers at its URL.
 //! - Data that may hold a write is set aside, never deleted, and only once a cluster has accepted the member.
-//! - A lost quorum is recovered only on an operator's order, and so is a copy of a cluster at other URLs.
+//! - Only an operator's order recovers a lost quorum, or starts a copy of a cluster at other URLs.
 //!
 //! # Caveats
 //! - If the disks of all members are missing at once, nothing but the backup store shows that there was a cluster.
@@ -142,7 +143,7 @@ impl Standalone {
     }
 }
 
-/// The real machine.
+/// The [`Machine`] used in production, with real ports and a real server.
 struct Host<'a> {
     member: &'a Standalone,
     waiting: Option<(Waiting, ChannelConnector)>,
@@ -176,7 +177,7 @@ impl Machine for Host<'_> {
     async fn start_server(&mut self, config: Config, startup_delay: Option<&'static str>) -> Result<Server> {
         self.show("opening the data directory");
         let mut waiting = self.waiting.take().map(|(waiting, _)| waiting);
-        // A conversion opens the ports itself.
+        // The conversion of an etcd data directory opens the ports itself.
         if EtcdDirectory::exists(&config.effective_data_dir())
             && let Some(waiting) = waiting.take()
         {

@@ -1,6 +1,6 @@
 //! The commands `quorate cluster shrink` and `quorate cluster recover`.
 //!
-//! They take a member's settings, and call the peer ports. So they need its token, but neither a password nor a quorum.
+//! They take a member's settings, and call the peer ports. So they need the cluster's token, but neither a password nor a quorum.
 
 use std::time::Duration;
 
@@ -28,7 +28,7 @@ const POLL: Duration = Duration::from_millis(200);
 /// How long a command waits without progress.
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// How long a shrink tries to reach a member, if it is allowed to find none.
+/// How long a shrink tries to reach any member before it succeeds without a change, if `allows_unreachable` is set.
 const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How long the leader may take for one step of a shrink.
@@ -65,7 +65,7 @@ impl ClusterAdmin {
         answers.into_iter().find(|answer| answer.running().is_some_and(|member| member.leader != 0)).map(|answer| answer.peer.name)
     }
 
-    /// Asks the listed members, and the further members that those know.
+    /// Asks the listed members, and then any further members that their answers or the previous list name.
     async fn survey(&self, order: Option<Order>) -> Vec<Answer> {
         let mut answers = self.caller.survey(&self.listed, order.clone()).await;
         let urls: Vec<String> = self.listed.iter().chain(&self.previous).flat_map(|peer| peer.peer_urls.clone()).collect();
@@ -83,7 +83,7 @@ impl ClusterAdmin {
         answers
     }
 
-    /// Refuses a list that has a member's name with another URL. That is a typing error, and no order to remove the member.
+    /// Refuses a list that has a member's name with another URL. That is treated as a typo, not as an order to remove the member.
     fn check_urls(&self, peers: &[Peer]) -> Result<(), String> {
         for peer in peers.iter().filter(|peer| !peer.is_among(&self.listed)) {
             if let Some(listed) = self.listed.iter().find(|listed| listed.name == peer.name && !listed.is_among(peers)) {
@@ -108,7 +108,8 @@ impl ClusterAdmin {
         outcome
     }
 
-    /// Does the work of [`shrink`](Self::shrink), and notes in `barred` the members that it may have kept from joining.
+    /// Does the work of [`shrink`](Self::shrink), and records in `barred` the members that it may have barred from joining, so that the
+    /// caller can lift the bar after a failure.
     async fn remove_unlisted(&self, allows_unreachable: bool, barred: &mut Vec<Peer>) -> Result<String, String> {
         let order = |remove| Some(Order::Shrink(Shrink { listed: self.listed.clone(), remove }));
         let began = Instant::now();
@@ -138,7 +139,8 @@ impl ClusterAdmin {
                 return Err(format!("cannot shrink the cluster: {}", obstacle.as_deref().unwrap_or("it makes no progress")));
             }
 
-            // A silent member that is about to be stopped may have the only data.
+            // Accept that no member answers only if no unlisted member is known. An unlisted member is about to be stopped, and may have
+            // the only data.
             let allows_silence = allows_unreachable && !has_found_unlisted && answers.len() == self.listed.len();
 
             obstacle = if let Some(newest) = newest {
@@ -147,7 +149,7 @@ impl ClusterAdmin {
                 has_found_unlisted |= has_unlisted;
                 match (has_unlisted, has_found_unlisted) {
                     (false, false) => {
-                        // This list replaces that of an earlier shrink.
+                        // Send the list anyway, to replace the list of an earlier shrink.
                         self.survey(order(false)).await;
                         return Ok("all members are listed; nothing was changed".into());
                     }
@@ -184,16 +186,16 @@ impl ClusterAdmin {
     }
 }
 
-/// The steps that a shrink has yet to take, as a member sees them: to find a listed leader, and to begin and to commit each removal.
+/// The number of steps left in a shrink, as `member` sees it: getting a listed leader, and beginning and committing each removal.
 fn remaining_steps(member: &Running, listed: &[Peer]) -> usize {
     let has_listed_leader = member.membership.iter().any(|peer| peer.id == member.leader && peer.is_among(listed));
     let unlisted = member.membership.iter().filter(|peer| !peer.is_among(listed)).count();
     usize::from(!has_listed_leader) + 2 * unlisted + usize::from(!member.is_membership_committed)
 }
 
-/// Fails if a member has refused the command's token. That member must not be taken for a lost one.
+/// Fails if a member has refused the command's token. Such a member must not be mistaken for a lost member.
 fn check_token(answers: &[Answer]) -> Result<(), String> {
-    // Beside a member with data that accepts the token, a process that refuses it is a stranger at a reused address.
+    // If a member with data accepts the token, the token is right. A process that refuses it is then a stranger at a reused address.
     if answers.iter().any(|answer| answer.profile().is_some()) {
         return Ok(());
     }

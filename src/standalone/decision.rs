@@ -68,10 +68,11 @@ pub(super) fn next_step(name: &str, own: Option<&Empty>, answers: &[Answer]) -> 
     }
 }
 
-/// Dismisses the members of other deployments that have the same token, for a caller without data that lists `urls`.
+/// Discards the answers from members of other deployments that happen to have the same token. `urls` are the peer URLs known to the caller,
+/// which has no data.
 ///
-/// A member belongs to the deployment if it lists one of `urls`, or is of one family with a member that does. If none does, as while a
-/// cluster grows, it has to have the name that the caller lists for it.
+/// A member belongs to the deployment if it lists one of `urls`, or is of one family with a member that does. If no member lists any of
+/// `urls`, as while a cluster grows, a member must instead have the name that the caller lists for it.
 pub(super) fn dismiss_strangers(answers: &mut [Answer], urls: &[String]) {
     let family = |profile: ServerProfile| -> Vec<u64> {
         profile.log_summary.iter().flat_map(LogSummary::family).chain([profile.cluster_id]).collect()
@@ -132,7 +133,8 @@ pub(super) fn leader<'a>(members: impl Iterator<Item = &'a Running>) -> Option<&
     member.membership.iter().find(|peer| peer.id == member.leader)
 }
 
-/// Whether a running cluster takes the place of this one. It does not count before it has had a leader, since it may never form.
+/// Whether a running cluster replaces the cluster `cluster_id`. A successor counts only once it has had a leader, because until then it may
+/// never form.
 fn has_successor(cluster_id: u64, answers: &[Answer]) -> bool {
     let log_summaries = answers.iter().filter(|answer| answer.running().is_some()).filter_map(|answer| answer.profile()?.log_summary);
     let (own, others): (Vec<_>, Vec<_>) = log_summaries.partition(|log_summary| log_summary.cluster_id == cluster_id);
@@ -167,7 +169,7 @@ fn has_majority(peers: &[Peer], present: &[u64]) -> bool {
     voters().filter(|peer| present.contains(&peer.id)).count() * 2 > voters().count()
 }
 
-/// Why a cluster has not lost its quorum, if the answers show that.
+/// The evidence that a cluster still has its quorum, if the answers contain any.
 pub(super) fn evidence_of_quorum(cluster_id: u64, answers: &[Answer]) -> Option<&'static str> {
     let peers: Vec<_> = answers.iter().filter_map(Answer::running).filter(|peer| peer.cluster_id == cluster_id).collect();
     let newest = peers.iter().max_by_key(|peer| (peer.last_term, peer.last_index))?;

@@ -21,8 +21,8 @@ const FIRST_START: &str = "first-start";
 /// The file in `member` with the id of a cluster that this empty member has seen running in its backup store.
 const SEEN_RUNNING: &str = "seen-running";
 
-/// The data directory in which a recovery stages its member, and its name once that is confirmed. From then on, every start goes on with
-/// the installation: a separate log cannot be exchanged in one step with the state.
+/// A recovery stages its member in `RECOVERING`, and renames that directory to `RECOVERED` once it is confirmed. After the rename, every
+/// start resumes the installation, because a separate log and the state cannot be replaced in one atomic step.
 pub(super) const RECOVERING: &str = "recovering";
 const RECOVERED: &str = "recovered";
 
@@ -64,7 +64,7 @@ pub(super) fn read(config: &Config) -> Result<Content> {
     }
 }
 
-/// Makes the directory that of a new member. The data of a removed member is set aside.
+/// Initializes the directory for a new member. The data of a removed member is set aside.
 ///
 /// # Errors
 /// `Failed` if the directory has gained a member since it was read; `Io`.
@@ -141,7 +141,8 @@ pub(super) fn install_recovered(config: &Config) -> Result<()> {
     }
     let Some(identity) = dir::identity_in(&staged)? else { return Ok(()) };
 
-    // Any other member is the recovered one, or the result of an operator's later restore.
+    // Replace the current member only if it is missing or removed, or if the staged cluster has a fork from its cluster. Any other member
+    // is either the recovered member itself, or the result of an operator's later restore.
     let forks = verdict_file::read(&staged, identity.cluster_id)?.timeline.unwrap_or_default().forks;
     let is_replaced = server(config).cluster_id()?.is_none_or(|current| forks.iter().any(|fork| fork.cluster_id == current));
     if is_replaced || dir::is_removed(&member_dir(config)) {
@@ -173,7 +174,7 @@ pub(super) fn server(config: &Config) -> ServerDir {
 pub(super) fn former_members(config: &Config) -> Result<Vec<ServerDir>> {
     let mut former = Vec::from_iter(dir::is_removed(&member_dir(config)).then(|| server(config)));
 
-    // A member on its own disk keeps its predecessors there.
+    // If `member` is on a disk of its own, the former members are set aside inside it.
     for parent in [config.effective_data_dir(), member_dir(config)].iter().filter(|parent| parent.is_dir()) {
         for (time, path) in files::list_with_prefix(parent, OLD)? {
             let Some(identity) = if_usable(dir::identity_in(&path.join(MEMBER)))?.flatten() else { continue };
@@ -186,7 +187,7 @@ pub(super) fn former_members(config: &Config) -> Result<Vec<ServerDir>> {
     Ok(former)
 }
 
-/// The peer URLs of the other members, as the member has last known them.
+/// The peer URLs of the other members, as last stored by this member.
 pub(super) fn peer_urls(config: &Config) -> Result<Vec<String>> {
     Ok(open(config)?.peers().into_iter().flatten().flat_map(|(_, urls)| urls).collect())
 }

@@ -1,10 +1,11 @@
 //! The steps between a new member's start and its first client: it catches up, and a new cluster gets its root user.
 //!
-//! Enabling authentication takes four log entries. Every new member proposes the one that is due, so the loss of a member between two of
-//! them does no harm.
+//! Enabling authentication takes four log entries. Every new member proposes whichever entry is due next, so losing a member partway
+//! through does no harm.
 //!
 //! # Invariants
-//! - Users are changed only by a member that has never served, in a cluster that has never had a key or another change of its users.
+//! - Users are changed only by a member that has never served, in a cluster that has never had a key, and whose users have not been changed
+//!   in any other way.
 
 use std::time::Duration;
 

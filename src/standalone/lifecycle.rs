@@ -44,10 +44,10 @@ const RESTORE_RETRY: Duration = Duration::from_secs(30);
 /// How often an unchanged reason for waiting is logged.
 const LOG_INTERVAL: Duration = Duration::from_secs(30);
 
-/// How long a server that stops waits for its backups, whose store may hang.
+/// How long a stopping server waits for its backups. The backup store may hang.
 const BACKUP_STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The time for a join, in election timeouts. The leader first waits three of them to hear from the former member.
+/// The time for a join, in election timeouts. The leader first waits three election timeouts to hear from the former member.
 const JOIN_TIMEOUTS: u32 = 15;
 
 /// The ports and the server of a process. The simulation replaces them.
@@ -74,7 +74,7 @@ pub(crate) struct Lifecycle<'a, M> {
 
 /// The outcome of an attempt to become a member.
 enum Attempt {
-    /// The directory has a member. If that bootstraps its cluster, these are the ids of all members, by name.
+    /// The directory has a member. If that member bootstraps the cluster, the map has the ids of all members, by name.
     Admitted(BTreeMap<String, u64>),
     /// Try again after this delay.
     Wait(String, Duration),
@@ -176,7 +176,7 @@ impl<M: Machine> Lifecycle<'_, M> {
             let (reason, delay) = match self.attempt(&caller, &mut store).await {
                 Ok(Attempt::Admitted(member_ids)) => return Ok(member_ids),
                 Ok(Attempt::Wait(reason, delay)) => (reason, delay),
-                // The operator may be restoring a backup into the directory. A shortage passes too.
+                // The operator may be restoring a backup into the directory. A shortage of resources is temporary too.
                 Err(error) if matches!(error, Error::Locked { .. }) || error.is_shortage() => {
                     self.port.enter(Phase::Starting);
                     (error.to_string(), WAITING_POLL)
@@ -194,7 +194,7 @@ impl<M: Machine> Lifecycle<'_, M> {
         }
     }
 
-    /// Reads the directory, and tells the other members its state from now on.
+    /// Reads the directory, and updates the state that the peer port reports to the other members.
     fn publish_content(&self) -> Result<Content> {
         let content = directory::read(self.config)?;
         match &content {
@@ -239,12 +239,13 @@ impl<M: Machine> Lifecycle<'_, M> {
         let Identity { cluster_id, member_id, .. } = *identity;
         let arbiter = self.port.open_arbiter(self.config, identity)?;
         let mut peer_urls = directory::peer_urls(self.config)?;
-        // A member that was restored without a list is alone at the default URL, where the listed ones could never join it.
+        // A member restored without `initial-cluster` is a one-member cluster at the default URL, which the listed members could never
+        // join. Add that URL, so that the check below treats the directory as moved.
         if !self.others().is_empty() && arbiter.is_unconfirmed().await && arbiter.restored_urls().is_empty() {
             peer_urls.extend(Config::default().listen_peer_urls.iter().map(ToString::to_string));
         }
         let obstacle = if self.port.rebuilder.sources.is_damaged(&arbiter.dir.name) {
-            // Its server would fail, and end the process, which the next recovery needs.
+            // Starting on damaged data would end the process, but the next recovery needs the process to answer.
             Some(Obstacle::Damaged)
         } else {
             meeting::is_copy(self.config, member_id, &peer_urls).await?.then(|| Obstacle::Moved(peer_urls[0].clone()))
@@ -344,7 +345,8 @@ impl<M: Machine> Lifecycle<'_, M> {
                 self.publish_content()?;
                 return Ok(Attempt::Wait(format!("the restore has failed: {error}"), RESTORE_RETRY));
             }
-            // The former cluster may have returned during the restore, so the new one starts like any member with data.
+            // The former cluster may have returned during the restore, so the restored member goes through the same checks as any member
+            // with data.
             return Ok(Attempt::Wait("the restore is complete".into(), Duration::ZERO));
         }
 
@@ -374,7 +376,7 @@ impl<M: Machine> Lifecycle<'_, M> {
 
     // ---- With a server
 
-    /// Runs a server to its end, and prepares the directory for the next one.
+    /// Runs a server until it stops, and prepares the directory for the next start.
     async fn serve(&mut self, server: Server, is_first_start: bool, password: Option<&Password>) -> Result<()> {
         let member = server.member().clone();
         let arbiter = self.options.is_auto.then(|| self.port.open_arbiter(self.config, &member.identity)).transpose()?;
@@ -388,7 +390,7 @@ impl<M: Machine> Lifecycle<'_, M> {
         let end = tokio::select! {
             biased;
             stopped = server.stopped() => match stopped {
-                // A member that was removed while it was away joins again. One that is removed while it serves exits, as in etcd.
+                // A member that was removed while it was away joins again. A member that is removed while it serves exits, as in etcd.
                 Err(Error::Removed) if self.options.is_auto && !member.leadership.has_had_leader() => End::Removed,
                 Err(Error::Removed) => End::Failed(Error::Removed),
                 // Do not wait for a shutdown: the disk may be the cause.
@@ -445,7 +447,7 @@ impl<M: Machine> Lifecycle<'_, M> {
             member.controls().set_startup_delay(None);
         }
 
-        // Only now, so that no backup of a new cluster lacks its root user.
+        // Start the backups only now, so that no backup of a new cluster lacks its root user.
         let start = || self.options.backups().map(|config| Backups::start_shared(server, config.clone())).transpose();
         *backups = outlast(|| ready(start())).await?;
         if backups.is_none() {
@@ -477,7 +479,8 @@ impl<M: Machine> Lifecycle<'_, M> {
         }
     }
 
-    /// Asks the peers that are missing, and the listed members that are no peers. Without a leader, or with a verdict to pass on, it asks all.
+    /// Periodically polls the disconnected peers, and the listed members that are not in the membership. Polls all peers while this member
+    /// has no leader, or has a divergence to pass on.
     async fn poll_others(&self, member: &Member, arbiter: &Arbiter) -> End {
         if has_fault(Fault::StrandedMembersStay) {
             return pending().await;
@@ -501,7 +504,7 @@ impl<M: Machine> Lifecycle<'_, M> {
 
             let answers = visitor.meet(&peers).await;
             if decision::is_removed(cluster_id, &answers) {
-                // The removal of a member that has served ends its process, whichever way it learns of it.
+                // The removal of a member that has served ends its process, however the member learns of its removal.
                 return if member.leadership.has_had_leader() { End::Failed(Error::Removed) } else { End::Removed };
             }
 
@@ -517,7 +520,8 @@ impl<M: Machine> Lifecycle<'_, M> {
         }
     }
 
-    /// Replaces the member by the only member of a new cluster. After a failure it stays as it was, and tells the operator.
+    /// Replaces this member with the sole member of a new cluster. If staging fails, the member is unchanged, and the next survey reports
+    /// the failure.
     async fn recover(&mut self, order: rebuild::Order) -> Result<()> {
         self.port.enter(Phase::Starting);
         let caller = self.port.caller(self.machine.listen().await?);

@@ -1,7 +1,9 @@
-//! Compares a member's cluster with its list: before each start, and then for as long as a listed member is not a connected peer.
+//! Compares a member's cluster with the clusters of the members in `initial-cluster`: before each start, and then for as long as a listed
+//! member is not a connected peer.
 //!
-//! Each call carries the caller's profile, and each response that of the receiver, so both apply the [rule](crate::recovery::rule). A
-//! member with another token counts as silent. One with the same token belongs to the deployment if each lists the other, or by a claim.
+//! Each call carries the caller's profile, and each response carries the receiver's, so both apply the [rule](crate::recovery::rule). A
+//! member with another token counts as silent. A member with the same token belongs to the deployment if each lists the other, or if a
+//! claim relates their clusters.
 
 use super::directory;
 use super::peers::{Answer, listed};
@@ -15,7 +17,7 @@ use crate::recovery::arbiter::Arbiter;
 use crate::runtime::environment;
 use crate::util::shortage::if_usable;
 
-/// A member with data.
+/// Exchanges profiles with other members, on behalf of a member that has data.
 pub(super) struct Visitor<'a> {
     pub arbiter: &'a Arbiter,
     pub connector: &'a ChannelConnector,
@@ -30,8 +32,8 @@ impl Visitor<'_> {
         let told = has_majority();
         let answers = self.visit(peers).await;
 
-        // A stopped member reads its log summary only once it meets another cluster, and counts its peers only once they answer. The other
-        // cluster needs both before this member serves.
+        // A stopped member reads its log summary only once it meets another cluster, and counts its peers only once they answer. If the
+        // first round has changed either, send the profile again: the other cluster needs both before this member serves.
         if told == has_majority() { answers } else { self.visit(peers).await }
     }
 
@@ -43,7 +45,8 @@ impl Visitor<'_> {
             Request { member_id: self.member_id, profile: Some(own), caller_urls: self.port.peer_urls.clone(), ..caller.sender };
         let answers = caller.survey(peers, None).await;
 
-        // The peers come first, because they count towards the quorum, and their verdicts have evidence that this member may lack.
+        // Handle the members of this cluster first, because they count towards the quorum, and their verdicts have evidence that this
+        // member may lack.
         let mut met: Vec<_> = answers.iter().filter_map(|answer| Some((answer.profile()?, answer.lists(&self.port.peer_urls)))).collect();
         met.sort_by_key(|(profile, _)| profile.cluster_id != cluster_id);
         for (profile, lists_this_member) in met {
@@ -68,7 +71,7 @@ pub(super) async fn is_copy(config: &Config, member_id: u64, peer_urls: &[String
         return Ok(false);
     }
 
-    // The list may be that from before the cluster grew, so the member's own URLs decide, if it has stored them yet.
+    // `initial-cluster` may date from before the cluster grew, so the member's own URLs decide, if it has stored them yet.
     let dir = directory::server(config);
     let own_urls = environment::try_blocking(move || {
         if let Some(file) = dir.verdicts()?.filter(|file| !file.peer_urls.is_empty()) {

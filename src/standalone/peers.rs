@@ -37,7 +37,8 @@ impl Answer {
         Answer { peer: peer.clone(), state, details }
     }
 
-    /// The profile of a member with data. One of release 0.1.4, or without `auto`, sends only the clusters that its own replaces.
+    /// The profile of a member with data. A member that runs release 0.1.4, or without `auto`, sends no profile, so one is derived from its
+    /// list of predecessors.
     pub fn profile(&self) -> Option<ServerProfile> {
         self.details.profile.clone().or_else(|| {
             let member = self.running().filter(|member| !member.is_blank)?;
@@ -51,7 +52,7 @@ impl Answer {
         self.details.listed.iter().chain(members).any(|peer| peer.is_at(urls) && !peer.is_at(&self.peer.peer_urls))
     }
 
-    /// Makes the process count as an address at which nobody answers.
+    /// Discards the answer, so that the process counts as unreachable.
     pub fn dismiss(&mut self, reason: &str) {
         *self = Answer::new(&self.peer, Err(reason.into()));
     }
@@ -88,13 +89,14 @@ pub(super) fn listed(config: &Config) -> Vec<Peer> {
     members.into_iter().map(|(name, urls)| Peer { name, peer_urls: urls.iter().map(Url::to_string).collect(), ..Peer::default() }).collect()
 }
 
-/// Whether the tokens of two processes show that they belong to different deployments. The members of one cluster may differ in them.
+/// Whether the tokens of two processes show that they belong to different deployments. Members of the same cluster are never strangers,
+/// even if their tokens differ.
 pub(super) fn is_stranger(own: Option<&ServerProfile>, theirs: &ServerProfile, token_digests: [u64; 2]) -> bool {
     let is_peer = own.is_some_and(|own| own.cluster_id == theirs.cluster_id);
     !is_peer && !token_digests.contains(&0) && token_digests[0] != token_digests[1]
 }
 
-/// Makes calls, each on a new connection, so that it reaches the process that has the address now.
+/// Makes each call on a new connection, so that the call reaches whichever process has the address now.
 pub(super) struct Caller {
     pub connector: ChannelConnector,
     /// The fields of a request that describe the caller. Most are empty unless it is a member with data.
@@ -136,7 +138,7 @@ impl Caller {
                         let request = Request { peer_url: url.clone(), order, ..self.sender.clone() };
                         let response = channel.call(limit, |transport| async move { StandaloneClient::new(transport).call(request).await });
                         return response.await.map_err(|status| match status.code() {
-                            // Earlier releases ask for the ids of a member.
+                            // Earlier releases refuse a call that lacks a member's ids.
                             Code::Unimplemented | Code::FailedPrecondition => {
                                 format!("{url} is no peer port, runs etcd, is converting etcd's data, or runs an earlier release")
                             }

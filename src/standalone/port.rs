@@ -1,7 +1,8 @@
 //! Answers the other members and `quorate cluster`, with or without a running server.
 //!
-//! An order that changes the cluster needs its `initial-cluster-token`. That keeps another deployment's command out; only peer
-//! certificates keep an attacker out, who could send Raft messages too. The commands of 0.1.4 send no token, and are not checked.
+//! An order that changes the cluster needs its `initial-cluster-token`. The token keeps out commands meant for another deployment. It does
+//! not stop an attacker, who could send Raft messages too; only peer certificates do. The commands of 0.1.4 send no token, and are not
+//! checked.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -32,8 +33,8 @@ use crate::storage::verdict_file;
 use crate::util::member_ids;
 use crate::util::sync::lock;
 
-/// How long only the listed members may join after a shrink. A supervisor may start the others again before they are stopped for good. The
-/// bar expires so that the cluster heals if the shrink is abandoned.
+/// How long only the listed members may join after a shrink. A supervisor may restart the removed members before they are stopped for good.
+/// The bar expires so that the cluster heals if the shrink is abandoned.
 const BAR: Duration = Duration::from_secs(300);
 
 /// The refusal of a command whose token is wrong. The command recognises it by this text, so do not reword it: the members of 0.1.5 send
@@ -77,7 +78,7 @@ pub(crate) struct Port {
 struct Shared {
     phase: Phase,
     reason: Option<String>,
-    /// The list of the last shrink, and the end of its [`BAR`].
+    /// The members that the last shrink listed, and the time at which its [`BAR`] expires.
     admitted: Option<(Vec<Peer>, Instant)>,
     /// The verdicts of the member in the directory.
     arbiter: Option<(Identity, Arc<Arbiter>)>,
@@ -135,7 +136,7 @@ impl Port {
         matches!(lock(&self.shared).phase, Phase::Held)
     }
 
-    /// Returns the arbiter of the member in the directory, and speaks for that member from now on.
+    /// Returns the arbiter of the member in the directory, opening it if necessary. From now on the port reports that member's profile.
     pub(super) fn open_arbiter(&self, config: &Config, identity: &Identity) -> crate::Result<Arc<Arbiter>> {
         if let Some((_, arbiter)) = lock(&self.shared).arbiter.as_ref().filter(|(known, _)| known == identity) {
             return Ok(arbiter.clone());
@@ -217,8 +218,9 @@ impl Port {
 
         let arbiter = self.arbiter();
         if let (Some(arbiter), Some(theirs)) = (&arbiter, &profile) {
-            // The caller lists this member, or it would not call. Its claim alone is not enough: it may stem from a clone in another
-            // deployment, with a wrong entry in its list.
+            // The caller lists this member, or it would not have called. The meeting counts only if this member also lists the caller, or
+            // claims its cluster. A claim by the caller is not enough: the caller may be a clone in another deployment, with a wrong entry
+            // in its list.
             let own = arbiter.profile();
             let members = member.as_deref().map(membership_of).unwrap_or_default();
             let is_listed = self.listed.iter().chain(&members).any(|peer| peer.is_at(&caller_urls));
@@ -296,7 +298,7 @@ impl Port {
         }
     }
 
-    /// Adds the caller as a new member, and removes its former one first. Returns the new id.
+    /// Adds the caller as a new member, after removing any former member at the same URLs. Returns the new id.
     async fn admit(&self, member: &Member, Join { name, peer_urls, attempt, token }: Join) -> Result<u64, String> {
         if token != self.token {
             return Err("the leader was started with another initial-cluster-token".into());
@@ -304,7 +306,8 @@ impl Port {
         let joiner = Peer { name, peer_urls: checked_urls(&peer_urls).map_err(|err| err.to_string())?, ..Peer::default() };
         self.check_not_barred(&joiner)?;
 
-        // The former member is determined before the call back, so that a delayed request cannot remove the result of a later one.
+        // Identify the former member before calling the joiner back, so that a delayed request cannot remove a member that a later request
+        // has added.
         let (former, others): (Vec<_>, Vec<_>) = membership_of(member).into_iter().partition(|peer| peer.is_at(&joiner.peer_urls));
         if let Some(Peer { id, name, peer_urls, .. }) = others.iter().find(|other| other.name == joiner.name) {
             return Err(format!("member {id:x} at {} is named {name} too: remove it, or choose another name", peer_urls.join(",")));
@@ -342,7 +345,7 @@ impl Port {
             return Err("the member's initial-cluster-state is not auto: start it once with --force-new-cluster".into());
         }
 
-        // The command of release 0.1.4 has chosen only the member.
+        // The command of release 0.1.4 chooses only the member, so choose the source here.
         if resolution.is_none() {
             let request = SurveyRequest { without_backups, ..SurveyRequest::default() };
             let sources = self.rebuilder.sources.survey(self.arbiter().as_deref(), &request).await.sources;
@@ -357,7 +360,7 @@ impl Port {
     }
 }
 
-/// As the leader, removes one member that is not listed. A leader that is not listed itself hands over instead.
+/// As the leader, removes one member that is not listed. A leader that is not listed itself transfers its leadership instead.
 async fn remove_one_unlisted(member: &Member, listed: &[Peer]) -> Result<(), String> {
     let contact = member.membership.voter_contact().ok_or("the leader has changed")?;
     let is_up = |peer: &&Peer| contact.voters.get(&peer.id).is_some_and(|contact| contact.recent);

@@ -14,7 +14,7 @@ use crate::recovery::server_dir::ServerDir;
 use crate::runtime::environment;
 use crate::storage::files;
 
-/// Completes `options`, so that they restore this member as the only one.
+/// Completes `options`, so that they restore this member as the sole member of the new cluster.
 fn of_member(config: &Config, options: RestoreOptions) -> RestoreOptions {
     RestoreOptions {
         name: config.name.clone(),
@@ -23,7 +23,7 @@ fn of_member(config: &Config, options: RestoreOptions) -> RestoreOptions {
     }
 }
 
-/// Restores into an empty directory. All members in `config` vote, and get the data from this one.
+/// Restores into an empty directory. All members in `config` vote, and get the data from this member.
 pub(super) async fn from_store(config: &Config, store: &BackupConfig, point: RestorePoint) -> Result<()> {
     let mut options = RestoreOptions {
         initial_cluster: config.initial_cluster.clone(),

@@ -1,7 +1,7 @@
 //! The root password in a member's settings: reads it, reports if it is not in effect, and resets a lost one.
 //!
-//! A reset is an ordinary change of the password, which the member proposes in its own name. So it needs control of a member's settings,
-//! and authentication stays enabled throughout.
+//! A reset is an ordinary change of the password, which the member proposes in its own name. So a reset requires control of a member's
+//! settings, and authentication stays enabled throughout.
 
 use std::fs::File;
 use std::io::Read;
@@ -34,7 +34,7 @@ pub(super) fn read(options: &StandaloneOptions) -> Result<Option<Password>> {
         (Some(path), _) => {
             let mut text = String::new();
             let outcome = File::open(path).and_then(|file| file.take(FILE_BYTES_MAX).read_to_string(&mut text));
-            // A value that names neither a file nor a directory may be the password itself.
+            // A value that names neither a file nor a directory may be the password itself, so keep it out of the error.
             let is_path = path.exists() || path.is_absolute() || path.parent().is_some_and(Path::exists);
             let shown = if is_path { path.as_path() } else { Path::new("the file") };
             outcome.map_err(|err| Error::io("read", shown, err).of_setting("root-password-file"))?;

@@ -1,4 +1,4 @@
-//! `quorate cluster recover`: the plan of a [recovery](crate::recovery), and the [driver]'s way to the members.
+//! `quorate cluster recover`: the plan of a [recovery](crate::recovery), and the transport through which the [driver] reaches the members.
 
 use std::time::Duration;
 
@@ -21,7 +21,7 @@ use crate::util::member_ids;
 /// How long a member may take to list its sources, or to commit a choice.
 const ORDER_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The way in which a cluster would be recovered.
+/// A proposed recovery, for the operator to confirm.
 pub struct RecoveryPlan {
     /// The part to show to the operator.
     pub outline: Outline,
@@ -67,12 +67,13 @@ impl ClusterAdmin {
 
     /// Asks all processes for their sources.
     async fn survey_sources(&self, without_backups: bool) -> Result<Vec<Answer>, String> {
-        // A call with the usual timeout comes first, so that a member that hangs does not get the long one.
+        // Survey with the normal timeout first, so that a hung member does not delay the command by the longer `ORDER_TIMEOUT`.
         let present = self.survey(None).await;
         let mut request = SurveyRequest { with_sources: true, knows_timelines: true, without_backups, damaged: Vec::new() };
         let mut answers = self.ask_for_sources(&present, &request).await?;
 
-        // Without this, every member that shares the store would have to fail with the same backup.
+        // Tell all members which backups are damaged. Otherwise each member that shares the store would have to fail on the same backup
+        // first.
         request.damaged = answers.iter().flat_map(|answer| &answer.details.inventory).flat_map(|found| found.damaged.clone()).collect();
         if !request.damaged.is_empty() {
             answers = self.ask_for_sources(&present, &request).await?;
@@ -90,7 +91,7 @@ impl ClusterAdmin {
         join_few(asked).await.into_iter().collect()
     }
 
-    /// Asks one process, for as long as its backup store makes progress.
+    /// Asks one process for its sources, and repeats the request while its read of the backup store makes progress.
     async fn ask_one_for_sources(&self, first: &Answer, request: &SurveyRequest) -> Result<Answer, String> {
         if first.state.is_err() {
             return Ok(first.clone());
@@ -132,7 +133,7 @@ struct Members<'a> {
     voters: String,
 }
 
-/// The circumstances of an order.
+/// The details of the order that was given, needed to follow its progress.
 #[derive(Default)]
 struct Ordered {
     holder: Peer,
@@ -208,7 +209,7 @@ impl Transport for Members<'_> {
 
         let is_settled = |answer: &Answer| match answer.running() {
             Some(member) => member.cluster_id == new.cluster_id && !member.is_blank && answer.peer.is_among(&new.membership),
-            // A member closes its port while it changes its cluster.
+            // A member closes its port while it switches clusters, so a silent member is still awaited if it answered before the order.
             None => answer.state.is_err() && !answer.peer.is_among(present),
         };
         let unsettled: Vec<Peer> = answers.iter().filter(|answer| !is_settled(answer)).map(|answer| answer.peer.clone()).collect();
@@ -245,7 +246,7 @@ fn participant(answer: &Answer, all: &[Answer]) -> Participant {
         sources.retain(|source| source.name != MEMBER);
     }
 
-    // A removed member joins any cluster, so it only shows which data is related.
+    // A removed member will join any cluster, so its cluster id is used only to decide which data is related.
     let is_member = matches!(answer.state, Ok(State::Running(_) | State::Starting(_)));
     Participant {
         id: id_of(&answer.peer),
