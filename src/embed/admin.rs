@@ -55,7 +55,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// How often the servers are asked while waiting for a change.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// How long the names in `JOIN` may take to resolve. After that they are dialed as they are.
+/// How long the names in `JOIN` may take to resolve. After that they are dialed by name.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How long the servers must report redundancy without a break: the time that they need to notice a failure and to tell each other.

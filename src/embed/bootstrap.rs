@@ -30,8 +30,8 @@
 //! model in `tests/embed/bootstrap.rs` finds that execution.
 //!
 //! *A name with several records* stands for all of them. Nodes may see different records, so the table does not apply: a bootstrap needs
-//! every record that any participant sees, and at least `KV_SERVERS` nodes. Two clusters then take two groups of that size with no record
-//! in common.
+//! every record that any participant sees, and at least `KV_SERVERS` nodes. Two clusters can then form only if two groups of that size have
+//! no record in common.
 //!
 //! *Bootstrap terminates* within a few seconds once enough of the listed nodes can reach each other. *Every node of a cluster reports that
 //! cluster when asked*, so one running node is enough for a new node to join, even if their lists differ. If nodes of two clusters respond,

@@ -1,9 +1,9 @@
-//! A running node's knowledge of its cluster. The [exchanges](super::exchange) with other nodes keep it current.
+//! A running node's view of its cluster. The [exchanges](super::exchange) with other nodes keep it current.
 //!
 //! | module | |
 //! |---|---|
 //! | [`context`] | the state that a node's tasks share |
-//! | [`local_server`], [`reachability`] | its parts for the node's own server, and for the prober's findings |
+//! | [`local_server`], [`reachability`] | the state of the node's own server; the prober's findings |
 //! | [`roster`], [`pace`] | the last report of each node, and how often reports are due |
 //! | [`identity`], [`rediscovery`] | the detection of copied directories, and of servers that have moved |
 //! | [`record`], [`certificates`] | the facts that nodes need before they reach the store; certificates from the cluster's CA |

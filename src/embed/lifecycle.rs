@@ -72,7 +72,7 @@ pub(crate) mod simulated;
 /// than the maximum. It does not grow during a shortage of descriptors or threads, which may end at any moment.
 const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
 
-/// How long a node waits to hear from another server whether it has to depart, and why, after its member was removed or found outdated.
+/// After its member was removed or found outdated, a node waits this long for another server to say whether it has to depart, and why.
 const VERDICT_WAIT: Duration = Duration::from_millis(2500);
 
 /// How long a client's start waits for its certificate, without which the servers refuse its first calls.
@@ -210,7 +210,8 @@ impl Supervisor<'_> {
                 Ok(RoleEnd::Changed | RoleEnd::Recovered | RoleEnd::Stopped) => return Ok(()),
                 Ok(RoleEnd::Failed(err))
                 | Err(err @ (Error::Removed | Error::Config(_) | Error::Format { .. } | Error::Corrupt { .. })) => break err,
-                // Only a supervised node retries, and only once its start is complete. Until then the host waits for the error.
+                // Only a supervised node retries, and only once its start is complete. Until then the error is returned to the waiting
+                // host.
                 Err(err) if self.started.is_some() || !self.control.is_supervised => break err,
                 Err(_) if self.control.stop.is_cancelled() => return Ok(()),
                 Err(err) => {
@@ -251,7 +252,8 @@ impl Supervisor<'_> {
         Ok(())
     }
 
-    /// Opens the local endpoint, unless it is open or the node has no mirror. A node that has started over gets a new one, for its new key.
+    /// Opens the local endpoint, unless it is open or the node has no mirror. A node that has started over gets a new endpoint, which
+    /// presents its new key.
     async fn open_endpoint(&mut self) -> Result<()> {
         if self.endpoint.as_ref().is_none_or(|(_, key)| *key != self.security.own_key) {
             self.close_endpoint().await;
@@ -442,7 +444,7 @@ impl Supervisor<'_> {
             parts.start_backups(&self.config, outputs).await?;
             if parts.server.is_none() || !endpoint::is_taken_by_server(&self.config) {
                 match self.open_endpoint().await {
-                    // This fails only the first start, and not that of a node whose server is down.
+                    // The error is fatal only during the first start, and even then not if the node's server is down.
                     Err(err) if self.started.is_some() && (node.role() == Role::Client || parts.server.is_some()) => return Err(err),
                     opened => node.log_failure("open the local etcd endpoint", opened),
                 }
@@ -548,7 +550,7 @@ impl Supervisor<'_> {
         Ok(None)
     }
 
-    /// Waits to hear whether the cluster has a quorum without this node's outdated server. If it has, a departure is recorded.
+    /// Waits to hear whether the cluster has a quorum without this node's outdated server. If so, a departure is recorded.
     ///
     /// An answer after the wait does not count, because an operator may have put the data back by then. An unsupervised node departs only
     /// if its server was replaced.
@@ -565,7 +567,7 @@ impl Supervisor<'_> {
     }
 
     /// Starts the server, if the node's role is server. Stops waiting for other nodes after the start timeout, or when a departure is
-    /// recorded. The timeout ends a transfer of the state only while the host waits for the node's start.
+    /// recorded. The timeout aborts a state transfer only during the first start, while the host is waiting.
     async fn start_server(&mut self, parts: &mut NodeParts) -> Result<()> {
         if parts.node.role() == Role::Client {
             let is_restored = parts.node.certificates.as_ref().is_some_and(|certificates| certificates.restore(&parts.node.record));
@@ -611,9 +613,9 @@ impl Supervisor<'_> {
             err => matches!(err, Error::Config(_) | Error::Locked { .. }) && !is_outdated(err) && !is_log_gone(err),
         };
         let has_others = node.known().is_some_and(|known| known.servers.iter().any(|server| server.node != node.me().node));
-        // An abandoned cluster keeps running, to say why it does not serve, and to take part in a recovery.
+        // The node of an abandoned cluster keeps running, to say why it does not serve, and to take part in a recovery.
         let is_abandoned = node.recovery.abandoned().is_some();
-        // A shortage passes, so it fails only the first start.
+        // A shortage of resources is temporary, so it is fatal only during the first start.
         let is_passing = err.is_shortage() && self.started.is_none();
         self.control.is_supervised && (has_others || is_abandoned || is_passing) && !(is_mistake && self.started.is_some())
     }

@@ -21,7 +21,8 @@
 //! # Invariants
 //! - Only an operator starts a recovery, because a partition looks like a loss.
 //! - No data is deleted. The chosen node keeps its former content in `old-<time>/`, and the others in `removed-<time>/`.
-//! - Two operators get one cluster if a node with data answers both: they choose alike, or that node's promise stops one of them.
+//! - Two operators get one cluster if a node with data answers both: either both choose the same node, or the answering node's promise
+//!   blocks one of the two recoveries.
 
 pub(super) mod answers;
 pub(super) mod rebuild;

@@ -1,4 +1,4 @@
-//! The access of the binary's commands to the nodes' status, and to the servers' client ports.
+//! Gives the binary's commands access to the nodes' status and to the servers' client ports.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -20,7 +20,7 @@ use crate::proto::founding::Hello;
 use crate::proto::node::command::Kind;
 use crate::proto::node::{Command, Extension};
 
-/// How long the names in `JOIN` may take to resolve when there is a deadline. After that they are dialed as they are.
+/// How long the names in `JOIN` may take to resolve when there is a deadline. After that they are dialed by name.
 const QUICK_LOOKUP_TIMEOUT: Duration = Duration::from_millis(400);
 
 /// The result of one request in [`Admin::statuses`].

@@ -34,13 +34,14 @@ pub(super) const ANSWER_AGE_MAX: Duration = Duration::from_secs(1);
 pub(super) struct Census {
     /// The nodes that belong to a cluster, each with the URL at which it has answered.
     pub answers: BTreeMap<NodeId, (String, Answer)>,
-    /// The URLs of the nodes that belong to none.
+    /// The URLs of the nodes that belong to no cluster.
     pub unbound: BTreeSet<String>,
     /// The other addresses, each with its error.
     pub failures: BTreeMap<String, String>,
-    /// Those among them at which a node has answered, but has not completed its survey.
+    /// Warnings about the failed addresses at which a node answered, but did not complete its survey.
     incomplete: Vec<String>,
-    /// The arrival of the last answer. Only the wait after it can be saved by asking again: a slow backup store would be slow again.
+    /// When the last answer arrived. The survey's age is measured from then, because asking again would save only the later wait for silent
+    /// nodes: a slow backup store would be slow again.
     last_answer: Option<Instant>,
 }
 
@@ -61,13 +62,14 @@ impl Census {
         self.answers.values().map(|(url, answer)| (url.clone(), answer.who.clone()))
     }
 
-    /// Makes the nodes of other deployments count as silent, if any node has the `JOIN` list with this digest.
+    /// Treats the nodes of other deployments as unreachable. The nodes whose `JOIN` list has this digest define the deployment; if there
+    /// are none, no node is dismissed.
     fn dismiss_strangers(&mut self, join_digest: &[u8], with_sources: bool) {
         let family = |answer: &Answer| [answer.replaced_clusters(), &[answer.cluster()]].concat();
         let listed = || self.answers().filter(|answer| !join_digest.is_empty() && answer.report.join_digest == join_digest);
         let familiar: Vec<u64> = listed().flat_map(family).collect();
 
-        // As for the nodes themselves, a self-restore with another list counts only if their backup store shows it.
+        // Apply the same rule as the nodes: a self-restored cluster with another list counts only if this deployment's backup store has it.
         let stored: Vec<u64> =
             listed().flat_map(Answer::sources).filter_map(|source| Some(source.log_summary.as_ref()?.cluster_id)).collect();
         let is_foreign_self_restore = |answer: &Answer| {
@@ -102,7 +104,7 @@ impl Census {
 
         let warnings = self.warnings();
         match answers::decide(&self.answers().cloned().collect::<Vec<_>>(), keep) {
-            // Data that could not be read is not data that does not exist.
+            // Unreadable data may still exist, so do not report that there is none.
             Err(Error::Ineligible { reason, .. }) if reason == NO_SOURCE && !warnings.is_empty() => {
                 Err(ineligible(NO_SOURCE, format!("no readable data of this cluster was found: {}", warnings.join("; "))))
             }
@@ -112,13 +114,13 @@ impl Census {
 }
 
 impl Admin {
-    /// Asks the nodes at these URLs, and all that they name, for their sources. The `silent` addresses are left out.
+    /// Asks the nodes at these URLs, and all further nodes that their answers name, for their sources. The `silent` addresses are left out.
     pub(super) async fn survey_sources(&self, urls: Vec<String>, silent: &BTreeSet<String>) -> Census {
         let request = SurveyRequest { with_sources: true, knows_timelines: true, ..SurveyRequest::default() };
         let first = self.survey(urls, silent, &request).await;
 
-        // The nodes are asked again if their answers have aged during the wait for the silent ones. They are also told of damaged backups,
-        // or every node that shares the store would have to fail with the same one.
+        // The nodes are asked again if their answers have aged during the wait for the silent ones. They are also asked again if any source
+        // is damaged. Otherwise each node that shares the store would have to fail on the same backup first.
         let damaged: Vec<String> = first.answers().flat_map(|answer| &answer.survey).flat_map(|survey| survey.damaged.clone()).collect();
         if damaged.is_empty() && first.last_answer.is_none_or(|at| at.elapsed() < ANSWER_AGE_MAX) {
             return first;
@@ -157,7 +159,7 @@ impl Admin {
                             queued.push(named.clone());
                         }
                     }
-                    // A node may answer under several names. Its own URL is the one that stays with it.
+                    // A node may answer under several names. Prefer its advertised URL.
                     if url == answer.who.peer_url || !census.answers.contains_key(&answer.who.node) {
                         census.answers.insert(answer.who.node, (url, *answer));
                     }
@@ -176,12 +178,13 @@ impl Admin {
         }
     }
 
-    /// Asks one node, for as long as its backup store makes progress.
+    /// Surveys one node, and repeats the request while its read of the backup store makes progress.
     async fn survey_one(&self, url: String, request: &SurveyRequest) -> Surveyed {
         let mut client = self.dialer.client(url);
         let present = NodeRequest::Present { from: None };
 
-        // A request with the usual timeout comes first, so that a node that hangs does not get the long timeout for reading its sources.
+        // Send a request with the normal timeout first, so that a hung node does not delay the survey by the longer timeout for reading
+        // sources.
         if request.with_sources
             && let Err(status) = client.request(None, &present).await
         {

@@ -1,4 +1,4 @@
-//! The operator's side of a [recovery](crate::embed::recovery): the plan, and the [driver]'s way to the nodes.
+//! The operator's side of a [recovery](crate::embed::recovery): the plan, and the transport through which the [driver] reaches the nodes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -28,7 +28,7 @@ const INVITED_MAX: usize = 256;
 /// How long a node may take from leaving its old cluster to joining the new one.
 const REJOIN_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The way in which a cluster would be rebuilt.
+/// Describes how a cluster would be rebuilt.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Rebuild {
@@ -64,12 +64,13 @@ pub struct RecoveryPlan {
 /// The recovery that a command follows.
 #[derive(Clone, Debug)]
 struct Subject {
-    /// The Raft ids of the clusters that have answered, and of the one among them that goes on. Without that, a new one is expected.
+    /// The Raft ids of the clusters that have answered.
     former: BTreeSet<u64>,
+    /// The Raft id of the cluster that is kept; `None` if a new cluster is expected.
     kept: Option<u64>,
     /// The node that builds the new cluster, if it is known.
     builder: Option<NodeId>,
-    /// The nodes that have answered, by the URL at which they did.
+    /// The nodes that have answered, keyed by the URL at which each answered.
     nodes: BTreeMap<String, NodeInfo>,
 }
 
@@ -172,7 +173,7 @@ impl Admin {
     }
 
     /// As [`plan_recovery`](Self::plan_recovery), but keeps the [side](RecoveryPlan::sides) with this name, and gives up the writes of the
-    /// others. Each of their servers leaves a backup of its data in its node's directory.
+    /// others. Each server of the other sides leaves a backup of its data in its node's directory.
     ///
     /// # Errors
     /// As `plan_recovery`, and with the reason `Ambiguous` if the name does not lead to one side that can be kept.
@@ -201,9 +202,9 @@ impl Admin {
         })
     }
 
-    /// Carries out a plan, and waits until the cluster has as many of its servers as the running nodes allow, and for up to 10 s more until
-    /// those nodes report that they can write. With continuous backups it first watches the backup store for up to 45 s, to see whether
-    /// the missing servers still run. Without them, make sure that those are lost: a partition looks the same.
+    /// Carries out a plan, and waits until the cluster has as many servers as the running nodes allow. Then waits up to 10 s more for those
+    /// nodes to report that they can write. With continuous backups, it first watches the backup store for up to 45 s, to see whether the
+    /// missing servers still run. Without continuous backups, make sure that those servers are really lost: a partition looks the same.
     ///
     /// No data is deleted. After an interruption, plan and call this again.
     ///
@@ -260,8 +261,8 @@ struct Nodes<'a> {
 }
 
 impl Nodes<'_> {
-    /// Waits for the plan's unbound nodes, and adds those that join the new cluster to the subject. A command that takes over a recovery
-    /// finds them between two clusters, and would otherwise report that there are too few nodes.
+    /// Waits for the plan's unbound nodes, and adds those that join the new cluster to the subject. A command that resumes a recovery may
+    /// find nodes that have left the old cluster but not yet joined the new one, and would otherwise report that there are too few nodes.
     async fn add_rejoining(&mut self) {
         // A node closes its port for a moment when it changes its role, so the silent ones are asked once more.
         let mut awaited: Vec<String> = self.plan.unbound.iter().chain(&self.plan.silent).cloned().collect();
@@ -284,10 +285,10 @@ impl Nodes<'_> {
 }
 
 impl Transport for Nodes<'_> {
-    // It outlasts a promise to another node.
+    // Longer than a node's promise, so that the command can wait for a promise to another node to expire.
     const STALL_TIMEOUT: Duration = Duration::from_secs(90);
 
-    /// With the number of servers that the cluster had.
+    /// The survey, and the number of servers that the cluster had.
     type Answers = (Census, u32);
 
     async fn replan(&mut self) -> Result<Option<(Plan, (Census, u32))>> {
@@ -325,8 +326,8 @@ impl Transport for Nodes<'_> {
             return Ok(());
         }
 
-        // All operators go through the nodes in the same order, so the first refusal comes before they can block each other. Only the
-        // nodes with a source can be chosen, and have to be asked.
+        // All operators collect promises in the same order, so one of two concurrent commands is refused before they can block each other.
+        // Only nodes with a source can be chosen, so only those are asked.
         for (url, answer) in census.answers.values() {
             if answer.sources().next().is_some() {
                 self.admin.command_at(url, answer.who.node, Kind::Promise(wire::id(chosen.0))).await?;
@@ -338,7 +339,7 @@ impl Transport for Nodes<'_> {
         Ok(())
     }
 
-    /// Also has the new cluster invite the nodes of the old one.
+    /// Also tells the new cluster to invite the nodes that have not joined yet.
     async fn observe(&mut self) -> Result<Observation> {
         let subject = &self.subject;
 
@@ -354,7 +355,7 @@ impl Transport for Nodes<'_> {
             && !waiting.is_empty()
         {
             let urls = waiting.iter().take(INVITED_MAX).map(|(_, node)| node.peer_url.clone()).collect();
-            // A failure is made up for in the next round.
+            // A failed invitation is retried in the next round.
             let _ = self.admin.command_at(url, server.who.node, Kind::Invite(Invitation { urls })).await;
         }
 

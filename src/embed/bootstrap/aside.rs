@@ -1,8 +1,9 @@
 //! The copies of data that a node has set aside, in `removed-<time>/`.
 //!
 //! # Invariants
-//! - A copy is deleted only when a quorum of the same cluster has replaced this node's server several times since.
-//! - A copy with a state file may be the last of its history, and is never deleted. Neither is a copy whose identity cannot be read.
+//! - A copy is deleted only after a quorum of the same cluster has replaced this node's server several more times.
+//! - A copy with a state file may be the last remaining data of its cluster, and is never deleted. Neither is a copy whose identity cannot
+//!   be read.
 //! - The names of the copies sort in the order of their creation, whatever the clock shows.
 
 use std::fs;
@@ -41,7 +42,8 @@ pub(super) fn move_to_staging(dir: &Path, entries: &[&str]) -> Result<()> {
 }
 
 /// Turns the staged data, if there is any, into the newest copy, and deletes the copies that it makes obsolete. Returns the new copy.
-/// `logs` holds the part of each copy that is on the log's disk, and `server` is the name of the server's data within a copy.
+/// `logs` is the separate log directory, if any, which holds the log of each copy, and `server` is the name of the server's data within a
+/// copy.
 pub(super) fn keep_staged(dir: &Path, logs: Option<&Path>, server: &str) -> Result<Option<PathBuf>> {
     if !dir.join(STAGING).exists() {
         return Ok(None);
@@ -73,7 +75,7 @@ pub(super) fn keep_staged(dir: &Path, logs: Option<&Path>, server: &str) -> Resu
 }
 
 /// The former servers of the node `node` from which a cluster can be recovered: those that a quorum, a restore or a successor has replaced.
-/// The others, which were copied or outdated, may have forked from their cluster without a new timeline.
+/// Servers that were copied or outdated are left out, because they may have forked from their cluster without a new timeline.
 ///
 /// # Errors
 /// `Io`.

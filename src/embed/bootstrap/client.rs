@@ -172,7 +172,7 @@ impl NodeClient {
         });
         let (response, extension) = wire::open_response(token, &envelope, &response.await?)?;
 
-        // All nodes share the token, so the seal does not show which of them has responded. The certificate does.
+        // All nodes share the token, so the seal does not show which node has responded; only the certificate does.
         let is_sender = |identity: &NodeIdentity| identity.node == response.who().0 && identity.key == extension.key;
         if self.is_identified && !lock(&self.seen).as_ref().is_some_and(is_sender) {
             return Err(Status::permission_denied(format!("the response of node {} came with another node's certificate", response.who())));

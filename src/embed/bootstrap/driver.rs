@@ -331,7 +331,8 @@ struct Core {
     restore: watch::Receiver<LocalRestore>,
     restore_task: watch::Sender<RestoreTask>,
     verdict: Verdict,
-    /// Whether a `Hello` has arrived. Only listed nodes get one, and in a large pool they may have no other way to tell.
+    /// Whether a `Hello` has arrived. Only listed nodes receive a `Hello`, and in a large pool a node may have no other way to learn that
+    /// it is listed.
     was_greeted: bool,
     dialer: Dialer,
     session: u64,
@@ -450,7 +451,7 @@ impl Core {
         let local = self.restore.borrow().clone();
         let me = self.paxos.me().clone();
 
-        // This node comes first, so that it shows its own doubt.
+        // This node comes first, so that its own reason for waiting is reported before any other node's.
         let mut participants = Vec::from_iter(local.report.as_ref().map(|report| Participant { who: me.clone(), report }));
         if self.entries.iter().any(|entry| entry.restore.is_some()) {
             for (entry, status) in self.entries.iter().zip(self.paxos.standings()) {
@@ -477,7 +478,7 @@ impl Core {
         if self.paxos.bound().is_some() {
             return;
         }
-        // Any node may be chosen for a restore, and all have to know which.
+        // Any node may be chosen for a restore, and all nodes have to know which, so all entries are greeted if there is a backup.
         let has_source = |report: &Option<RestoreReport>| report.as_ref().is_some_and(|report| report.source.is_some());
         let has_backup = has_source(&self.restore.borrow().report) || self.entries.iter().any(|entry| has_source(&entry.restore));
         if has_backup || !self.paxos.is_open() || self.entries.len() <= FULL_MESH_MAX {
@@ -486,7 +487,7 @@ impl Core {
         }
 
         let outcomes: Vec<Outcome> = self.entries.iter().map(|entry| entry.greeting.outcome).collect();
-        // A conflict ends only when the entries in it respond differently, so all entries are greeted while it lasts.
+        // A conflict ends only when the conflicting entries respond differently, so all entries are greeted while it lasts.
         let has_conflict = self.paxos.clusters().len() > 1 || self.paxos.read_only_cluster().is_some();
         for (entry, is_selected) in self.entries.iter_mut().zip(greetings::select(&outcomes, self.session)) {
             // Records that this node learned from an entry are dropped only after another request to that entry.
@@ -553,8 +554,8 @@ impl Core {
             }
         };
 
-        // This node's id with another session comes from a copy of its directory. An unbound node gives up the id if the copy is
-        // bound, or has the lower session.
+        // A response with this node's id but another session comes from a copy of its directory. An unbound node gives up the id if the
+        // copy is bound, or has the lower session.
         let session = extension.report.as_ref().map_or(0, |report| report.session);
         if response.who() == self.paxos.me().node && session != self.session {
             entry.error = Some("it runs on a copy of this node's directory".into());

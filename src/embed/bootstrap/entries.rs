@@ -18,7 +18,7 @@ pub(crate) struct JoinEntries {
     is_open: bool,
     /// The entries that have ever answered, each with the records in its last answer.
     answered: BTreeMap<String, SeenRecords>,
-    /// The last entries of an open list, and the optional ones among them.
+    /// The most recently computed entries of an open list. `aliases` has the optional ones among them.
     entries: Vec<String>,
     aliases: BTreeSet<String>,
     /// Whether [`current`](Self::current) may differ from its last result.

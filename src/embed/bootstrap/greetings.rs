@@ -2,7 +2,7 @@
 //!
 //! If all nodes greeted each other, the cost of waiting would grow with the square of the fleet. But only a proposer has to hear from all
 //! entries, and an open list needs all of them anyway. So in a large pool the nodes greet the first few entries that answer, and only the
-//! nodes at those entries greet all, and can propose. Greetings also back off while their outcome stays the same.
+//! nodes at those entries greet every entry and can propose. Greetings also back off while their outcome stays the same.
 //!
 //! To Paxos, a greeting that is not sent is a lost message, so nothing here affects its safety.
 
@@ -16,13 +16,14 @@ pub(super) const FULL_MESH_MAX: usize = 16;
 /// The number of nodes in a larger pool that greet all entries.
 const PROPOSERS: usize = 2;
 
-/// The number of further entries that a node greets before it joins a cluster, to notice a second one.
+/// The number of further entries that a node greets before it joins a cluster, to notice a second cluster.
 const WITNESSES: usize = 4;
 
 /// The first pause between two greetings. It doubles while their outcome stays the same.
 const PAUSE_MIN: Duration = Duration::from_millis(200);
 
-/// The growth of the longest pause with each step of the list's stretch. An answer stays fresh for more than twice the longest pause.
+/// How much the longest pause grows with each step of the list's stretch, the factor by which timeouts scale with the list's length. An
+/// answer stays fresh for more than twice the longest pause.
 const PAUSE_PER_STEP: Duration = Duration::from_millis(600);
 
 /// The outcome of the last request to an entry.

@@ -1,6 +1,7 @@
 //! A locked directory whose files are read and written through its descriptor.
 //!
-//! A path may lead elsewhere at any moment, as when a disk is mounted late. A write by path would then replace another node's identity.
+//! The path may start to refer to another directory at any moment, for example when a disk is mounted late. A write by path would then
+//! replace another node's identity.
 
 use std::fs::{self, File};
 use std::io::{self, Read, Write};

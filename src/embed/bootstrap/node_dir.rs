@@ -226,7 +226,8 @@ fn resume(dir: &LockedDir, node: NodeId, state: NodeState, options: &DirOptions)
     Ok((node, state))
 }
 
-/// Sets all data aside, and reinitializes the directory for a new node. If the old one had a cluster, it may not bootstrap another.
+/// Sets all data aside, and reinitializes the directory for a new node. If the old node had a cluster, the new node may not bootstrap
+/// another.
 fn start_over(dir: &LockedDir, node: NodeId, state: &NodeState, file: RecordFile, options: &DirOptions) -> Result<(NodeId, NodeState)> {
     stage(dir, node, &[SERVER, KEY], options)?;
 

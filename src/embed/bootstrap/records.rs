@@ -35,7 +35,8 @@ pub(crate) struct Records(BTreeMap<String, Name>);
 
 #[derive(Clone, Debug, Default)]
 struct Name {
-    /// When each address was last in an answer. Beyond [`JOIN_MAX`] the highest addresses are dropped, so that all nodes keep the same.
+    /// When each address was last in an answer. Beyond [`JOIN_MAX`] the highest addresses are dropped, so that all nodes keep the same
+    /// addresses.
     addresses: BTreeMap<SocketAddr, Instant>,
     /// The error of the last lookup.
     error: Option<String>,
@@ -53,8 +54,8 @@ fn is_name(entry: &str) -> bool {
     entry.parse::<SocketAddr>().is_err()
 }
 
-/// Removes the loopback addresses, unless there are no others. Many machines resolve their own name to one, which is useless to other
-/// nodes.
+/// Removes the loopback addresses, unless there are no others. Many machines resolve their own name to a loopback address, which is useless
+/// to other nodes.
 fn drop_loopback<T>(addresses: &mut Vec<T>, is_loopback: impl Fn(&T) -> bool) {
     if !addresses.iter().all(&is_loopback) {
         addresses.retain(|address| !is_loopback(address));
@@ -116,7 +117,8 @@ impl Records {
     }
 }
 
-/// Whether an address is on one of this machine's interfaces. Binding it would not tell, because hosts may allow that for any address.
+/// Whether an address is on one of this machine's interfaces. A successful bind would not prove that, because a host may allow binding to
+/// any address.
 pub(crate) fn is_local(address: SocketAddr) -> bool {
     source_ip(address) == Some(address.ip())
 }
@@ -157,7 +159,7 @@ pub(super) async fn follow(entries: &BTreeSet<String>, records: &watch::Sender<R
     let follow_name = |name: String| async move {
         loop {
             let answer = look_up(&name).await;
-            // The cost of a lookup grows with its answer, and so does the number of nodes that make it.
+            // The cost of a lookup grows with its answer, and a larger pool also has more nodes making lookups, so pause for longer.
             let steps = answer.as_ref().map_or(0, |addresses| addresses.len().min(JOIN_MAX) / RECORDS_PER_STEP) as u32;
             records.send_modify(|records| records.note(Instant::now(), &name, answer));
             sleep(if is_searching() { SEARCH_INTERVAL * (1 + steps) } else { INTERVAL }).await;

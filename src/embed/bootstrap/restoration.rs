@@ -3,7 +3,7 @@
 //!
 //! | the listed nodes that answer report | outcome |
 //! |---|---|
-//! | a doubt, or different histories | all wait |
+//! | a *doubt* (a reason to wait), or different histories | all wait |
 //! | no backup | an empty cluster |
 //! | backups of one history | an eligible node with the latest state restores it, and only that node's proposals are supported |
 //!
@@ -67,7 +67,7 @@ impl Verdict {
             return Verdict::Wait(format!("node {} waits: {}", node.who.name, node.report.doubt));
         }
 
-        // The sources differ if each node has a directory of its own.
+        // The sources may differ if each node uses a local directory as its backup store.
         let sources = || participants.iter().filter_map(|node| Some((node, node.report.source?)));
         let Some((holder, latest)) = sources().max_by_key(|(_, source)| source.index) else { return Verdict::Empty };
         let holder = &holder.who.name;
@@ -79,7 +79,7 @@ impl Verdict {
             ));
         }
 
-        // A node that has begun keeps the job, and one that has failed lets the others try.
+        // Prefer a node that is already restoring, and then the node with the fewest failed attempts.
         let able = sources().filter(|(node, source)| node.report.may_build && source.index == latest.index);
         match able.min_by_key(|(node, _)| (Reverse(node.report.is_building), node.report.failures, node.who.node)) {
             Some((builder, _)) => Verdict::Restore { builder: builder.who.clone(), revision: latest.revision },

@@ -78,7 +78,8 @@ fn text(whole: &Map<String, Value>) -> String {
 }
 
 /// Whether a file has the checksum of its text without the checksum's own line. That line is the first field, or the last in a host whose
-/// build of serde_json preserves the order of keys. So the text is not serialized again, which only the same build could do.
+/// build of serde_json preserves the order of keys. So the line is cut out of the text: serializing the value again would reproduce the
+/// text only in the same build.
 fn is_sealed(text: &str, crc: &str) -> bool {
     let Some((before, after)) = text.split_once(&format!("\n  \"crc32c\": \"{crc}\"")) else { return false };
     let content = match (before.strip_suffix(','), after.strip_prefix(',')) {

@@ -1,8 +1,9 @@
 //! The claims of older clusters that have no quorum. Pure logic, with the time as an argument.
 //!
-//! A server of an older cluster with the same `JOIN` may be the last survivor of the real store, or a machine that was forgotten. Its word
-//! alone cannot tell, so it stops this cluster's writes only while it is heard from. Nodes pass claims on in their reports, because the
-//! server may reach only some of them. An older cluster with a quorum goes into the [record](super::record) instead, for good.
+//! A server of an older cluster with the same `JOIN` may be the last survivor of the real store, or a machine that was forgotten. This
+//! cluster cannot tell which, so it refuses writes only while it keeps hearing from that server. Such a temporary block is a *claim*; it is
+//! unrelated to a successor's claim in a [recovery](crate::recovery). Nodes pass claims on in their reports, because the server may reach
+//! only some of them. An older cluster with a quorum goes into the [record](super::record) instead, for good.
 //!
 //! # Invariants
 //! - Passing a claim on shortens it, so nodes cannot keep it alive among themselves.
@@ -32,7 +33,8 @@ impl Claims {
         self.extend(now, cluster, LIFETIME);
     }
 
-    /// Presumes that earlier claimants still run, until their next poll is due. Such a claim is too short to be passed on.
+    /// Assumes that the clusters which made claims earlier are still running, until their next poll is due. Such a claim is too short to be
+    /// passed on.
     pub fn presume(&self, now: Instant, claimants: &[bytes::Bytes]) {
         for cluster in claimants.iter().filter_map(|cluster| wire::from_id(cluster)) {
             self.extend(now, cluster, REQUEST_TIMEOUT);

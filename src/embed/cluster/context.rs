@@ -174,7 +174,7 @@ impl NodeContext {
         self.server.member()
     }
 
-    /// Stores a number of servers, unless the stored one is newer.
+    /// Stores the desired number of servers, unless the stored target is newer.
     pub async fn merge_server_target(&self, other: Option<ServerTarget>) {
         let newer = target::newer(self.record.server_target(), other);
         if newer != self.record.server_target() {
@@ -256,7 +256,7 @@ impl NodeContext {
         self.certificates.as_ref().is_none_or(|certificates| !certificates.needs_renewal(&self.record))
     }
 
-    /// Names the nodes that still accept plain text, as far as this node knows them. `None` unless it has begun the move to TLS.
+    /// Names the known nodes that still accept plain text. `None` if there are none, or if this node has not begun the move to TLS.
     pub(super) fn plain_text_nodes(&self) -> Option<String> {
         let tls = &self.certificates.as_ref()?.tls;
         let mut names = BTreeSet::from_iter((!tls.is_required()).then(|| self.me().name.clone()));
@@ -279,7 +279,7 @@ impl NodeContext {
         self.record.get(|record| claims.retain(|claim| !record.dismissed_clusters.contains(&claim.cluster)));
         let digest = self.record.digest();
 
-        // Releases up to 0.1.4 would join an abandoned cluster.
+        // Releases up to 0.1.4 would join an abandoned cluster if its origin were reported.
         let profile = self.profile();
         if !profile.abandoned.is_empty() {
             origin = None;
@@ -315,8 +315,8 @@ impl NodeContext {
         Some(format!("on node {}, {suffixes}", self.me().name))
     }
 
-    /// The profile of this node's server. A client relays that of the most reliable server, because the servers of another cluster may
-    /// reach only clients.
+    /// The profile of this node's server. A client relays the profile of one of its servers, preferably a live one with a quorum, because
+    /// the servers of another cluster may reach only clients.
     pub fn profile(&self) -> ServerProfile {
         if let Some(arbiter) = self.recovery.arbiter() {
             return arbiter.profile();
@@ -371,7 +371,8 @@ impl NodeContext {
         self.older_cluster_reason().or_else(|| Some(self.profile().divergence()?.refusal()?.to_owned()))
     }
 
-    /// Whether too many servers' disks are full for puts, which raises no alarm. A node without a server goes by the latest report.
+    /// Whether puts are refused because too many servers' disks are full. That condition raises no alarm. A node without a server uses the
+    /// latest report from a server.
     pub fn is_quorum_full(&self) -> bool {
         match self.member() {
             Some(member) => member.fitness.is_quorum_full(),
@@ -390,8 +391,8 @@ impl NodeContext {
         self.record.get(|record| record.trust(now))
     }
 
-    /// Applies the current record: updates which nodes are trusted, renews a server's own certificate if it is due, and blocks or unblocks
-    /// writes.
+    /// Applies the current record to the running node: blocks or unblocks writes, tells the arbiter which clusters this cluster replaces,
+    /// updates the trusted CAs and nodes, and renews a server's own certificate if that is due.
     pub fn apply_record(&self) {
         if let Some(member) = self.member() {
             member.controls().set_read_only(self.older_cluster_reason().as_deref());

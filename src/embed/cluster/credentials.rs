@@ -37,7 +37,7 @@ impl Record {
         issued.filter(move |(id, entry)| !entry.is_revoked && !self.removed_nodes.contains_key(*id) && entry.generation >= oldest)
     }
 
-    /// Describes the first credentials that are near their expiry, before or after it, and have no successor with the same name.
+    /// Describes the earliest credentials that expire soon or have recently expired, and have not been renewed under the same name.
     pub(super) fn credentials_warning(&self, now: SystemTime) -> Option<String> {
         let mut issued: Vec<_> = self.unrevoked_credentials(now).collect();
         issued.retain(|(_, entry)| Duration::from_millis(entry.expires_ms.saturating_sub(entry.created_ms)) > TEMPORARY_LIFETIME);
@@ -49,7 +49,8 @@ impl Record {
             let [valid_from, valid_until, last_created] =
                 [entry.created_ms, entry.expires_ms, last_created_ms].map(|ms| SystemTime::UNIX_EPOCH + Duration::from_millis(ms));
             let expiry = Expiry { name: entry.name.clone(), valid_from, valid_until };
-            // Unnamed credentials may have unrelated holders, so only those issued during the report count as a renewal.
+            // Unnamed credentials may have unrelated holders, so newer ones count as a renewal only if they were issued after this warning
+            // began.
             if last_id != *id && (!entry.name.is_empty() || expiry.needs_renewal(last_created)) {
                 return None;
             }
@@ -114,7 +115,7 @@ impl Ledger {
 }
 
 impl Credentials {
-    /// The entry for an id whose certificates were issued until `at_ms`, each with at most this lifetime.
+    /// The revocation of an id whose last certificate was issued no later than `at_ms`, with at most this lifetime.
     pub(super) fn revocation(at_ms: u64, lifetime: Duration) -> Credentials {
         let expires_ms = at_ms.saturating_add(lifetime.as_millis().try_into().unwrap_or(u64::MAX));
         Credentials { expires_ms, is_revoked: true, ..Credentials::default() }

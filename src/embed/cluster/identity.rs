@@ -1,8 +1,8 @@
-//! The rules by which a node's id stays with one process, although directories get copied. Pure logic; [`exchange`](crate::embed::exchange)
-//! applies it.
+//! The rules that keep a node's id with one process, even if its directory is copied. Pure logic, which
+//! [`exchange`](crate::embed::exchange) applies.
 //!
 //! Each run of a node has a random session. A node that appears with another session has restarted, moved or been copied. Only a response
-//! from its last known URL tells them apart. The URL may be the same, because a copy advertises the DNS name of its original:
+//! from its last known URL tells these cases apart. The URL may be the same, because a copy advertises the DNS name of its original:
 //!
 //! ```text
 //! n2' to n1: "I am n2, at .9"    n1 asks .2, where it knows n2      another run of n2: n1 ignores n2', and names the holder
@@ -71,7 +71,7 @@ impl<'a> Run<'a> {
     }
 }
 
-/// Whether a process gives way to another process of the same node. Only one that has not served yet does.
+/// Whether a process gives way to another process of the same node. Only a process that has not served yet gives way.
 pub(in crate::embed) fn yields_to(own: &Report, twin: &Report) -> bool {
     own.is_checking && (!twin.is_checking || twin.session < own.session)
 }
@@ -97,7 +97,7 @@ impl Accused<'_> {
     }
 }
 
-/// A running node's knowledge of copies, its own or other nodes'.
+/// Tracks whether this node may be a copy, and any duplicates that it has seen.
 #[derive(Default)]
 pub(in crate::embed) struct IdentityCheck {
     /// Whether the node has checked that it is not a copy, or needs no check.

@@ -84,15 +84,15 @@ pub(in crate::embed) fn member_id(dir: &NodeDir, promotion: Option<&PromotionGra
     Ok(stored.or_else(|| founder_id(decision, decision.founders.iter().find(|founder| founder.node == dir.node())?)))
 }
 
-/// The evidence in a view that a node is not the only server.
+/// The log index at which the view lists a server other than `own`; 0 if it lists none.
 pub(in crate::embed) fn other_voters(view: &ClusterView, own: NodeId) -> OtherVotersAt {
     OtherVotersAt(if view.servers.iter().any(|server| server.node != own) { view.as_of } else { 0 })
 }
 
 /// Whether a server has failed because its directory is older than its member, which can therefore never run from it.
 ///
-/// The message has to tell. Two of the causes arise inside the server's start, and arrive as a public [`Error`], whose variants have no
-/// field for a typed cause. Each message is built from the constant that is matched here.
+/// This has to match on the error's message. Two of the causes arise inside the server's start, and arrive as a public [`Error`], whose
+/// variants have no field for a typed cause. Each message is built from the constant that is matched here.
 pub(in crate::embed) fn is_outdated(failure: &Error) -> bool {
     let message = failure.to_string();
     [OUTDATED, BOOTSTRAPPED, DATA_GONE].iter().any(|cause| message.contains(cause))

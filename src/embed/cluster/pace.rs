@@ -10,7 +10,7 @@
 //! | poll of any other address | 10 s | 160 s |
 //! | latency of each server | 2 s | 160 s |
 //!
-//! These clients also align their polls to common [instants](crate::util::timetable::POLL_SLOT).
+//! Slowed clients also align their polls to common [instants](crate::util::timetable::POLL_SLOT).
 //!
 //! # Invariants
 //! - A client probes at the full rate while the store is unhealthy, and polls at the full rate while it reaches no server.

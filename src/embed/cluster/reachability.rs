@@ -15,7 +15,7 @@ const JOIN_VACANCY_MAX: Duration = Duration::from_secs(20);
 pub(in crate::embed) struct Reachability {
     /// Since when no entry of `JOIN` has led to a node of this cluster.
     join_vacant_since: Mutex<Option<Instant>>,
-    /// The servers that refuse this node's token, if they are most of those that answer.
+    /// The servers that refuse this node's token, if they are a majority of the servers that answer.
     refusing_servers: Mutex<Vec<String>>,
     slowdown: Mutex<Slowdown>,
 }

@@ -45,7 +45,7 @@ const RETIREMENT_DELAY: Duration = Duration::from_secs(30);
 /// Differences from a server's clock below this are ignored.
 const CLOCK_TOLERANCE_MS: i64 = 2000;
 
-/// Maximum removed nodes. Beyond it the oldest removal moves to the ledger, which keeps it as long as its certificates can be valid.
+/// Maximum removed nodes. When full, the oldest removal moves to the ledger, which keeps it until the node's certificates have expired.
 const REMOVED_MAX: usize = 1024;
 
 /// Maximum pinned keys. Beyond it, further nodes that were created without TLS get no certificate, and need an empty directory.
@@ -167,7 +167,7 @@ impl Record {
         self.ledger.as_ref()?.entries.get(&id.to_string())
     }
 
-    /// Removes a node, or revokes credentials. `lifetime` is that of the nodes' certificates.
+    /// Removes a node, or revokes credentials. `lifetime` is the lifetime of the nodes' certificates.
     pub(in crate::embed) fn remove_node(&mut self, node: NodeId, now: SystemTime, lifetime: Duration) {
         self.removed_nodes.entry(node.to_string()).or_insert(unix_ms(now));
         // An entry in the ledger already has its expiry, and keeps it.
@@ -223,7 +223,7 @@ pub(in crate::embed) struct RecordDigest {
 }
 
 impl RecordDigest {
-    /// Whether a node has stored the same record, as far as its release can.
+    /// Whether a node has stored the same record, ignoring the ledger if the node's release has none.
     pub fn is_reported(&self, report: &Report) -> bool {
         report.record_digest == self.record && (report.ledger_digest.is_empty() || report.ledger_digest == self.ledger)
     }

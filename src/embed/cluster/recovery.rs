@@ -21,8 +21,8 @@ use crate::storage::replace::MEMBER;
 use crate::storage::verdict_file;
 use crate::util::sync::lock;
 
-/// How long a promise binds a node. It covers the time from an operator's choice until the chosen node is at work, and is the delay before
-/// another node can be chosen.
+/// How long a promise binds a node. It must last from an operator's choice until the chosen node starts rebuilding. No other node can be
+/// chosen during that time.
 const PROMISE_LIFETIME: Duration = Duration::from_secs(30);
 
 pub(in crate::embed) struct RecoveryState {
@@ -32,7 +32,7 @@ pub(in crate::embed) struct RecoveryState {
     /// The number of servers in the last order.
     pub ordered_servers: AtomicU32,
     node: NodeId,
-    /// The node whose recovery this node supports, and the end of that promise.
+    /// The node whose recovery this node supports, and when that promise expires.
     promise: Mutex<Option<(NodeId, Instant)>>,
     arbiter: OnceLock<Arbiter>,
 }
@@ -60,7 +60,7 @@ impl RecoveryState {
         verdict_file::read(&config.data_dir.join(SERVER).join(MEMBER), cluster_id)
     }
 
-    /// Starts following this node's server, unless that has happened already.
+    /// Opens the arbiter for this node's server, unless it is already open.
     pub fn open_arbiter(&self, file: VerdictFile) {
         let config = &self.config;
         let dir = ServerDir { name: SERVER.into(), path: config.data_dir.join(SERVER), wal_dir: config.log_dir(self.node) };

@@ -31,7 +31,7 @@ pub(in crate::embed) struct Contact {
     pub last: Instant,
     /// The time since which the node has been up continuously.
     pub since: Instant,
-    /// How far its clock was ahead of this node's, at least, when it last responded.
+    /// A lower bound on how far the node's clock was ahead of this node's when it last responded.
     pub clock_offset_ms: i64,
 }
 

@@ -12,7 +12,7 @@ use crate::embed::bootstrap::client::host_port;
 use crate::embed::bootstrap::paxos::{NodeInfo, Role};
 use crate::embed::config::EmbedConfig;
 
-/// A succession that is due. It outlives the node's change of role.
+/// A pending replacement of a server by this node. It outlives the node's change of role.
 #[derive(Clone)]
 pub(in crate::embed) struct Succession {
     predecessor: NodeInfo,
@@ -46,7 +46,7 @@ impl Succession {
         })
     }
 
-    /// Whether the succession has neither succeeded nor failed. There is no `node` between two roles.
+    /// Whether the succession has neither succeeded nor failed. `node` is `None` while the node changes its role.
     pub fn is_pending(&self, node: Option<&NodeContext>) -> bool {
         let is_in_time = self.began.elapsed() < self.timeout;
         let Some(node) = node else { return is_in_time };

@@ -6,7 +6,7 @@
 //!
 //! # Invariants
 //! - The number is never below an explicit `KV_SERVERS`.
-//! - Voters that remain after `KV_SERVERS` was lowered are a surplus, not a growth.
+//! - Voters that remain after `KV_SERVERS` was lowered count as surplus, and do not raise the target.
 
 use crate::proto::node::ServerTarget;
 
@@ -31,7 +31,8 @@ impl ServerSetting {
         stored.max(self.0).unwrap_or(auto).min(SERVERS_MAX)
     }
 
-    /// The target to store if the membership with this log index has reached the desired number, or has grown beyond it.
+    /// The target to store if the voters have reached the desired number, or have grown beyond it. `as_of` is the log index of that
+    /// membership.
     pub fn after_change(
         self,
         stored: Option<ServerTarget>,
@@ -48,7 +49,7 @@ impl ServerSetting {
         (has_grown || has_reached_desired).then(|| self.target(voters, as_of))
     }
 
-    /// The first target of a recovered cluster, which any later one replaces.
+    /// The first target of a recovered cluster, which any later target replaces.
     pub fn after_recovery(self, servers: u32) -> ServerTarget {
         ServerTarget { is_recovering: true, ..self.target(servers as usize, 0) }
     }

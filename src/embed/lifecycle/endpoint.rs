@@ -18,7 +18,7 @@ use crate::error::{Error, Result};
 use crate::net::tls::{self, NodeTls, Tls};
 use crate::proxy::{Proxy, ProxyPorts};
 
-/// Whether the node's server listens at the very address of the endpoint.
+/// Whether the node's server listens at the endpoint's own address.
 pub(super) fn is_taken_by_server(config: &EmbedConfig) -> bool {
     config.listening_ip().is_ok_and(|ip| ip.is_loopback())
 }

@@ -1,8 +1,8 @@
 //! The parts of a node in one role: its directory, the bootstrap driver, the peer port, and a server.
 //!
 //! # Invariants
-//! - The parts are closed in order: first the backups and the server, concurrently unless the last writes are shipped; then the port; then
-//!   the driver. The directory is unlocked last.
+//! - The parts are closed in order: first the backups and the server, then the port, then the driver. The directory is unlocked last. The
+//!   backups close concurrently with the server, or after it if they have to ship its last writes.
 //! - The peer port is never shared. While the node runs no server, the port serves only other nodes' messages, and that listener is closed
 //!   before the server opens the port.
 
@@ -142,7 +142,8 @@ impl NodeParts {
         Ok(NodeParts { node, server: None, bootstrap_port: None, acceptor, backups: None, lacks_record, has_joined, saver: thread, dir })
     }
 
-    /// Records a departure once the directory's path leads elsewhere, and follows the free space. The future keeps the directory locked.
+    /// Records a departure once the path leads to a different directory, and monitors the free disk space until then. The future keeps the
+    /// directory locked.
     pub fn watch_directory(&self, config: &EmbedConfig) -> impl Future<Output = Infallible> + use<> {
         let dir = self.dir.clone();
         let node = self.node.clone();
@@ -161,9 +162,9 @@ impl NodeParts {
         }
     }
 
-    /// Returns whether the directory's path leads elsewhere, and prepares `config` for the next start.
+    /// Returns whether the path now leads to a different directory, and prepares `config` for the next start.
     pub fn leave_if_displaced(&self, config: &mut EmbedConfig) -> bool {
-        // An empty mount point, or a path that has vanished with its disk, is no reason for a new cluster.
+        // An empty mount point, or a path that has vanished with its disk, must not cause a new cluster to be bootstrapped.
         if self.has_joined && self.dir.locked.check_in_place().is_err() {
             config.bootstrap = false;
             config.auto_restore = false;
@@ -304,7 +305,7 @@ impl NodeParts {
 
     /// Starts the node's server. Stops waiting for other nodes when `cancel` is cancelled.
     ///
-    /// A transfer of the state that makes progress ends only once `abort` is cancelled.
+    /// A state transfer that is making progress is interrupted only when `abort` is cancelled.
     ///
     /// # Errors
     /// `Removed` if the node is no longer a member; `Unavailable` after the cancellation; any error of a server's start.
@@ -450,7 +451,7 @@ impl NodeParts {
 
     /// Closes everything in order, even if a step fails.
     pub async fn close(mut self, limit: &mut ShutdownLimit) -> Result<()> {
-        // Continuous backups outlast the server, for its last writes.
+        // Continuous backups are closed after the server, so that they can ship its last writes.
         let has_departed = self.node.departure.borrow().is_some();
         let ships_last = match self.backups.as_ref().filter(|_| !has_departed) {
             Some(backups) => tokio::time::timeout(limit.left(Duration::MAX) / 2, backups.prepare_stop()).await == Ok(true),

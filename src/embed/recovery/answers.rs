@@ -81,7 +81,7 @@ pub(in crate::embed) enum Decision {
     Completing(u64),
 }
 
-/// A plan, with the facts that only nodes have.
+/// A plan, with the details that apply only to embedded nodes.
 #[derive(Clone, Debug)]
 pub(in crate::embed) struct NodePlan {
     pub plan: Plan,
@@ -125,7 +125,7 @@ impl Group<'_> {
 /// Decides what a recovery has to do. `keep` is the operator's choice of a side.
 ///
 /// # Errors
-/// `Ineligible`, with the reason that there must be no recovery, or that this one cannot do it.
+/// `Ineligible` if a recovery is not needed, not safe, or not possible with this command.
 pub(in crate::embed) fn decide(answers: &[Answer], keep: Option<&str>) -> Result<Decision> {
     if let Some(builder) = answers.iter().find(|node| node.survey.as_ref().is_some_and(|survey| survey.is_rebuilding)) {
         return Ok(Decision::Building(builder.who.node));
@@ -138,7 +138,8 @@ pub(in crate::embed) fn decide(answers: &[Answer], keep: Option<&str>) -> Result
         )
     };
 
-    // A server that cannot be surveyed may have the newest data. Those of a replaced cluster leave by themselves.
+    // A server that cannot be surveyed may have the newest data. That does not matter in a replaced cluster, whose servers leave by
+    // themselves.
     let is_replaced = |group: &Group<'_>| answers.iter().any(|node| node.replaced_clusters().contains(&group.newest.cluster()));
     let mut participants = Vec::new();
     for group in &groups {
@@ -172,7 +173,7 @@ pub(in crate::embed) fn decide(answers: &[Answer], keep: Option<&str>) -> Result
     let planned = match chosen {
         None => NodePlan { plan, node: None, servers, missing: Vec::new(), keeps_credentials: true },
         Some((Action::None, group, node)) => {
-            // The leader is the first to have a new target.
+            // Use the newest target of any node, because the leader gets a new target before the others do.
             let target = group.nodes.iter().map(|node| node.report.server_target).fold(None, target::newer);
             let is_refilling = target.is_some_and(|target| target.is_recovering);
             return if is_refilling || groups.len() > 1 { Ok(Decision::Completing(node.cluster())) } else { Err(has_quorum()) };
@@ -252,7 +253,7 @@ fn former_size(nodes: &[&Answer], view: &ClusterView) -> u32 {
     match (desired_by(true), view.servers.len()) {
         (desired @ 1.., _) => desired,
         (0, 0..=1) => desired_by(false).max(1),
-        // Two or four servers were three, in the middle of a change.
+        // Two or four servers indicate a cluster of three in the middle of a membership change.
         (0, 2..=4) => desired_by(false).max(3),
         (0, _) => 5,
     }

@@ -26,7 +26,7 @@ use crate::recovery::rebuild::{Order, Staging};
 use crate::recovery::server_dir::ServerDir;
 use crate::util::backoff::Backoff;
 
-/// The pause before the new cluster's first backup is tried again.
+/// The backoff for retrying the new cluster's first backup.
 const BACKUP_BACKOFF: Backoff = Backoff::new(Duration::from_secs(2), Duration::from_secs(300));
 
 /// How many nodes are invited at a time.
@@ -95,15 +95,16 @@ pub(super) fn inherited_record(node: &NodeContext, servers: u32) -> RecordFile {
     }
 }
 
-/// Completes the record of a node that has lost its disk, and has met no server since. It knows of earlier clusters only from the store.
+/// Fills in the former clusters if the record has no origin. A node that has lost its disk, and has met no server since, knows them only
+/// from the backup store.
 pub(super) fn with_former_clusters(mut inherited: RecordFile, point: &RestorePoint) -> RecordFile {
     let origin = &mut inherited.record.get_or_insert_default().origin;
     origin.get_or_insert_with(|| Origin { adopts: point.former_clusters.clone(), ..Origin::default() });
     inherited
 }
 
-/// Makes a backup if this node has rebuilt its cluster, and has made none since. Without it the store would not know the new cluster
-/// until the next scheduled time, so that another loss would bring back the old one, and reuse revisions.
+/// Makes the first backup after this node has rebuilt its cluster. Otherwise the store would have no backup of the new cluster until the
+/// next scheduled time, and a second loss would restore the old cluster and reuse revisions.
 pub(in crate::embed) async fn make_first_backup(node: &NodeContext, backups: &NodeBackups) {
     if !node.record.file().is_backup_due {
         return;
@@ -117,8 +118,7 @@ pub(in crate::embed) async fn make_first_backup(node: &NodeContext, backups: &No
     node.log_failure("store the cluster record", node.record.update_file(|file| file.is_backup_due = false).await);
 }
 
-/// Announces this node's cluster at these peer URLs. A node of a cluster that it replaces then starts over, and one without a cluster
-/// joins.
+/// Announces this node's cluster at these peer URLs. A node of a replaced cluster then starts over, and a node without a cluster joins.
 pub(in crate::embed) async fn invite(node: &NodeContext, urls: Vec<String>) {
     let Some(known) = node.known() else { return };
     let invitations: Vec<_> = urls.into_iter().map(|url| invite_one(node, &known, url)).collect();
@@ -127,6 +127,6 @@ pub(in crate::embed) async fn invite(node: &NodeContext, urls: Vec<String>) {
 
 async fn invite_one(node: &NodeContext, known: &ClusterView, url: String) {
     let (request, extension) = announcement(node, known);
-    // The operator repeats the invitation until the node has joined.
+    // The operator's command repeats the invitation until the node has joined.
     let _ = node.client(url).exchange(REQUEST_TIMEOUT, None, &request, extension).await;
 }

@@ -7,8 +7,8 @@
 //! once it is chosen  the others are its clients; the builder moves the staged node into place, and promotes some of them
 //! ```
 //!
-//! The restore comes before the decision, so no node is committed during the slow part. If the builder dies, another takes over. If a node
-//! of the old cluster returns, all join that cluster, and the work is discarded.
+//! The restore runs before the bootstrap's decision, so no node is bound to a cluster during the slow part. If the builder dies, another
+//! takes over. If a node of the old cluster returns, all join that cluster, and the work is discarded.
 //!
 //! # Invariants
 //! - Only a chosen cluster is moved into place, so the [guarantees of the bootstrap](crate::embed::bootstrap) hold unchanged.
@@ -48,7 +48,7 @@ const LONG_WAIT: Duration = Duration::from_secs(120);
 /// The pause after a failed restore, during which all nodes show the failure.
 const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_secs(5), Duration::from_secs(300));
 
-/// Maximum characters of a doubt, which is sent with every response. The rest is cut off.
+/// Maximum characters of a *doubt*, a node's reason for delaying the bootstrap, which is sent with every response. The rest is cut off.
 const DOUBT_CHARS_MAX: usize = 2000;
 
 /// A node's part in a self-restore, while it belongs to no cluster.

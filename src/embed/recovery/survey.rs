@@ -8,7 +8,7 @@ use crate::proto::node::{Survey, VoterSet};
 use crate::proto::recovery::{Inventory, SurveyRequest};
 use crate::runtime::environment;
 
-/// Describes this node. Its sources are added only on request, because that takes reading its disk and the backup store.
+/// Describes this node. Its sources are added only on request, because listing them requires reading its disk and the backup store.
 pub(in crate::embed) async fn answer(node: &NodeContext, request: &SurveyRequest) -> Survey {
     let has_sources = request.with_sources && node.known().is_some();
     let Inventory { sources, warnings, damaged, is_partial } =
@@ -27,7 +27,8 @@ pub(in crate::embed) async fn answer(node: &NodeContext, request: &SurveyRequest
         let (voter_sets, _) = member.membership.voter_sets();
         survey.voter_sets = voter_sets.into_iter().map(|voters| VoterSet { members: voters.into_iter().collect() }).collect();
     }
-    // A cluster that has not regrown since a recovery or a restore is meant to have more servers than a client knows.
+    // A client estimates the desired number of servers from its settings. It cannot count the servers that it knows, because the cluster
+    // may not have regrown since a recovery or a restore.
     let estimate = || node.server_setting.desired(node.record.server_target(), node.recovery.config.servers_for(node.join.len()));
     survey.desired_servers =
         node.server.desired_servers().unwrap_or_else(|| if node.role() == Role::Client { estimate() } else { 0 }) as u32;
@@ -50,7 +51,8 @@ pub(in crate::embed) async fn answer(node: &NodeContext, request: &SurveyRequest
 fn known_nodes(node: &NodeContext) -> Vec<String> {
     let mut contacts = node.roster.select(|contact| contact.is_recent());
 
-    // `node.rivals` keeps the nodes of settled divergences, which may belong to anyone by now. Releases up to 0.1.4 name no cluster.
+    // Include only the nodes of current rivals: `node.rivals` also keeps those of settled divergences, which may belong to any cluster by
+    // now. Releases up to 0.1.4 report no cluster id, so their nodes match any rival.
     let rivals = node.profile().rivals;
     contacts.extend(node.rivals.select(|contact| {
         rivals.iter().any(|rival| contact.report.profile.as_ref().is_none_or(|profile| profile.cluster_id == rival.cluster_id()))
@@ -59,7 +61,7 @@ fn known_nodes(node: &NodeContext) -> Vec<String> {
 }
 
 async fn inventory(node: &NodeContext, request: &SurveyRequest) -> Inventory {
-    // Such data may have forked from the cluster without a new timeline.
+    // An outdated server is not offered as a source, because its data may have forked from the cluster without a new timeline.
     let is_outdated = node.server.failure() == Some(Failure::Outdated);
     let server = if is_outdated { None } else { node.recovery.arbiter() };
     let mut inventory = node.recovery.rebuilder.sources.survey(server, request).await;
@@ -67,7 +69,7 @@ async fn inventory(node: &NodeContext, request: &SurveyRequest) -> Inventory {
         inventory.warnings.push("its server's data was rolled back, and is no source".into());
     }
 
-    // The command of release 0.1.4 compares the terms of all sources.
+    // The command of release 0.1.4 compares terms across all sources, so offer it only the sources on this node's timeline.
     if !request.knows_timelines {
         let own = node.profile();
         let timeline = own.log_summary.map_or(0, |log_summary| log_summary.timeline);

@@ -13,7 +13,7 @@
 //!   last response of each entry counts, so the conflict is resolved when the conflicting node is wiped or joins the other cluster, or when
 //!   its entry is removed from JOIN.
 //! - A conflict between clusters is persisted, so that the next start does not choose arbitrarily either. A single discovered cluster is
-//!   not persisted, because it either responds again or is of no use.
+//!   not persisted, because it will either respond again or cannot be joined anyway.
 //! - A cluster that has announced itself is joined only if no listed node belongs to a cluster, because after a restore the clients of the
 //!   lost cluster still announce that cluster.
 //! - A node that has accepted a decision, and learns that it was chosen, joins that cluster immediately.

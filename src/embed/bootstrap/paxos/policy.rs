@@ -90,8 +90,8 @@ impl PaxosNode {
         self.may_bootstrap() && matches!(self.policy.mandate, Mandate::Any | Mandate::Propose(_))
     }
 
-    /// Whether this node may promise and accept in a ballot. Withholding even the promise keeps a node that ignores the
-    /// backups from accepting its own empty cluster, which every later proposer would have to adopt.
+    /// Whether this node may promise and accept in a ballot. Even the promise is withheld. Otherwise a proposer that ignores the backups
+    /// could reach phase 2 and accept its own empty cluster, which every later proposer would have to adopt.
     pub(super) fn may_support(&self, ballot: Ballot) -> bool {
         self.may_bootstrap()
             && match &self.policy.mandate {

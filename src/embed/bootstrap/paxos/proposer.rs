@@ -142,7 +142,8 @@ impl PaxosNode {
     pub(super) fn promised(&mut self, at: usize, who: NodeInfo, ballot: Ballot, accepted: Accepted) -> Vec<Effect> {
         match &mut self.proposal {
             Some(ClusterProposal { ballot: ours, phase: Phase::Prepare(promises), .. }) if *ours == ballot => {
-                // Keep an entry's first promise. If the node's disk has been wiped since, only that one reports what it had accepted.
+                // Keep an entry's first promise. If the node's disk has been wiped since, only the first promise reports what the node had
+                // accepted.
                 promises.entry(at).or_insert((who, accepted));
                 self.check_promises()
             }

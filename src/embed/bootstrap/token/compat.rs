@@ -1,7 +1,7 @@
 //! The token as releases 0.1.0 to 0.1.2 read it.
 //!
-//! Those releases took a byte order mark or quotes for a part of the secret, and applied YAML's conversions to it. During a rolling upgrade
-//! one setting may therefore yield two secrets. A node keeps both, and treats the former one like the previous token of a rotation.
+//! Those releases treated a byte order mark or quotes as part of the secret, and applied YAML's conversions to the value. During a rolling
+//! upgrade one setting may therefore yield two secrets. A node keeps both, and treats the former one like the previous token of a rotation.
 
 use super::Token;
 
