@@ -35,9 +35,9 @@
 //! ```
 //!
 //! # Timelines
-//! A timeline is one unbroken sequence of revisions. A cluster commits a random ID for it before its first backup, and each restore or
-//! forced cluster begins a new one, which records its parent. The cluster ID cannot serve for this: members that lose their disks and
-//! start with the same flags get the same cluster ID again.
+//! A timeline is one unbroken sequence of revisions. A cluster commits a random ID for its timeline before its first backup, and each
+//! restore or forced cluster begins a new timeline, which records its parent. The cluster ID cannot identify a timeline, because members
+//! that lose their disks and start with the same flags get the same cluster ID again.
 //!
 //! # Continuous backups
 //! With [`BackupConfig::continuous`], the member makes a backup as a *base*, and then ships its committed log to the store at that
@@ -50,7 +50,7 @@
 //! | `maker` | creates backups, one at a time, and reports the results |
 //! | `schedule` | when the next backup is due |
 //! | `shipper` | ships the log for continuous backups |
-//! | `supervisor`, `expectation` | runs the shipper, and reports on the store; which scheduled backups a node expects |
+//! | `supervisor`, `expectation` | runs the shipper, and reports the store's health; decides which scheduled backups a node expects |
 //! | `agreement` | compares the servers' stores, keys and settings |
 //! | `keys` | encryption (cargo feature `encryption`) |
 //! | `store` | the store interface, and backup names |
@@ -63,18 +63,20 @@
 //! | `catalog`, `listing` | the backups and logs that a store has; their verification |
 //! | `heads`, `parallel` | the cache of the heads of backups; overlapping requests to a store |
 //! | `choice`, `replay` | chooses a backup and its log for a restore; applies that log |
-//! | `reader`, `ends` | reads a store that may hang; its part in a recovery |
+//! | `reader`, `ends` | reads a store that may hang; finds the states that the store offers to a recovery |
 //! | `watch` | tells whether the clusters that write to a store have stopped |
 //! | `survey` | decides whether members without data restore their cluster by themselves |
 //! | `restorable` | reads a backup or etcd's data for a restore |
 //! | `restore`, `revision` | turns a backup into the data directory of a member of a new cluster; chooses its first revision |
+//! | `takeover` | decides which earlier clusters a restored cluster claims to replace |
+//! | `offline` | applies log entries without a running member |
 //! | `rehearsal` | proves that a store can be restored |
 //! | `inspect`, `salvage` | verifies a data directory, and saves its intact data |
 //! | `check`, `export` | predicts the conversion of etcd's data directory, and reverses it |
 //!
 //! # Invariants
-//! - One backup runs at a time. While it runs, on-demand backups wait, and a scheduled one is made only if it fails.
-//! - The schedule ends only at shutdown. A missed backup is made up.
+//! - One backup runs at a time. Meanwhile on-demand backups wait, and a scheduled backup is skipped unless the running one fails.
+//! - The schedule ends only at shutdown. A missed backup is made later.
 //! - A listed backup was synced, read back and verified when it was written. A failed backup, even on a full disk, leaves no files, reports
 //!   the cause, and does not block later backups.
 //! - No backup is removed before a new one is complete, so the store needs space for one more backup than the number retained.
@@ -211,8 +213,8 @@ pub fn read_etcd_log(dir: &Path) -> Result<()> {
     crate::etcd_data::EtcdLog::open(dir, 0, None, Vec::new())?.entries(None).try_for_each(|entry| entry.map(drop))
 }
 
-/// The creation time of a cluster's newest backup. If `timeline` is given, only its backups count; it is 0 for a timeline without an id.
-/// Backups dated in the future are skipped, because their age is unknown.
+/// The creation time of a cluster's newest backup. If `timeline` is given, only that timeline's backups count; pass 0 for a timeline
+/// without an id. Backups dated in the future are skipped, because their age is unknown.
 pub(crate) fn newest(backups: &[BackupInfo], cluster_id: u64, timeline: Option<u64>, now: SystemTime) -> Option<SystemTime> {
     let is_own =
         |backup: &&BackupInfo| backup.cluster_id == Some(cluster_id) && timeline.is_none_or(|id| backup.timeline.unwrap_or(0) == id);
@@ -398,7 +400,7 @@ impl Backups {
         self.maker.activity().last_try.clone()
     }
 
-    /// Why old backups were not removed after the last backup, if they were not.
+    /// The error from removing old backups after the last backup, if that step failed.
     pub(crate) fn pruning_failure(&self) -> Option<String> {
         self.maker.activity().pruning_failure.clone()
     }
@@ -409,7 +411,8 @@ impl Backups {
         self.close().await;
     }
 
-    /// Has the member's last writes shipped when its server stops. Returns whether the backups must therefore be closed only after that.
+    /// Arranges for the member's last writes to be shipped when its server stops. If this returns true, close the backups only after the
+    /// server has stopped.
     pub(crate) async fn prepare_stop(&self) -> bool {
         let Some(shipper) = self.supervisor.as_ref().and_then(|supervisor| supervisor.shipper.clone()) else { return false };
         let Some(upload) = shipper.last_upload().await else { return false };

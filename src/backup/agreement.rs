@@ -1,8 +1,8 @@
 //! Detects servers with different backup settings before one of them becomes the leader.
 //!
-//! Each server publishes a [`BackupSetup`]. The leader compares its own with all others, and each of those with the leader's, because the
-//! leader may have no backups at all. Equal paths may lead to different disks, so with continuous backups each server also looks for the
-//! leader's base in its own store.
+//! Each server publishes a [`BackupSetup`]. The leader compares its setup with that of every other server. Each other server also compares
+//! its own setup with the leader's, because the leader may have no backups configured, and then runs no comparison. Equal paths may lead to
+//! different disks, so with continuous backups each server also looks for the leader's base in its own store.
 //!
 //! # Caveats
 //! - With only a schedule the stores are not compared: each server may have a directory of its own.
@@ -28,13 +28,14 @@ use crate::runtime::tasks::join_few;
 use crate::telemetry::metrics::backups::StoreProblem;
 use crate::util::sync::lock;
 
-/// A difference takes three polls to reach the leader's health: to learn of the base, to look for it, and to report that.
+/// A difference takes three polls to reach the leader's health: a follower learns the name of the base, then looks for it in its own store,
+/// and then the leader fetches the result.
 const POLLS_PER_HEARTBEAT: u32 = 4;
 
-/// How often an object store is asked again for a base that it had. Each request may cost money.
+/// How often an object store is checked again for a base that was already found there. Each request may cost money.
 const REMOTE_RECHECK: Duration = Duration::from_secs(30 * 60);
 
-/// Maximum keys that a server publishes. It counts as lacking the further ones.
+/// Maximum number of key ids that a server publishes. The other servers assume that it lacks any further keys.
 const KEYS_MAX: usize = 64;
 
 pub(super) struct Agreement<'a> {
@@ -42,7 +43,7 @@ pub(super) struct Agreement<'a> {
     member: &'a Member,
     shipper: Option<&'a Shipper>,
     period: Duration,
-    /// The base that another member, as the leader, has last named.
+    /// The name of the base that the leader last published, which this server looks for in its own store. `None` on the leader.
     wanted: Mutex<Option<String>>,
 }
 
@@ -82,7 +83,7 @@ impl<'a> Agreement<'a> {
             let answers = join_few(asked.map(|id| self.member.membership.ask_backup_setup(id, interval))).await;
             let others: Vec<(String, BackupSetup)> = answers.into_iter().flatten().collect();
 
-            // Silence changes no finding, unless there is no other member left.
+            // If no member answered, keep the previous result, unless this is the only member left.
             if !others.is_empty() || self.member.membership.members().1.len() == 1 {
                 self.report(&own, &others, leader == own_id);
             }
@@ -101,7 +102,7 @@ impl<'a> Agreement<'a> {
         });
         self.member.counters().backups.set_problem(StoreProblem::Disagreement, problem);
 
-        // The name comes from another machine, and must not lead out of the store.
+        // The name comes from another machine, so validate it: it must not point outside the store.
         let base = others.first().map(|(_, leader)| leader.base.clone()).filter(|base| parse_name(base).is_some());
         *lock(&self.wanted) = if leads { None } else { base };
         if let Some(shipper) = self.shipper {
@@ -136,7 +137,7 @@ impl<'a> Agreement<'a> {
                 }
             };
 
-            // A follower may lead after the next restart.
+            // Record the store's path on a follower too, because it may become the leader after the next restart.
             if matches!(found, Ok(true))
                 && !std::mem::replace(&mut has_found, true)
                 && let Some(shipper) = self.shipper
@@ -147,7 +148,7 @@ impl<'a> Agreement<'a> {
             last = Some((base, Instant::now() + if matches!(found, Ok(true)) { REMOTE_RECHECK } else { self.period }));
             match found {
                 Ok(has_base) => set_view(Some(has_base), String::new()),
-                // The report names the server, whose paths mean nothing on the others.
+                // Leave out the path, which means nothing on other machines. The report names the server instead.
                 Err(Error::Io { source, .. }) => set_view(None, source.to_string()),
                 Err(error) => set_view(None, error.to_string()),
             }
@@ -184,10 +185,11 @@ fn difference((leader, leaders): (&str, &BackupSetup), (server, servers): (&str,
     })
 }
 
-/// Whether at least as many servers could not restore the leader's chain as could, counting the leader.
+/// Whether the servers that could not restore the leader's chain are at least as many as those that could. The leader counts among the
+/// latter.
 fn is_disputed(leader: &BackupSetup, others: &[(String, BackupSetup)]) -> bool {
     let can_restore = |other: &BackupSetup| {
-        // With a key file, plain text is not restored without an operator.
+        // A server with a key file does not restore an unencrypted backup without an operator.
         let has_key = leader.keys.first().map_or(other.keys.is_empty(), |key| other.keys.contains(key));
         if has_key { other.has_base } else { Some(false) }
     };

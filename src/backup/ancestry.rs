@@ -1,9 +1,10 @@
-//! A backup's place among the [timelines](crate::raft::timeline), and the relations between two backups. All of it is pure.
+//! A backup's place among the [timelines](crate::raft::timeline), and the relations between two backups. This module does no I/O.
 //!
 //! # Invariants
-//! - Removing a backup needs proof that it is an [ancestor](Lineage::descends_from) of a newer one. Choosing one to restore destroys
-//!   nothing, and needs only the absence of [doubt](Lineage::supersedes).
-//! - A clock never chooses between different states. It can only raise doubt about backups without a timeline id.
+//! - Removing a backup needs proof that it is an [ancestor](Lineage::descends_from) of a newer one. Choosing a backup to restore destroys
+//!   nothing, so the weaker relation [`supersedes`](Lineage::supersedes) is enough for that.
+//! - Timestamps never decide between different states. They can only make the order uncertain: for backups without a timeline id, and for a
+//!   rollback.
 
 use crate::proto::internal::fork::Consent;
 use crate::proto::internal::{Fork, TimelinePoint};
@@ -18,8 +19,9 @@ pub(super) struct Lineage {
     pub forks: Vec<Fork>,
     /// The incarnations of the members. They identify a cluster in backups without a timeline id; a sole member records none.
     pub incarnations: Vec<u64>,
-    /// The peer URLs of its voters and of its list at its restore, and those of its former voters; empty if they are unknown.
+    /// The peer URLs of the cluster's voters, and those in the member list with which it was restored; empty if they are unknown.
     pub peer_urls: Vec<String>,
+    /// The peer URLs of voters that have left the cluster.
     pub former_urls: Vec<String>,
 }
 
@@ -35,7 +37,8 @@ impl Lineage {
         earlier.point.cluster_id == self.point.cluster_id && is_same_timeline && is_earlier
     }
 
-    /// Whether this backup takes the place of `earlier`: it has all of its writes, or an operator has restored another state instead.
+    /// Whether this backup replaces `earlier`: either it contains all writes of `earlier`, or an operator has chosen to restore another
+    /// state.
     pub fn supersedes(&self, earlier: &Lineage) -> bool {
         let own = &self.point;
         let other = &earlier.point;
@@ -51,16 +54,18 @@ impl Lineage {
         self.points().any(|point| point.reaches(other)) || is_decided_over(&self.forks, other) || self.rolls_back(earlier)
     }
 
-    /// Whether this backup's cluster is a rollback of the other's, unless that was kept after all. Such a restore need not have seen the
-    /// store. A cluster id alone is no proof, because an empty start with the same flags repeats it. A later sign of life of the
-    /// other raises doubt, because the rollback may have been discarded.
+    /// Whether this backup's cluster was created by a rollback of the cluster of `other`, and that rollback still stands.
+    ///
+    /// The rollback may have restored a file without reading the store, so its predecessors need not include `other`. A matching cluster id
+    /// is not enough, because an empty start with the same flags gets the same id: the two must also share a timeline. If `other` is newer
+    /// than this backup, or claims this backup's cluster, the operator may have discarded the rollback.
     fn rolls_back(&self, other: &Lineage) -> bool {
         let is_given_up = self.forks.iter().any(|fork| fork.cluster_id == other.point.cluster_id && fork.kind() == ForkKind::Rollback);
         let has_gone_on = other.point.created_ms > self.point.created_ms || other.family().any(|id| id == self.point.cluster_id);
         is_given_up && self.shares_past(other) && !has_gone_on
     }
 
-    /// Whether both backups stem from one bootstrap, as far as they show.
+    /// Whether the lineages show that both backups descend from the same bootstrap.
     pub fn is_related(&self, other: &Lineage) -> bool {
         self.shares_past(other) || self.supersedes(other) || other.supersedes(self)
     }
@@ -69,7 +74,7 @@ impl Lineage {
         self.points().any(|point| point.timeline != 0 && other.points().any(|theirs| theirs.key() == point.key()))
     }
 
-    /// The ids of this backup's cluster and of those that it claims.
+    /// The ids of this backup's cluster and of the clusters that it claims.
     pub fn family(&self) -> impl Iterator<Item = u64> {
         forks::family(self.point.cluster_id, &self.forks)
     }
@@ -79,7 +84,7 @@ impl Lineage {
         forks::are_related(self.family(), other.family())
     }
 
-    /// Whether this backup's cluster stems from the family of `original`, and does not claim its place.
+    /// Whether this backup's cluster was restored from the family of `original`, without a claim to replace that family.
     pub fn is_copy_of(&self, original: &Lineage) -> bool {
         let is_copied = |fork: &Fork| fork.is_ancestor && !fork.is_claim() && original.family().any(|id| id == fork.cluster_id);
         self.forks.iter().any(is_copied) && !self.is_of_family(original)
@@ -99,7 +104,8 @@ impl Lineage {
     }
 }
 
-/// Whether a recovery has preferred the timeline with these forks to a point. The other side may write to the store until it hears of that.
+/// Whether a recovery has chosen the timeline with these `forks` over the point `other`. The rejected cluster may keep writing to the store
+/// until it learns of the decision.
 pub(super) fn is_decided_over(forks: &[Fork], other: &TimelinePoint) -> bool {
     forks.iter().any(|fork| {
         let is_same_timeline = fork.cluster_id == other.cluster_id && [0, fork.timeline].contains(&other.timeline);

@@ -11,7 +11,8 @@
 //! The `object_store` crate defines the URLs and the credential variables: `AWS_*` for `s3://`, `GOOGLE_*` for `gs://`, `AZURE_*` for
 //! `az://`.
 //!
-//! A failed request is retried up to ten times, and a throttled one for as long as others succeed. Uploads get a SHA-256 checksum once the bucket asks for one, as Object Lock does.
+//! A failed request is retried up to ten times. A throttled request is retried for as long as other requests succeed. Uploads get a SHA-256
+//! checksum once the bucket asks for one, as buckets with Object Lock do.
 //!
 //! # Invariants
 //! - An object becomes visible only when its upload completes. A failed backup aborts its upload and removes its object.
@@ -77,13 +78,15 @@ const HEADER_BYTES: u64 = 132 << 10;
 /// Maximum number of objects under the prefix. Beyond this limit, listing fails, because the prefix must also be in use for other data.
 const OBJECTS_MAX: usize = 100_000;
 
-/// Maximum requests in flight for one reader, each with a thread and a connection. At 100 ms each, a full chain of segments then takes 3 s.
+/// Maximum requests in flight for one reader. Each request blocks a calling thread, and has its own connection. At 100 ms per request,
+/// reading a full chain of segments then takes 3 s.
 const REQUESTS_MAX: usize = 128;
 
-/// The same for the heads of backups, which a running node reads too, beside its host's work. 2000 of them take 3 s.
+/// Maximum requests in flight when the heads of backups are read. It is lower, because a running node reads heads too, and shares its
+/// process with the host. Reading 2000 heads takes 3 s.
 const HEAD_REQUESTS_MAX: usize = 64;
 
-/// The objects that a listing takes at a time: one page at most stores.
+/// The number of objects that a listing fetches per batch. For most stores this is one page.
 const LIST_BATCH: usize = 1000;
 
 /// Timeout for a request including retries, or for one batch of a listing. On expiry the backup fails. It exceeds the
@@ -202,7 +205,7 @@ impl BucketClient {
         self.transfer(operation, name, 0, request)
     }
 
-    /// As [`request`](Self::request), for one that sends or receives up to `bytes`.
+    /// As [`request`](Self::request), for a request that sends or receives up to `bytes`. The timeout grows with the size.
     fn transfer<T, F>(&self, operation: &'static str, name: &str, bytes: u64, request: impl FnOnce(Arc<dyn ObjectStore>) -> F) -> Result<T>
     where
         T: Send + 'static,
@@ -256,7 +259,7 @@ impl BucketClient {
 
             let is_last = batch.len() < LIST_BATCH;
             let batch: Vec<_> = batch.iter().filter_map(|object| Some((self.name_of(&object.location)?, object.size))).collect();
-            // Some stores list in no order, and have to be read to the end.
+            // Stop early only if the batch is sorted. Some stores list in arbitrary order, and have to be read to the end.
             let is_beyond = batch.is_sorted() && batch.last().is_some_and(|(name, _)| name.as_str() >= names.end);
             objects.extend(batch.into_iter().filter(|(name, _)| names.contains(&name.as_str())));
 
@@ -409,7 +412,7 @@ impl BackupStore for Bucket {
     }
 
     fn list(&self) -> Result<Vec<BackupInfo>> {
-        // The prefix is followed by a digit.
+        // In a backup's name, `PREFIX` is followed by a digit.
         let objects = self.client.list("", PREFIX..&format!("{PREFIX}{AFTER_DIGITS}"), OBJECTS_MAX)?;
         let backups = objects.into_iter().filter_map(|(name, bytes)| BackupInfo::of_name(&name, self.client.path(&name), bytes));
         self.heads.complete(backups.collect(), HEAD_REQUESTS_MAX, |backup| {
@@ -576,7 +579,7 @@ impl ObjectWriter {
         let name = self.header()?.name;
         let part = self.buffer.split_to(bytes).freeze();
         match self.upload_part(&name, part.clone()) {
-            // An upload declares its checksums when it starts, so start another.
+            // A multipart upload declares its checksum algorithm when it starts, so start a new upload.
             Err(error) if self.sent == 0 && self.client.enable_checksums(&error) => {
                 self.abort(true);
                 self.upload_part(&name, part)?;
@@ -626,7 +629,7 @@ impl ObjectWriter {
         }
         let path = self.client.path(&name);
         let (head, stored) = format::verify(self.keys.decrypt(Box::new(self.client.reader(&name)), &path)?, &path).map_err(as_damage)?;
-        // The summary has the size of the plain text.
+        // The summary has the size of the plain text, so the sizes are comparable only without encryption.
         let has_other_size = !self.keys.encrypts() && stored.size != self.sent;
         if (stored.header.cluster_id, stored.header.revision) != (cluster_id, revision) || has_other_size {
             return Err(Error::Corrupt {

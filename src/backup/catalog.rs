@@ -10,7 +10,7 @@
 //!   reserved-r1000000970                                  a restored cluster has started at this revision
 //! ```
 //!
-//! Any backup of a timeline begins a [`Chain`]: the segments that follow it without a gap. Only the module [`read`] and
+//! Any backup can be the base of a [`Chain`]: the backup and the segments that follow it without a gap. Only the module [`read`] and
 //! [`StoredSegment::read`] do I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -36,7 +36,7 @@ const RESERVED: &str = "reserved-r";
 /// Maximum size of a segment, far above the shipper's target plus the largest entry. A larger object counts as damaged.
 const SEGMENT_BYTES_MAX: u64 = 256 << 20;
 
-/// The log is retained for this many of the newest bases at most, so that its objects stay few enough to list.
+/// The log is retained only for this many of the newest bases, so that the number of objects stays small enough to list.
 const CHAINS_MAX: usize = 10;
 
 /// The folder of a timeline's log.
@@ -69,7 +69,7 @@ impl StoredSegment {
     /// Reads and verifies the segment.
     ///
     /// # Errors
-    /// `Corrupt` if it is damaged, or is not the one that its name promises; `Format` if no key fits; `Io`.
+    /// `Corrupt` if it is damaged, or its content does not match its name; `Format` if no key fits; `Io`.
     pub fn read(&self, store: &dyn BackupStore) -> Result<Segment> {
         let name = self.name();
         let path = store.path(&name);
@@ -101,7 +101,7 @@ pub(super) struct StoredLog {
 }
 
 impl StoredLog {
-    /// The last entry that was shipped, even if it is missing now, and a revision that it reaches.
+    /// The index of the last shipped entry, even if its segment is missing now, and a lower bound of the revision at that entry.
     pub fn end(&self) -> (u64, i64) {
         let beat = self.heartbeat.unwrap_or_default();
         let spans = self.segments.iter().map(|segment| segment.span);
@@ -127,7 +127,8 @@ pub(super) struct Catalog {
 }
 
 impl Catalog {
-    /// Sorts the objects of the log's folder by their names. Foreign ones are left out, and so are never removed.
+    /// Builds a catalog from the names and sizes of the objects in the log's folder. Unrecognised names are ignored, so those objects are
+    /// never removed.
     pub fn of_objects(objects: &[(String, u64)]) -> Catalog {
         let mut catalog = Catalog::default();
         for (name, bytes) in objects {
@@ -159,7 +160,7 @@ impl Catalog {
         backups
     }
 
-    /// The chain that begins at a backup. It is encrypted throughout, or not at all.
+    /// The chain that begins at a backup. Its segments are encrypted if and only if the backup is.
     pub fn chain(&self, base: &BackupInfo) -> Chain {
         let mut end = base.point();
         let mut segments = Vec::new();
@@ -173,7 +174,7 @@ impl Catalog {
         Chain { base: base.clone(), segments, end }
     }
 
-    /// The last base of a timeline, among those that are encrypted or among those that are not.
+    /// The latest of a timeline's bases whose encryption matches `is_encrypted`.
     pub fn current_base(&self, timeline: TimelineKey, is_encrypted: bool) -> Option<&BackupInfo> {
         self.backups_of(timeline).into_iter().rfind(|backup| backup.kind() == BackupKind::Base && backup.is_encrypted() == is_encrypted)
     }
@@ -185,13 +186,15 @@ impl Catalog {
             let (index, revision) = log.end();
             end.index = end.index.max(index);
             end.revision = end.revision.max(revision);
-            // An idle cluster goes on too: a restore beside it is a rehearsal, and must not take its place.
+            // The heartbeat advances the end even if the cluster is idle. A restore that is made while the cluster still runs is a
+            // rehearsal, and must not supersede that cluster.
             end.created_ms = end.created_ms.max(log.heartbeat.unwrap_or_default().at_ms);
         }
         end
     }
 
-    /// The backups, and the end of each log as if it were one more. [`lineage`](super::lineage) relates them.
+    /// All backups, plus one synthetic backup for the end of each log, so that [`lineage`](super::lineage) can compare logs and backups
+    /// alike.
     pub fn states(&self) -> Vec<BackupInfo> {
         let ends = self.logs.keys().filter_map(|timeline| {
             let mut state = self.backups_of(*timeline).pop()?.clone();
@@ -214,7 +217,7 @@ impl Catalog {
         beat.saved_at()
     }
 
-    /// The last signs of life of a timeline.
+    /// A timeline's last entry and heartbeat, which advance while its cluster runs.
     pub fn watermark(&self, key: TimelineKey) -> Watermark {
         let log = self.logs.get(&key);
         let beat = log.and_then(|log| log.heartbeat);
@@ -236,7 +239,7 @@ impl Catalog {
         of_backups.chain(of_logs).chain([self.reserved]).filter(|revision| *revision <= REVISION_MAX).max().unwrap_or(0)
     }
 
-    /// The last entry of a timeline that none of its newest bases needs.
+    /// The index up to which a timeline's log may be removed: that of the oldest of its [`CHAINS_MAX`] newest bases. 0 if it has no base.
     pub fn last_expired(&self, timeline: TimelineKey) -> u64 {
         let bases = self.backups_of(timeline).into_iter().rev().filter(|backup| backup.kind() == BackupKind::Base);
         bases.take(CHAINS_MAX).map(|base| base.point().index).min().unwrap_or(0)

@@ -13,7 +13,7 @@ use crate::storage::dir::DataDir;
 use crate::storage::replace::MEMBER;
 use crate::storage::{files, wal};
 
-/// The result of [`check_import`]. Whatever could not be read is `None` or empty.
+/// The result of [`check_import`]. Fields that could not be determined are `None` or empty.
 #[derive(Clone, Debug, Default, PartialEq)]
 #[non_exhaustive]
 pub struct ImportCheck {
@@ -79,7 +79,7 @@ pub fn check_import(etcd_dir: impl AsRef<Path>, options: &RestoreOptions) -> Res
 }
 
 impl ImportCheck {
-    /// Records an error that the directory causes, and returns `None`. Errors of this machine are propagated.
+    /// Records an error that etcd's data causes as a refusal, and returns `None`. I/O and locking errors are propagated.
     fn unless_refused<T>(&mut self, outcome: Result<T>) -> Result<Option<T>> {
         match outcome {
             Ok(value) => Ok(Some(value)),

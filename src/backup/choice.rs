@@ -2,7 +2,8 @@
 //!
 //! # Invariants
 //! - The latest state lacks no entry that the store knows of. A gap is refused, and the operator accepts the loss by naming a revision.
-//! - Once there is a key, plain text is restored only if the operator names it. Anyone who can write to the store could have made it.
+//! - Once there is a key, an unencrypted backup is restored only if the operator names it, because anyone who can write to the store could
+//!   have forged it.
 
 use std::collections::BTreeSet;
 use std::time::SystemTime;
@@ -32,7 +33,7 @@ pub(super) enum Refusal {
     Diverged(Vec<BackupInfo>),
     /// This timeline may be the latest, but only its log is left.
     NoBase(TimelineKey),
-    /// The timeline goes on beyond this chain, perhaps with the given segment.
+    /// The timeline continues beyond the end of this chain. The segment is the first one after the gap, if any.
     Gap(Box<Chain>, Option<StoredSegment>),
     /// There is a key, and this backup is not encrypted.
     Plain(Box<BackupInfo>),
@@ -46,7 +47,7 @@ pub(super) enum Refusal {
 pub(super) fn latest(catalog: &Catalog, has_key: bool) -> Result<Chain, Refusal> {
     let end = latest_end(catalog)?;
 
-    // A log without a backup has no known ancestry, but revisions rise across restores.
+    // A log without a backup has no known ancestry. Revisions rise across restores, so it may be the latest if its revision is higher.
     for (timeline, log) in &catalog.logs {
         let (index, revision) = log.end();
         if index > 0 && catalog.backups_of(*timeline).is_empty() && end.is_none_or(|end| end.revision < revision) {
@@ -60,7 +61,7 @@ pub(super) fn latest(catalog: &Catalog, has_key: bool) -> Result<Chain, Refusal>
         return continued(catalog, newest);
     }
 
-    // The encrypted log may lead past a backup that was saved without the key.
+    // The newest backup was saved without the key. The chain of an earlier encrypted backup may still reach the end of the timeline.
     let encrypted = backups.iter().rfind(|backup| backup.is_encrypted());
     encrypted.and_then(|base| continued(catalog, base).ok()).ok_or_else(|| Refusal::Plain(newest.clone().into()))
 }
@@ -71,8 +72,10 @@ pub(super) fn latest_for(catalog: &Catalog, own_urls: &[String], has_key: bool) 
     refuse_copy(&chain.base, catalog, own_urls).map(|()| chain)
 }
 
-/// Refuses the backup of a copy on a machine that has left the deployment since its last backup. It may be a trial or a real restore, so
-/// the operator has to choose.
+/// Refuses `base` if it belongs to a copy of this deployment's cluster that has run at none of `own_urls`.
+///
+/// Such a copy is not a [bystander](lineage::bystanders) if its machine was still a voter in the deployment's last backup. It may then be a
+/// trial or a real restore, so the operator has to choose.
 pub(super) fn refuse_copy(base: &BackupInfo, catalog: &Catalog, own_urls: &[String]) -> Result<(), Refusal> {
     match lineage::own_original(base, &catalog.backups, own_urls) {
         Some(original) => Err(Refusal::Diverged(vec![original.clone(), base.clone()])),
@@ -118,7 +121,8 @@ pub(super) fn gap_after(catalog: &Catalog, chain: Chain) -> Refusal {
     Refusal::Gap(chain.into(), next.copied())
 }
 
-/// The chain that leads to a revision. Only its replay shows whether it gets there, because a listing has lower bounds of revisions.
+/// The chain that leads to a revision. Only a replay shows whether the chain reaches the revision, because the names of segments give only
+/// lower bounds.
 pub(super) fn at_revision(catalog: &Catalog, revision: i64, has_key: bool) -> Result<Chain, Refusal> {
     let timelines: BTreeSet<TimelineKey> = readable(&catalog.backups).map(|(_, lineage)| lineage.point.key()).collect();
     let chains = timelines.into_iter().filter_map(|timeline| {
@@ -132,7 +136,7 @@ pub(super) fn at_revision(catalog: &Catalog, revision: i64, has_key: bool) -> Re
     }
     let best = reaching.pop().or_else(|| short.into_iter().max_by_key(|chain| chain.end.revision));
 
-    // Name a backup that comes closer, but had to be passed over.
+    // If an unreadable or untrusted backup is closer to the revision than the best chain, report that backup instead.
     let is_closer =
         |backup: &&BackupInfo| backup.revision <= revision && best.as_ref().is_none_or(|best| best.end.revision < backup.revision);
     let is_unusable = |backup: &&BackupInfo| backup.lineage.is_none() || !is_trusted(backup, has_key);
@@ -144,7 +148,7 @@ pub(super) fn at_revision(catalog: &Catalog, revision: i64, has_key: bool) -> Re
     }
 }
 
-/// The backup from which the log leads to a time: the last earlier one of the timeline that served then.
+/// The base for a restore to `time`: the last backup before that time, on the timeline that was the latest then.
 pub(super) fn before_time(catalog: &Catalog, time: SystemTime, has_key: bool) -> Result<BackupInfo, Refusal> {
     let mut earlier = catalog.clone();
     earlier.backups.retain(|backup| backup.state_ms < unix_ms(time));
@@ -162,7 +166,8 @@ fn chain_towards(catalog: &Catalog, backups: &[&BackupInfo], revision: i64) -> O
     let before = backups.iter().rfind(|backup| backup.revision < revision).map(|base| catalog.chain(base));
     let Some(exact) = backups.iter().find(|backup| backup.revision == revision) else { return before };
 
-    // Users and leases change without a new revision, so a backup at that very revision may already have later changes.
+    // Users and leases change without a new revision, so a backup at exactly this revision may already contain later changes. Prefer an
+    // earlier backup whose log reaches the revision.
     let before = before.filter(|chain| chain.end.revision >= revision || chain.end.index >= exact.point().index);
     Some(before.unwrap_or_else(|| catalog.chain(exact)))
 }

@@ -15,8 +15,8 @@
 //! # Invariants
 //! - A backup gets its final name only after it has been synced, read back and verified. The rename is atomic and synced.
 //! - On any failure before the rename, such as a full disk, the unfinished file is removed immediately to free its space.
-//! - A directory that has vanished is not created again: its share may be unmounted, and the backups would go to the local disk.
-//!   Only continuous backups remember the directory across a restart.
+//! - A directory that has vanished is not created again: its share may be unmounted, and the backups would go to the local disk. After a
+//!   restart, this protection holds only with continuous backups, which record that the directory existed.
 //! - Files that root creates get the directory's [owner](Owner).
 
 use std::fs::{self, File, OpenOptions};
@@ -51,7 +51,7 @@ use crate::util::shortage::if_usable;
 /// starts, and removing it must not affect the new file.
 const UNFINISHED: &str = "unfinished";
 
-/// Timeout and retry interval for locking a shared directory. On timeout the backup fails.
+/// Timeout and retry interval for locking a shared directory. On timeout, locking fails with `Locked`.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(5);
 const LOCK_RETRY: Duration = Duration::from_millis(50);
 
@@ -62,7 +62,7 @@ pub(super) struct BackupDirectory {
     lock: Option<Arc<files::DirLock>>,
     /// Whether a missing directory is an error. Otherwise it is treated as empty.
     must_exist: bool,
-    /// Whether the directory is known to have been there.
+    /// Whether the directory is known to have existed at some time.
     has_existed: AtomicBool,
     keys: Keys,
     heads: Heads,
@@ -119,7 +119,7 @@ impl BackupDirectory {
         Ok(())
     }
 
-    /// The full names of those entries of a folder that `is_wanted` accepts; none if the folder is missing.
+    /// The sorted full names of the folder's entries that `is_wanted` accepts; empty if the folder is missing.
     fn entries(&self, folder: &str, is_wanted: &dyn Fn(&str) -> bool) -> Result<Vec<String>> {
         self.check_present()?;
         let path = self.path.join(folder);
@@ -193,7 +193,8 @@ fn remove_unfinished(path: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Whether this or an earlier release gives an unfinished backup this name. The directory may hold other programs' files too.
+/// Whether `name` is that of an unfinished backup, from this or an earlier release. The match is strict, because the directory may hold
+/// other programs' files too.
 fn is_unfinished(name: &str) -> bool {
     let is_suffix = |digits: &str| digits.len() == 16 && digits.bytes().all(|digit| digit.is_ascii_hexdigit());
     name.strip_prefix(UNFINISHED).is_some_and(|rest| rest.is_empty() || rest.strip_prefix('-').is_some_and(is_suffix))
@@ -319,7 +320,7 @@ impl BackupStore for BackupDirectory {
     }
 
     fn remove(&self, name: &str) -> Result<()> {
-        // The log is removed by the thousand, and a file that returns after a power cut is simply removed again.
+        // Segments are removed by the thousand, so skip the lock and the sync. A file that reappears after a power cut is removed again.
         if name.starts_with(LOG_FOLDER) {
             reach(&self.path)?;
             return remove(&self.path.join(name));

@@ -1,7 +1,8 @@
-//! The backup store's part in a [recovery](crate::recovery): the end of each timeline that no other has replaced.
+//! The states that the backup store offers to a [recovery](crate::recovery): the end of each timeline that has not been replaced by
+//! another.
 //!
 //! `restore --latest` and a self-restore [choose](super::choice) among the same ends, and refuse if there are several. A recovery compares
-//! them with the servers that are left.
+//! the ends with the data of the surviving servers.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -22,7 +23,7 @@ use crate::proto::recovery::{LogEnd, LogSummary, Source, Watermark};
 use crate::raft::log_summary::is_write;
 use crate::telemetry::status::unix_ms;
 
-/// Maximum segments that are searched for a timeline's last write. Beyond it, the next segment counts as having one.
+/// Maximum segments that are searched for a timeline's last write. Beyond it, the last entry of the next segment is assumed to be a write.
 const SEARCHED_SEGMENTS_MAX: usize = 64;
 
 /// The content of a store at one time.
@@ -114,7 +115,7 @@ fn last_write(chain: &Chain, store: &dyn BackupStore) -> Option<LogEnd> {
     })
 }
 
-/// The log summaries at the ends of the timelines that go on, unless the catalog shows that none of them replaces this cluster.
+/// The log summaries at the ends of the open timelines. Returns an empty list, without reading the logs, if no backup claims this cluster.
 fn read_successors(store: &dyn BackupStore, cluster_id: u64) -> Result<Vec<LogSummary>> {
     if !lineage::is_claimed(cluster_id, &store.list()?) {
         return Ok(Vec::new());
@@ -138,7 +139,7 @@ impl StoreReader<BTreeSet<u64>> {
 }
 
 impl StoreReader<Vec<Watermark>> {
-    /// [Polls](Self::poll) for the last signs of life of each timeline.
+    /// [Polls](Self::poll) for the watermark of each timeline.
     pub async fn watermarks(&mut self, config: &BackupConfig) -> Result<Option<Vec<Watermark>>> {
         self.poll(&Handle::current(), || OpenStore::new(config), |store| Ok(Catalog::read_ends(store)?.watermarks())).await
     }

@@ -1,12 +1,12 @@
-//! Which scheduled backups a node expects in its store. Without continuous backups every node lists the store, and no setting says whether
-//! a directory is shared.
+//! Decides which scheduled backups a node expects in its store, and so when it reports one as overdue. Without continuous backups, every
+//! node lists the store. No setting says whether a directory is shared, so a node has to infer that.
 //!
 //! | backup store | `backup-overdue` is reported by |
 //! |---|---|
 //! | any, for standalone members or with continuous backups | the leader |
 //! | an object store | every node |
 //! | a directory on each node | the server that led at the last scheduled time, or the only server |
-//! | a shared directory | the same, and every node that has seen another's scheduled attempt there since its own start |
+//! | a shared directory | that server, and every node that has seen another node's scheduled attempt there since its own start |
 
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime};
@@ -67,7 +67,7 @@ impl Expectation {
         Ok(expectation)
     }
 
-    /// Handles a scheduled time, at which this node makes the backup if it `leads`.
+    /// Called at each scheduled time. `leads` says whether this node makes the backup.
     pub fn on_due(&self, leads: bool) {
         self.set(if leads { Expected::Own } else { Expected::Nothing }, environment::now());
     }

@@ -4,7 +4,7 @@
 //! Like the [conversion](crate::etcd_data), the export keeps Raft's state, so that each member can be exported on its own. The committed
 //! entries become etcd's database. The later ones become WAL entries of the same terms, which etcd's next leader commits or replaces.
 //!
-//! An entry of ours is a batch, but etcd needs an entry for each request. Indexes are therefore mapped by a rule that all members apply
+//! A quorate entry is a batch, but etcd needs an entry for each request. Indexes are therefore mapped by a rule that all members apply
 //! alike: an entry ends at `index * SLOTS + revision`. That leaves a slot for each request that creates a revision, and [`SLOTS`] more for
 //! others, such as lease grants. Unused slots are filled with empty entries.
 //!
@@ -15,8 +15,8 @@
 //! ```
 //!
 //! # Invariants
-//! - Two logs match at an etcd index if, and only if, they matched at the entry that it comes from. So etcd elects a member that quorate
-//!   could have elected, and that member has every acknowledged write.
+//! - Two logs match at an etcd index if, and only if, they matched at the quorate entry that maps to this index. So etcd elects a member
+//!   that quorate could have elected, and that member has every acknowledged write.
 //! - A majority of the voters has been converted, so a member that still has etcd's directory, with its smaller indexes, is never elected.
 //! - Only requests that succeed here are written, and only if etcd cannot reject them. Otherwise the export is refused.
 
@@ -247,7 +247,8 @@ impl Source<'_> {
         let after = machine.alarms();
         let effective = commands.iter().zip(outcomes).filter_map(|(command, outcome)| effective_command(command, &outcome.ok()?));
         let effective: Vec<Command> = effective.collect();
-        // Alarms are cleared first and raised last, so that only those that last throughout can make etcd reject a request.
+        // The translation clears alarms first and raises them last, so only an alarm that is active both before and after the entry can
+        // make etcd reject a request.
         let lasting = Alarms(before.iter().filter(|alarm| after.contains(alarm)).copied().collect());
         if effective.iter().filter_map(|command| command.op.as_ref()).any(|op| lasting.may_reject(op)) {
             return Err(cannot("writes during an alarm"));
@@ -287,7 +288,7 @@ fn write_database(machine: &StateMachine, position: &EtcdPosition, snap_dir: &Pa
     failure.map_or(written, Err)
 }
 
-/// The command with which etcd repeats the effect of one that has succeeded. `None` if it had no effect, or concerns alarms.
+/// The command that makes etcd reproduce the effect of a successful `command`. `None` if `command` had no effect, or concerns alarms.
 fn effective_command(command: &Command, reply: &Reply) -> Option<Command> {
     let op = match (&command.op, reply) {
         (Some(Op::Alarm(_)), _) => return None,

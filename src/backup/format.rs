@@ -1,6 +1,6 @@
 //! The backup format: a [snapshot](crate::state::snapshot), as returned by `Client::backup` and the Snapshot RPC.
 //!
-//! Backups do not use etcd's format, for three reasons. This one is read sequentially, so a backup in an object store is verified and
+//! Backups do not use etcd's format, for three reasons. This format is read sequentially, so a backup in an object store is verified and
 //! restored without a copy on disk. Each frame has a checksum, so an error locates the damage. And it is about a tenth smaller.
 
 use std::io::{BufReader, Read};
@@ -85,7 +85,7 @@ pub(super) fn timeline(source: impl Read, path: &Path) -> Result<(Header, Timeli
     Ok((decoder.header().clone(), timeline))
 }
 
-/// Reads the timeline and, unless that has an id, the members.
+/// Reads the timeline. If it has no id, also reads the members, whose incarnations then identify the cluster.
 fn read_members(decoder: &mut Decoder<impl Read>, path: &Path) -> Result<Members> {
     let mut members = Members::default();
     while members.timeline().id == 0
@@ -97,7 +97,8 @@ fn read_members(decoder: &mut Decoder<impl Read>, path: &Path) -> Result<Members
     Ok(members)
 }
 
-/// The lineage of a backup with this header and these members. Its time is the end of the second in the header.
+/// The lineage of a backup with this header and these members. The header has whole seconds, so the time is rounded up to the end of that
+/// second.
 pub(super) fn lineage(header: &Header, members: &Members) -> Lineage {
     let timeline = members.timeline();
     let point = TimelinePoint {

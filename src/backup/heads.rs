@@ -1,8 +1,8 @@
 //! The cache of the heads of backups. A listing needs the head of every backup, and an old store has thousands.
 //!
 //! # Invariants
-//! - Backups are immutable, so an intact head is read once, except that each new reader of a bucket checks the newest of each timeline
-//!   again. An unreadable one is tried again by each listing.
+//! - Backups are immutable, so an intact head is read only once. The exception is that each new reader of a bucket checks the newest backup
+//!   of each timeline again. An unreadable head is retried by each listing.
 //! - The cache holds only the backups of the last listing.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -19,7 +19,8 @@ use crate::util::sync::lock;
 pub(super) struct Heads(Mutex<BTreeMap<(String, u64), Head>>);
 
 impl Heads {
-    /// Sorts the backups, oldest first, and adds their origins. Calls `read_head` for those that are not cached, on up to `threads` threads.
+    /// Sorts the backups, oldest first, and adds their origins. Calls `read_head` for each backup whose head is not cached, on up to
+    /// `threads` threads.
     ///
     /// # Errors
     /// The first error of `read_head`. The heads that were read until then stay cached.

@@ -1,7 +1,7 @@
 //! The heartbeat of a cluster with continuous backups: a small object that its leader rewrites as long as it has a quorum.
 //!
-//! A heartbeat that changes shows that the cluster still runs, even if it is idle. One that is ahead of the log shows that the last
-//! segments were lost. It holds no data, and is not encrypted.
+//! A heartbeat that changes shows that the cluster still runs, even if it is idle. A heartbeat that is ahead of the stored log shows that
+//! the last segments were lost. It holds no user data, and is not encrypted.
 
 use std::time::{Duration, SystemTime};
 
@@ -21,21 +21,22 @@ pub(super) fn period(interval: Duration) -> Duration {
     interval.saturating_mul(INTERVALS_PER_BEAT).min(PERIOD_MAX)
 }
 
-/// How long a log must stay unchanged until its cluster counts as stopped: two heartbeats, so that an election may cost one, and time for
-/// the upload.
+/// How long a log must stay unchanged until its cluster counts as stopped: two heartbeat periods, because an election may skip one
+/// heartbeat, plus a margin for the upload.
 pub(super) fn quiet_time(last: Option<Heartbeat>) -> Duration {
     last.map_or(PERIOD_MAX, |beat| beat.period) * 9 / 4
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Heartbeat {
-    /// The writer's clock, in milliseconds since 1970. It is never compared with the reader's.
+    /// The writer's clock, in milliseconds since 1970. A [watch](super::watch) compares it only with earlier heartbeats, never with the
+    /// reader's clock.
     pub at_ms: u64,
     pub period: Duration,
-    /// The last entry that the store has, and a revision that it reaches.
+    /// The index of the last shipped entry, and a lower bound of the revision at that entry.
     pub index: u64,
     pub revision: i64,
-    /// How long before `at_ms` the store last had all writes; 0 from release 0.1.4.
+    /// How long before `at_ms` the store last had all writes; 0 in a heartbeat that release 0.1.4 wrote.
     pub unsaved_ms: u64,
 }
 
@@ -65,8 +66,10 @@ impl Heartbeat {
     }
 }
 
-/// The latest of the heartbeat's time and of those at which objects were saved. An object keeps the time of a clock that was ahead, while
-/// the heartbeat follows its correction. So a future time is ignored, unless the heartbeat is in the future too.
+/// The latest of the `heartbeat` and `saved` times, ignoring those that come from a wrong clock.
+///
+/// If the writer's clock was ahead and has been corrected, saved objects keep their future times, but the heartbeat is rewritten. So a
+/// future time is ignored if there is a heartbeat that is not in the future.
 pub(super) fn latest_credible<const N: usize>(heartbeat: Option<SystemTime>, saved: [SystemTime; N], now: SystemTime) -> SystemTime {
     let is_credible = |time: &SystemTime| *time <= now || heartbeat.is_none_or(|beat| beat > now);
     saved.into_iter().chain(heartbeat).filter(is_credible).max().unwrap_or(now)

@@ -1,15 +1,15 @@
 //! The HTTP client for object stores: HTTP/1.1 over TLS, with one connection per request.
 //!
-//! The `object_store` crate builds, signs and retries requests, and accepts any HTTP client. The crate's own client needs either a
-//! second cryptography library, aws-lc, or a process-wide rustls provider, which a library must not install in its host. This client uses
-//! hyper and rustls with *ring*, and trusts the system CAs or those in `SSL_CERT_FILE` and `SSL_CERT_DIR`. It verifies certificates as
-//! members do, so a self-signed one may be marked as a CA. Backup parts are large, so a new connection per request is cheap, and it avoids
-//! stale connections.
+//! The `object_store` crate builds, signs and retries requests, and accepts any HTTP client. The crate's own client needs either a second
+//! cryptography library, aws-lc, or a process-wide rustls provider, which a library must not install in its host. This client uses hyper
+//! and rustls with *ring*, and trusts the system CAs or those in `SSL_CERT_FILE` and `SSL_CERT_DIR`. It verifies certificates as members
+//! do, so a self-signed certificate is accepted even if it is marked as a CA. Backup parts are large, so a new connection per request is
+//! cheap, and it avoids stale connections.
 //!
 //! # Invariants
 //! - The `timeout` option limits the time without progress: in sending the request, in waiting for the response headers, and between two
 //!   chunks of the response. The connection is closed when the response is dropped.
-//! - All requests share the lookups of a name, and a [pace](pacer) that follows the store's limits.
+//! - All requests share one DNS cache, and one [pacer] that adapts to the store's rate limit.
 //! - Plain HTTP is rejected unless the options allow it.
 //!
 //! # Caveats
@@ -53,16 +53,17 @@ use proxy::Proxies;
 /// A request's body is passed to the connection in chunks of this size, each of which counts as progress.
 const CHUNK_BYTES: usize = 64 << 10;
 
-/// The progress of bytes in the socket's buffers cannot be observed. So up to [`BUFFERED_BYTES_MAX`] of a request extend its timeout by the
-/// time that they take at [`DRAIN_BYTES_PER_SECOND`].
+/// Once bytes are in the socket's buffers, their progress cannot be observed. So the timeout is extended by the time to send the bytes
+/// written so far, up to [`BUFFERED_BYTES_MAX`], at [`DRAIN_BYTES_PER_SECOND`].
 const BUFFERED_BYTES_MAX: u64 = 4 << 20;
 const DRAIN_BYTES_PER_SECOND: u64 = 32 << 10;
 
-/// The TLS configuration with the root certificates, which are loaded on the first `https` request. A failure is not kept, because the
-/// process may just have been out of descriptors.
+/// The TLS configuration with the root certificates, which are loaded on the first `https` request. A failure to load them is not cached,
+/// because the process may just have been out of descriptors.
 type Roots = Arc<OnceLock<Arc<ClientConfig>>>;
 
-/// The addresses of a store change often, and backups may be hours apart. So older ones are looked up again before they are used.
+/// The addresses of a store change often, and backups may be hours apart. So addresses older than this are looked up again before they are
+/// used.
 const ADDRESS_AGE_MAX: Duration = Duration::from_secs(30);
 
 /// Creates HTTP clients. Clones share the root certificates and the resolver.
@@ -126,7 +127,7 @@ struct StoreTransport {
     pacer: Pacer,
     proxies: Proxies,
     allow_http: bool,
-    /// Maximum time for a lookup, and then to establish a connection, including the TLS handshake.
+    /// Timeout for the DNS lookup and, separately, for establishing the connection, including the TLS handshake.
     connect_timeout: Duration,
     /// Timeout for the response headers, and for each chunk of the body.
     response_timeout: Duration,

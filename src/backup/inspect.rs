@@ -118,7 +118,7 @@ pub fn inspect(options: &InspectOptions) -> Result<Inspection> {
     }
     found.state = stored.as_ref().map(|state| Contents::of(&state.machine));
     let mut state = stored.map_or_else(|| OfflineState::open(&scratch.path().join("empty")), Ok)?;
-    // The unreadable part of a log may hold another leader's replacements for the entries that are not committed.
+    // If the log is damaged, replay only committed entries: its unreadable part may hold a later leader's replacements for the others.
     let extent = if is_log_intact { Replay::All } else { Replay::Committed };
     let replayed = state.replay(&log, &wal_dir, extent);
     // If the state is missing or damaged, the log may begin too late to be replayed onto an empty state. That is not damage to the log.

@@ -7,8 +7,8 @@
 //! - No error quotes the key file.
 //!
 //! # Caveats
-//! - age does not authenticate the sender: anyone who has a key's public half can forge a backup. That half is therefore never printed
-//!   or stored.
+//! - age does not authenticate the sender: anyone who has the public key can forge a backup. The public key is therefore never printed or
+//!   stored.
 
 use std::io::{self, Cursor, Read, Write};
 use std::path::Path;
@@ -94,7 +94,7 @@ impl Keys {
         !self.keys.is_empty()
     }
 
-    /// Only the key that encrypts.
+    /// The subset with only the first key, which is the one that encrypts.
     pub fn current(&self) -> Keys {
         Keys { keys: Vec::from_iter(self.keys.first().cloned()), ids: Vec::from_iter(self.ids.first().copied()) }
     }

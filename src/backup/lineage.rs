@@ -1,4 +1,5 @@
-//! Finds the latest backup of a store, and those that a restore replaces, by their [ancestry](super::ancestry). All of it is pure.
+//! Uses the [ancestry](super::ancestry) of backups to find the latest backup of a store, and the backups that a restore replaces. This
+//! module does no I/O.
 //!
 //! ```text
 //! A   r10 ── r20 ── r30          A's r20 was restored as B, while the store had r30
@@ -16,7 +17,7 @@ use crate::proto::internal::TimelinePoint;
 #[cfg(test)]
 mod tests;
 
-/// The backups whose lineage could be read, each with it.
+/// The backups whose lineage could be read, each paired with its lineage.
 pub(super) fn readable(backups: &[BackupInfo]) -> impl Iterator<Item = (&BackupInfo, &Lineage)> {
     backups.iter().filter_map(|backup| Some((backup, backup.lineage.as_ref()?)))
 }
@@ -40,17 +41,17 @@ pub(super) fn replaced_by(source: &Lineage, stored: &[BackupInfo], given_up: &[u
     ends(replaced).into_iter().map(|(_, end)| end.point).collect()
 }
 
-/// The clusters whose backups the deployment with these peer URLs passes over: copies of its data on other machines. Without that
-/// knowledge a copy counts like any timeline, because it may be a real restore.
+/// The ids of the *bystanders* of the deployment with these peer URLs: copies of its cluster that have run only on other machines. The
+/// deployment ignores their backups. Any other copy counts like an ordinary timeline, because it may be a real restore.
 pub(super) fn bystanders(backups: &[BackupInfo], own_urls: &[String]) -> Vec<u64> {
     let ends = ends(readable(backups));
-    // A real restore is most often made on a machine that the original was using.
+    // A copy on a machine that the original was still using is no bystander, because that is where most real restores are made.
     let is_bystander =
         |copy: &Lineage| ends.iter().any(|(_, end)| is_foreign_copy(copy, end, own_urls) && !copy.has_run_at(&end.peer_urls));
     ends.iter().filter(|(_, end)| is_bystander(end)).map(|(_, end)| end.point.cluster_id).collect()
 }
 
-/// The last backup of the deployment with these peer URLs, if `latest` is of a copy that has run at none of them.
+/// The last backup of the deployment with these peer URLs, if `latest` belongs to a copy of its cluster that has run at none of these URLs.
 pub(super) fn own_original<'a>(latest: &BackupInfo, backups: &'a [BackupInfo], own_urls: &[String]) -> Option<&'a BackupInfo> {
     let copy = latest.lineage.as_ref()?;
     ends(readable(backups)).into_iter().find(|(_, end)| is_foreign_copy(copy, end, own_urls)).map(|(backup, _)| backup)
@@ -60,32 +61,34 @@ fn is_foreign_copy(copy: &Lineage, original: &Lineage, own_urls: &[String]) -> b
     copy.is_copy_of(original) && original.has_run_at(own_urls) && !copy.peer_urls.is_empty() && !copy.has_run_at(own_urls)
 }
 
-/// Whether the cluster of any backup claims the place of this one.
+/// Whether any backup belongs to another cluster that claims to replace `cluster_id`.
 pub(super) fn is_claimed(cluster_id: u64, backups: &[BackupInfo]) -> bool {
     readable(backups).any(|(_, lineage)| lineage.point.cluster_id != cluster_id && lineage.family().any(|id| id == cluster_id))
 }
 
-/// The last backup of another cluster, which may have writes that a running one lacks.
+/// The last backup of another cluster, which may have writes that the running cluster lacks.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum RivalBackup<'a> {
-    /// Of a successor, or of a predecessor that went on. A recovery compares the two.
+    /// The backup belongs to a successor, or to a predecessor that kept running. A recovery can compare the two clusters.
     Claimed(&'a BackupInfo),
-    /// Of a copy or its original, or of an unrelated cluster on the same machines, as after an empty start below late disks.
+    /// The backup belongs to a copy, to the original of a copy, or to an unrelated cluster on the same machines, as when they started empty
+    /// because their disks were mounted late.
     Unclaimed(&'a BackupInfo),
 }
 
-/// Finds the rival of the running cluster `live` among the backups. Its forks show an operator's choice before any backup does.
+/// Finds the rival of the running cluster `live` among the backups. The forks of `live` already record an operator's choice that no backup
+/// may show yet.
 pub(super) fn rival_of<'a>(live: &Lineage, backups: &'a [BackupInfo]) -> Option<RivalBackup<'a>> {
     let id = live.point.cluster_id;
     let (own, mut others): (Vec<_>, Vec<_>) = ends(readable(backups)).into_iter().partition(|(_, end)| end.point.cluster_id == id);
     others.retain(|(_, other)| !is_decided_over(&live.forks, &other.point) && !own.iter().any(|(_, end)| end.supersedes(other)));
-    // A restored cluster may have no backup yet.
+    // A restored cluster may have no backup of its own yet, so also drop the states that its live timeline has replaced.
     others.retain(|(_, other)| !live.predecessors.iter().any(|point| point.reaches(&other.point)));
     let last_of = |is_meant: &dyn Fn(&Lineage) -> bool| {
         others.iter().filter(|(_, other)| is_meant(other)).map(|(backup, _)| *backup).max_by_key(|backup| backup.revision)
     };
 
-    // A descendant may have pruned all backups of this cluster.
+    // Check the other cluster's forks too, because a descendant may have pruned all backups of this cluster.
     let is_related =
         |other: &Lineage| other.forks.iter().any(|fork| fork.cluster_id == id) || own.iter().any(|(_, end)| end.is_related(other));
     let is_near = |other: &Lineage| is_related(other) || other.has_run_at(&live.peer_urls);
@@ -103,8 +106,8 @@ pub(super) enum Doubt<'a> {
     Diverged(Vec<&'a BackupInfo>),
 }
 
-/// The latest readable backup, or else those between which an operator has to choose. An original that only its copies supersede is
-/// included, because its own servers have no use for those.
+/// The latest readable backup or, if there is none, the candidates between which an operator has to choose. A cluster that is superseded
+/// only by its own copies is included too, because its servers have no use for the copies.
 pub(super) fn open_ends(backups: &[BackupInfo]) -> Vec<&BackupInfo> {
     let mut open = superseding(backups).map_or_else(|candidates| candidates, Vec::from_iter);
     let ends = ends(readable(backups));
@@ -117,11 +120,12 @@ pub(super) fn open_ends(backups: &[BackupInfo]) -> Vec<&BackupInfo> {
     open
 }
 
-/// The backup that supersedes all readable ones, unless there are none. The error has the candidates.
+/// The backup that supersedes all readable ones; `None` if no backup is readable. If no backup supersedes all others, the error lists the
+/// candidates.
 fn superseding(backups: &[BackupInfo]) -> Result<Option<&BackupInfo>, Vec<&BackupInfo>> {
     let ends = ends(readable(backups));
     let is_latest = |end: &Lineage| {
-        // A choice against a timeline is also one against the states that this had replaced, which a recovery does not show.
+        // A recovery that rejects a timeline also rejects the states that this timeline had replaced, although it does not list them.
         let rejected = ends.iter().map(|(_, other)| *other).filter(|other| is_decided_over(&end.forks, &other.point));
         let later: Vec<&Lineage> = rejected.chain([end]).collect();
         readable(backups).all(|(_, other)| later.iter().any(|it| it.supersedes(other)))
@@ -147,7 +151,7 @@ pub(super) fn latest(backups: &[BackupInfo]) -> Result<&BackupInfo, Doubt<'_>> {
 /// The backups between which an operator has to choose.
 fn candidates<'a>(backups: &'a [BackupInfo], all_ends: &[(&'a BackupInfo, &'a Lineage)]) -> Vec<&'a BackupInfo> {
     let is_open = |lineage: &Lineage| !all_ends.iter().any(|(_, end)| *end != lineage && end.supersedes(lineage));
-    // Backups without an id may stem from several bootstraps, so their timeline has a second open end.
+    // Backups without a timeline id may come from several bootstraps of one cluster id, so they can have a second open end.
     let is_end = |lineage: &Lineage| all_ends.iter().any(|(_, end)| *end == lineage);
     let open = readable(backups).filter(|(_, lineage)| is_open(lineage));
     let (first, second): (Vec<_>, Vec<_>) = open.partition(|(_, lineage)| is_end(lineage));

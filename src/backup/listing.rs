@@ -38,7 +38,7 @@ pub struct LogInfo {
     pub cluster_id: u64,
     /// The ID of the timeline.
     pub timeline: u64,
-    /// The revision from which on every one can be restored; `None` if no backup leads to the log's end.
+    /// The revision from which every later revision can be restored; `None` if no backup leads to the log's end.
     pub first_revision: Option<i64>,
     /// The last revision that is known to be saved. The log may hold a few more.
     pub last_revision: i64,
@@ -135,7 +135,8 @@ impl Listing {
     }
 }
 
-/// The soundness of an object that could not be verified. A store that fails to deliver an object says nothing about its content.
+/// The soundness of an object that could not be verified. If the store fails to deliver an object, the object counts as unreadable, not as
+/// damaged.
 fn soundness_after(error: Error) -> Soundness {
     match as_damage(error) {
         error if is_archived(&error) => Soundness::Archived,
@@ -150,7 +151,7 @@ fn verify_log(store: &dyn BackupStore, segments: &[StoredSegment]) -> Result<()>
     let mut last_expired = 0;
     read_ahead(store, segments, |stored, fetched| {
         if fetched.as_ref().is_err_and(is_missing) {
-            // A base that was made after the listing lets further segments expire.
+            // A base that was made after the listing may have let this segment expire, so list the backups again.
             if stored.span.last > last_expired {
                 last_expired = Catalog { backups: store.list()?, ..Catalog::default() }.last_expired(stored.timeline);
             }
@@ -234,7 +235,7 @@ pub fn list_verified_with(dir: impl AsRef<Path>, options: &StoreOptions) -> Resu
 }
 
 /// Finds the backup from which a restore with [`RestoreOptions::latest`](super::RestoreOptions::latest) would start: the last one of the
-/// store's [timelines](super#timelines), if they form one line. Blocks as [`Listing::read`] does.
+/// store's [timelines](super#timelines), if they have not diverged. Blocks as [`Listing::read`] does.
 ///
 /// # Errors
 /// As [`Listing::read`]. `Config` if the store is empty or the choice is in doubt; the message then names the candidates.

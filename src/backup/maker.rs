@@ -25,15 +25,15 @@ use crate::util::sync::lock;
 /// Bytes written to the store per batch. Reading from the member pauses until the batch is written.
 const WRITE_BYTES: usize = 1 << 20;
 
-/// How often a backup starts over after a remote member has broken it off. A member that has stopped, or has found damage, refuses the next
-/// request, so the client turns to its next endpoint.
+/// Maximum restarts of a backup whose stream from a remote member breaks. A member that has stopped, or has found damage, refuses the next
+/// request, so the client then tries its next endpoint.
 const RESTARTS_MAX: usize = 3;
 
-/// How long the responsible process waits for another one's backup in a shared directory, as for that of the previous leader.
+/// How long the responsible process waits while another process, such as the previous leader, holds the lock of a shared directory.
 const LOCKED_TIMEOUT: Duration = Duration::from_secs(300);
 const LOCKED_POLL: Duration = Duration::from_secs(1);
 
-/// The delays between checks whether this process has become responsible for the schedule, and its cluster answers.
+/// The delays between checks that this process is responsible for the schedule, and that its cluster answers.
 const DUTY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(5));
 
 /// How long a backup or an upload waits for the check for a successor, and how often it polls.
@@ -48,7 +48,8 @@ pub(crate) type RunsSchedule = Arc<dyn Fn() -> bool + Send + Sync>;
 
 /// The kind of cluster that is backed up.
 pub(super) enum Source {
-    /// A member, which has a directory for itself. `timeline` is its timeline's id at the start, if it runs in this process.
+    /// A member that has the store to itself. If it runs in this process, `timeline` is the id that its timeline had when the backups
+    /// started.
     Member { timeline: Option<u64> },
     /// A member that shares the store with its peers, and is responsible for it while it leads.
     Leader(Arc<Member>),
@@ -137,7 +138,7 @@ impl BackupMaker {
     pub async fn follow(self: Arc<Self>, mut schedule: Schedule) {
         let mut after = environment::now();
         let mut has_failed = false;
-        // Whether the last scheduled time passed while this process was down, or was left to another.
+        // Whether the last scheduled time may have passed while this process was down, or while another process was responsible.
         let mut may_have_missed = true;
         let mut made = 0;
         loop {
@@ -150,6 +151,7 @@ impl BackupMaker {
                 continue;
             };
 
+            // An extra attempt is a retry, or makes up for a missed backup.
             let is_extra = tokio::select! {
                 biased;
                 slept = sleep_until(due) => match slept {
@@ -168,13 +170,13 @@ impl BackupMaker {
             has_failed = false;
             may_have_missed = !self.accept_duty();
 
-            // A backup on request may have made a retry or a make-up unnecessary.
+            // An on-demand backup since the last attempt makes an extra attempt unnecessary.
             let made_before = std::mem::replace(&mut made, self.activity().made);
             if may_have_missed || (is_extra && made != made_before) {
                 continue;
             }
             let Ok(_making) = self.making.try_lock() else {
-                // The retry is dropped if the backup in progress succeeds.
+                // Another backup is in progress. Schedule a retry, which is skipped if that backup is a regular one and succeeds.
                 has_failed = true;
                 continue;
             };
@@ -185,8 +187,8 @@ impl BackupMaker {
         }
     }
 
-    /// Whether this process is responsible for scheduled and continuous backups now. A cluster that has stopped its writes for another
-    /// leaves the store to that one.
+    /// Whether this process is responsible for scheduled and continuous backups now. A fenced cluster, which has stopped its writes because
+    /// of another cluster, leaves the store to that other cluster.
     pub fn is_on_duty(&self) -> bool {
         match &self.source {
             Source::Member { .. } => true,
@@ -195,7 +197,7 @@ impl BackupMaker {
         }
     }
 
-    /// Lets a successor in a shared store stop this cluster. Returns whether the check was completed.
+    /// Checks a shared store for a successor of this cluster, which may fence the cluster. Returns false if the check failed or timed out.
     async fn check_for_successor(&self) -> bool {
         let member = match &self.source {
             Source::Member { .. } => None,
@@ -207,8 +209,9 @@ impl BackupMaker {
         matches!(tokio::time::timeout(STORE_CHECK_TIMEOUT, check).await, Ok(Ok(())))
     }
 
-    /// Waits for the verdict of the member's arbiter, if one of the `stored` backups claims its cluster. A successor with writes stops the
-    /// cluster, and an upload before that would leave the store without a latest state.
+    /// Waits for the verdict of the member's arbiter, if one of the `stored` backups claims its cluster. If that successor has writes, the
+    /// arbiter stops this cluster. An upload before the verdict would make the two timelines diverge in the store, which then has no latest
+    /// state.
     pub async fn await_verdict(&self, member: &Member, stored: &[BackupInfo]) -> Result<()> {
         if !lineage::is_claimed(member.identity.cluster_id, stored) {
             return Ok(());
@@ -226,7 +229,7 @@ impl BackupMaker {
         Ok(())
     }
 
-    /// Whether this process makes the backup that is due now.
+    /// Returns whether this process makes the backup that is due now, and updates a node's [`Expectation`] accordingly.
     fn accept_duty(&self) -> bool {
         let is_responsible = self.is_on_duty();
         if let Source::Node { expectation: Some(expectation), .. } = &self.source {
@@ -250,7 +253,7 @@ impl BackupMaker {
 
         // If the store cannot be listed, an attempt now reports why, long before the scheduled time.
         let Ok(mut stored) = self.list().await else { return };
-        // A backup that is ahead of the cluster belongs to an earlier one with the same id.
+        // A backup that is ahead of the cluster belongs to an earlier cluster with the same id.
         stored.retain(|backup| backup.revision <= committed.revision && backup.kind() == BackupKind::Regular);
         let timeline = match &self.source {
             Source::Member { timeline } => *timeline,
@@ -269,8 +272,8 @@ impl BackupMaker {
         self.attempt(kind, false).await
     }
 
-    /// Creates a backup and reports the result. The caller holds `making`. With `needs_check`, the check for a successor is repeated once
-    /// the store responds.
+    /// Creates a backup and reports the result. The caller holds `making`. `needs_check` means that the check for a successor was not
+    /// completed; it is then repeated once the store responds.
     async fn attempt(&self, kind: BackupKind, needs_check: bool) -> Result<BackupInfo> {
         let mut begun = environment::now();
         self.activity().is_running = true;
@@ -405,7 +408,7 @@ impl BackupMaker {
     }
 }
 
-/// Logs the backups that an operator would take for earlier ones of the `new` backup, but that retention spares.
+/// Warns of backups that look like predecessors of the `new` backup, but that retention will not remove.
 fn warn_of_retained(stored: &[BackupInfo], new: &BackupInfo, retention: Retention) {
     if !new.is_encrypted() && stored.iter().any(BackupInfo::is_encrypted) {
         tracing::warn!("{FORGOTTEN_KEY}");

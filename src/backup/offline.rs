@@ -33,7 +33,7 @@ pub(super) const SCRATCH_PREFIX: &str = "quorate-scratch-";
 pub(super) enum Replay {
     /// As with `--force-new-cluster`.
     All,
-    /// Up to the last entry that is known to be committed. The only member of a cluster commits its whole log.
+    /// Up to the last entry that is known to be committed. In a single-member cluster, the whole log counts as committed.
     Committed,
 }
 

@@ -10,7 +10,8 @@ use crate::runtime::environment;
 use crate::storage::files;
 use crate::telemetry::status::unix_ms;
 
-/// How often a server that runs as root gives its new files away, in case it is killed.
+/// How often a server that runs as root hands its new files to the directory's owner. Doing so only at shutdown would fail if the server is
+/// killed.
 const KEEP_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The owner of a directory that is about to be written. It has no effect unless this process is root and the owner is not.
@@ -20,7 +21,7 @@ pub(crate) struct Owner {
     ids: Option<(u32, u32)>,
     /// The outermost of the directory and its parents that did not exist.
     missing: Option<PathBuf>,
-    /// Root keeps its files from before this Unix time.
+    /// Files that root owns, and that were last modified before this Unix time, keep their owner.
     since: i64,
 }
 
@@ -41,12 +42,12 @@ impl Owner {
         owner
     }
 
-    /// Uses the user and group of `other` if root is the owner.
+    /// Falls back to the user and group of `other` if this directory belongs to root.
     pub fn or(self, other: &Owner) -> Owner {
         Owner { ids: self.ids.or(other.ids), ..self }
     }
 
-    /// Gives away a file, or a directory with its content, if it exists. Links are not followed.
+    /// Changes the owner of a file, or of a directory and its content, if the path exists. Links are not followed.
     ///
     /// A failure is only a warning, because a service that runs as root in a container may lack the capability, and does not need it.
     pub fn give(&self, path: &Path) {
@@ -64,7 +65,7 @@ impl Owner {
         true
     }
 
-    /// Gives away the directories that were missing, with their content.
+    /// Changes the owner of the directories that did not exist when this `Owner` was created, and of their content.
     pub fn give_created(&self) {
         if let Some(created) = &self.missing {
             self.give(created);
@@ -72,21 +73,22 @@ impl Owner {
     }
 }
 
-/// Keeps a service's directories with their owners while root runs a server in them: periodically, and when it is dropped.
+/// While root runs a server in a service's directories, hands new files to the directories' owners: periodically, and on drop.
 #[derive(Default)]
 pub(crate) struct OwnerKeeper(Vec<(Owner, PathBuf)>);
 
 impl OwnerKeeper {
-    /// Keeps `dir` with its owner, unless `marker`, a file that the server creates, is root's: then the server usually runs as root.
+    /// Adds `dir`, unless root owns `marker`. The marker is a file that the server creates, so root owns it if the server usually runs as
+    /// root.
     pub fn add(&mut self, marker: &Path, dir: &Path) {
         let owner = Owner::of(marker);
         let target = Owner::of(dir);
-        // The directory may be a link that its owner has pointed at one of root's.
+        // Check the owner of `dir` too: it may be a link that the service's user has pointed at a directory of root.
         if owner.ids.is_none() || target.ids.is_none() {
             return;
         }
 
-        // The clock of file times lags a little.
+        // Subtract a second, because file timestamps come from a clock that lags a little.
         let since = (unix_ms(environment::now()) / 1000) as i64 - 1;
         self.0.push((Owner { since, ..target.clone() }, target.missing.unwrap_or_else(|| files::resolved(dir))));
     }
@@ -95,7 +97,7 @@ impl OwnerKeeper {
         let mut dirs = self.0.clone();
         while !dirs.is_empty() {
             tokio::time::sleep(KEEP_INTERVAL).await;
-            // A failure is logged once.
+            // Drop a directory after its first failure, so that the failure is logged only once.
             dirs = environment::blocking(move || dirs.into_iter().filter(|(owner, dir)| owner.try_give(dir)).collect())
                 .await
                 .unwrap_or_default();

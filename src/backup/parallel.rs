@@ -1,4 +1,4 @@
-//! Overlaps the requests to a store, so that its latency counts once for many objects.
+//! Overlaps the requests to a store, so that many objects are read in the time of one round trip.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 

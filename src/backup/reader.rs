@@ -1,5 +1,5 @@
-//! Reads a store on another thread, for as long as it makes progress. A store that hangs blocks only one thread of each reader, however
-//! often that is asked.
+//! Reads a store on another thread, and waits for as long as the store makes progress. A store that hangs blocks only one thread per
+//! reader, however often the reader is polled.
 
 use std::io;
 use std::sync::Arc;
@@ -61,8 +61,10 @@ impl<T> Default for StoreReader<T> {
 }
 
 impl<T: Send + 'static> StoreReader<T> {
-    /// Starts `work`, or goes on with that of the last call. Returns `None` if that needs more time, and makes progress. Cancel safe.
-    /// `runtime` must not be that of a server, whose shutdown waits for its threads.
+    /// Starts `work`, unless the work of an earlier call is still pending, and waits for the result. Returns `None` if the work is making
+    /// progress but needs more time; call again then. Cancel safe.
+    ///
+    /// `runtime` must not be a server's runtime, because the server's shutdown would wait for a hung read.
     ///
     /// # Errors
     /// Those of `open` and `work`; `Io` if the store hangs.
@@ -72,7 +74,7 @@ impl<T: Send + 'static> StoreReader<T> {
         open: impl FnOnce() -> Result<OpenStore>,
         work: impl FnOnce(&dyn BackupStore) -> Result<T> + Send + 'static,
     ) -> Result<Option<T>> {
-        // The result of a read that its caller has given up on is outdated.
+        // Discard a finished read that has not been polled recently: its caller gave up, and the result is outdated.
         self.read.take_if(|read| read.job.is_finished() && read.polled_at.elapsed() > STALL_TIMEOUT / 2);
         let read = match &mut self.read {
             Some(read) => read,
@@ -94,7 +96,7 @@ impl<T: Send + 'static> StoreReader<T> {
                 return outcome.map_err(Error::of_task).flatten().map(Some);
             }
 
-            // A late timer means that this process was paused, and so was the read.
+            // A late timer means that this process was paused, including the read. That time does not count as a stall.
             read.progress_at += wake_at.elapsed();
             read.polled_at = Instant::now();
             if std::mem::replace(&mut read.responses, read.open.store.responses()) != read.responses {

@@ -23,8 +23,8 @@ use crate::runtime::environment;
 use crate::state::snapshot::Header;
 use crate::telemetry::status::unix_ms;
 
-/// Segments are fetched and decoded ahead of their use, each by a thread of its own: at least this many, and more from a bucket as long as
-/// they stay within these bytes.
+/// Segments are fetched and decoded ahead of their use, by at least [`READERS_MIN`] threads. A bucket gets more threads, as long as the
+/// segments that are read ahead fit into [`READ_AHEAD_BYTES`].
 const READERS_MIN: usize = 4;
 const READ_AHEAD_BYTES: u64 = 16 << 20;
 
@@ -39,8 +39,8 @@ pub(super) struct RestorePlan {
 }
 
 impl RestorePlan {
-    /// Makes the choice that the options ask for, and passes it to `restore`. `source` is a store, or a backup in one. If the choice is
-    /// pruned before it has been read, `restore` is called again with a new one.
+    /// Chooses the backup and the log that the options ask for, and passes the plan to `restore`. `source` is a store, or a backup in one.
+    /// If the chosen objects are pruned before they have been read, `restore` is called again with a new plan.
     ///
     /// # Errors
     /// `Config` if the choice is in doubt, or the log has a gap; `Io`; those of `restore`.
@@ -85,7 +85,7 @@ impl RestorePlan {
         let chosen = match (&named, options.to_revision, options.planned_index) {
             (None, Some(revision), _) => choice::at_revision(&catalog, revision, has_key),
             (None, None, _) => choice::latest_for(&choice::without_bystanders(catalog.clone(), &own_urls), &own_urls, has_key),
-            // Reading it reports the cause.
+            // The named backup is unreadable. Go on, so that the attempt to read it reports the cause.
             (Some(base), ..) if base.lineage.is_none() => Ok(catalog.chain(base)),
             (Some(base), Some(revision), _) if revision < base.revision => {
                 return Err(Error::Config(format!("{} is later than revision {revision}; name its store instead", source.display())));
@@ -108,7 +108,7 @@ impl RestorePlan {
         named: Option<BackupInfo>,
         own_urls: &[String],
     ) -> Result<RestorePlan> {
-        // A wrong zone would otherwise bring the mistake back that the operator wants to undo.
+        // A future time suggests a wrong time zone. Restoring up to it would include the mistake that the operator wants to undo.
         if time > environment::now() {
             return Err(Error::Config("--to-time is in the future; check its zone, or use --latest".into()));
         }
@@ -138,12 +138,14 @@ impl RestorePlan {
         let mut last = None;
         let mut compacted_at = 0;
         let replayed = read_ahead(&*self.store, &self.chain.segments, |stored, fetched| {
-            // A segment beyond the wanted revision may be damaged, and be the reason for choosing that revision.
+            // Stop before looking at `fetched`: a segment beyond the wanted revision may be damaged, which may be why the operator chose
+            // that revision.
             if is_done(header) {
                 return Ok(false);
             }
             let (segment, entries) = fetched?;
-            // A segment has the second of its upload, and none of its entries is later than that.
+            // A segment records its upload time in whole seconds, and none of its entries is later. Stop at the first segment that may
+            // contain writes after the wanted time.
             has_reached_time = options.to_time.is_some_and(|time| segment.created_unix_s >= unix_ms(time) / 1000);
             if has_reached_time {
                 return Ok(false);
@@ -191,7 +193,8 @@ impl RestorePlan {
         }
     }
 
-    /// Checks a log that ends at `revision`, before the wanted time: there may have been further writes until then.
+    /// Checks a chain that ends at `revision`, before the wanted time. Fails if the store knows of later entries, which may precede that
+    /// time.
     fn check_log_end(&self, revision: i64) -> Result<()> {
         let end = self.chain.end;
         if self.catalog.end(end.key()).index > end.index {
@@ -201,7 +204,7 @@ impl RestorePlan {
             )));
         }
 
-        // The first backups of a successor may have expired, and with them the time at which it began.
+        // The first backups of a successor may have expired, so the time at which it took over is unknown.
         let mut backups = readable(&self.catalog.backups);
         if let Some((first, _)) = backups.find(|(_, lineage)| lineage.predecessors.iter().any(|point| point.key() == end.key())) {
             tracing::warn!(
@@ -278,7 +281,7 @@ pub(super) fn read_ahead(
     let readers = (READERS_MIN..=store.concurrency()).rfind(fits).unwrap_or(READERS_MIN);
 
     std::thread::scope(|threads| {
-        // The readers take turns. Each ends when its receiver is dropped.
+        // The segments are assigned to the readers round-robin. A reader exits when its receiver is dropped.
         let mut receivers = Vec::new();
         for turn in 0..readers.min(segments.len()) {
             let (sender, receiver) = mpsc::sync_channel(0);
@@ -288,7 +291,7 @@ pub(super) fn read_ahead(
         }
 
         for (stored, receiver) in segments.iter().zip(receivers.iter().cycle()) {
-            // This thread takes the turns of readers that could not be started.
+            // This thread fetches the segments of readers that could not be started.
             let fetched = receiver.as_ref().map_or_else(|| fetch(stored), |receiver| receiver.recv().unwrap_or(Err(Error::Stopped)));
             if !consume(stored, fetched)? {
                 break;

@@ -94,16 +94,16 @@ pub struct Restored {
     pub alarms: usize,
     /// The new location of the previous member, which is an unchanged data directory. `None` if there was no previous member.
     pub aside: Option<PathBuf>,
-    /// Whether the new cluster claims the place of the old one, whose nodes or `auto` members then join it. Otherwise it is a copy. See
-    /// [`RestoreOptions::rejoin`].
+    /// Whether the new cluster claims to replace the old one. If so, the old cluster's nodes or `auto` members join it. Otherwise the new
+    /// cluster is a copy. See [`RestoreOptions::rejoin`].
     pub is_successor: bool,
 }
 
 /// Restores a backup as a member of a new cluster; see the [module docs](self). Blocks on disk I/O.
 ///
 /// `file` is the path or object store URL of a backup, as in [`BackupInfo::path`](super::BackupInfo::path); a snapshot from
-/// `etcdctl snapshot save`; or the data directory of a stopped or crashed etcd, with its WAL. With [`RestoreOptions::latest`] or
-/// [`RestoreOptions::to_revision`], it is a store or a backup in one.
+/// `etcdctl snapshot save`; or the data directory of a stopped or crashed etcd, with its WAL. With [`RestoreOptions::latest`],
+/// [`RestoreOptions::to_revision`] or [`RestoreOptions::to_time`], `file` is a store or a backup in one.
 ///
 /// When restoring an etcd data directory, the member stays in its existing cluster. It gets a new cluster only if `initial_cluster` is set,
 /// or if it is the only member and `initial_advertise_peer_urls` differs from its peer URLs. A member that stays in its cluster applies the
@@ -122,7 +122,7 @@ pub fn restore(file: impl AsRef<Path>, options: &RestoreOptions) -> Result<Resto
 /// The member or the node that is being restored.
 #[derive(Clone, Copy)]
 pub(crate) struct Destination<'a> {
-    /// Its data directory. That in the options may only be the place where the new member is staged.
+    /// The final data directory. `RestoreOptions::data_dir` may be only a staging directory for the new member.
     pub data_dir: &'a Path,
     pub is_embedded: bool,
 }
@@ -135,7 +135,8 @@ pub(crate) struct Destination<'a> {
 pub(crate) fn restore_as(file: &Path, options: &RestoreOptions, destination: Destination<'_>, takeover: &Takeover) -> Result<Restored> {
     let member = options.data_dir.join(MEMBER);
     let parent = Owner::of(&options.data_dir);
-    // The owner of the data directory must not get root's files by linking to them.
+    // If `member` is a link, use only the owner of its target. Otherwise the owner of the data directory could obtain root's files by
+    // linking to them.
     let owner = if member.is_symlink() { Owner::of(&member) } else { Owner::of(&member).or(&parent) };
     let log = options.wal_dir.as_deref().map(|wal| (wal, Owner::of(wal)));
 
@@ -147,7 +148,7 @@ pub(crate) fn restore_as(file: &Path, options: &RestoreOptions, destination: Des
             restore(None).map_err(as_damage)
         }
     };
-    // A member may start in this process next, and can then reuse the memory.
+    // Restore on a separate thread, so that a member that starts next in this process can reuse the freed memory.
     let restored = if environment::is_simulated() { run() } else { threads::run_apart("quorate-restore", run) };
 
     // Even a failed restore may have created the lock file.
@@ -258,7 +259,8 @@ pub(super) fn restore_planned(
 fn known_stores(file: &Path, plan: Option<&RestorePlan>, options: &RestoreOptions) -> Vec<Catalog> {
     let beside = location::store_of(file).map(|(store, _)| store);
     let own = options.own_store.as_deref().filter(|own| beside.as_deref() != Some(*own));
-    // A second listing could show writes that the plan lacks. The new timeline must not claim to replace them.
+    // Reuse the plan's catalog. A second listing could show writes that the plan lacks, and the new timeline must not claim to replace
+    // those writes.
     let mut catalogs: Vec<Catalog> = plan.iter().map(|plan| plan.catalog.clone()).collect();
     let unlisted = if plan.is_some() { None } else { beside.as_deref() };
 
@@ -345,7 +347,7 @@ struct NewMember<'a> {
 struct NewCluster {
     identity: Identity,
     seed: Seed,
-    /// The metadata that the state gets in the place of the old cluster's.
+    /// The metadata that replaces that of the old cluster.
     metas: Vec<Meta>,
     timeline: Option<Timeline>,
     restored: Restored,
@@ -358,7 +360,8 @@ impl NewMember<'_> {
             Some(plan) => self.write_replayed_state(&dir.state(), plan)?,
             None => self.write_state(&dir.state())?,
         };
-        // An operator's restore leaves the store untouched: it may be a rehearsal, or one of several that must agree on their revision.
+        // Only a restore that a server has planned reserves its revision. An operator's restore leaves the store untouched: it may be a
+        // rehearsal, or one of several members' restores, which must all arrive at the same revision.
         if let (Some(plan), Some(_)) = (plan, self.options.planned_index) {
             plan.reserve(restored.revision);
         }
@@ -409,7 +412,7 @@ impl NewMember<'_> {
         Ok(cluster)
     }
 
-    /// Writes the backup's state at its own revision, replays the log onto it, and only then turns it into that of the new cluster.
+    /// Writes the backup's state at its own revision, replays the log onto it, and only then converts the state for the new cluster.
     fn write_replayed_state(&mut self, path: &Path, plan: &RestorePlan) -> Result<NewCluster> {
         let applied = seed::applied(restored::last(), self.source.revision());
         seed::write_state(path, self.file, applied, self.options.progress.as_ref(), &mut || self.next_item(), &mut || Ok(Vec::new()))?;
@@ -435,7 +438,8 @@ impl NewMember<'_> {
         let of_timeline = timeline.as_ref().map(|timeline| (META_TIMELINE, timeline.encode_to_vec().into()));
         let metas = compacted.into_iter().chain(of_timeline).chain([seed.membership_meta()]).collect();
 
-        // A snapshot in etcd's format names no cluster, so only that of the directory can be claimed.
+        // A snapshot in etcd's format has the cluster id 0. The restore can then claim only the cluster of the data directory, so any claim
+        // counts.
         let is_on_source = |fork: &Fork| fork.is_claim() && [0, fork.cluster_id].contains(&backup.header.cluster_id);
         let is_successor = timeline.as_ref().is_some_and(|timeline| timeline.forks.iter().any(is_on_source));
 
@@ -495,11 +499,11 @@ impl NewMember<'_> {
         let peer_urls = self.options.peer_urls();
         let stored: Vec<_> = self.catalogs.iter().flat_map(Catalog::states).collect();
         let mut replaced = lineage::replaced_by(&source, &stored, &self.takeover.given_up);
-        // The backups of a bystander are not given up, so health goes on reporting them.
+        // Do not replace the backups of a bystander, so that health keeps reporting them.
         let bystanders = lineage::bystanders(&stored, &peer_urls);
         replaced.retain(|point| !bystanders.contains(&point.cluster_id));
 
-        // A restore to a revision may have applied only a part of its last entry.
+        // A restore to a revision may have applied only a part of its last entry, so the fork is placed one entry earlier.
         let mut parent = source.point;
         parent.index = parent.index.saturating_sub(u64::from(self.options.to_revision.is_some()));
         let mut takeover = self.takeover.clone();
@@ -564,7 +568,8 @@ impl NewMember<'_> {
 fn token(config: &Config, backup: &Summary, bump: u64) -> Result<String> {
     let digest: String = backup.sha256.iter().map(|byte| format!("{byte:02x}")).collect();
     let random = if config.initial_members()?.len() < 2 { environment::random() } else { 0 };
-    // A repeated restore needs a raised bump, and must neither join the first one's members nor those with another bump.
+    // A repeated restore needs a raised bump. Include it in the token, so that these members join neither those of the first restore nor
+    // those restored with another bump.
     let raised = if bump > BUMP_REVISION { format!(" {bump}") } else { String::new() };
     Ok(format!("{} restored {digest} {random:x}{raised}", config.initial_cluster_token))
 }

@@ -11,7 +11,7 @@ pub(super) struct Retention {
     /// The maximum number; 0 for no limit.
     pub keep: usize,
     pub keep_for: Option<Duration>,
-    /// Whether the cluster's id was drawn at random, and so identifies its backups from before timelines.
+    /// Whether the cluster's id was drawn at random, and so identifies the cluster even in backups without a timeline id.
     pub is_cluster_unique: bool,
 }
 
@@ -20,8 +20,8 @@ impl Retention {
         self.keep > 0 || self.keep_for.is_some()
     }
 
-    /// Selects the backups to remove, now that `new` is verified. Only its ancestors of the same kind count, in the order of their
-    /// revisions. So a backup of another timeline stays, as does an unreadable one, and one that is ahead of `new`.
+    /// Selects the backups to remove, now that `new` is verified. Only the ancestors of `new` that have the same kind are candidates,
+    /// lowest revision first. Backups of other timelines, unreadable backups, and backups that are ahead of `new` are kept.
     ///
     /// ```text
     /// policy                       ages of the stored backups      removed
@@ -36,7 +36,7 @@ impl Retention {
 
         let surplus = if self.keep == 0 { 0 } else { ancestors.len().saturating_sub(self.keep - 1) };
         if new.kind() == BackupKind::Base {
-            // Without the previous base, a mistake just before the new one could not be undone.
+            // Always keep the previous base. Without it, a mistake made just before the new base could not be undone.
             ancestors.pop();
         }
 

@@ -1,8 +1,9 @@
 //! The revision at which a restored cluster starts. It lies far above all revisions that the data directory or the backup store knows of,
-//! so that none gets a second meaning.
+//! so that no revision is reused for different data.
 //!
 //! # Caveats
-//! - A cluster that has left neither its directory nor a backup is unknown. The operator then has to raise the bump.
+//! - If an earlier cluster has left neither a data directory nor a backup, its revisions are unknown. The operator then has to raise the
+//!   bump.
 
 use std::path::{Path, PathBuf};
 
@@ -23,11 +24,14 @@ pub(super) const REVISION_MAX: i64 = i64::MAX / 2;
 /// The file in which a restored member keeps its first revision, for the case that its state becomes unreadable.
 const RESTORED_AT: &str = "restored-at";
 
-/// Adds the bump to the backup's revision. If that leaves less than half of the margin above the `known` revision, a member that `is_alone`
-/// adds the bump to `known` instead. A bump of 0 asks for the backup's own revision.
+/// Returns the restored cluster's first revision, which is normally `backup + bump`. A bump of 0 keeps the backup's revision.
+///
+/// The result must exceed the highest `known` revision by a margin: half of the bump, and at most half of [`BUMP_REVISION`]. If it does
+/// not, a member that `is_alone` uses `known + bump` instead.
 ///
 /// # Errors
-/// `Config` if the revision is too large, or if it has to be raised for one of several members, which may each know other revisions.
+/// `Config` if the revision is too large, or if the margin is too small and the member is one of several. Each of those may know different
+/// revisions, so the operator has to give all of them a larger bump.
 pub(super) fn first_revision(backup: i64, known: i64, bump: u64, is_alone: bool) -> Result<i64> {
     let above = |base: i64| {
         let revision = base.checked_add_unsigned(bump).filter(|revision| *revision <= REVISION_MAX);
@@ -42,7 +46,7 @@ pub(super) fn first_revision(backup: i64, known: i64, bump: u64, is_alone: bool)
         return above(known);
     }
 
-    // A round number is likely to be the same on all members.
+    // Round up, so that all members are likely to suggest the same bump.
     let needed = (known.abs_diff(backup) + BUMP_REVISION / 2).next_multiple_of(BUMP_REVISION);
     Err(Error::Config(format!(
         "the data directory or the backup store knows of revision {known}, so a cluster that starts at {planned} could reuse revisions for \
@@ -55,14 +59,14 @@ pub(super) fn record(member: &Path, revision: i64) -> Result<()> {
     files::write_whole(member, RESTORED_AT, format!("{revision}\n").as_bytes())
 }
 
-/// The highest revision of the member in a data directory, and of those that were set aside there; 0 if there is none. It may lack the
-/// last seconds of writes. The members must not be running, and are not changed.
+/// The highest revision of the member in a data directory, and of earlier members that were set aside there; 0 if there are none. The
+/// result may miss the last seconds of writes. The members must not be running, and are not changed.
 ///
 /// # Errors
-/// A shortage.
+/// A [shortage](Error::is_shortage) of file descriptors or threads.
 pub(super) fn known_in(data_dir: &Path) -> Result<i64> {
     let mut dirs = vec![data_dir.to_owned()];
-    // A member on its own disk keeps its predecessors there.
+    // If `member` is on a disk of its own, earlier members are set aside inside it.
     for parent in [data_dir, &data_dir.join("member")] {
         for prefix in ["old-", "removed-", "changing-"] {
             dirs.extend(if_usable(files::list_with_prefix(parent, prefix))?.into_iter().flatten().map(|(_, path)| path));

@@ -1,7 +1,8 @@
 //! Builds a state from the intact records of a damaged one, and determines which keys the loss may affect.
 //!
-//! The key of a lost record cannot be trusted, so it may have been a put or a deletion of any key that has no later record. However, a
-//! key's versions count its puts. If the gaps in them account for all lost records, only overwritten values are lost:
+//! The key in a damaged record cannot be trusted, so the record may have been a put or a deletion of any key that has no later record.
+//! However, each put raises its key's version by one. If the gaps in the versions account for all lost records, only overwritten values are
+//! lost:
 //!
 //! ```text
 //! a v1   lost   c v1   b v2      one record is lost, and b lacks v1: every key is current
@@ -47,7 +48,7 @@ pub struct Salvage {
     pub lost_revisions: Vec<RangeInclusive<i64>>,
     /// The number of other lost items, such as leases, users, roles, and the setting that enables authentication.
     pub lost_metadata: u64,
-    /// The keys that the remains of the lost records name. They are a hint: a name may be damaged too, or gone.
+    /// The keys found in the remains of the lost records. They are only a hint, because a key may be damaged or missing too.
     pub damaged_keys: Vec<Bytes>,
     /// The saved keys that a lost record may have overwritten or deleted, in ascending order. All others are as of the saved revision.
     pub possibly_stale_keys: Vec<Bytes>,
@@ -77,7 +78,7 @@ pub(super) fn salvage(dir: &Path, scratch: &Path, log: &Wal, log_dir: &Path, ext
     };
     report.may_lack_later_writes = !is_replayed || extent != Replay::All;
 
-    // The log may have overwritten a key since.
+    // A key that the replayed log has overwritten or deleted is no longer stale.
     let is_stored = |key: &Bytes| store.begin().current(key).is_some_and(|found| found.revision.main <= stored_revision);
     report.possibly_stale_keys.retain(is_stored);
     if !report.lost_revisions.is_empty() && store.revisions().1 < stored_revision {
@@ -155,7 +156,7 @@ fn is_blind(entry: &RaftEntry) -> bool {
 struct Versions {
     /// The last put of each key that has not been deleted since.
     live: BTreeMap<Bytes, Put>,
-    /// For each gap in a key's versions: a revision that none of the missing puts precedes, and their number.
+    /// For each gap in a key's versions: a lower bound of the revisions of the missing puts, and the number of those puts.
     gaps: Vec<(i64, u64)>,
 }
 

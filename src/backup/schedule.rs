@@ -4,7 +4,7 @@
 //! schedule "0 */12 * * *"    next(10:00) = 12:00    next(12:00) = 24:00    plus a random delay up to the jitter
 //! ```
 //!
-//! A backup is due by age: if a scheduled time has passed since the newest one, as while the process was down, it is made up. A failed
+//! If a scheduled time has passed since the newest backup, for example while the process was down, the missed backup is made late. A failed
 //! backup is retried with backoff, until it succeeds or the next scheduled time comes first.
 
 use std::time::{Duration, SystemTime};
@@ -61,7 +61,7 @@ impl Schedule {
     /// When to make up for a missed backup, given the time of the `newest` one; `None` if none was missed.
     pub fn make_up(&self, newest: Option<SystemTime>, now: SystemTime) -> Option<SystemTime> {
         let Some(newest) = newest else { return Some(now + FIRST_BACKUP_DELAY) };
-        // The jitter of the missed time may not be over yet.
+        // The missed time may be so recent that its random delay has not passed yet.
         let missed = self.timetable.next(newest)?;
         (missed <= now).then(|| now.max(missed + self.delay()))
     }

@@ -73,7 +73,8 @@ pub(super) struct Segment {
     pub entries: Vec<LogEntry>,
 }
 
-/// Tells an entry from another at the same index. The term does not suffice, because a sole member that is copied or rolled back reuses it.
+/// A checksum that distinguishes different entries at the same index; never 0. The term is not enough, because a sole member that is copied
+/// or rolled back reuses its terms.
 pub(super) fn fingerprint(entry: &LogEntry) -> u32 {
     crc32c_append(crc32c(&entry.id.term.to_le_bytes()), &entry.payload).max(1)
 }
@@ -153,7 +154,8 @@ fn take_entry(bytes: &mut Bytes, index: u64) -> Option<LogEntry> {
     (length <= bytes.len()).then(|| LogEntry { id: LogId { term, node: 0, index }, payload: bytes.split_to(length) })
 }
 
-/// Checks that any input is refused or round-trips. It is also tried with a valid frame, because the checksum refuses nearly all input.
+/// Checks that any input is refused or round-trips. The input is also tried with a valid magic, format and checksum around it, because
+/// nearly all raw input fails those checks.
 #[cfg(any(test, fuzzing))]
 pub(super) fn fuzz(input: &[u8]) {
     let mut framed = [MAGIC, &FORMAT.to_le_bytes(), input].concat();

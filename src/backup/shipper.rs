@@ -8,15 +8,15 @@
 //! | [`ship`](Shipper::ship) | uploads the new entries at each interval |
 //! | [`beat`](Shipper::beat) | writes the [heartbeat] |
 //! | [`watch_chain`](Shipper::watch_chain) | checks that the store [still has](presence) the chain |
-//! | [`maintain`](Shipper::maintain) | makes a new base when the log has outgrown the last, and removes old segments |
-//! | [`monitor`](Shipper::monitor) | tracks the age of unsaved writes. It never waits for the store, so that health shows one that hangs |
+//! | [`maintain`](Shipper::maintain) | makes a new base when the log has outgrown the current base, and removes old segments |
+//! | [`monitor`](Shipper::monitor) | tracks the age of unsaved writes. It never waits for the store, so health shows a hung store |
 //!
 //! # Invariants
-//! - Writes never wait for the store, and nothing is queued in memory. Unsaved entries stay in the Raft log, as for a follower that lags
-//!   and within the same limit. Once they are purged, a new base takes their place.
-//!   That happens once a minute at most. A nearly full disk retains no log.
-//! - A revision is reported as saved only if the store has a base and an unbroken log up to it. A lost chain is noticed within a
-//!   heartbeat, and a single lost segment by the next round of maintenance.
+//! - Writes never wait for the store, and nothing is queued in memory. Unsaved entries stay in the Raft log, within the same limit as the
+//!   entries for a lagging follower. If they are purged, a new base replaces them, at most once a minute. A nearly full disk retains no log
+//!   for backups.
+//! - A revision is reported as saved only if the store has a base and an unbroken log up to it. A lost chain is noticed within one
+//!   heartbeat period. A single lost segment is noticed by the next round of maintenance.
 
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Duration, SystemTime};
@@ -52,14 +52,14 @@ const POLL_INTERVAL_MAX: Duration = Duration::from_secs(1);
 /// A follower retains its log for the interval plus this, so that it can resume without a new base if it is elected.
 const TAKEOVER_TIME: Duration = Duration::from_secs(10);
 
-/// The least time between two bases that replace purged entries. A nearly full disk retains no log, and would otherwise cause one base
-/// after another, each of which displaces an older one.
+/// The minimum time between two bases that replace purged entries. A nearly full disk retains no log. Without this limit it would cause one
+/// base after another, and each would push an older base out of retention.
 const BASE_SPACING: Duration = Duration::from_secs(60);
 
 /// Shutdown waits this long for the last entries to be shipped.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How long a leader that stops right after its election waits to resume, and how often it checks.
+/// If a leader stops right after its election: how long it waits for the shipper to [resume], and how often it polls.
 const RESUME_TIMEOUT: Duration = Duration::from_secs(2);
 const RESUME_POLL: Duration = Duration::from_millis(20);
 
@@ -68,13 +68,14 @@ const RESUME_POLL: Duration = Duration::from_millis(20);
 struct Cursor {
     timeline: TimelineKey,
     index: u64,
-    /// A revision that the entry reaches.
+    /// A lower bound of the revision at that entry.
     revision: i64,
-    /// `None` if the entry is the last of a base.
+    /// The entry's [`fingerprint`]; `None` if the entry is the last of a base.
     fingerprint: Option<u32>,
-    /// The index and the revision that earlier leaders have shipped. The heartbeat keeps them, as the evidence of lost segments.
+    /// The index and the revision that earlier leaders have shipped. The heartbeat never reports less, so that it still reveals lost
+    /// segments.
     shipped_before: (u64, i64),
-    /// When earlier leaders last had all writes saved. The heartbeat keeps it until this one has caught up.
+    /// When earlier leaders last had all writes saved. The heartbeat repeats this time until the current leader has caught up.
     saved_before: Option<SystemTime>,
 }
 
@@ -88,10 +89,11 @@ struct State {
     /// Whether the cursor is known to match the store. During an outage the cluster may have been replaced, so nothing more is written
     /// until the shipper has [resumed](resume).
     is_resumed: bool,
+    /// Whether too many other servers could not restore the chain; see [`agreement`](super::agreement).
     is_disputed: bool,
-    /// The listing from which the shipper has resumed, which serves the first round of maintenance too.
+    /// The listing from which the shipper has resumed. The first round of maintenance reuses it.
     resumed_from: Option<(Cursor, resume::Stored)>,
-    /// The last listing, until the supervisor takes it, with the number of backups that this member had made before.
+    /// The number of backups that this member had made before the last listing, and that listing. The supervisor takes both.
     listed: Option<(u64, Catalog)>,
     heartbeat_failure: Option<String>,
     growth: maintenance::Growth,
@@ -125,7 +127,7 @@ impl Shipper {
         if presence::has_used(&member, &maker.config.dir)? {
             maker.store.expect_present();
         }
-        // The store may lack any of the entries that the log has at the start.
+        // Retain the whole log at first, because it is not known yet which entries the store has.
         member.machine.transfers.retain_for_backup(Some(0));
 
         Ok(Arc::new(Shipper {
@@ -166,7 +168,7 @@ impl Shipper {
         let mut cursor = position()?;
         let turn = self.member.controls().request_last_read();
         Some(async move {
-            // The share may have been unmounted. This is checked while the member still knows its chain.
+            // The share may have been unmounted. Check now, because the member forgets its chain once it hands over its leadership.
             if !BackupLocation::is_object_store(&self.maker.config.dir) && !matches!(self.check_chain().await, Ok(true)) {
                 return;
             }
@@ -198,7 +200,7 @@ impl Shipper {
             let outcome = self.ship_while_on_duty(&mut backoff).await;
             self.start_over();
             if let Err(error) = outcome {
-                // A shortage is no fault of the store, and may end at any moment.
+                // A shortage of descriptors or threads is not the store's fault, and may end at any moment, so retry soon.
                 if error.is_shortage() {
                     backoff.reset();
                 }
@@ -251,8 +253,9 @@ impl Shipper {
                 self.maintenance_due.notify_one();
             }
 
-            // The interval may be much longer than a heartbeat's period. Until the shipper has resumed, heartbeats pause, so that the
-            // cluster looks lost to a self-restore. After an election they would report an outdated cursor.
+            // Wait for the next round, but wake up early if the shipper has to resume or the term changes. The interval may be much longer
+            // than the heartbeat period. Heartbeats pause until the shipper has resumed, so the cluster would look lost to a self-restore.
+            // After an election, they would report an outdated cursor.
             while Instant::now() < next_round && self.is_resumed() && self.member.leadership.term() == term {
                 sleep_until(next_round.min(Instant::now() + POLL_INTERVAL_MAX)).await;
             }
@@ -260,12 +263,13 @@ impl Shipper {
         Ok(())
     }
 
-    /// Makes a base, and continues after it. `superseded` is the end of a stored chain that it replaces.
+    /// Makes a base, and moves the cursor to it. `superseded` is the end of the stored chain that the new base replaces, if any.
     async fn start_chain(&self, superseded: Option<Cursor>) -> Result<()> {
         let base = self.maker.back_up(BackupKind::Base).await?;
         let point = base.point();
 
-        // The latest state does not depend on the entries between the two chains, but their revisions could otherwise not be restored.
+        // Fill the gap between the old chain and the new base. The latest state does not need these entries, but a restore to one of their
+        // revisions does.
         let mut end = superseded.filter(|cursor| cursor.timeline == point.key() && self.is_log_current());
         while let Some(cursor) = end.filter(|cursor| cursor.index < point.index) {
             end = self.upload_segment(cursor, point.index, point.revision).await?;
@@ -278,7 +282,7 @@ impl Shipper {
         Ok(())
     }
 
-    /// Uploads all entries that are committed now. Returns false if that needs a new base.
+    /// Uploads all entries that are committed now. Returns false if a new base is needed first.
     async fn upload(&self) -> Result<bool> {
         let _uploading = self.uploading.lock().await;
         if self.member.controls().is_fenced() {
@@ -292,7 +296,8 @@ impl Shipper {
         }
 
         while cursor.index < end {
-            // A share may be unmounted for less than a heartbeat, and its checks cost no money.
+            // Check a directory before each upload: its share may be unmounted for less than a heartbeat period, and the check costs no
+            // money.
             if !BackupLocation::is_object_store(&self.maker.config.dir) && !self.check_chain().await? {
                 return Ok(false);
             }
@@ -302,7 +307,7 @@ impl Shipper {
             self.advance(cursor);
         }
 
-        // The last entry may have been only half applied in the previous round.
+        // Update the revision even if nothing was uploaded: in the previous round, the last entry may have been only partly applied.
         self.advance(Cursor { revision: revision.max(cursor.revision), saved_before: None, ..cursor });
         let has_more = self.committed().0 > end;
         if self.state().is_restorable() {
@@ -311,8 +316,8 @@ impl Shipper {
         Ok(true)
     }
 
-    /// Uploads the next segment towards the entry `end`, which reaches `revision`. Returns the cursor after it, or `None` if the log lacks
-    /// the entries.
+    /// Uploads the next segment of the entries up to `end`. `revision` is a lower bound of the revision at `end`. Returns the cursor after
+    /// it, or `None` if the log lacks the entries.
     async fn upload_segment(&self, mut cursor: Cursor, end: u64, revision: i64) -> Result<Option<Cursor>> {
         let entries = self.entries(cursor.index + 1, end).await?;
         let Some(last) = entries.last() else { return Ok(None) };
@@ -376,14 +381,15 @@ impl Shipper {
             let now_ms = unix_ms(environment::now());
             at_ms = now_ms.max(at_ms + 1);
             let unsaved_age = self.report(|state| state.unsaved_age()).unwrap_or_default().as_millis() as u64;
-            // After the clock was set back, `at_ms` stays ahead of it. The time at which all writes were saved must not.
+            // After the clock was set back, `at_ms` stays ahead of the clock, because it must keep rising. `saved_ms` must not be in the
+            // future.
             let saved_ms = cursor.saved_before.map_or(now_ms.saturating_sub(unsaved_age), unix_ms).min(now_ms);
             let unsaved_ms = at_ms - saved_ms;
             let beat = Heartbeat { at_ms, period, index, revision, unsaved_ms };
             let store = self.maker.store.clone();
             let written = self.maker.blocking(move || store.put(&heartbeat_name(cursor.timeline), beat.encode().into())).await;
 
-            // An idle cluster has no other request that would show a store that has failed or vanished.
+            // In an idle cluster, the heartbeat is the only write that can reveal a failed or vanished store.
             let failure = written.err().map(|error| format!("{error}; without its heartbeat, the cluster looks lost to a self-restore"));
             let has_failed = failure.is_some();
             let had_failed = std::mem::replace(&mut self.state().heartbeat_failure, failure).is_some();
@@ -397,7 +403,7 @@ impl Shipper {
     async fn monitor(&self) {
         let backups = &self.member.counters().backups;
         let mut last_poll = Instant::now();
-        // A follower's last two marks in its log. It retains the entries after the older.
+        // A follower samples its committed index periodically, and retains the entries after the older of the last two samples.
         let mut marks = [0, self.committed().0];
         let mut next_mark = last_poll + self.interval + TAKEOVER_TIME;
         loop {
@@ -426,7 +432,7 @@ impl Shipper {
         }
     }
 
-    /// The index of the last entry that is known to be committed, and a revision that it reaches.
+    /// The index of the last entry that is known to be committed, and a lower bound of the revision at that entry.
     fn committed(&self) -> (u64, i64) {
         // An entry is exposed before it is applied, so the revision must be read first.
         let revision = self.member.store().revision();
@@ -434,7 +440,8 @@ impl Shipper {
         (exposed, revision)
     }
 
-    /// Whether the log leads to the state. A state from a snapshot may be ahead of a log that still ends with uncommitted entries.
+    /// Whether the log contains the entry that the state has reached. After a snapshot is installed, the state may be ahead of a log that
+    /// still ends with uncommitted entries.
     fn is_log_current(&self) -> bool {
         let exposed = self.member.machine.exposed();
         exposed.is_some_and(|id| self.member.wal().log_id(id.index).is_some_and(|own| own.term == *id.leader_id))
@@ -468,7 +475,7 @@ impl Shipper {
 
     fn advance(&self, cursor: Cursor) {
         self.state().cursor = Some(cursor);
-        // The last shipped entry stays too, so that it can be compared with the store after a restart.
+        // Retain the last shipped entry too, so that it can be compared with the store after a restart.
         self.member.machine.transfers.retain_for_backup(Some(cursor.index));
         self.report_saved();
     }

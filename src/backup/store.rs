@@ -37,10 +37,11 @@ pub(super) const LOG_FOLDER: &str = "continuous";
 /// Sorts after every name that begins with a digit.
 pub(super) const AFTER_DIGITS: &str = ":";
 
-/// Maximum objects in one listing of the log: two months of them at an interval of 5 s, if none is ever removed. Beyond it, listing fails.
+/// Maximum objects in one listing of the log. That is two months of segments at an interval of 5 s, if none is ever removed. Beyond it,
+/// listing fails.
 pub(super) const LOG_OBJECTS_MAX: usize = if cfg!(test) { 500 } else { 1_000_000 };
 
-/// The reason for a backup. Each kind is retained by itself, so that frequent bases never displace the scheduled backups.
+/// The reason for a backup. Retention applies to each kind separately, so that frequent bases never displace the scheduled backups.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum BackupKind {
     /// Scheduled, or made on demand.
@@ -50,7 +51,7 @@ pub(super) enum BackupKind {
 }
 
 impl BackupKind {
-    /// The end of such a backup's name.
+    /// The suffix of the name of a backup of this kind.
     pub fn suffix(self, keys: &Keys) -> String {
         let kind = if self == BackupKind::Base { BASE_SUFFIX } else { SUFFIX };
         [kind, if keys.encrypts() { ENCRYPTED } else { "" }].concat()
@@ -75,10 +76,10 @@ pub(super) trait BackupStore: Send + Sync + 'static {
     /// The keys for the store's content.
     fn keys(&self) -> &Keys;
 
-    /// Declares that the store was there earlier, so that it is not created again if it is missing.
+    /// Declares that the store has existed before, so that it is not created again if it is missing.
     fn expect_present(&self) {}
 
-    /// A count that rises while the store answers, also during a long listing.
+    /// A counter that rises whenever the store responds, also during a long listing. It tells a slow store from a hung one.
     fn responses(&self) -> u64;
 
     /// The maximum number of requests that one reader has in flight.
@@ -120,7 +121,7 @@ pub(super) trait BackupStore: Send + Sync + 'static {
         Ok(())
     }
 
-    /// Creates or replaces a small object, atomically and durably. It is not encrypted, and needs no lock.
+    /// Creates or replaces a small object, atomically and durably. This neither encrypts the bytes nor takes the lock.
     fn put(&self, name: &str, bytes: Bytes) -> Result<()>;
 
     /// Removes an object, if it exists.
@@ -202,6 +203,8 @@ pub(crate) fn is_missing(error: &Error) -> bool {
     matches!(error, Error::Io { source, .. } if source.kind() == io::ErrorKind::NotFound)
 }
 
+/// Whether a backup may be restored without an operator naming it. Once there is a key, only encrypted backups are trusted, because anyone
+/// who can write to the store could forge a plain one.
 pub(super) fn is_trusted(backup: &BackupInfo, has_key: bool) -> bool {
     backup.is_encrypted() || !has_key
 }
@@ -213,7 +216,7 @@ pub(super) fn is_archived(error: &Error) -> bool {
     matches!(error, Error::Io { source, .. } if source.kind() == ARCHIVED)
 }
 
-/// Whether an error says that the store works, but does not hand out this object.
+/// Whether an error says that the store works, but refuses to return this object: it is archived, or access is denied.
 pub(super) fn is_withheld(error: &Error) -> bool {
     is_archived(error) || matches!(error, Error::Io { source, .. } if source.kind() == io::ErrorKind::PermissionDenied)
 }
@@ -283,7 +286,8 @@ impl BackupInfo {
         if self.name.trim_end_matches(ENCRYPTED).ends_with(BASE_SUFFIX) { BackupKind::Base } else { BackupKind::Regular }
     }
 
-    /// Adds the backup's origin.
+    /// Adds the cluster id and the lineage from the backup's head. The lineage's time becomes the time in the backup's name, and `state_ms`
+    /// becomes the later of the two.
     pub(super) fn with_head(self, Head { cluster_id, mut lineage }: Head) -> BackupInfo {
         let mut state_ms = self.state_ms;
         if let Some(lineage) = &mut lineage {

@@ -3,8 +3,8 @@
 //! | the process | learns the store's content |
 //! |---|---|
 //! | leads, with continuous backups | from the [shipper](super::shipper)'s listings |
-//! | is a member that leads, without them | by a listing after its election, and after each backup |
-//! | is a node, without them | by a periodic listing, because its host may ask for the newest backup |
+//! | is a member that leads, without continuous backups | by a listing after its election, and after each backup |
+//! | is a node, without continuous backups | by a periodic listing, because its host may ask for the newest backup |
 //! | any other | not at all. It only [compares](super::agreement) its settings with the leader's |
 
 use std::sync::Arc;
@@ -48,7 +48,7 @@ pub(crate) struct NodeSite {
 /// The process whose backups are supervised.
 pub(super) enum Subject {
     Member(Arc<Member>),
-    /// With an expectation, unless there are continuous backups.
+    /// The expectation is `None` with continuous backups.
     Node(NodeSite, Option<Arc<Expectation>>),
 }
 
@@ -115,7 +115,7 @@ impl Supervisor {
                 backups.stand_down();
             } else if let Some(shipper) = &self.shipper {
                 if let Some((made, catalog)) = shipper.take_listing() {
-                    // A backup that has been made since is newer than all in the listing.
+                    // Skip an outdated listing: a backup that was made since then is newer than all backups in it.
                     if made == backups.made.get() {
                         self.see(&catalog.backups, None);
                     }
@@ -133,7 +133,7 @@ impl Supervisor {
         }
     }
 
-    /// Makes a leader's health report missed backups. Call this after a listing, which finds those of earlier leaders.
+    /// Makes a leader's health report missed backups. Call this after a listing, so that the backups of earlier leaders are known.
     fn expect_schedule(&self) {
         if self.subject.expectation().is_none() {
             self.counters.backups.expect(self.maker.config.timetable().unwrap_or_default(), self.maker.config.jitter);
@@ -141,7 +141,7 @@ impl Supervisor {
     }
 
     async fn list(&self) {
-        // A new leader may not have applied the name of its timeline yet.
+        // A new leader may not have applied the entry with its timeline's id yet.
         if let Subject::Member(member) = &self.subject {
             let _ = member.reads.barrier().await;
         }
@@ -163,18 +163,18 @@ impl Supervisor {
             Ok((catalog, last_try, warning)) => {
                 self.see(&catalog.backups, last_try.as_ref());
                 self.report_stranded(&catalog);
-                // Stranded backups have a remedy of their own.
+                // Report a rival only if no backups are stranded, because those get a warning with a more specific remedy.
                 let rival = || choice::rival_warning(self.subject.member().filter(|_| self.stranded(&catalog).is_none())?, &catalog);
                 warning.or_else(rival).or_else(|| self.maker.activity().pruning_failure.clone())
             }
-            // A client needs no access to the store, and a failed backup is reported by itself.
+            // A client needs no access to the store, and a failed backup is reported separately.
             Err(_) if self.subject.is_client() || has_failed => None,
             Err(error) => Some(format!("the backup store is not usable: {error}")),
         };
         self.counters.backups.set_problem(StoreProblem::Other, problem);
     }
 
-    /// Updates the time of the newest backup from a listing, with the last attempt of any process.
+    /// Updates the time of the newest backup from a listing. `last_try` is the stored result of the last attempt, by any process.
     pub fn see(&self, stored: &[BackupInfo], last_try: Option<&LastTry>) {
         let now = environment::now();
         self.counters.backups.see(match &self.subject {
@@ -210,7 +210,7 @@ impl Supervisor {
         self.counters.backups.set_problem(StoreProblem::Stranded, warning);
     }
 
-    /// The last backup of an earlier cluster, if this one has started empty.
+    /// If this cluster started empty, returns the last backup of an earlier cluster in the store. Such backups are *stranded*.
     fn stranded<'a>(&self, catalog: &'a Catalog) -> Option<&'a BackupInfo> {
         let stored = &catalog.backups;
         let end_of = |backup: &BackupInfo| catalog.logs.get(&backup.point().key()).map_or(0, |log| log.end().1).max(backup.revision);
@@ -221,7 +221,8 @@ impl Supervisor {
                 (readable.filter(|backup| backup.cluster_id != node.cluster).collect(), origin.created_ms)
             }
             Subject::Member(member) if member.timeline().parent.is_some() => return None,
-            // Members record no time of creation, and get the same cluster id again, so their first backup stands for their start.
+            // Standalone members do not record when their cluster was created, and an empty start repeats the cluster id. So the first
+            // backup of the current timeline stands in for the start.
             Subject::Member(member) => {
                 let timeline = Some(member.timeline().id);
                 let first = stored.iter().find(|backup| backup.timeline == timeline);
@@ -230,7 +231,7 @@ impl Supervisor {
             }
         };
 
-        // A cluster that has made a backup since then only shares the store.
+        // A cluster that has made a backup since this cluster started is not an earlier one: it merely shares the store.
         let goes_on = |cluster| others.iter().any(|backup| backup.cluster_id == cluster && unix_ms(backup.created) > since_ms);
         others.iter().copied().filter(|backup| !goes_on(backup.cluster_id)).max_by_key(|backup| (end_of(backup), backup.revision))
     }

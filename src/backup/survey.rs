@@ -3,16 +3,16 @@
 //! | the store has | finding |
 //! |---|---|
 //! | nothing | bootstrap an empty cluster |
-//! | one line of timelines | restore its end |
-//! | a heartbeat or a log that still changes | wait for the operator, even once it stops: the store is another deployment's |
-//! | anything that [`choice`] refuses, or a last state that is of a copy on other machines | wait for the operator |
+//! | timelines that have not diverged | restore the latest state |
+//! | a heartbeat or a log that still changes | wait for the operator, even after the changes stop: another deployment uses the store |
+//! | anything that [`choice`] refuses, or a latest state that belongs to a copy on other machines | wait for the operator |
 //! | no answer, or no directory, which may be a missing mount | wait |
 //!
 //! # Invariants
 //! - A cluster counts as gone only after its store was [seen unchanged](super::watch) for more than two heartbeats.
 //!
 //! # Caveats
-//! - A cluster without continuous backups has no heartbeat, and neither has one that cannot reach its store. Both look gone.
+//! - A cluster without continuous backups has no heartbeat, and neither has a cluster that cannot reach its store. Both look stopped.
 
 use std::path::PathBuf;
 use std::time::{Duration, SystemTime};
@@ -31,7 +31,7 @@ use crate::config::{BackupConfig, RestoreOptions};
 use crate::error::Result;
 use crate::state::snapshot::Header;
 
-/// The store is read this often per observation at most, however often it is polled.
+/// Maximum reads of the store per quiet time, however often the survey is polled.
 const READS_PER_OBSERVATION: u32 = 9;
 
 /// A state that can be restored from a store.
@@ -50,7 +50,7 @@ pub(crate) struct RestorePoint {
     pub revision: i64,
     /// A time at which the store was up to date.
     pub created: SystemTime,
-    /// The clusters that this one has replaced, most remote first.
+    /// The clusters that this cluster has replaced, oldest first.
     pub former_clusters: Vec<u64>,
 }
 
@@ -109,7 +109,8 @@ pub(crate) struct StoreSurvey {
     watch: Watch,
     /// The last reason to wait, and until when it is repeated without reading the store.
     waiting: Option<(String, Instant)>,
-    /// The id of a cluster that has run while the caller was empty, or 0. The caller stores it, and sets it again after a restart.
+    /// The id of a cluster that was seen running while the caller had no data, or 0. The caller persists this value, and sets it again
+    /// after a restart.
     pub seen_running: u64,
 }
 
@@ -151,7 +152,7 @@ impl StoreSurvey {
         match outcome {
             Ok((ends, finding)) => self.observe(ends, finding, began.elapsed()),
             Err(error) => {
-                // A running cluster may have been unable to write its heartbeat too.
+                // Restart the quiet time: while the store was failing, a running cluster may have been unable to write its heartbeat too.
                 self.last = None;
                 self.watch.restart(&[]);
                 let remedy = if is_missing(&error) { "; mount it, or create it if this is a new cluster" } else { "" };
@@ -165,7 +166,7 @@ impl StoreSurvey {
         let watermarks = ends.watermarks();
         self.seen_running = self.watch.record(&watermarks).unwrap_or(self.seen_running);
         if self.last.as_ref().is_some_and(|(earlier, _)| *earlier == ends) {
-            // While a store hangs, it takes no heartbeat either.
+            // Do not count the duration of the read as quiet time: a store that hangs accepts no heartbeats either.
             self.watch.discount(read_time);
         } else {
             self.watch.restart(&watermarks);
@@ -192,7 +193,8 @@ impl StoreSurvey {
     }
 }
 
-/// Returns the ends of the logs, and their finding. The chain to restore is listed only if they differ from the `last` ones.
+/// Returns the ends of the logs, and the resulting finding. If `last` found a state to restore and the ends are unchanged, its finding is
+/// reused, so that the chain is not listed again.
 pub(super) fn examine(store: &dyn BackupStore, own_urls: &[String], last: Option<&(Catalog, Finding)>) -> Result<(Catalog, Finding)> {
     let read = |ends: Catalog| {
         // A reservation may be the caller's own, and is no sign of a running cluster.

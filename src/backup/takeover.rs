@@ -1,4 +1,34 @@
-//! The claims of a restored cluster on the clusters before it, which depend on who has asked for the restore.
+//! Decides which earlier clusters a restored cluster *claims* to replace, and which of their writes may be lost.
+//!
+//! Both depend on the [`Kind`] of the restore. The result is stored in the new timeline's [forks](crate::raft::timeline::forks). When a
+//! server of an earlier cluster meets the new cluster, the [recovery rule](crate::recovery::rule) reads those forks.
+//!
+//! # Example
+//! Cluster A runs on the `auto` members a, b and c, with continuous backups. Its last backup ends at entry 300, and its shipped log at
+//! entry 360. All three machines go down when A has writes up to entry 365, all in one term. Cluster B is then restored in one of these
+//! ways. Later c restarts alone, with its data:
+//!
+//! | B is restored | kind | B has A up to | accepted loss | c then |
+//! |---|---|---|---|---|
+//! | from the backup, into an empty directory on a spare machine d | `Copy` | 300 | no claim | ignores B |
+//! | automatically, by a and b, whose disks are empty | `SelfRestore` | 360 | none | keeps its data, and takes no write |
+//! | with `--latest --rejoin`, into empty directories on a and b | `Rejoin` | 360 | the suffix | joins B, and reports the lost writes |
+//! | from the backup, over the directories of a and b | `Rollback` | 300 | all writes | joins B |
+//! | with `--latest`, over the directories of a and b | `Latest` | 360 | the suffix | joins B, and reports the lost writes |
+//!
+//! Except for `Copy` and `Rollback`, B also [checks](Takeover::confirmation) in the backup store that A has stopped, before it first
+//! serves.
+//!
+//! Now suppose that the operator repeats the first restore on d, over the directory of the copy B, and gets cluster C. That is a rollback
+//! of B. [`Takeover::forks`] first claims both B and the backup's cluster A. But the operator gave no `--rejoin`, and A is not in B's
+//! family, so [`Takeover::limit_claims`] withdraws the claim on A. C replaces B, and is still only a copy of A.
+//!
+//! # The steps of a restore
+//! 1. A constructor chooses the kind, from the options and the data directory.
+//! 2. With `--latest`, [`Takeover::of_latest`] may turn a `Rollback` into `Latest`. This needs the backup store, which is read later.
+//! 3. [`Takeover::inherit`] adds the claims of the clusters that the operator gives up.
+//! 4. [`Takeover::forks`] builds the new forks, all as claims. They are merged with the forks of the backup's timeline.
+//! 5. [`Takeover::limit_claims`] withdraws the unintended claims. It comes last, because it also applies to the backup's own forks.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -16,22 +46,27 @@ use crate::raft::timeline::forks::{self, ForkKind};
 use crate::storage::{dir, verdict_file};
 use crate::util::shortage::if_usable;
 
-/// The kinds of restore, each with its claim and the writes that it may leave behind.
+/// The kinds of restore. Each determines which clusters the new cluster claims, and which of their writes may be lost.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Kind {
-    /// By hand, without `--rejoin`, and no rollback. It claims nothing.
+    /// An operator's restore without `--rejoin` that is not a rollback. It claims nothing.
     Copy,
-    /// Claims the backup's cluster, and may lose no write.
+    /// An automatic restore. It claims the backup's cluster, and no write may be lost.
     SelfRestore,
-    /// By hand, with `--rejoin`, into a directory of no cluster. Claims the backup's cluster, and may lose the suffix of its timeline.
+    /// An operator's restore with `--rejoin`, into a directory that belongs to no cluster. It claims the backup's cluster, whose lost
+    /// suffix is accepted.
     Rejoin,
-    /// By hand, over a directory of a cluster. Also claims that cluster and its claims, and gives up all of its writes.
+    /// An operator's restore over a cluster's data directory. It also claims that cluster, inherits that cluster's claims, and gives up all
+    /// of its later writes.
     Rollback(Directory),
-    /// The same, but for the latest state of the cluster `source`. Nothing of that is meant to be undone, so it may lose only a suffix.
+    /// Like `Rollback`, but restores the latest state of the cluster `source`. The operator does not mean to undo writes of `source`, so
+    /// only its lost suffix is accepted.
     Latest { directory: Directory, source: u64 },
-    /// Claims all sides. It may lose the suffix of its source's timeline, and the sides that the operator has chosen against.
+    /// A recovery from a backup. It claims all sides, and accepts the loss of the source's suffix and of the sides that the operator has
+    /// rejected.
     RecoveryFromBackup,
-    /// The same, from a survivor. That had followed its cluster's leaders until the disaster, so the suffix includes no later term.
+    /// Like `RecoveryFromBackup`, but from a surviving server. That server followed its cluster's leaders until the disaster, so the
+    /// accepted suffix excludes writes of later terms.
     RecoveryFromServer,
 }
 
@@ -40,16 +75,17 @@ enum Kind {
 enum Directory {
     Client,
     Server,
-    /// That of a member, with its own list and without `--rejoin`. The claim covers only this member's family, so that a repeated trial of
-    /// a backup stays a copy.
+    /// A standalone member's directory, restored without `--rejoin` but with [its own member list](has_own_list). Only this member's family
+    /// is claimed, so that a repeated trial of a backup stays a copy of the backup's cluster.
     ListedMember,
 }
 
-/// The circumstances of a restore.
+/// The kind of a restore and the operator's decisions, from which the new cluster's claims follow.
 #[derive(Clone)]
 pub(crate) struct Takeover {
     kind: Kind,
-    /// The clusters over whose directories an operator restores, as after an empty start. A standalone one may have the source's id.
+    /// The clusters whose writes the operator gives up by restoring over their directories, for example after an empty start. A standalone
+    /// cluster that started empty may have the same id as the backup's cluster.
     pub(super) given_up: Vec<u64>,
     resolution: Resolution,
     /// The backup store as a recovery's survey has read it. It is not read again, because it may hang.
@@ -64,7 +100,8 @@ pub(crate) struct Previous {
 }
 
 impl Previous {
-    /// The cluster `cluster_id`, as the directory `member` knows it. A client has only the `known` forks.
+    /// Reads the forks of the cluster `cluster_id` from the directory `member`, and merges them with `known`. A client has no such
+    /// directory, so it has only the `known` forks.
     pub fn read(member: &Path, cluster_id: u64, known: &[Fork]) -> Result<Previous> {
         let stored = verdict_file::read(member, cluster_id)?.timeline.unwrap_or_default().forks;
         Ok(Previous { cluster_id, forks: forks::merged(&[&stored, known]), has_server: member.exists() && !dir::is_removed(member) })
@@ -88,7 +125,7 @@ impl Takeover {
         Takeover { resolution, store, ..Takeover::new(if is_from_backup { Kind::RecoveryFromBackup } else { Kind::RecoveryFromServer }) }
     }
 
-    /// An operator's restore that makes a claim.
+    /// An operator's restore with `--rejoin`. It is a rollback if the directory belongs to a `previous` cluster.
     pub fn rejoin(previous: Option<Previous>) -> Takeover {
         match previous {
             Some(previous) => Takeover::rollback(&previous, if previous.has_server { Directory::Server } else { Directory::Client }),
@@ -97,7 +134,8 @@ impl Takeover {
     }
 
     fn rollback(previous: &Previous, directory: Directory) -> Takeover {
-        // The operator may be trying another revision, before all servers have heard of the first rollback.
+        // Inherit the previous cluster's claims: this may be a second rollback to another revision, before all servers have heard of the
+        // first.
         let inherited = previous.forks.iter().filter(|fork| fork.is_claim()).map(Fork::inherited);
         let forks: Vec<Fork> = [Fork::replacing(previous.cluster_id, 0, Consent::All)].into_iter().chain(inherited).collect();
         let given_up = forks.iter().filter(|fork| fork.consent() == Consent::All).map(|fork| fork.cluster_id).collect();
@@ -124,8 +162,11 @@ impl Takeover {
         })
     }
 
-    /// These circumstances for a restore of the latest state of the cluster `source`. That rolls the cluster back only if a server's data
-    /// is exchanged for the last of its scheduled backups.
+    /// Adjusts this takeover for a restore of the latest state of the cluster `source`. `has_log` says whether that cluster shipped its
+    /// log.
+    ///
+    /// A [`Kind::Rollback`] stays a rollback only if it replaces a server's data with a backup that has no log after it. Otherwise it
+    /// becomes [`Kind::Latest`], which does not give up the writes of `source`.
     pub(super) fn of_latest(&self, source: u64, has_log: bool) -> Takeover {
         let mut adjusted = self.clone();
         if let Kind::Rollback(directory) = self.kind
@@ -158,7 +199,8 @@ impl Takeover {
         &self.resolution.forks
     }
 
-    /// The new forks of a timeline that continues `parent` after an entry of `term`, and is put in the place of the `replaced` backups.
+    /// The forks that the restore adds to the new timeline: one from `parent`, whose last entry has `term`; those that the operator has
+    /// decided on; and one for each timeline in `replaced`. [`limit_claims`](Self::limit_claims) may then withdraw some of their claims.
     pub(crate) fn forks(&self, parent: TimelinePoint, term: u64, replaced: &[TimelinePoint]) -> Vec<Fork> {
         let consent = if self.kind == Kind::SelfRestore { Consent::None } else { Consent::LostSuffix };
         let parent = Fork { covers_later_terms: self.kind != Kind::RecoveryFromServer, ..Fork::at(parent, term, consent) };
@@ -166,7 +208,8 @@ impl Takeover {
         [parent].into_iter().chain(self.resolution.forks.iter().copied()).chain(replaced).collect()
     }
 
-    /// Adds the claims of the clusters that the operator gives up, from their `stored` forks. A directory may not know them yet.
+    /// Inherits the claims of the clusters that the operator gives up. `stored` has the forks in each cluster's backups, which may include
+    /// claims that the data directory does not know yet.
     pub(super) fn inherit<'a>(&mut self, stored: impl Iterator<Item = (u64, &'a [Fork])>) {
         let of_given_up = stored.filter(|(cluster_id, _)| self.given_up.contains(cluster_id)).flat_map(|(_, forks)| forks);
         let claims =
@@ -175,8 +218,11 @@ impl Takeover {
         self.resolution.forks = forks::merged(&[&self.resolution.forks, &inherited]);
     }
 
-    /// Withdraws the claims that the operator has not made from the forks of a timeline that continues the cluster `source`. A successor
-    /// makes none on `strangers` whose backups it merely replaces.
+    /// Withdraws unintended claims from the `forks` of a timeline that continues the cluster `source`:
+    ///
+    /// - A copy claims nothing.
+    /// - No restore claims one of the `strangers` merely because it supersedes that cluster's backups.
+    /// - A rollback without `--rejoin` claims only the directory's own family, if `source` is outside that family.
     pub(crate) fn limit_claims(&self, forks: &mut [Fork], source: u64, strangers: &[u64]) {
         let is_previous = |id: u64| self.given_up.contains(&id) || self.resolution.forks.iter().any(|fork| fork.cluster_id == id);
         let is_implied =
@@ -188,6 +234,7 @@ impl Takeover {
 
     /// The conditions for the first start of the cluster with this timeline, given the stores that the restore has read.
     pub(super) fn confirmation(&self, timeline: &Timeline, stores: &[Catalog]) -> Confirmation {
+        // A claimed cluster must have stopped, unless the operator has given up all its writes.
         let must_have_stopped = |cluster_id: u64| {
             let consents = timeline.forks.iter().filter(|fork| fork.cluster_id == cluster_id).map(Fork::consent);
             matches!(consents.max(), Some(Consent::None | Consent::LostSuffix))
@@ -201,8 +248,8 @@ impl Takeover {
     }
 }
 
-/// Whether the options describe the cluster of the member in the directory: they keep its peer URL, and its name or one of its peers.
-/// Only `auto` members store those URLs.
+/// Whether the options describe the same cluster as that of the member in the directory. They must keep the member's peer URL, and also
+/// either its name or one of its peers. Only `auto` members store these URLs; for other members the name alone decides.
 fn has_own_list(stored: &VerdictFile, identity: &dir::Identity, options: &RestoreOptions) -> bool {
     let Ok(config) = options.bootstrap_config() else { return false };
     let own_urls: Vec<String> = config.advertised_peer_urls(&[]).iter().map(ToString::to_string).collect();

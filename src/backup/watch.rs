@@ -1,14 +1,14 @@
-//! Tells from successive reads of a store whether the clusters that write to it have stopped. A cluster that is only cut off from the
+//! Tells from successive reads of a store whether the clusters that write to it have stopped. A cluster that is merely cut off from the
 //! reader still ships its log, and renews its heartbeat. A self-restore, `recover` and a restored server all decide by this one rule:
 //!
 //! | a timeline's [`Watermark`] | conclusion |
 //! |---|---|
 //! | is unchanged for its quiet time | its cluster has stopped |
-//! | appears, or moves for the first time | the quiet time begins again: it may be the last upload of a leader that has lost its quorum |
+//! | appears, or moves for the first time | the quiet time restarts: this may be the last upload of a leader that has lost its quorum |
 //! | moves again | its cluster runs |
 //!
 //! # Invariants
-//! - No clock is compared with another.
+//! - The reader never compares its own clock with a writer's.
 
 use std::time::Duration;
 
@@ -16,16 +16,16 @@ use tokio::time::Instant;
 
 use crate::proto::recovery::Watermark;
 
-/// How often the store is to be read during the quiet time.
+/// The number of reads during the quiet time.
 const READS: u32 = 4;
 
 /// The result of reading the store once more.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Activity {
     Stopped,
-    /// Read it again after this delay, for this reason.
+    /// Read the store again after this delay. The string is the reason for waiting.
     Wait(Duration, String),
-    /// A description of the evidence.
+    /// A cluster still runs. The string describes the evidence.
     Running(String),
 }
 
@@ -34,7 +34,7 @@ pub(crate) struct Watch {
     /// The watermarks that have been read. The latest of each timeline counts.
     watermarks: Vec<Watermark>,
     quiet_since: Instant,
-    /// Whether the next move may still be a last upload.
+    /// Whether one more move of a watermark is tolerated, as the last upload of a cluster that has stopped.
     allows_move: bool,
 }
 
@@ -44,7 +44,7 @@ impl Watch {
         Watch { watermarks: watermarks.to_vec(), quiet_since: Instant::now(), allows_move: true }
     }
 
-    /// Watches watermarks that were recorded after the last upload, so that any move is evidence.
+    /// Watches watermarks that were recorded after the last upload, so any move proves that a cluster still runs.
     pub fn of_final(watermarks: &[Watermark], quiet_since: Instant) -> Watch {
         Watch { watermarks: watermarks.to_vec(), quiet_since, allows_move: false }
     }
@@ -54,12 +54,12 @@ impl Watch {
         Duration::from_millis(self.watermarks.iter().map(|watermark| watermark.quiet_ms).max().unwrap_or(0))
     }
 
-    /// The part of that time that has yet to pass.
+    /// The remaining quiet time.
     pub(super) fn remaining(&self) -> Duration {
         self.duration().saturating_sub(self.quiet_since.elapsed())
     }
 
-    /// Records a read. Returns the id of a cluster that runs.
+    /// Records a read. Returns the id of a cluster if the read proves that it still runs.
     pub(super) fn record(&mut self, watermarks: &[Watermark]) -> Option<u64> {
         let moved = watermarks.iter().find(|watermark| watermark.is_beyond(&self.watermarks));
         if let Some(watermark) = moved
@@ -89,12 +89,12 @@ impl Watch {
         }
     }
 
-    /// Begins the quiet time again, with only these watermarks. A move that was seen stays counted.
+    /// Begins the quiet time again, with only these watermarks. If the one tolerated move was already seen, no further move is tolerated.
     pub(super) fn restart(&mut self, watermarks: &[Watermark]) {
         *self = Watch { allows_move: self.allows_move, ..Watch::new(watermarks) };
     }
 
-    /// Takes a time out of the quiet time that has passed.
+    /// Excludes `time` from the quiet time that has passed so far.
     pub(super) fn discount(&mut self, time: Duration) {
         self.quiet_since += time;
     }

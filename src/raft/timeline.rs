@@ -1,6 +1,7 @@
-//! A cluster's timeline: one unbroken sequence of revisions. Backups carry it, so that those before and after a restore are told apart.
+//! A cluster's timeline: one unbroken sequence of revisions. Each backup records its timeline, so that backups from before and after a
+//! restore can be told apart.
 //!
-//! The cluster id cannot serve, because members that lose their disks and start with the same flags get the same id again.
+//! The cluster id cannot identify a timeline, because members that lose their disks and start with the same flags get the same id again.
 //!
 //! ```text
 //! bootstrap            no id, no parent
@@ -13,12 +14,13 @@
 //! A timeline also lists the peer URLs of its voters, by which a restore tells a deployment's own backups from those of a copy.
 //!
 //! # Invariants
-//! - The first name that is committed stays until the timeline forks.
-//! - Every release can read a log, a snapshot and a state with a timeline. Earlier ones apply the [command] without effect, and ignore the
-//!   metadata entry. So a member that has run one may lack the timeline; it then adopts that of its peers.
+//! - The first id that is committed (the timeline's *name*) stays until the timeline forks.
+//! - Every release can read a log, a snapshot and a state with a timeline. Releases from before timelines apply the [command] without
+//!   effect, and ignore the metadata entry. So a member that has run such a release may lack the timeline, and then adopts the timeline of
+//!   its peers.
 //!
 //! # Caveats
-//! - Copies of a data directory share their timeline, even if they go on separately, until continuous backups notice it.
+//! - Copies of a data directory share one timeline even after they have diverged, until continuous backups detect the divergence.
 
 use std::collections::BTreeMap;
 
@@ -33,20 +35,22 @@ pub(crate) mod forks;
 /// The metadata key. It is stored on disk and must not change. It sorts before all others, so it is in the first bytes of a backup.
 pub(crate) const META_TIMELINE: &[u8] = b"/timeline";
 
-/// Maximum predecessors of a timeline. Beyond it the most remote are forgotten, and their backups count as unrelated.
+/// Maximum predecessors of a timeline. Beyond it the oldest are forgotten, and their backups count as unrelated.
 const PREDECESSORS_MAX: usize = 64;
 
 /// Maximum URLs of former voters. Beyond it the oldest are forgotten.
 const FORMER_URLS_MAX: usize = 64;
 
-/// The reason why a running cluster begins a new timeline. The log has one command for all three, and its forks tell them apart.
+/// The reason why a running cluster begins a new timeline. All three cases use the same log command, and the forks in the command tell them
+/// apart.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Branching {
-    /// `--force-new-cluster`. The command names the last entry that is shared with the old cluster, because further ones follow that.
+    /// `--force-new-cluster`. The command's fork names the last entry that is shared with the old cluster, because entries of the new
+    /// cluster lie between that entry and the command.
     Forced,
-    /// The backup store has other writes of this timeline. The command has a fork from the timeline itself.
+    /// The backup store has writes of this timeline that the cluster lacks. The command has a fork from the current timeline.
     Contradicted,
-    /// An operator has kept this cluster, or an earlier release has sent no forks.
+    /// An operator has chosen to keep this cluster in a recovery, or the command comes from an earlier release, which sends no forks.
     Kept,
 }
 
@@ -63,12 +67,13 @@ impl Branching {
 }
 
 impl TimelinePoint {
-    /// The point at a log entry. It includes every backup of that state, whenever it was made.
+    /// The point at a log entry. Its time is the maximum, so that it [reaches](Self::reaches) every backup of that state.
     pub(crate) fn at_entry(cluster_id: u64, timeline: u64, revision: i64, index: u64) -> TimelinePoint {
         TimelinePoint { cluster_id, timeline, revision, index, created_ms: u64::MAX }
     }
 
-    /// Identifies the timeline. The cluster id is part of it, because an earlier release forces a new cluster without a fork.
+    /// Identifies the timeline. The cluster id is part of it, because `--force-new-cluster` in an earlier release changes the cluster id
+    /// without forking the timeline.
     pub(crate) fn key(&self) -> (u64, u64) {
         (self.cluster_id, self.timeline)
     }
@@ -88,18 +93,19 @@ impl Timeline {
     /// A new timeline that forks from this one at `fork`, and also takes the place of the timelines up to the points in `replaced`.
     pub(crate) fn fork(&self, fork: TimelinePoint, replaced: &[TimelinePoint]) -> Timeline {
         let predecessors = merged([&[fork], replaced, &self.predecessors].concat());
-        // Members that are restored separately must get equal parents, but the time of a backup depends on the name of each one's copy.
+        // Members that are restored separately must get equal parents, so drop the time: it comes from the backup's file name, which may
+        // differ between their copies.
         let parent = TimelinePoint { created_ms: u64::MAX, ..fork };
         Timeline { parent: Some(parent), predecessors, forks: self.known_forks(fork.cluster_id), ..Timeline::default() }
     }
 
-    /// This timeline with an id. `now` is its last point without one.
+    /// Returns this timeline with the given id. `now` is the last point at which the timeline had no id.
     pub(crate) fn named(&self, id: u64, now: TimelinePoint, incarnations: Vec<u64>) -> Timeline {
         Timeline { id, predecessors: merged([&[now][..], &self.predecessors].concat()), incarnations, ..self.clone() }
     }
 
-    /// Records that the parent has gone another way elsewhere, from an unknown point on, so that none of its writes counts as contained.
-    /// The parent's point stays, because members of earlier releases compare it.
+    /// Records that another copy of the parent timeline has diverged from this one at an unknown point. None of the parent's writes then
+    /// counts as contained in this timeline. The field `parent` is left unchanged, because members of earlier releases compare it.
     fn contradict_parent(&mut self) {
         let Some(parent) = self.parent else { return };
         for point in self.predecessors.iter_mut().filter(|point| point.key() == parent.key()) {
@@ -141,7 +147,7 @@ impl Timeline {
                     *parent = Fork { timeline: self.id, revision: point.revision, ..*parent };
                 }
             }
-            // A timeline without an id has no backups, and cannot be told from its continuation.
+            // Add no fork from a timeline without an id: it has no backups, and could not be told apart from the new timeline.
             _ if self.id == 0 => {}
             Branching::Contradicted | Branching::Kept => forks.insert(0, Fork::at(point, term, Consent::None)),
         }
@@ -153,10 +159,11 @@ impl Timeline {
         branched
     }
 
-    /// Follows a change of the voters, so that a backup tells on which machines its cluster runs. Returns the metadata to store, if any.
+    /// Updates the peer URLs after a change of the voters, so that a backup records on which machines its cluster runs. Returns the
+    /// metadata to store, if any.
     pub(super) fn follow(&mut self, before: &Membership, after: &Membership) -> Option<StoredChange> {
         let [before, after] = [before, after].map(voter_urls);
-        // A timeline without URLs gets them with its name.
+        // A timeline without URLs gets them later, when it is named.
         if self.peer_urls.is_empty() || before.keys().eq(after.keys()) {
             return None;
         }
@@ -201,7 +208,8 @@ fn merged(points: Vec<TimelinePoint>) -> Vec<TimelinePoint> {
     merged
 }
 
-/// The log command for a change. To an earlier release it publishes the attributes of member 0, which no cluster has.
+/// The log command for a change. An earlier release reads it as an update of the attributes of member 0. No cluster has that member, so the
+/// command has no effect there.
 pub(crate) fn command(change: Change, forks: Vec<Fork>) -> Command {
     let timeline = Some(Box::new(TimelineChange { change: Some(change), forks }));
     Command { op: Some(Op::MemberAttributes(MemberAttributes::default())), timeline, ..Command::default() }

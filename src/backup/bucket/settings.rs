@@ -57,7 +57,7 @@ pub(super) fn connect(url: &str, options: &StoreOptions) -> Result<(Stores, Key)
 
 /// Collects and checks the settings from the environment variables that begin with `prefix`, and from the options.
 fn read<K: FromStr + AsRef<str>>(prefix: &str, options: &StoreOptions) -> Result<Vec<(K, String)>, String> {
-    // By their canonical names, because most settings have aliases.
+    // Keyed by canonical name, because most settings have aliases.
     let mut settings = BTreeMap::new();
     let mut set =
         |key: K, name: &str, value: &str| settings.insert(key.as_ref().to_owned(), (key, name.to_owned(), value.trim().to_owned()));
@@ -77,7 +77,7 @@ fn read<K: FromStr + AsRef<str>>(prefix: &str, options: &StoreOptions) -> Result
     for (canonical, (_, name, value)) in &mut settings {
         check(canonical, value, allows_http).map_err(|why| format!("{name} {why}"))?;
 
-        // A login in an endpoint is never sent, and each error would quote it.
+        // Strip `user:password@` from an endpoint. It is never sent, and every error message would quote it.
         if (canonical.contains("endpoint") || canonical == "google_base_url")
             && let Some((scheme, rest)) = value.split_once("://")
             && let Some(at) = rest.split('/').next().and_then(|authority| authority.rfind('@'))
@@ -109,7 +109,7 @@ fn check(canonical: &str, value: &str, allows_http: bool) -> Result<(), String> 
         "google_service_account" | "google_application_credentials" if value.trim_start().starts_with('{') => {
             Err("is set to a key; save that in a file, and set the file's path".into())
         }
-        // These have several lines.
+        // These values legitimately span several lines.
         "google_service_account_key" | "proxy_ca_certificate" => Ok(()),
         _ if value.contains(char::is_control) => Err("contains a line break or another control character; remove it".into()),
         _ => Ok(()),

@@ -1,4 +1,4 @@
-//! Lists a store into a [`Catalog`], and of its logs only the parts that are needed.
+//! Builds a [`Catalog`] by listing a store. Only the needed parts of the logs are listed.
 //!
 //! A store may hold hundreds of thousands of segments. Their names sort by their first entries, so a listing can begin anywhere:
 //!
@@ -9,16 +9,18 @@
 //! ```
 //!
 //! # A store that changes
-//! A listing is no snapshot. A directory lists in any order, and may or may not show a file that is created meanwhile, so a listing can have
-//! a segment and lack the one before it. A listed backup may be pruned before it is read. Neither is damage:
+//! A listing is not atomic. A directory lists in any order, and may or may not show a file that is created meanwhile, so a listing can
+//! contain a segment and lack the previous one. A listed backup may also be pruned before it is read. Neither case is damage, so findings
+//! have to be confirmed:
 //!
-//! | finding | believed if |
+//! | finding | confirmed if |
 //! |---|---|
-//! | a gap in a log | a second listing has it too. Segments are uploaded in order, so those before a listed one exist by then |
+//! | a gap in a log | a second listing has it too. Segments are uploaded in order, so all earlier segments exist by then |
 //! | any other reason against a restore | a [second listing](Catalog::conclude) has the same backups |
 //!
 //! # Invariants
-//! - Each log is listed from some entry to its end, and no part twice unless there is a gap. So the end of every timeline is always known.
+//! - Each log is listed from some entry to its end, so the end of every timeline is always known. No part is listed twice, except to
+//!   confirm a gap.
 //! - A chain is complete only after [`Catalog::list_after`] for its base, or for an earlier backup.
 
 use std::io::Read;
@@ -36,11 +38,11 @@ use crate::proto::internal::TimelinePoint;
 /// The first index that is too long for a segment's name. It stands for the end of any log.
 const INDEX_END: u64 = 10_u64.pow(16);
 
-/// The search for the segment that holds an entry looks back this many times as far in each step.
+/// The search for the segment that holds an entry goes backwards, and multiplies its distance by this factor in each step.
 const LOOK_BACK_FACTOR: u64 = 8;
 
-/// How often a reader starts on a store whose backups keep changing. The last attempt's result stands. An error that needs
-/// confirmation then says that it has none.
+/// Maximum attempts to read a store whose backups keep changing. The result of the last attempt is returned. If it is an error that
+/// [needs confirmation](needs_confirmation), the message says that the backups kept changing.
 const ATTEMPTS_MAX: usize = 3;
 
 /// Whether an absent or unfinished object could have caused an error.
@@ -67,13 +69,14 @@ impl Catalog {
             catalog.logs.insert(timeline, log);
         }
 
-        // The backups come after the ends, so that they include the base of every listed segment.
+        // List the backups after the logs, so that they include the base of every listed segment.
         catalog.backups = store.list()?;
 
         for (timeline, refusal) in without_heartbeat {
             let predecessors = readable(&catalog.backups).flat_map(|(_, lineage)| &lineage.predecessors);
             let replaced_at = predecessors.filter(|point| point.key() == timeline).map(|point| point.index).max();
-            // A cluster that no other has replaced may still run, and only its heartbeat would show that.
+            // An unreadable heartbeat is an error unless the cluster has been replaced: the cluster may still run, and only its heartbeat
+            // would show that.
             if let (Some(error), None) = (refusal, replaced_at) {
                 return Err(error);
             }
@@ -84,8 +87,10 @@ impl Catalog {
         Ok(catalog)
     }
 
-    /// Passes this listing to `read`. If that finds fault with the store, and a second listing has other backups, starts over with the new
-    /// ends. A fault is an error that [needs confirmation](needs_confirmation), or a result for which `is_fault` holds.
+    /// Calls `read` with this catalog, and guards against a store that changes meanwhile.
+    ///
+    /// If `read` reports a fault, the backups are listed again. If they have changed, `read` is repeated with a fresh catalog; otherwise
+    /// the fault is returned. A fault is an error that [needs confirmation](needs_confirmation), or a result for which `is_fault` holds.
     pub fn conclude<T>(
         mut self,
         store: &dyn BackupStore,
@@ -123,7 +128,7 @@ impl Catalog {
         Ok(())
     }
 
-    /// Lists the last chain of each timeline that no other has replaced.
+    /// Lists the newest chain of each timeline that has not been replaced by another.
     pub fn list_open_chains(&mut self, store: &dyn BackupStore) -> Result<()> {
         for end in lineage::open_ends(&self.states()) {
             let base = self.backups_of(end.point().key()).into_iter().rfind(|backup| is_trusted(backup, store.keys().encrypts()));
@@ -139,12 +144,12 @@ impl Catalog {
         self.list_after_index(store, point.key(), point.index)
     }
 
-    /// As [`list_after`](Self::list_after).
+    /// As [`list_after`](Self::list_after), for the entry at `index`.
     pub fn list_after_index(&mut self, store: &dyn BackupStore, timeline: TimelineKey, index: u64) -> Result<()> {
         let Some(log) = self.logs.get_mut(&timeline) else { return Ok(()) };
         let next = index.saturating_add(1);
 
-        // A backup may end in the middle of a segment, whose name then sorts before that entry.
+        // A backup may end in the middle of a segment. That segment's name sorts before `next`, so search backwards until it is listed.
         let mut distance = 0;
         while log.listed_from > 1 && log.segments.first().is_none_or(|segment| segment.span.first > next) {
             log.list_from(store, timeline, next.saturating_sub(distance))?;
@@ -163,7 +168,7 @@ impl Catalog {
             return Ok(());
         }
 
-        // Segments beyond the known end are left out, because this listing may miss one of them in turn.
+        // Segments beyond the known end are left out, because uploads may be in progress there, and this listing could show a new gap.
         log.segments.extend(list_segments(store, timeline, log.listed_from, end.saturating_add(1))?);
         log.segments.sort_by_key(|segment| (segment.span, segment.is_encrypted));
         log.segments.dedup_by_key(|segment| (segment.span, segment.is_encrypted));
@@ -180,8 +185,8 @@ impl Catalog {
 }
 
 impl StoredLog {
-    /// Reads a heartbeat, and then the log after it, so that it names no segment that the listing lacks. Also returns the store's refusal
-    /// to hand out the heartbeat, if there is one.
+    /// Reads the heartbeat, and then lists the segments after it. In this order, an upload in between cannot put the heartbeat ahead of the
+    /// log. If the store [withholds](is_withheld) the heartbeat, that error is returned beside an unlisted log.
     fn read_end(store: &dyn BackupStore, timeline: TimelineKey) -> Result<(StoredLog, Option<Error>)> {
         let mut log = StoredLog { listed_from: INDEX_END, ..StoredLog::default() };
         match read_heartbeat(store, timeline) {

@@ -1,8 +1,8 @@
 //! Slows the requests to a store that answers `429 Too Many Requests` or `503 Slow Down`.
 //!
-//! Requests leave in order, an interval apart. A refusal lengthens the interval, and each other response shortens it, until it is zero again.
-//! `object_store` gives a request up after ten retries, which one among a hundred concurrent requests soon needs. So a refused request is
-//! repeated here, without counting, for as long as other requests succeed.
+//! Requests are sent in order, an interval apart. A refusal lengthens the interval, and any other response shortens it, until it is zero
+//! again. `object_store` gives up on a request after ten retries, and with a hundred concurrent requests, some request would soon reach
+//! that limit. So a refused request is repeated here, unseen by `object_store`, for as long as other requests succeed.
 
 use std::sync::Mutex;
 use std::time::Duration;
@@ -15,7 +15,7 @@ use crate::util::sync::lock;
 const INTERVAL_MIN: Duration = Duration::from_millis(4);
 const INTERVAL_MAX: Duration = Duration::from_secs(1);
 
-/// A store that has accepted no request for this long makes no progress.
+/// If the store has accepted no request for this long, refusals are returned to `object_store`.
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The factors by which a refusal and a success change the interval.
@@ -24,9 +24,9 @@ const SPEEDUP: f64 = 0.95;
 
 #[derive(Debug, Default)]
 pub(super) struct Pacer {
-    /// The queue of first attempts. Repeated ones pass it, or an unlucky request would wait for all others again and again.
+    /// The queue of first attempts. Retries bypass it; otherwise an unlucky request would wait behind all others again and again.
     entrance: tokio::sync::Mutex<()>,
-    /// The time at which the last request has left. Both locks are fair.
+    /// When the last request was sent. This lock and `entrance` are fair, which keeps the requests in order.
     last_sent: tokio::sync::Mutex<Option<Instant>>,
     pace: Mutex<Pace>,
 }
@@ -59,7 +59,7 @@ impl Pacer {
                 pace.interval = Duration::ZERO;
                 return Ok(response);
             }
-            // The requests that were in flight together count as one refusal.
+            // Slow down only once for all requests that were in flight together.
             if pace.slowdowns == slowdowns {
                 pace.slowdowns += 1;
                 pace.interval = pace.interval.mul_f64(SLOWDOWN).clamp(INTERVAL_MIN, INTERVAL_MAX);
@@ -67,7 +67,7 @@ impl Pacer {
         }
     }
 
-    /// Returns the number of slowdowns so far.
+    /// Waits until the next request may be sent. Returns the number of slowdowns so far.
     async fn wait_for_turn(&self) -> u64 {
         let mut last_sent = self.last_sent.lock().await;
         let interval = lock(&self.pace).interval;

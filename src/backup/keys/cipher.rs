@@ -1,4 +1,4 @@
-//! The calls of the crate `age`. New keys are hybrids of ML-KEM-768 and X25519; plain X25519 keys are accepted too.
+//! Wraps the `age` crate. New keys are hybrids of ML-KEM-768 and X25519; plain X25519 keys are accepted too.
 
 use std::io::{self, BufReader, Read, Write};
 use std::path::Path;

@@ -1,6 +1,7 @@
-//! Keeps the stored chain short and whole, beside the uploads, so that a slow base delays no segment.
+//! Keeps the stored chain short and free of gaps. This runs concurrently with the uploads, so that a slow base delays no segment.
 //!
-//! Each round lists the current chain. So it also mends a chain whose objects were removed, for example by a bucket's lifecycle rule.
+//! Each round lists the current chain, so it also detects objects that were removed, for example by a bucket's lifecycle rule. The shipper
+//! then makes a new base.
 
 use std::time::Duration;
 
@@ -15,21 +16,22 @@ use crate::runtime::environment;
 use crate::telemetry::metrics::backups::StoreProblem;
 use crate::util::backoff::Backoff;
 
-/// A chain ends once its log is larger than both its base and this, or has this many segments. That bounds the time of a restore.
+/// A chain ends once its log is as large as both its base and [`CHAIN_BYTES_MIN`], or has [`CHAIN_SEGMENTS_MAX`] segments. That bounds the
+/// time of a restore.
 const CHAIN_BYTES_MIN: u64 = 256 << 20;
 const CHAIN_SEGMENTS_MAX: u64 = 4096;
 
 /// A chain also ends at this age, so that even an idle cluster has a backup from the last day.
 const CHAIN_AGE_MAX: Duration = Duration::from_secs(23 * 3600);
 
-/// A round is due whenever the log has grown by this fraction of a chain's limits, and after [`ROUND_INTERVAL`] in any case.
+/// A round is due whenever the log has grown by a chain's limit divided by this number, and after [`ROUND_INTERVAL`] in any case.
 const ROUNDS_PER_CHAIN: u64 = 4;
 const ROUND_INTERVAL: Duration = Duration::from_secs(30 * 60);
 
 /// The delays between rounds as long as there is a problem.
 const PROBLEM_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(5 * 60));
 
-/// The log that was shipped since it last called for a round.
+/// The amount of log that was shipped since this counter last triggered a round.
 #[derive(Default)]
 pub(super) struct Growth {
     segments: u64,
@@ -111,7 +113,8 @@ impl Shipper {
         let stop = self.maker.stop.clone();
         let member = self.member.clone();
         let finish = move || {
-            // A base whose key is missing is retained, and so is its log. Only the key tells which segments those are.
+            // A base whose key is missing is retained, and its log must be too. Only an attempt to decrypt a segment shows whether it uses
+            // a missing key. Go from the newest to the oldest, and stop at the first such segment.
             let has_unreadable = catalog.backups.iter().any(|backup| backup.lineage.is_none());
             for segment in catalog.list_expired(&*store, timeline)?.iter().rev() {
                 if stop.is_cancelled() {

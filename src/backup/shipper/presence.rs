@@ -1,5 +1,5 @@
-//! Notices within a heartbeat that the store has lost the chain, as when a share is unmounted, emptied or rolled back. Uploads do not show
-//! that: they succeed behind a gap.
+//! Detects within one heartbeat period that the store has lost the chain, as when a share is unmounted, emptied or rolled back. Uploads do
+//! not reveal the loss, because they still succeed after a gap.
 //!
 //! Only the ends of the chain are checked, so that an idle cluster stays cheap. [Maintenance](super::maintenance) finds a lost segment in
 //! between.
@@ -21,23 +21,23 @@ use crate::storage::files::write_whole;
 use crate::telemetry::metrics::backups::StoreProblem;
 use crate::util::shortage::if_usable;
 
-/// The file in a member's directory with the path of the directory in which it has seen the shipped log. After a restart, a store that
-/// is missing there is on a share that is not mounted, and must not be created on the local disk.
+/// The file in a member's directory that records the backup directory in which the member has seen the shipped log. If that directory is
+/// missing after a restart, its share is probably not mounted, and the directory must not be created on the local disk.
 const STORE_FILE: &str = "backup-store";
 
-/// The names of the objects that stand for the saved chain.
+/// The names of the objects that are checked to tell whether the chain still exists.
 #[derive(Clone, PartialEq)]
 pub(super) struct ChainEnds {
     pub base: String,
     pub last: Option<String>,
-    /// The last segment at the previous check. Later ones may have been uploaded after the loss.
+    /// The segment that was the last at the previous check. `last` alone is not enough, because it may have been uploaded after the loss.
     checked: Option<String>,
 }
 
 /// Whether a member has used this directory before.
 ///
 /// # Errors
-/// A shortage.
+/// A [shortage](Error::is_shortage) of file descriptors or threads.
 pub(super) fn has_used(member: &Member, store: &Path) -> Result<bool> {
     let Some(file) = member.dir().map(|dir| dir.join(STORE_FILE)) else { return Ok(false) };
     let recorded = if_usable(std::fs::read(&file).map_err(|err| Error::io("read", file, err)))?;
@@ -64,7 +64,7 @@ impl Shipper {
     pub(super) async fn watch_chain(&self) {
         loop {
             sleep(heartbeat::period(self.interval)).await;
-            // The heartbeat reports a store that fails.
+            // Ignore errors here, because the heartbeat loop reports a failing store.
             let _ = self.check_chain().await;
         }
     }
@@ -116,7 +116,7 @@ impl Shipper {
         self.state().chain.as_ref().map(|ends| ends.base.clone())
     }
 
-    /// Sets whether too many of the other servers could not restore the chain for it to count as saved.
+    /// Sets whether too many other servers could not restore the chain. If so, no revision is reported as saved.
     pub fn set_disputed(&self, is_disputed: bool) {
         self.state().is_disputed = is_disputed;
         self.report_saved();

@@ -3,13 +3,13 @@
 //! | the store has | the member |
 //! |---|---|
 //! | an intact chain up to the end of the timeline, from this release and with the current key | continues it |
-//! | entries that the member lacks or contradicts, as after the rollback of a machine | begins a new timeline, which spares them |
+//! | entries that the member lacks or contradicts, as after the rollback of a machine | begins a new timeline, which preserves them |
 //! | an unbroken log whose base is from another release or key, or that ends before a later backup | makes a new base, and fills the gap |
 //! | anything else | makes a new base |
 //!
 //! # Caveats
-//! - A rolled-back member that has overtaken the store, and has purged that part of its log, goes unnoticed. It makes a new base, so the
-//!   two histories are not mixed, but the earlier one expires in time.
+//! - A rollback goes unnoticed if the member has since written past the end of the stored log, and has purged that part of its own log. The
+//!   member makes a new base, so the two histories are not mixed, but the earlier history eventually expires.
 //! - Two running copies of a member share a timeline until the one that is behind reads the store again. A replay refuses a mixed log.
 
 use super::{Cursor, Shipper};
@@ -67,7 +67,8 @@ impl Shipper {
             return Ok(None);
         }
 
-        // A restored cluster already hands out revisions, and may be lost again before its first base is complete.
+        // A restored cluster already hands out revisions, and may be lost again before its first base is complete. Reserve its revision in
+        // the store, so that the next restore starts above it.
         let (_, revision) = self.committed();
         let is_unknown =
             self.member.timeline().parent.is_some() && stored.catalog.revision() < revision && !stored.catalog.logs.contains_key(&timeline);
@@ -147,8 +148,10 @@ fn stored_in(mut catalog: Catalog, store: &dyn BackupStore, timeline: TimelineKe
     Ok(Stored { catalog, last, chain, superseded_end, is_damaged })
 }
 
-/// Whether this release has made the chain's base, with the key that encrypts now. A new base after an upgrade keeps the replay of another
-/// release's entries short, and one after a rotation lets the old key go.
+/// Whether the chain's base was made by this release, and with the current encryption key.
+///
+/// A new base after an upgrade keeps the replay of another release's entries short. A new base after a key rotation lets the operator
+/// retire the old key.
 fn is_current(store: &dyn BackupStore, Chain { base, .. }: &Chain) -> Result<bool> {
     let open = || format::reader(store.keys().current().decrypt(store.open_raw(&base.name)?, &base.path)?, &base.path);
     Ok(if_usable(open())?.is_some_and(|reader| reader.header().version == env!("CARGO_PKG_VERSION")))

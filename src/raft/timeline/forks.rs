@@ -4,19 +4,42 @@
 //! its parent and inherits the parent's claims; a copy claims nothing. A cluster and the clusters that it claims are its *family*. Servers
 //! and backups of different families have no effect on each other.
 //!
+//! # Example
+//! Cluster A is lost, and an operator restores its backup as B on the same machines, with `--rejoin`. Later B's disks are lost, and its
+//! servers restore themselves as C. An operator then tries a backup of C on a spare machine, without `--rejoin`, which creates D. Each
+//! restore adds a fork from its parent in front of the parent's own forks:
+//!
+//! ```text
+//! cluster   forks, newest first                                      family    stated family
+//! A         none                                                     A         A
+//! B         A at entry 300, Restore                                  A B       A B
+//! C         B at entry 50, Automatic; A at entry 300, Restore        A B C     C
+//! D         C at entry 20, Copy; B at 50, Copy; A at 300, Copy       D         D
+//! ```
+//!
+//! - If a server of A restarts from its old disk with writes up to entry 305, it joins C, and reports the writes after entry 300. C has
+//!   inherited B's claim on A, with the operator's consent to lose them.
+//! - If a server of B restarts from its old disk with writes up to entry 55, it keeps its data, and does not join C. No operator has agreed
+//!   to lose them.
+//! - D contains the data of A, B and C, but claims none of them. Their servers ignore D.
+//! - A staging cluster that restored itself from a copy of B's backup store would have the same forks as C. So C's claims are not in its
+//!   [stated family](stated_family), and the [recovery rule](crate::recovery::rule) asks for more evidence: the two clusters list each
+//!   other's servers, or the returning server's own backup store shows C.
+//!
 //! # Invariants
-//! - The fork of an ancestor never moves: it is the last entry of that ancestor which the timeline is known to contain.
+//! - The fork from an ancestor never moves. It marks the ancestor's last entry that the timeline is known to contain.
 //! - The parent is the first ancestor in the list.
 //!
 //! # Caveats
-//! - Release 0.1.4 records no forks, and drops those that it passes on. They are then derived from the predecessors, without terms.
+//! - Release 0.1.4 records no forks, and drops existing forks when it passes a timeline on. The forks are then derived from the
+//!   predecessors, without terms.
 //! - Releases up to 0.1.5 record no intent in a fork, so their restores count as claims, unless a node's record says otherwise.
 
 use super::PREDECESSORS_MAX;
 use crate::proto::internal::fork::Consent;
 use crate::proto::internal::{Fork, Timeline, TimelinePoint};
 
-/// The intent behind a fork. It is stored as a consent and the number of a decision.
+/// The intent behind a fork. It is not stored, but derived from the fork's `consent` and `decision`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ForkKind {
     /// The later timeline claims nothing.
@@ -25,7 +48,7 @@ pub(crate) enum ForkKind {
     Automatic,
     /// An operator has restored a backup or forced a new cluster, and accepts the loss of the last writes.
     Restore,
-    /// An operator has restored over a directory of the earlier cluster, and gives up all its later writes unseen.
+    /// An operator has restored over a directory of the earlier cluster, and gives up all its later writes without reviewing them.
     Rollback,
     /// A recovery has compared the two timelines.
     Decision,
@@ -53,8 +76,10 @@ impl Fork {
         Fork { term, index, revision, is_ancestor: true, ..Fork::replacing(cluster_id, timeline, consent) }
     }
 
-    /// This claim, for a timeline that replaces the claimant without containing its writes. A choice against the earlier timeline stands.
-    /// The consent to a lost suffix does not, because more than that suffix may be missing now.
+    /// The claim that a new timeline inherits when it replaces the holder of this claim without containing the holder's writes.
+    ///
+    /// Consent to lose all writes of the earlier timeline carries over. Consent to lose only its suffix does not, because the new timeline
+    /// may lack more than that suffix.
     pub(crate) fn inherited(&self) -> Fork {
         let consent = if self.consent() == Consent::LostSuffix { Consent::None } else { self.consent() };
         Fork::replacing(self.cluster_id, self.timeline, consent)
@@ -65,7 +90,8 @@ impl Fork {
         self.consent() != Consent::Unclaimed
     }
 
-    /// Combines two forks from one timeline.
+    /// Combines two forks from the same timeline. Keeps the stronger consent, and the position of an ancestor's fork or else the later
+    /// position.
     fn merged(self, other: Fork) -> Fork {
         let further = std::cmp::max_by_key(other, self, |fork| (fork.is_ancestor, fork.term, fork.index));
         Fork {
@@ -96,13 +122,17 @@ pub(crate) fn family(cluster_id: u64, forks: &[Fork]) -> impl Iterator<Item = u6
     forks.iter().filter(|fork| fork.is_claim()).map(|fork| fork.cluster_id).chain([cluster_id])
 }
 
-/// The [family](family) without the claim of the last self-restore, and without those that are inherited through it.
+/// The part of the [family](family) that an operator has stated. It excludes the claim of the most recent self-restore, and the claims that
+/// were inherited through that self-restore.
 pub(crate) fn stated_family(cluster_id: u64, forks: &[Fork]) -> Vec<u64> {
     let mut stated: Vec<Fork> = Vec::new();
-    // The newest forks come first. An automatic one from a cluster that is already in the family is only a change of its timeline.
+    // The newest forks come first, so collect them up to the first self-restore: an automatic fork from an ancestor outside the family so
+    // far. An automatic fork from a cluster within the family only means that this cluster has changed its timeline.
     for fork in forks.iter().filter(|fork| fork.is_claim()) {
         if fork.is_ancestor && fork.kind() == ForkKind::Automatic && family(cluster_id, &stated).all(|id| id != fork.cluster_id) {
-            // A later restore also moves the timelines that it finds in the backup store to the front. Revisions rise across restores.
+            // Forks from before the self-restore may already be in `stated`, because a later restore moves every timeline that it finds in
+            // the backup store to the front. Remove them again. An older ancestor has a lower revision, because revisions rise across
+            // restores. A fork that is not from an ancestor stays only if an operator has made it.
             stated.retain(|it| if it.is_ancestor { it.revision >= fork.revision } else { it.kind() != ForkKind::Automatic });
             break;
         }
@@ -111,13 +141,13 @@ pub(crate) fn stated_family(cluster_id: u64, forks: &[Fork]) -> Vec<u64> {
     family(cluster_id, &stated).collect()
 }
 
-/// Whether two [families](family) are one: either cluster claims the other, or both claim a third.
+/// Whether two [families](family) overlap: either cluster claims the other, or both claim a third.
 pub(crate) fn are_related(first: impl IntoIterator<Item = u64>, second: impl IntoIterator<Item = u64>) -> bool {
     let second = Vec::from_iter(second);
     first.into_iter().any(|id| second.contains(&id))
 }
 
-/// Withdraws the claims on the clusters for which `is_meant` holds.
+/// Withdraws the claim of each fork for which `is_meant` holds.
 pub(crate) fn disclaim(forks: &mut [Fork], is_meant: impl Fn(&Fork) -> bool) {
     for fork in forks.iter_mut().filter(|fork| is_meant(fork)) {
         fork.set_consent(Consent::Unclaimed);
@@ -125,13 +155,14 @@ pub(crate) fn disclaim(forks: &mut [Fork], is_meant: impl Fn(&Fork) -> bool) {
 }
 
 impl Timeline {
-    /// The forks of this timeline, which belongs to the cluster `cluster_id`.
+    /// The forks of this timeline, which belongs to the cluster `cluster_id`. If it records none, they are derived from its parent and
+    /// predecessors.
     pub(crate) fn known_forks(&self, cluster_id: u64) -> Vec<Fork> {
         if !self.forks.is_empty() {
             return self.forks.clone();
         }
 
-        // A cluster's own point without an id only marks where its timeline was named.
+        // A predecessor with this cluster's id and no timeline id is not a fork. It only marks the point at which the timeline was named.
         let is_fork = |point: &&TimelinePoint| point.key() != (cluster_id, 0);
         let consent = |point: &TimelinePoint| if point.cluster_id == cluster_id { Consent::None } else { Consent::LostSuffix };
         let parent = self.parent.iter().filter(is_fork).map(|point| Fork::at(*point, 0, consent(point)));
@@ -140,7 +171,7 @@ impl Timeline {
         merged(&[&parent.chain(others).collect::<Vec<_>>()])
     }
 
-    /// Adds forks before the inherited ones.
+    /// Adds `forks` in front of the existing ones, merging those that are from the same timeline.
     pub(crate) fn with_forks(self, forks: &[Fork]) -> Timeline {
         Timeline { forks: merged(&[forks, &self.forks]), ..self }
     }
