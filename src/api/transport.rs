@@ -12,28 +12,29 @@
 //!
 //! On an `https` URL, a connection starts with a TLS handshake, and the protocol is detected from the decrypted stream; see
 //! [`tls`](crate::net::tls). If an `http` URL shares the address, TLS is detected from the first byte. The gateway calls this server over
-//! in-memory connections ([`pipe_server`]), which take memory but no slot.
+//! in-memory connections ([`pipe_server`]), which count against the memory pool, but not against `max-connections`.
 //!
-//! A full client port still answers health checks: a few further connections each get one HTTP/1 request that is no gateway call.
+//! A client port that has reached its connection limit still answers health checks. It accepts a few extra *probe* connections, each for
+//! one HTTP/1 request, which must not be a gateway call.
 //!
 //! # Invariants
 //! - *Owned*: every task belongs to a [`Serving`]. [`Serving::stop`] returns once all have exited; dropping it aborts them.
 //! - *Bounded*: connections, streams, bytes of incomplete requests and bytes of unread responses each have a named limit. A peer that
 //!   reaches a limit has to wait, is refused or is disconnected; other peers are unaffected.
-//! - *Patient*: a peer may read slowly or pause. That ends its connection only in a [shortage of memory](super::limits::unread), or if it
-//!   shows no sign of life after a [ping](keepalive). Only a read that pins the history has a timeout,
+//! - *Patient*: a peer may read slowly or pause. Its connection is then closed only during a [shortage of memory](super::limits::unread),
+//!   or if the peer stays silent after a [ping](keepalive). Only a read that pins the history has a timeout,
 //!   [`STREAM_STALL`](super::grpc::STREAM_STALL).
 //! - *Accountable*: whenever a limit closes a connection, that is counted and logged with its [`CloseReason`].
 //!
 //! # Memory bounds
-//! Per connection: its [window](windows) of unread data, [`SMALL_FRAMES_BYTES_MAX`](http2) for its frames,
-//! [`HELD_BYTES_MAX`](super::limits) of responses (plus the response that
-//! exceeded it), 64 KiB of buffered writes, one frame, [`HEADER_BYTES_MAX`](crate::budget::memory) of large headers, and h2's state and small
-//! headers for each open stream (up to [`STREAMS_MAX`](http2)). h2 also keeps state for up to the same number of streams that were reset in
-//! the last few seconds. A WebSocket of the [gateway](super::gateway) adds one message and its read buffer.
+//! Each connection may hold its [window](windows) of unread data, [`SMALL_FRAMES_BYTES_MAX`](http2) for its frames,
+//! [`HELD_BYTES_MAX`](super::limits) of responses (plus the response that exceeded it), 64 KiB of buffered writes, one frame,
+//! [`HEADER_BYTES_MAX`](crate::budget::memory) of large headers, and h2's state and small headers for each open stream (up to
+//! [`STREAMS_MAX`](http2)). h2 also keeps state for up to the same number of streams that were reset in the last few seconds. A WebSocket
+//! of the [gateway](super::gateway) adds one message and its read buffer.
 //!
-//! Across all connections that share one [`Limits`]: the [pool](crate::budget::memory) for connections, streams, headers, requests and
-//! responses. Each connection may hold one further response and one message.
+//! All connections that share one [`Limits`] draw on one [pool](crate::budget::memory) for connections, streams, headers, requests and
+//! responses. Beyond the pool, each connection may hold one more response and one message.
 //!
 //! The limit on responses is checked twice: before a request is handled and, if the handler had to wait, before a large response is
 //! encoded. Streams check it before each message. [`unread`](super::limits::unread) has the details.
@@ -103,8 +104,9 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The first byte of a TLS handshake. No HTTP request starts with this byte.
 const TLS_HANDSHAKE: u8 = 22;
 
-/// Maximum bytes in a socket that the kernel cannot send yet. Beyond it, the socket counts as full. By default the kernel takes megabytes:
-/// it would keep those for each paused client, a ping would wait behind them, and a slow client would seem to make no progress for minutes.
+/// Maximum unsent bytes in a socket's kernel buffer. Beyond it, the socket counts as full. By default the kernel accepts megabytes. It
+/// would hold that much for each paused client, a ping would wait behind that data, and a slow client would seem to make no progress for
+/// minutes.
 const UNSENT_BYTES_MAX: u32 = 256 << 10;
 
 /// TCP keepalive: the idle time before the first probe, the interval between probes, and the number of unanswered probes allowed.
@@ -348,7 +350,7 @@ impl Serving {
         is_late
     }
 
-    /// Closes the listener and all connections without a word, as a crash would.
+    /// Closes the listener and all connections without notifying the peers, as a crash would.
     #[cfg(feature = "testing")]
     pub async fn abort(&self) {
         self.cut.cancel();
@@ -452,13 +454,13 @@ async fn accept(listener: Listener, limits: Arc<Limits>, app: App, connections: 
 /// Serves one connection, from its first byte.
 async fn connection(stream: SocketStream, security: Security, usage: Arc<ConnectionUsage>, app: App, stop: CancellationToken) {
     if usage.is_probe() {
-        // Boxed, so that it does not enlarge the future of every connection.
+        // Boxed, so that the probe's future does not enlarge the future of every connection.
         return Box::pin(probe_connection(stream, security, usage, app, stop)).await;
     }
     admitted_connection(stream, security, usage, app, stop).await;
 }
 
-/// Serves a connection to a full port. Its slot is one of few, so it may keep that only briefly.
+/// Serves a probe connection on a full port. Probe slots are scarce, so the timeouts are short.
 async fn probe_connection(stream: SocketStream, security: Security, usage: Arc<ConnectionUsage>, app: App, stop: CancellationToken) {
     let served = async {
         unless_silent(PROBE_PREFACE_TIMEOUT, stream.readable()).await?;

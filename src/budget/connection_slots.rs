@@ -1,20 +1,18 @@
 //! Divides `max-connections` among the kinds of callers, on all ports of a member together.
 //!
-//! Each kind has reserved slots that no other kind can take. The remaining slots go to the first caller, so that a member with many clients
-//! and a node with many peers both get by with the same limit.
+//! Each kind has reserved slots. The remaining slots are first come, first served, so that the same limit suits both a member with many
+//! clients and a node with many peers. The section "Connections" of `docs/limits.md` has the share of each kind.
 //!
-//! | kind | reserved | at most | of 700 slots: reserved, at most |
-//! |---|---|---|---|
-//! | clients | a quarter | the rest | 175, 627 |
-//! | peers | a 16th, and at least 32 | the rest | 43, 495 |
-//! | monitoring, uncertified callers | a 64th, from 4 to 64 | an eighth | 10, 87 |
-//! | probes | the same | the reserved ones | 10, 10 |
+//! # Invariants
+//! - All kinds together never hold more than the total.
+//! - A kind can always get its reserved slots, however many connections the other kinds open.
+//! - Monitoring and uncertified callers, which need no credentials, also have a maximum. Probes get only their reserved slots.
 
 use std::sync::{Arc, Mutex};
 
 use crate::util::sync::lock;
 
-/// The least total at which every kind has its reserved slots.
+/// The smallest total at which every kind has its reserved slots.
 pub(crate) const SLOTS_MIN: usize = 64;
 
 /// A kind of caller.
@@ -61,13 +59,14 @@ impl ConnectionSlots {
         self.total
     }
 
-    /// The number of further connections that a kind can get now.
+    /// How many more connections a kind can open now.
     pub fn free(&self, port: Port) -> usize {
         self.free_beside(&lock(&self.taken), port)
     }
 
     fn free_beside(&self, taken: &[usize; PORTS], port: Port) -> usize {
         let own = port as usize;
+        // Each other kind blocks the slots that it holds, and at least its reserved ones.
         let of_others: usize = (0..PORTS).filter(|kind| *kind != own).map(|kind| taken[kind].max(self.reserved[kind])).sum();
         self.total.saturating_sub(of_others).min(self.most[own]).saturating_sub(taken[own])
     }

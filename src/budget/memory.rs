@@ -1,13 +1,14 @@
-//! The pool of memory for clients, and the policy that says who gets it, who waits, and who is refused. It does no I/O.
+//! The memory pool for clients, and the policy that decides which work is admitted, which waits, and which is refused. It does no I/O.
 //!
-//! Without `memory-limit` the pool is only very large, so that just the maximum of each [part](Part) applies. The state comes out of the
-//! pool first, and clients have two uses for the rest:
+//! Without `memory-limit` the pool is practically unlimited, so only the fixed maximum of each [part](Part) applies. The state (keys and
+//! leases) is subtracted from the pool first. Clients use the rest in two ways:
 //!
-//! - *Standing* memory lasts as long as its client likes, so waiting for it is pointless, and it is [refused](ClientMemory::try_charge).
-//!   All its parts count in one sum. Watches are refused first, and short calls last, which is their reserve.
-//! - *Buffers* are freed by progress, so large work [waits](Ticket) for them in a [fair queue](queue), before it begins. They get half of
-//!   the memory that is left after the growth of busy connections, because they are copied on their way, and an allocator keeps the peak
-//!   of each thread.
+//! - *Standing* memory is held for as long as the client likes, so waiting for it is pointless: when it runs short, new work is
+//!   [refused](ClientMemory::try_charge). All standing parts count in one sum, but each is refused at a different level of that sum.
+//!   Watches are refused first and short calls last, which leaves a reserve for short calls.
+//! - *Buffers* are freed as work completes, so large work [waits](Ticket) for them in a [fair queue](queue) before it begins. Buffers get
+//!   half of what remains after standing memory and an allowance for busy connections. They get only half because their data is copied on
+//!   its way, and because the allocator keeps each thread's peak.
 //!
 //! ```text
 //! pool 164 MiB, state 14, watches 10: buffers get 70
@@ -18,16 +19,17 @@
 //! ```
 //!
 //! # Invariants
-//! - Each [kind](Buffer::kind) of buffer may use all free buffers, and always a quarter of them. So writes that wait for a quorum starve no
-//!   read, and the slow reader of a huge result starves no get.
-//! - Work is admitted whenever its kind is below that limit, whatever its size. So each kind exceeds its limit by one piece of work at
-//!   most, beyond a [reserve](MODEST_BYTES), and work that is larger than the pool runs too, unless it would pass the [`ceiling`].
+//! - Each [kind](Buffer::kind) of buffer may use all buffer memory that the other kinds leave free, and at least a quarter of the total. So
+//!   writes that wait for a quorum cannot starve reads, and the slow reader of a huge result cannot starve gets.
+//! - Work of any size is admitted while its kind is below that limit. So a kind exceeds its limit by at most one piece of work, plus the
+//!   [reserve for modest work](MODEST_BYTES). Even work that is larger than the pool runs, unless it would pass the [`ceiling`].
 //! - A call takes its buffers in one order: upload, read or result, conversion. It never waits for a kind that it holds, or for an earlier
-//!   one, so there is no cycle. The transport evicts holders that make no progress.
-//! - Clients keep a quarter of the pool, however large the state is. The member then exceeds its limit, and health warns.
+//!   kind, so waiting cannot deadlock. The transport closes connections that hold buffers and make no progress.
+//! - Clients keep a quarter of the pool, however large the state is. If the state takes more than the rest, the member exceeds
+//!   `memory-limit`, and health warns.
 //!
 //! # Caveats
-//! - A limit that shrinks takes nothing back.
+//! - When a limit shrinks, memory that was already granted is not revoked.
 
 use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 use std::sync::atomic::{AtomicU64, AtomicUsize};
@@ -58,14 +60,14 @@ pub(crate) const STREAM_BYTES: usize = 4 << 10;
 /// The memory of a watch besides its keys.
 const WATCH_BYTES: usize = 768;
 
-/// Work up to this size may exceed the limit of its kind by an eighth, so that a crowd of slow transfers does not hold it up.
-/// It passes only larger work: once other modest work has to wait, the queue's order holds again.
+/// Work up to this size is *modest*. It may use a reserve of an eighth beyond the limit of its kind, so that many slow transfers do not
+/// hold it up. It overtakes only larger work: once other modest work is waiting, it queues like any work.
 const MODEST_BYTES: usize = 256 << 10;
 
-/// The limit of each kind of buffer, however large the pool is.
+/// The upper bound on the limit of each kind of buffer, however large the pool is.
 const BUFFER_BYTES_MAX: usize = 512 << 20;
 
-/// Memory is low from this [share of the state's bound](Ceiling::fill) on.
+/// Memory counts as low once the state has reached this [fraction of its bound](Ceiling::fill).
 const LOW_FILL: f64 = 0.8;
 
 /// Maximum memory for the large headers of one connection or call.
@@ -119,7 +121,7 @@ impl ClientMemory {
         self.used[part.into().index()].load(SeqCst)
     }
 
-    /// Whether the state leaves the clients only their least share, or is near its bound.
+    /// Whether the state leaves the clients only their minimum share of the pool, or is near its bound.
     pub fn is_low(&self) -> bool {
         self.for_clients() == self.bytes / 4 || self.ceiling.as_ref().is_some_and(|ceiling| ceiling.fill() >= LOW_FILL)
     }
@@ -136,8 +138,10 @@ impl ClientMemory {
         self.total(&Queued::ALL) + self.total(&Buffer::UNQUEUED)
     }
 
-    /// The further bytes that a standing part may take.
+    /// How many more bytes a standing part may take.
     pub fn room(&self, part: Standing) -> usize {
+        // Each part is refused once all standing memory reaches its level, in sixteenths of the clients' share, or once the part itself
+        // reaches its maximum.
         let (sixteenths, bytes_max) = match part {
             Standing::Idle => (12, usize::MAX),
             Standing::Keys => (12, 256 << 20),
@@ -149,12 +153,12 @@ impl ClientMemory {
         self.room_below(sixteenths).min(bytes_max.saturating_sub(self.used(part)))
     }
 
-    /// The further bytes that connections may promise to fast uploads.
+    /// How many more bytes of flow-control window the connections may grant to fast uploads.
     pub fn room_for_windows(&self) -> usize {
         self.room_below(12).min((self.for_clients() / 4).saturating_sub(self.used(Part::Windows)))
     }
 
-    /// The bytes until all standing memory reaches this level of the clients' share.
+    /// The bytes that are left until the sum of all standing memory reaches `sixteenths` / 16 of the clients' share.
     fn room_below(&self, sixteenths: usize) -> usize {
         (self.for_clients() / 16 * sixteenths).saturating_sub(self.total(&Standing::ALL))
     }
@@ -162,12 +166,13 @@ impl ClientMemory {
     /// The memory for all buffers together.
     fn for_buffers(&self) -> usize {
         let for_clients = self.for_clients();
-        // A busy connection outgrows its estimate, because h2 keeps the buffers of its largest frames. No call is refused for that.
+        // A busy connection outgrows its estimate, because h2 keeps the buffers of its largest frames. This growth shrinks the buffers, but
+        // causes no refusal.
         let growth = self.used(Standing::Connections) / 2 + self.used(Part::Windows);
         for_clients.saturating_sub(self.total(&Standing::ALL) + growth).max(for_clients / 8) / 2
     }
 
-    /// The memory in all buffers that count towards this one's limit.
+    /// The memory in all buffers that count towards the limit of `part`.
     fn used_by_kind(&self, part: impl Into<Buffer>) -> usize {
         self.total(part.into().kind())
     }
@@ -179,7 +184,8 @@ impl ClientMemory {
         left_by_others.max(buffers / 4).clamp(1, BUFFER_BYTES_MAX)
     }
 
-    /// Whether a buffer has reached its limit. Reads make no response wait, because small calls have those too.
+    /// Whether a buffer has reached its limit. `Responses` counts only its own bytes here: small calls have responses too, and must not
+    /// wait because of large reads.
     pub fn is_full(&self, part: impl Into<Buffer>) -> bool {
         let part = part.into();
         let used = if part == Buffer::Responses { self.used(part) } else { self.used_by_kind(part) };
@@ -219,14 +225,15 @@ impl ClientMemory {
                 let charge = account.charge(part, bytes);
                 line.len.store(queue.len(), SeqCst);
 
-                // If the waiter has just gone, the charge is dropped here, which takes the lock.
+                // Unlock before sending. If the waiter has just gone, `send` drops the charge, which calls `dispatch` and takes this lock
+                // again.
                 drop(queue);
                 let _ = waiter.send(charge);
             }
         }
     }
 
-    /// Counts `bytes` until they are [released](Self::release), whatever the limit.
+    /// Counts `bytes` until they are [released](Self::release), even beyond the limit.
     pub fn add(&self, part: impl Into<Part>, bytes: usize) {
         self.used[part.into().index()].fetch_add(bytes, SeqCst);
     }
@@ -245,7 +252,7 @@ impl ClientMemory {
         self.dispatch();
     }
 
-    /// Counts `bytes` until the result is dropped, whatever the limit.
+    /// Counts `bytes` until the result is dropped, even beyond the limit.
     pub fn charge(self: &Arc<Self>, part: impl Into<Part>, bytes: usize) -> Charge {
         let part = part.into();
         self.add(part, bytes);
@@ -290,14 +297,14 @@ impl ClientMemory {
     }
 }
 
-/// The buffers of one connection, which is the unit of fairness and of eviction.
+/// Tracks the buffers of one connection. Fair queueing and eviction both work per connection.
 #[derive(Clone, Debug)]
 pub(crate) struct Account {
     pub memory: Arc<ClientMemory>,
     pub id: u64,
     held: Arc<AtomicUsize>,
     held_shared: Arc<AtomicUsize>,
-    /// The memory that each large read takes further along its way, as in the JSON gateway.
+    /// Extra memory that each large read of this connection needs later, for example in the JSON gateway.
     pub read_overhead: usize,
 }
 
@@ -318,7 +325,7 @@ impl Account {
         charge
     }
 
-    /// Counts memory for this connection that the pool has counted already.
+    /// Attributes shared memory to this connection, without charging the pool again.
     #[cfg(feature = "gateway")]
     pub fn hold_shared(&self, bytes: usize) -> Holding {
         self.held_shared.fetch_add(bytes, Relaxed);
@@ -354,7 +361,7 @@ impl Charge {
         self.bytes.load(Relaxed)
     }
 
-    /// Counts further bytes, whatever the limit.
+    /// Adds `bytes` to the charge, even beyond the limit.
     pub fn grow(&self, bytes: usize) {
         self.memory.add(self.part, bytes);
         self.bytes.fetch_add(bytes, Relaxed);
@@ -363,7 +370,7 @@ impl Charge {
         }
     }
 
-    /// Counts `bytes` from now on, whatever the limit.
+    /// Sets the charge to `bytes`, even beyond the limit.
     pub fn resize(&mut self, bytes: usize) {
         let Some(freed) = self.bytes().checked_sub(bytes) else { return self.grow(bytes - self.bytes()) };
         *self.bytes.get_mut() = bytes;
@@ -373,7 +380,8 @@ impl Charge {
         self.memory.release(self.part, freed);
     }
 
-    /// Resizes a charge for [headers](Part::Headers). Returns whether it is small, or all of them fit into a quarter of the pool.
+    /// Resizes a charge for [headers](Part::Headers). Returns whether the headers are acceptable: either this charge is small, or it is
+    /// within [`HEADER_BYTES_MAX`] and all headers together fit into a quarter of the pool and into [`BUFFER_BYTES_MAX`].
     pub fn resize_headers(&mut self, bytes: usize) -> bool {
         self.resize(bytes);
         let pool = self.memory.bytes;
@@ -381,7 +389,8 @@ impl Charge {
         is_small || (bytes <= HEADER_BYTES_MAX && self.memory.used(Part::Headers) <= BUFFER_BYTES_MAX.min(pool / 4))
     }
 
-    /// Stops counting for its connection. That is for memory which the server's own work holds, and which is no reason to close it.
+    /// Detaches the charge from its connection; the pool still counts it. Use this for memory that the server's own work holds, which is no
+    /// reason to evict the connection.
     pub fn unattributed(mut self) -> Charge {
         if let Some(held) = self.held.take() {
             held.fetch_sub(self.bytes(), Relaxed);
@@ -393,7 +402,7 @@ impl Charge {
         &self.memory
     }
 
-    /// A further charge to the same part, for no connection.
+    /// Another charge to the same part, not attributed to any connection.
     pub fn another(&self, bytes: usize) -> Charge {
         self.memory.charge(self.part, bytes)
     }
@@ -405,7 +414,7 @@ impl Drop for Charge {
     }
 }
 
-/// Returns the same bytes, which keep `guard` until their last slice is dropped, even if that is in a buffer of h2 or hyper.
+/// Wraps `bytes` so that `guard` lives until the last slice of them is dropped, even if that slice is in a buffer of h2 or hyper.
 pub(crate) fn guarded(bytes: bytes::Bytes, guard: impl Send + 'static) -> bytes::Bytes {
     struct Guarded<G> {
         bytes: bytes::Bytes,

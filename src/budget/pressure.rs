@@ -11,10 +11,11 @@ use crate::error::Error;
 use crate::util::log_limiter::LogLimiter;
 use crate::util::sync::lock;
 
-/// The text of a refusal. It must not be etcd's `too many requests`: the Go client derives a final code from that.
+/// The message of a refusal. It must not be etcd's `too many requests`, because the Go client maps that text to a code that it does not
+/// retry.
 pub(crate) const SHORT_OF_MEMORY: &str = "this member is short of memory; retry, or use another member";
 
-/// The text for a unary call that was not executed. Only after this text does etcd's Go client repeat a write, a Txn or a Lock.
+/// The message for a unary call that was not executed. etcd's Go client retries a write, a Txn or a Lock only if it gets exactly this text.
 pub(crate) const NOT_RECEIVED: &str = "there is no connection available";
 
 /// How long the status reports a refusal or a lasting wait.
@@ -45,7 +46,7 @@ pub(crate) struct Pressure {
 }
 
 impl Pressure {
-    /// Records a refusal for lack of memory. Returns its error, whose code clients retry.
+    /// Records a refusal for lack of memory. Returns the error for the client, with a code that clients retry.
     pub fn refuse(&self, reason: Refusal) -> Error {
         self.count(reason);
         *lock(&self.last_shortage) = Some(Instant::now());
@@ -62,7 +63,7 @@ impl Pressure {
         }
     }
 
-    /// Records that a shortage lasts. Only its beginning is logged.
+    /// Records that work is still waiting for memory. Only the beginning of a shortage is logged.
     pub fn record_wait(&self) {
         if !self.is_recent() {
             tracing::warn!("large requests are waiting for memory");

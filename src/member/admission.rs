@@ -1,11 +1,13 @@
-//! Counts a member's calls in flight, and refuses new ones while the leader's notice of its removal is in force.
+//! Counts a member's calls in flight, and refuses new calls while the member is about to be removed.
+//!
+//! The leader announces the removal with a *notice*, which expires after a while in case the removal fails.
 
 use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::SeqCst;
 
 use crate::error::{Error, Result};
 
-/// Counts the calls that need the leader, and the notices in force.
+/// Counts the calls that need the leader, and the notices that have not expired.
 #[derive(Default)]
 pub(super) struct Admission {
     calls: AtomicUsize,
@@ -38,7 +40,7 @@ impl Admission {
         self.notices.load(SeqCst) > 0
     }
 
-    /// Fails with an error on which clients of every release turn to another member.
+    /// Fails while the member is leaving. The error makes clients of every release retry on another member.
     pub fn check(&self) -> Result<()> {
         if self.is_leaving() { Err(Error::behind()) } else { Ok(()) }
     }

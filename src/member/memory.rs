@@ -1,15 +1,17 @@
 //! Counts the index of keys and the leases against `memory-limit`, and bounds them by `memory-ceiling`.
 //!
-//! The state leaves less of the pool for clients. Its bound includes a *reserve* for the larger of two jobs that a member cannot refuse:
+//! The state's memory is subtracted from the pool for clients. Under a ceiling, the state also has a bound. The bound must cover the state
+//! plus a *reserve* for the larger of two jobs that a member cannot refuse:
 //!
 //! | job | needs |
 //! |---|---|
 //! | deleting all keys in one revision, as when their lease expires | their tombstones, until they are written |
 //! | installing a snapshot, if there are other members | a second state |
 //!
-//! A compaction keeps the keys that were deleted exactly at its revision. After a large delete and a compaction at its revision, a full
-//! store could therefore never make room, since it accepts no further revision. So those keys count as *reclaimable*: writes resume, and
-//! when the bound is reached, the member compacts one revision further.
+//! A compaction keeps the keys that were deleted exactly at its revision. Suppose that a client deletes many keys from a full store, and
+//! compacts at that revision. Freeing those keys needs a compaction at a later revision, but a full store accepts no further write. To
+//! avoid this deadlock, those keys count as *reclaimable*: writes resume, and when the bound is reached, the member compacts one revision
+//! further.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
@@ -24,19 +26,19 @@ use crate::util::sync::lock;
 /// How often the state is counted.
 const COUNT_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Writers also count it after this many bytes of records, because small keys can add tens of megabytes in one interval.
+/// Writers also count the state after this many bytes of records, because small keys can add tens of megabytes in one interval.
 const RECOUNT_BYTES: u64 = 256 << 10;
 
 /// The memory of a lease, including its entry in the cache of the backend.
 const LEASE_BYTES: usize = 700;
 
-/// The memory of an attached key besides its bytes, in its lease's list. Detaching many keys at once takes as much again.
+/// The overhead of a key in its lease's list of keys. Detaching many keys at once temporarily needs the same amount again.
 const ATTACHED_KEY_BYTES: usize = 80;
 
 /// Tells writers whether the state has reached its bound.
 #[derive(Default)]
 pub(super) struct StateBound {
-    /// The bytes that had been written at the last count by a writer.
+    /// The value of [`written_bytes`] when a writer last counted the state.
     counted_at: AtomicU64,
 }
 
@@ -49,7 +51,8 @@ impl StateBound {
             count(ctx);
         }
 
-        // Reclaiming needs a newer revision, so one write has to pass.
+        // Reclaiming needs a revision after the compacted one. Until there is one, ignore the reclaimable memory, so that one write can
+        // pass.
         let (newest, compacted) = ctx.store().revisions();
         if newest == compacted { ceiling.fill() >= 1.0 } else { ceiling.is_full() }
     }
@@ -82,7 +85,8 @@ pub(super) fn count(ctx: &MemberContext) -> f64 {
     ceiling.fill()
 }
 
-/// The memory for deleting this many keys at once. Their tombstones are unwritten changes, so the fixed share for those covers a part.
+/// The memory for deleting this many keys at once. Their tombstones are unwritten changes, so the fixed share for unwritten changes is
+/// subtracted.
 pub(super) fn deletion_bytes(ctx: &MemberContext, keys: usize) -> usize {
     ctx.store().deletion_memory(keys).saturating_sub(2 * ctx.options.budget.unwritten_bytes)
 }

@@ -1,5 +1,5 @@
-//! The memory that one Txn or DeleteRange needs, measured before it is proposed: for the pairs that it returns, and for the keys that it
-//! deletes. Once a write is in the log, every member has to apply it.
+//! Measures the memory that a Txn or DeleteRange needs for the pairs that it returns, and for the keys that it deletes. This happens before
+//! the write is proposed, because once it is in the log, every member has to apply it.
 
 use super::Member;
 use super::memory::deletion_bytes;
@@ -17,12 +17,13 @@ const SMALLER_RESULT: &str = "ask for fewer keys, or leave out prev_kv";
 const SMALLER_DELETE: &str = "delete smaller ranges, and compact the history after each";
 
 impl Member {
-    /// Waits for the memory of a Txn's result, unless that is small.
+    /// Waits for the memory of a Txn's result. A small result does not wait, and gets `None`.
     ///
     /// # Errors
     /// A refusal, if the result would pass the ceiling, or if there is no room to wait.
     pub async fn reserve_txn_result(&self, caller: &Caller, request: &TxnRequest, account: &Account) -> Result<Option<Charge>> {
-        // A Txn that will be refused anyway is not measured. That would take time, and reveal the size of forbidden keys.
+        // A Txn that will be refused anyway is not measured. Measuring would take time, and would reveal the size of keys that the caller
+        // may not read.
         let is_permitted = || self.machine.check_access(|auth| auth.check_txn(caller, request, &lock(&self.machine.lessor))).is_ok();
         if !may_return_many(request) || self.proposer.checked_txn(request.clone()).await.is_err() || !is_permitted() {
             return Ok(None);
@@ -39,6 +40,7 @@ impl Member {
             };
             self.long_reads.run(measure).await?
         };
+        // With a revision filter the estimate may be far too high, so it is no reason to refuse the Txn.
         if !has_filter(request) {
             account.memory.check_ceiling(bytes, SMALLER_RESULT)?;
         }

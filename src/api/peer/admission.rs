@@ -12,8 +12,9 @@
 //! `member::lost_entries`, and `member::refusals` decides whether a refused member stops.
 //!
 //! A loss goes undetected if it happens before the other members have applied the entry with the incarnation. A member proposes that entry
-//! as soon as it has caught up, and a third or fifth voter votes even before. Such a member can rejoin only while the others have a leader
-//! without it, and that leader reveals any entries that it has acknowledged.
+//! as soon as it has caught up, and a member that joins as the third or fifth voter may vote even earlier. A member with such an undetected
+//! loss can rejoin only while the others have a leader without its vote. That leader then reveals any entries that the member had
+//! acknowledged.
 
 use http::HeaderMap;
 use tonic::Status;
@@ -76,8 +77,8 @@ pub(super) fn check(ours: &Identity, hello: &Hello, members: &Members) -> Result
     Err(Status::failed_precondition(refusal))
 }
 
-/// The error message for a member whose data directory is not the expected one, whether caller or callee. Either side may have the data
-/// that counts, so the message does not say which to replace.
+/// The error message for a member whose data directory is not the expected one, whether caller or callee. Either side may hold the only
+/// good copy of the data, so the message does not say which directory to replace.
 fn other_data_message(id: u64, name: &str) -> String {
     format!(
         "member {id:x} ({name:?}) {OTHER_DATA}: one of the two members has lost its data, or was restored without the other. \

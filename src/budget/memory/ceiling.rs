@@ -1,4 +1,5 @@
-//! `memory-ceiling`: the size at which the process would be killed. Only that is a reason to refuse a write or a single large result.
+//! `memory-ceiling`: the size at which the process would be killed. Unlike `memory-limit`, the ceiling can stop the writes, and can refuse
+//! a single large result.
 //!
 //! ```text
 //! ceiling 320 MiB    caches and queues 92 | clients, at least 20 | the state and its reserve, up to the bound of 208
@@ -10,24 +11,26 @@ use std::sync::atomic::Ordering::Relaxed;
 use super::{ClientMemory, Part};
 use crate::error::{Error, Result};
 
-/// However large the state and its reserve are, the ceiling divided by this is left for clients.
+/// Clients keep `1 / CLIENT_SHARE` of the ceiling, however large the state and its reserve are.
 const CLIENT_SHARE: usize = 16;
 
 #[derive(Debug)]
 pub(crate) struct Ceiling {
     bytes: usize,
-    /// The memory outside the pool: that of any process, and that of one with a member.
+    /// The fixed memory outside the pool, in a process that runs no member.
     base_bytes: usize,
+    /// The same in a process that runs a member, with its caches and queues.
     member_bytes: usize,
-    /// The state, and the reserve for deleting or replacing it.
+    /// The memory of the state, plus the reserve for deleting or replacing it.
     needed_bytes: AtomicUsize,
-    /// The part of that which the member can free by itself.
+    /// The part of `needed_bytes` that the member can free by compacting.
     reclaimable_bytes: AtomicUsize,
 }
 
 impl Ceiling {
     pub fn new(bytes: usize, base_bytes: usize, member_bytes: usize) -> Ceiling {
-        // The caches of a limit that is far above the ceiling may never fill, so they prove nothing.
+        // The fixed shares follow from `memory-limit`. If that is far above the ceiling, the caches may never fill, so count at most half
+        // of the ceiling for them.
         let [base_bytes, member_bytes] = [base_bytes, member_bytes].map(|fixed| fixed.min(bytes / 2));
         Ceiling { bytes, base_bytes, member_bytes, needed_bytes: 0.into(), reclaimable_bytes: 0.into() }
     }
@@ -42,6 +45,7 @@ impl Ceiling {
         self.reclaimable_bytes.store(reclaimable_bytes, Relaxed);
     }
 
+    /// The most that the state and its reserve may take.
     fn bound(&self) -> usize {
         self.bytes - self.member_bytes - self.bytes / CLIENT_SHARE
     }
@@ -63,7 +67,8 @@ impl ClientMemory {
         let Some(ceiling) = &self.ceiling else { return false };
         let state = self.used(Part::State);
         let taken = if state == 0 { ceiling.base_bytes } else { ceiling.member_bytes + state };
-        // A store that is already beyond its bound still serves ordinary reads and deletes.
+        // Always allow a quarter of the pool (or of the ceiling, if smaller), so that a store beyond its bound still serves ordinary reads
+        // and deletes.
         bytes > ceiling.bytes.saturating_sub(taken).max(self.bytes.min(ceiling.bytes) / 4)
     }
 

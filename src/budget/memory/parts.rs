@@ -1,7 +1,7 @@
-//! The uses of the pool. Each class has a type of its own, because each has its own rule: a caller cannot wait for a part that has no
-//! queue, or be refused for one that has no level.
+//! The uses of the pool. Each class of use follows its own rule, and so has its own type: code can wait only for a [`Queued`] part, and can
+//! be refused only a [`Standing`] part.
 
-/// More than any single value or ordinary page takes.
+/// A read above this size is *huge*. No single value or ordinary page of a list is that large.
 pub(super) const HUGE_BYTES: usize = 4 << 20;
 
 /// Any use of memory.
@@ -9,20 +9,20 @@ pub(super) const HUGE_BYTES: usize = 4 << 20;
 pub(crate) enum Part {
     /// The index of keys, and the leases.
     State,
-    /// The room that connections have promised to fast uploads. It shrinks the buffers, but causes no refusal.
+    /// The flow-control windows that connections have granted to fast uploads. They shrink the buffers, but cause no refusal.
     Windows,
-    /// The worst decoded size of large headers. Real headers are smaller, so this estimate is limited separately.
+    /// The worst-case decoded size of large headers. Real headers are smaller, so this estimate is limited separately.
     Headers,
     Standing(Standing),
     Buffer(Buffer),
 }
 
-/// Memory that lasts as long as its client likes. It is refused when it runs short.
+/// Memory that is held for as long as the client likes. When it runs short, new work is refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Standing {
     /// Watches, and the calls that may wait for days.
     Idle,
-    /// The keys and requests of those.
+    /// The keys of watches, and the requests of idle calls. Also the data of a client that keeps sending without reading its responses.
     Keys,
     /// Calls that wait for their turn, with the data that they have sent.
     Waiters,
@@ -32,15 +32,16 @@ pub(crate) enum Standing {
     Streams,
 }
 
-/// Memory that progress frees.
+/// Memory that is freed as work completes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Buffer {
     Queued(Queued),
-    /// Results that wait for their connection to take further responses.
+    /// Results that are not encoded yet, because their connection cannot take more responses.
     Unencoded,
     /// Encoded responses that clients have not read. Beyond the limit, each connection gets its responses one at a time.
     Responses,
-    /// Published events, once for all their watches, and forwarded events. Beyond the limit, watches read the history instead.
+    /// Published events, counted once for all watches that receive them, and forwarded events. Beyond the limit, watches read from the
+    /// history instead.
     Events,
 }
 
@@ -76,7 +77,8 @@ impl Queued {
 impl Buffer {
     pub(super) const UNQUEUED: [Buffer; 3] = [Buffer::Unencoded, Buffer::Responses, Buffer::Events];
 
-    /// The buffers that count towards this one's limit. Results turn into responses, so unread responses hold further results back.
+    /// The buffers whose use counts towards this buffer's limit. Reads and results turn into responses, so unread responses hold back
+    /// further reads and results.
     pub(super) fn kind(&self) -> &[Buffer] {
         match self {
             Buffer::Queued(Queued::Results) => &[Buffer::Queued(Queued::Results), Buffer::Unencoded, Buffer::Responses],

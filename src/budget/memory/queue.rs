@@ -1,21 +1,22 @@
 //! A queue that gives each connection an equal share of bytes.
 //!
-//! A clock counts the bytes that each waiting connection has been due so far. A waiter's place is the time at which its connection's
-//! share would have paid for it. So a connection with many waiters delays only its own, and small work passes large work.
+//! This is fair queueing with a virtual clock, which counts the bytes that each waiting connection has been entitled to so far. A new
+//! waiter's place is the clock plus all bytes that its connection now waits for, and the lowest place is served first. So a connection with
+//! many waiters delays only its own waiters, and small work overtakes large work.
 //!
 //! ```text
 //! a asks for 10, 10 and 10; b for 15; c for 1      places 10, 20, 30; 15; 1      order c a b a a
 //! ```
 //!
 //! # Invariants
-//! - Each waiter that is served advances the clock, and newcomers are placed after the clock. So no waiter is passed for ever.
-//! - The callers bound its length: each waiter holds standing memory.
+//! - Each waiter that is served advances the clock, and newcomers are placed after the clock. So no waiter starves.
+//! - The callers bound the queue's length, because each waiter holds standing memory.
 
 use std::collections::BTreeMap;
 
 use super::MODEST_BYTES;
 
-/// The time of a waiter, and its number of arrival.
+/// A waiter's virtual time, and its arrival number, which breaks ties.
 pub(super) type Place = (u64, u64);
 
 #[derive(Debug)]

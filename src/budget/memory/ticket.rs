@@ -1,7 +1,7 @@
-//! Waiting for a turn, and the [`Ticket`] of a read.
+//! Admission to the queued buffers, and the [`Ticket`] that tracks the memory of a read.
 //!
-//! A read often learns its size only as it goes. It asks its ticket before it takes more memory. If there is none, the read drops all that
-//! it has, waits for a larger amount, and starts over.
+//! A read often learns its size only as it goes, so it asks its ticket before it takes more memory. If the ticket cannot get that memory at
+//! once, the read drops everything that it holds, waits for a larger amount, and starts over.
 
 use std::sync::atomic::Ordering::SeqCst;
 
@@ -17,8 +17,8 @@ use crate::util::sync::lock;
 /// A request or a result up to this size never waits.
 pub(crate) const SMALL_BYTES: usize = 32 << 10;
 
-/// A read of unknown size starts over with a margin. An ordinary one gets this multiple of the bytes that it had reached, as long as it
-/// stays ordinary. A huge one gets half of them, and at least the minimum.
+/// A read of unknown size starts over with a margin. An ordinary read waits for [`RETRY_FACTOR`] times the bytes that it had reached, up to
+/// [`HUGE_BYTES`]. A huge read adds half of the bytes that it had reached, and at least [`HUGE_MARGIN_MIN`].
 const RETRY_FACTOR: usize = 8;
 const HUGE_MARGIN_MIN: usize = 16 << 20;
 
@@ -36,14 +36,16 @@ impl Drop for Waiter<'_> {
 }
 
 impl Account {
-    /// Admits an upload or a read, unless it would have to wait.
+    /// Charges `bytes` if the work can be admitted without waiting: because nothing waits and its kind is below the limit, or because it
+    /// fits the reserve for modest work.
     pub fn try_admit(&self, part: Queued, bytes: usize) -> Option<Charge> {
         let queue = lock(&self.memory.line(part).queue);
         let is_its_turn = queue.len() == 0 && !self.memory.is_full(part);
         (is_its_turn || (!queue.has_modest() && self.memory.has_reserve_for(part, bytes))).then(|| self.charge(part, bytes))
     }
 
-    /// Waits for the turn of an upload or a read. Dropping the future gives up the place, or the memory.
+    /// Waits in the queue of `part`, and then charges `bytes`. Dropping the future leaves the queue, or frees the memory if it was already
+    /// granted.
     pub async fn admit(&self, part: Queued, bytes: usize) -> Result<Charge> {
         let line = self.memory.line(part);
         let (sender, turn) = oneshot::channel();
@@ -59,7 +61,7 @@ impl Account {
         turn.await.map_err(|_| Error::Stopped)
     }
 
-    /// Like [`admit`](Self::admit), for a call.
+    /// Like [`admit`](Self::admit), for a call. While the call waits, it is charged to [`Standing::Waiters`].
     ///
     /// # Errors
     /// A refusal, if a further waiting call would take the reserve of short calls.
@@ -71,7 +73,7 @@ impl Account {
         self.admit(part, bytes).await
     }
 
-    /// Waits for the turn of a call whose read has a known size, unless that is small.
+    /// Waits for the memory of a call's read whose size is known. A small read does not wait, and gets `None`.
     pub async fn admit_read(&self, bytes: usize) -> Result<Option<Charge>> {
         if bytes <= SMALL_BYTES {
             return Ok(None);
@@ -79,13 +81,13 @@ impl Account {
         Box::pin(self.admit_call(Queued::of_read(bytes), bytes, Refusal::Reads)).await.map(Some)
     }
 
-    /// Waits for the turn of a watch's read, whose size is known.
+    /// Waits for the memory of a watch's read whose size is known.
     pub async fn admit_step(&self, bytes: usize) -> Result<Charge> {
         let bytes = bytes + self.read_overhead;
         self.admit(Queued::of_read(bytes), bytes).await
     }
 
-    /// Waits until a call may ask a quorum for a result of this size, unless that is small.
+    /// Reserves the memory for a result before the request is sent to a quorum. A small result does not wait, and gets `None`.
     pub async fn reserve_result(&self, bytes: usize) -> Result<Option<Charge>> {
         if bytes <= SMALL_BYTES {
             return Ok(None);
@@ -100,11 +102,11 @@ impl Account {
 pub(crate) struct Ticket {
     account: Option<Account>,
     charge: Option<Charge>,
-    /// The bytes to wait for, once the read has been stopped.
+    /// The bytes to wait for after a request for more memory was denied; otherwise 0.
     wanted: usize,
-    /// The bytes that the read had reached then, without any margin.
+    /// The size that the read had asked for when it was denied, without any margin.
     reached: usize,
-    /// The bytes that the read may take without a turn.
+    /// The bytes that the read may take without admission.
     free_bytes: usize,
 }
 
@@ -113,7 +115,7 @@ impl Ticket {
         Ticket { account: account.cloned(), charge: None, wanted: 0, reached: 0, free_bytes: SMALL_BYTES }
     }
 
-    /// The ticket of a catch-up step. It gets less without a turn, because all streams may fall behind at once.
+    /// The ticket of a catch-up step. It may take less without admission, because all watch streams may fall behind at once.
     pub fn for_step(account: Option<&Account>) -> Ticket {
         Ticket { free_bytes: STREAM_BYTES, ..Ticket::new(account) }
     }
@@ -134,7 +136,7 @@ impl Ticket {
         let memory = &account.memory;
         let granted = match &self.charge {
             _ if memory.passes_ceiling(bytes) => None,
-            // A read that has had its turn goes on if the others alone are below the limit, even if some wait.
+            // A read that was already admitted may grow, even if others wait, as long as the other reads alone are below the limit.
             Some(own) if own.part == part.into() => {
                 (memory.used_by_kind(part) - own.bytes() < memory.limit(part)).then(|| account.charge(part, wanted))
             }
@@ -149,7 +151,8 @@ impl Ticket {
         true
     }
 
-    /// Like [`cover`](Self::cover), for memory that only makes the read faster. That is granted while half of the buffers stay free.
+    /// Like [`cover`](Self::cover), for optional memory that only makes the read faster. It is granted only if half of the buffer memory
+    /// stays free, and a denial does not make the ticket [short](Self::is_short).
     pub fn cover_spare(&mut self, bytes: usize) -> bool {
         let more = bytes.saturating_sub(self.bytes());
         let is_plenty = |it: &Account| it.memory.total_of_buffers() + more <= it.memory.for_buffers().min(BUFFER_BYTES_MAX) / 2;
@@ -161,7 +164,8 @@ impl Ticket {
     /// Like [`cover`](Self::cover), for a read that has reached `bytes`, and may need far more.
     ///
     /// # Errors
-    /// `Stopped`, which no caller gets: the ticket [is short](Self::is_short).
+    /// `Stopped` if the memory is not available. This error only unwinds the read, and must not reach the client: the ticket's owner checks
+    /// [`is_short`](Self::is_short), waits, and repeats the read.
     pub fn grow_to(&mut self, bytes: usize) -> Result<()> {
         if self.cover(bytes) {
             return Ok(());
@@ -173,6 +177,7 @@ impl Ticket {
         Err(Error::Stopped)
     }
 
+    /// Whether the ticket was denied memory, so that the read has to [wait](Self::wait) and start over.
     pub fn is_short(&self) -> bool {
         self.wanted > 0
     }
@@ -203,7 +208,8 @@ impl Ticket {
         self.wait().await
     }
 
-    /// Ends the read, whose result keeps `bytes`. They stay in the part that has admitted it, because another may be full.
+    /// Ends the read, whose result keeps `bytes`. The bytes stay charged to the part that admitted the read, because the part for their
+    /// final size may be full.
     pub fn settle(self, bytes: usize) -> Option<Charge> {
         let account = self.account?;
         let Some(mut charge) = self.charge else { return Some(account.charge(Queued::of_read(bytes), bytes)) };
