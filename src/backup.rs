@@ -178,7 +178,7 @@ pub(crate) use takeover::{Previous, Takeover};
 pub(crate) use watch::{Activity, Watch};
 
 use expectation::Expectation;
-use maker::{BackupMaker, Source};
+use maker::{BackupMaker, BackupScope};
 use schedule::Schedule;
 use store::BackupKind;
 use supervisor::{Subject, Supervisor};
@@ -261,7 +261,7 @@ impl Backups {
         let counters = server.metrics().counters.clone();
         let cluster_id = server.cluster_id();
         let timeline = Some(server.member().timeline().id);
-        let maker = BackupMaker::open(server.client(), config, Some(counters.clone()), Source::Member { timeline })?;
+        let maker = BackupMaker::open(server.client(), config, Some(counters.clone()), BackupScope::Member { timeline })?;
 
         let now = environment::now();
         // An object store may be slow to respond, and must not block this thread.
@@ -292,7 +292,7 @@ impl Backups {
     /// `Config` for invalid settings, and `Io` if no file descriptor is free.
     pub fn start_shared(server: &Server, config: BackupConfig) -> Result<Backups> {
         let counters = server.metrics().counters.clone();
-        let maker = BackupMaker::open(server.client(), config, Some(counters.clone()), Source::Leader(server.member().clone()))?;
+        let maker = BackupMaker::open(server.client(), config, Some(counters.clone()), BackupScope::Leader(server.member().clone()))?;
         counters.backups.begin(environment::now(), None);
 
         Backups::run(maker)?.supervised(counters, Subject::Member(server.member().clone()))
@@ -315,7 +315,7 @@ impl Backups {
         if config.continuous.is_some() {
             return Err(Error::Config("continuous backups read the member's log, so they need `Backups::start`".into()));
         }
-        Backups::run(BackupMaker::open(client, config, None, Source::Member { timeline: None })?)
+        Backups::run(BackupMaker::open(client, config, None, BackupScope::Member { timeline: None })?)
     }
 
     /// Like [`of`](Self::of), for an embedded node. A directory is shared with other processes, locked per backup, and need not exist yet.
@@ -331,7 +331,7 @@ impl Backups {
         }
 
         let member = node.member.as_ref().map(Arc::downgrade).unwrap_or_default();
-        let source = Source::Node { leads: node.leads.clone(), member, expectation: expectation.clone() };
+        let source = BackupScope::Node { leads: node.leads.clone(), member, expectation: expectation.clone() };
         let maker = BackupMaker::open(client, config, Some(counters.clone()), source)?;
         counters.backups.begin(environment::now(), None);
         Backups::run(maker)?.supervised(counters, Subject::Node(node, expectation))

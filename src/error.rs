@@ -16,6 +16,10 @@
 use std::path::{Path, PathBuf};
 use std::{fmt, io};
 
+mod start_failure;
+
+pub(crate) use start_failure::StartFailure;
+
 /// A result whose error defaults to the crate's [`Error`].
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
@@ -258,6 +262,9 @@ impl ErrorKind {
 /// The text of [`Error::behind`]. It is not etcd's `no leader`, on which etcd's Go client ends a watch instead of resuming it elsewhere.
 pub(crate) const BEHIND: &str = "this member has fallen behind the cluster; use another member";
 
+/// The start of the text of [`Error::read_only`]. A remote client recognizes it in the errors of a proxy.
+pub(crate) const READ_ONLY: &str = "the store is read-only";
+
 impl Error {
     /// What the error means to the caller.
     pub fn kind(&self) -> ErrorKind {
@@ -296,6 +303,15 @@ impl Error {
 
     pub(crate) fn is_behind(&self) -> bool {
         matches!(self, Error::Unavailable(text) if text == BEHIND)
+    }
+
+    /// The refusal of a node whose store is read-only.
+    pub(crate) fn read_only(reason: &str) -> Self {
+        Error::Unavailable(format!("{READ_ONLY}: {reason}"))
+    }
+
+    pub(crate) fn is_read_only(&self) -> bool {
+        matches!(self, Error::Unavailable(text) if text.starts_with(READ_ONLY))
     }
 
     /// Whether an idempotent request may succeed if it is sent again.

@@ -49,7 +49,7 @@ use crate::util::sync::lock;
 
 use damaged_state::Cancellation;
 
-pub(crate) use bootstrap::{BOOTSTRAPPED, IdScheme, Promotion, bootstrap_identity, initial_members};
+pub(crate) use bootstrap::{IdScheme, Promotion, bootstrap_identity, initial_members};
 #[cfg(feature = "simulation")]
 pub(crate) use member::MemberParts;
 #[cfg(feature = "testing")]

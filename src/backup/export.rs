@@ -110,7 +110,7 @@ pub fn export(data_dir: impl AsRef<Path>) -> Result<Option<Exported>> {
     // This directory may be a copy, whose original is running on the same log.
     let _log_lock = shared.as_deref().map(|wal| log_dir::lock(&member, wal)).transpose()?;
 
-    let source = Source { data_dir, identity: &identity, wal_dir: &wal_dir };
+    let source = ExportedMember { data_dir, identity: &identity, wal_dir: &wal_dir };
     let (revision, aside) = replace_member(data_dir, None, |dir| {
         if let Some(target) = &linked {
             symlink(target, dir.wal()).map_err(|err| Error::io("create the link", dir.wal(), err))?;
@@ -139,13 +139,13 @@ fn refused(data_dir: &Path, why: &str) -> Error {
 }
 
 /// The member that is exported. Its directory is locked.
-struct Source<'a> {
+struct ExportedMember<'a> {
     data_dir: &'a Path,
     identity: &'a Identity,
     wal_dir: &'a Path,
 }
 
-impl Source<'_> {
+impl ExportedMember<'_> {
     /// Writes etcd's files into the directories `target` and `target_wal`. Returns the last revision, and the WAL's file.
     fn write(&self, target: &Path, target_wal: &Path) -> Result<(i64, PathBuf)> {
         let member = self.data_dir.join(MEMBER);

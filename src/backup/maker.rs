@@ -47,7 +47,7 @@ const EXHAUSTED_DELAY: Duration = Duration::from_secs(3600);
 pub(crate) type RunsSchedule = Arc<dyn Fn() -> bool + Send + Sync>;
 
 /// The kind of cluster that is backed up.
-pub(super) enum Source {
+pub(super) enum BackupScope {
     /// A member that has the store to itself. If it runs in this process, `timeline` is the id that its timeline had when the backups
     /// started.
     Member { timeline: Option<u64> },
@@ -72,7 +72,7 @@ pub(super) struct BackupMaker {
     pub config: BackupConfig,
     pub store: Arc<dyn BackupStore>,
     counters: Option<Arc<Counters>>,
-    source: Source,
+    source: BackupScope,
     /// Held during a backup.
     making: tokio::sync::Mutex<()>,
     /// Held while listing, so that an unresponsive store blocks only one thread.
@@ -88,11 +88,11 @@ impl BackupMaker {
     ///
     /// # Errors
     /// As [`location::store`].
-    pub fn open(client: Client, mut config: BackupConfig, counters: Option<Arc<Counters>>, source: Source) -> Result<BackupMaker> {
+    pub fn open(client: Client, mut config: BackupConfig, counters: Option<Arc<Counters>>, source: BackupScope) -> Result<BackupMaker> {
         config.validate()?;
         config.resolve_paths();
         let stop = CancellationToken::new();
-        let is_shared = !matches!(source, Source::Member { .. });
+        let is_shared = !matches!(source, BackupScope::Member { .. });
         let store = location::store(&config, is_shared, &stop)?;
         // Other stores may be slow to respond, and must not block this thread.
         let last_try = if is_shared || BackupLocation::is_object_store(&config.dir) { None } else { store.read_last_try() };
@@ -112,7 +112,7 @@ impl BackupMaker {
 
     /// Whether the other members are meant to have the same settings.
     pub fn is_shared(&self) -> bool {
-        !matches!(self.source, Source::Member { .. })
+        !matches!(self.source, BackupScope::Member { .. })
     }
 
     pub fn activity(&self) -> MutexGuard<'_, Activity> {
@@ -127,7 +127,7 @@ impl BackupMaker {
     pub async fn read_store<T: Send + 'static>(&self, read: impl FnOnce(&dyn BackupStore) -> Result<T> + Send + 'static) -> Result<T> {
         let listing = self.listing.clone().lock_owned().await;
         let store = self.store.clone();
-        self.blocking(move || {
+        self.run_tracked(move || {
             let _listing = listing;
             read(&*store)
         })
@@ -191,18 +191,18 @@ impl BackupMaker {
     /// of another cluster, leaves the store to that other cluster.
     pub fn is_on_duty(&self) -> bool {
         match &self.source {
-            Source::Member { .. } => true,
-            Source::Leader(member) => member.leadership.is_leader() && !member.controls().is_fenced(),
-            Source::Node { leads, .. } => leads.as_ref().is_some_and(|leads| leads()),
+            BackupScope::Member { .. } => true,
+            BackupScope::Leader(member) => member.leadership.is_leader() && !member.controls().is_fenced(),
+            BackupScope::Node { leads, .. } => leads.as_ref().is_some_and(|leads| leads()),
         }
     }
 
     /// Checks a shared store for a successor of this cluster, which may fence the cluster. Returns false if the check failed or timed out.
     async fn check_for_successor(&self) -> bool {
         let member = match &self.source {
-            Source::Member { .. } => None,
-            Source::Leader(member) => Some(member.clone()),
-            Source::Node { member, .. } => member.upgrade(),
+            BackupScope::Member { .. } => None,
+            BackupScope::Leader(member) => Some(member.clone()),
+            BackupScope::Node { member, .. } => member.upgrade(),
         };
         let Some(member) = member.filter(|_| self.is_on_duty()) else { return true };
         let check = async { self.await_verdict(&member, &self.list().await?).await };
@@ -232,7 +232,7 @@ impl BackupMaker {
     /// Returns whether this process makes the backup that is due now, and updates a node's [`Expectation`] accordingly.
     fn accept_duty(&self) -> bool {
         let is_responsible = self.is_on_duty();
-        if let Source::Node { expectation: Some(expectation), .. } = &self.source {
+        if let BackupScope::Node { expectation: Some(expectation), .. } = &self.source {
             expectation.on_due(is_responsible);
         }
         is_responsible
@@ -256,9 +256,9 @@ impl BackupMaker {
         // A backup that is ahead of the cluster belongs to an earlier cluster with the same id.
         stored.retain(|backup| backup.revision <= committed.revision && backup.kind() == BackupKind::Regular);
         let timeline = match &self.source {
-            Source::Member { timeline } => *timeline,
-            Source::Leader(member) => Some(member.timeline().id),
-            Source::Node { .. } => None,
+            BackupScope::Member { timeline } => *timeline,
+            BackupScope::Leader(member) => Some(member.timeline().id),
+            BackupScope::Node { .. } => None,
         };
         let now = environment::now();
         let Some(due) = schedule.make_up(newest(&stored, committed.cluster_id, timeline, now), now) else { return pending().await };
@@ -328,7 +328,7 @@ impl BackupMaker {
         let last = LastTry { at: begun, outcome: made.as_ref().map(|made| made.name.clone()).map_err(Error::to_string) };
         self.activity().last_try = Some(last.clone());
         let store = self.store.clone();
-        if let Err(error) = self.blocking(move || store.write_last_try(&last)).await {
+        if let Err(error) = self.run_tracked(move || store.write_last_try(&last)).await {
             tracing::warn!(%error, "cannot store the result of the backup");
         }
         made
@@ -336,7 +336,7 @@ impl BackupMaker {
 
     async fn make(&self, begun: SystemTime, kind: BackupKind, needs_check: bool) -> Result<BackupInfo, Failure> {
         let store = self.store.clone();
-        let mut writer = self.blocking(move || store.create(begun, kind)).await?;
+        let mut writer = self.run_tracked(move || store.create(begun, kind)).await?;
         // A check that keeps failing must not stop the backups.
         if needs_check && self.check_for_successor().await && !self.is_on_duty() {
             return Err(Error::Failed("this server no longer leads, or its cluster has a successor".into()).into());
@@ -359,16 +359,16 @@ impl BackupMaker {
                 }
             }
             // If this future is dropped, the blocking thread drops the writer, which removes its file.
-            writer = self.blocking(move || chunks.iter().try_for_each(|chunk| writer.write(chunk)).map(|()| writer)).await?;
+            writer = self.run_tracked(move || chunks.iter().try_for_each(|chunk| writer.write(chunk)).map(|()| writer)).await?;
             self.config.progress.iter().for_each(|progress| progress.add(bytes));
         }
         drop(source);
         let stop = self.stop.clone();
-        Ok(self.blocking(move || writer.finish(min_revision, &stop)).await?)
+        Ok(self.run_tracked(move || writer.finish(min_revision, &stop)).await?)
     }
 
     /// Runs work that blocks on the disk. It continues if the future is dropped.
-    pub async fn blocking<T: Send + 'static>(&self, work: impl FnOnce() -> Result<T> + Send + 'static) -> Result<T> {
+    pub async fn run_tracked<T: Send + 'static>(&self, work: impl FnOnce() -> Result<T> + Send + 'static) -> Result<T> {
         let token = self.tasks.token();
         let tracked = move || {
             let _token = token;
@@ -379,11 +379,11 @@ impl BackupMaker {
 
     /// Removes backups beyond the configured limits. Failed removals are retried after the next backup.
     async fn remove_expired(&self, new: &BackupInfo) {
-        let is_cluster_unique = matches!(self.source, Source::Node { .. });
+        let is_cluster_unique = matches!(self.source, BackupScope::Node { .. });
         let retention = Retention { keep: self.config.keep, keep_for: self.config.keep_for, is_cluster_unique };
         let store = self.store.clone();
         let new = new.clone();
-        let removed = self.blocking(move || {
+        let removed = self.run_tracked(move || {
             let stored = match store.list() {
                 Err(_) if !retention.has_limit() => return Ok(()),
                 stored => stored?,

@@ -338,7 +338,7 @@ impl Shipper {
     /// Reads one segment's worth of the entries from `first` to `last`; none if the first is purged or damaged.
     async fn entries(&self, first: u64, last: u64) -> Result<Vec<LogEntry>> {
         let member = self.member.clone();
-        match self.maker.blocking(move || member.wal().entries(first..last + 1, SEGMENT_BYTES)).await {
+        match self.maker.run_tracked(move || member.wal().entries(first..last + 1, SEGMENT_BYTES)).await {
             Ok(entries) if entries.first().is_some_and(|entry| entry.id.index == first) => Ok(entries),
             Ok(_) | Err(Error::Corrupt { .. }) => Ok(Vec::new()),
             Err(error) => Err(error),
@@ -359,7 +359,7 @@ impl Shipper {
             store.put(&name, bytes.into()).map(|()| (name, size))
         };
 
-        let (name, size) = self.maker.blocking(put).await?;
+        let (name, size) = self.maker.run_tracked(put).await?;
         if let Some(ends) = &mut self.state().chain {
             ends.last = Some(name);
         }
@@ -387,7 +387,7 @@ impl Shipper {
             let unsaved_ms = at_ms - saved_ms;
             let beat = Heartbeat { at_ms, period, index, revision, unsaved_ms };
             let store = self.maker.store.clone();
-            let written = self.maker.blocking(move || store.put(&heartbeat_name(cursor.timeline), beat.encode().into())).await;
+            let written = self.maker.run_tracked(move || store.put(&heartbeat_name(cursor.timeline), beat.encode().into())).await;
 
             // In an idle cluster, the heartbeat is the only write that can reveal a failed or vanished store.
             let failure = written.err().map(|error| format!("{error}; without its heartbeat, the cluster looks lost to a self-restore"));

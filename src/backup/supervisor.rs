@@ -1,11 +1,7 @@
 //! Supervises the backups of a member or a node, and keeps their part of its health up to date.
 //!
-//! | the process | learns the store's content |
-//! |---|---|
-//! | leads, with continuous backups | from the [shipper](super::shipper)'s listings |
-//! | is a member that leads, without continuous backups | by a listing after its election, and after each backup |
-//! | is a node, without continuous backups | by a periodic listing, because its host may ask for the newest backup |
-//! | any other | not at all. It only [compares](super::agreement) its settings with the leader's |
+//! The [`ListingMode`] of a process says how it learns the content of the backup store. A member that shares the store also
+//! [compares](super::agreement) its settings with the leader's.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -50,6 +46,33 @@ pub(super) enum Subject {
     Member(Arc<Member>),
     /// The expectation is `None` with continuous backups.
     Node(NodeSite, Option<Arc<Expectation>>),
+}
+
+/// How a process learns the content of the backup store.
+#[derive(Clone, Copy)]
+enum ListingMode<'a> {
+    /// A client node, with continuous backups, leaves the store to the servers.
+    Never,
+    /// A member with continuous backups uses the listings of its shipper, while it is responsible for the store.
+    ByShipper(&'a Shipper),
+    /// A standalone member without them lists the store when it becomes responsible for it, and after each backup.
+    AfterBackups,
+    /// A node without them also lists the store at this interval, in any role, because its host may ask for the newest backup.
+    Periodic(Duration),
+}
+
+/// The last listing of the backup store by this process.
+struct LastListing {
+    /// The number of backups that this process had attempted by then.
+    attempts: u64,
+    /// When the store is listed again, even without another attempt.
+    expires: Option<Instant>,
+}
+
+impl LastListing {
+    fn is_current(&self, attempts: u64) -> bool {
+        self.attempts == attempts && self.expires.is_none_or(|at| Instant::now() < at)
+    }
 }
 
 pub(super) struct Supervisor {
@@ -98,39 +121,53 @@ impl Supervisor {
         tokio::join!(self.watch_store(), compare, OptionFuture::from(self.shipper.clone().map(Shipper::run)));
     }
 
+    fn listing_mode(&self) -> ListingMode<'_> {
+        match (self.subject.expectation(), &self.shipper) {
+            (Some(expectation), _) => ListingMode::Periodic(expectation.interval),
+            (None, _) if self.subject.is_client() => ListingMode::Never,
+            (None, Some(shipper)) => ListingMode::ByShipper(shipper),
+            (None, None) => ListingMode::AfterBackups,
+        }
+    }
+
     async fn watch_store(&self) {
         let backups = &self.counters.backups;
-        let period = self.subject.expectation().map(|expectation| expectation.interval);
-        if self.subject.is_client() && period.is_none() {
-            return;
-        }
-
-        // The number of this process's attempts at its last listing, and when the next listing is due in any case.
-        let mut listed = None;
-        let mut due = None;
+        let mode = self.listing_mode();
+        let mut last: Option<LastListing> = None;
         loop {
             let attempts = backups.made.get() + backups.failed.get();
-            if period.is_none() && !self.maker.is_on_duty() {
-                listed = None;
-                backups.stand_down();
-            } else if let Some(shipper) = &self.shipper {
-                if let Some((made, catalog)) = shipper.take_listing() {
-                    // Skip an outdated listing: a backup that was made since then is newer than all backups in it.
-                    if made == backups.made.get() {
-                        self.see(&catalog.backups, None);
-                    }
-                    self.report_stranded(&catalog);
-                    self.expect_schedule();
+            match mode {
+                ListingMode::Never => return,
+                ListingMode::ByShipper(_) | ListingMode::AfterBackups if !self.maker.is_on_duty() => {
+                    last = None;
+                    backups.stand_down();
                 }
-            } else if listed != Some(attempts) || due.is_some_and(|at| Instant::now() >= at) {
-                listed = Some(attempts);
-                self.list().await;
-                self.expect_schedule();
-                let has_problem = backups.store_problems().iter().any(Option::is_some);
-                due = period.or(has_problem.then_some(RETRY_INTERVAL)).map(|delay| Instant::now() + delay);
+                ListingMode::ByShipper(shipper) => self.take_listing(shipper),
+                _ if last.as_ref().is_some_and(|last| last.is_current(attempts)) => {}
+                ListingMode::AfterBackups | ListingMode::Periodic(_) => {
+                    self.list().await;
+                    self.expect_schedule();
+
+                    let has_problem = backups.store_problems().iter().any(Option::is_some);
+                    let delay =
+                        if let ListingMode::Periodic(interval) = mode { Some(interval) } else { has_problem.then_some(RETRY_INTERVAL) };
+                    last = Some(LastListing { attempts, expires: delay.map(|delay| Instant::now() + delay) });
+                }
             }
             sleep(POLL_INTERVAL).await;
         }
+    }
+
+    /// Updates the health from the shipper's newest listing, if it has made one since the last call.
+    fn take_listing(&self, shipper: &Shipper) {
+        let Some((made, catalog)) = shipper.take_listing() else { return };
+
+        // A backup that was made after the listing is newer than all backups in it.
+        if made == self.counters.backups.made.get() {
+            self.see(&catalog.backups, None);
+        }
+        self.report_stranded(&catalog);
+        self.expect_schedule();
     }
 
     /// Makes a leader's health report missed backups. Call this after a listing, so that the backups of earlier leaders are known.

@@ -23,6 +23,8 @@ const READS: u32 = 4;
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Activity {
     Stopped,
+    /// The store has no evidence either way: there is none, it is unreadable, or it does not have the cluster. That holds nothing back.
+    Unknown,
     /// Read the store again after this delay. The string is the reason for waiting.
     Wait(Duration, String),
     /// A cluster still runs. The string describes the evidence.

@@ -19,7 +19,7 @@ fn texts(urls: &[Url]) -> Vec<String> {
     urls.iter().map(Url::to_string).collect()
 }
 
-/// Members and leadership.
+/// # Membership
 impl Client {
     /// Adds a voting member, which then has to be started. Until it is running, a quorum is harder to reach, so prefer
     /// [`member_add_learner`](Self::member_add_learner).
@@ -71,7 +71,7 @@ impl Client {
     }
 }
 
-/// Users and roles.
+/// # Users and roles
 impl Client {
     /// Enables authentication. The user `root` must exist, and have the role `root`.
     pub async fn auth_enable(&self) -> Result<()> {

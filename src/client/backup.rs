@@ -8,9 +8,10 @@ use futures_util::stream::BoxStream;
 
 use super::Client;
 use super::backend::{ClientBackend, Target};
-use super::streamed::{Source, Streamed};
+use super::streamed::{ItemSource, Streamed};
 use crate::error::{Error, Result};
 
+/// # Backups
 impl Client {
     /// Starts a backup: a consistent copy of all keys with their history, leases, alarms and members, in this crate's own checksummed
     /// format (or in etcd's format if the cluster is etcd). A backup blocks compaction, so read its chunks promptly or drop it.
@@ -72,7 +73,7 @@ struct BackupSource {
     failure: Option<Error>,
 }
 
-impl Source for BackupSource {
+impl ItemSource for BackupSource {
     type Item = Bytes;
 
     fn backend(&self) -> &ClientBackend {

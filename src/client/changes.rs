@@ -18,7 +18,7 @@ use futures_util::{Stream, StreamExt};
 use super::backend::ClientBackend;
 use super::events::EventKind;
 use super::list::ListUpdate;
-use super::streamed::{Source, Streamed};
+use super::streamed::{ItemSource, Streamed};
 use crate::error::{Error, Result};
 use crate::proto::KeyValue;
 
@@ -114,7 +114,7 @@ struct ChangeSource<T> {
     has_begun: bool,
 }
 
-impl<T: 'static> Source for ChangeSource<T> {
+impl<T: 'static> ItemSource for ChangeSource<T> {
     type Item = Vec<Change<T>>;
 
     fn backend(&self) -> &ClientBackend {

@@ -6,6 +6,7 @@ use crate::proto::etcdserverpb::Compare;
 impl Lock {
     /// The former name of [`held_condition`](Self::held_condition).
     #[deprecated(note = "use held_condition")]
+    #[doc(hidden)]
     pub fn is_held(&self) -> Compare {
         self.held_condition()
     }
@@ -14,6 +15,7 @@ impl Lock {
 impl Leadership {
     /// The former name of [`held_condition`](Self::held_condition).
     #[deprecated(note = "use held_condition")]
+    #[doc(hidden)]
     pub fn is_held(&self) -> Compare {
         self.held_condition()
     }
@@ -22,6 +24,7 @@ impl Leadership {
 impl Tenure {
     /// The former name of [`held_condition`](Self::held_condition).
     #[deprecated(note = "use held_condition")]
+    #[doc(hidden)]
     pub fn is_held(&self) -> Compare {
         self.held_condition()
     }

@@ -11,7 +11,7 @@ use super::events::{EventKind, WatchEvent, WatchMessage};
 use super::in_flight::InFlight;
 use super::queue::{QueueEntry, SessionQueue, head_of, queue_prefix};
 use super::session::Session;
-use super::streamed::{Source, Streamed, impl_stream};
+use super::streamed::{ItemSource, Streamed, impl_stream};
 use super::watch::Watcher;
 use super::{Client, Result};
 use crate::error::Error;
@@ -128,6 +128,7 @@ impl Leadership {
     }
 }
 
+/// # Election results
 impl Client {
     /// Returns the key and value of an election's leader, or `None` if there is no leader.
     ///
@@ -192,7 +193,7 @@ impl Observer {
     }
 }
 
-impl Source for ObserverState {
+impl ItemSource for ObserverState {
     type Item = KeyValue;
 
     fn backend(&self) -> &ClientBackend {

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 
-use super::{Mirror, READ_ONLY};
+use super::Mirror;
 use crate::error::{Error, Result};
 use crate::util::sync::lock;
 
@@ -74,5 +74,5 @@ impl Gate {
 async fn refuse<T>(reason: String) -> Result<T> {
     // A caller that retries in a loop must not starve other tasks.
     tokio::task::yield_now().await;
-    Err(Error::Unavailable(format!("{READ_ONLY}: {reason}")))
+    Err(Error::read_only(reason))
 }

@@ -24,6 +24,7 @@ pub struct Prefix<'a> {
     prefix: Bytes,
 }
 
+/// # Keys and prefixes
 impl Client {
     /// Returns a handle for one key. The key may be borrowed: `client.key(&name).put(&value)`.
     pub fn key(&self, key: impl AsRef<[u8]>) -> Key<'_> {

@@ -7,7 +7,7 @@ use super::backend::ClientBackend;
 use super::events::{WatchEvent, WatchMessage, decode};
 use super::in_flight::{ErrorPause, InFlight};
 use super::resume::SeenHistory;
-use super::streamed::{Source, Streamed, impl_stream};
+use super::streamed::{ItemSource, Streamed, impl_stream};
 use super::watch::Watcher;
 use super::{Client, Result, first_key, key_after, prefix_range, revision_of};
 use crate::error::{ApplyError, Error, ErrorKind};
@@ -109,6 +109,7 @@ impl Pages {
     }
 }
 
+/// # Lists
 impl Client {
     /// Reads a range page by page, sorted by key, all at the revision of the first page. The request's limit is the number of keys per
     /// page. Without a limit, a page has at most 1000 keys and, if it comes from a remote member, 4 MiB.
@@ -278,7 +279,7 @@ impl ListWatch {
     }
 }
 
-impl Source for ListWatchState {
+impl ItemSource for ListWatchState {
     type Item = ListUpdate;
 
     fn backend(&self) -> &ClientBackend {

@@ -98,7 +98,7 @@ struct Shared {
     prefixes: Vec<Bytes>,
     bytes_max: usize,
     created: Instant,
-    source: RwLock<Source>,
+    source: RwLock<MirrorSource>,
     /// Each open [`MirrorView`] holds a clone.
     views: Mutex<Arc<()>>,
     /// The highest revision that was read from a member. Kept here because the member's store may be gone by the time the next source is
@@ -123,7 +123,7 @@ struct Shared {
 }
 
 #[derive(Clone)]
-enum Source {
+enum MirrorSource {
     Loading,
     Copy(Arc<LocalCopy>),
     Member(LocalBackend),
@@ -148,6 +148,7 @@ impl LocalCopy {
     }
 }
 
+/// # Mirrors
 impl Client {
     /// Copies the keys with a prefix into memory, and keeps them up to date. An empty prefix means all keys. The limit is 1 GiB. The client
     /// of a member in this process reads that member's store instead of a copy.
@@ -198,7 +199,7 @@ impl Mirror {
             prefixes,
             bytes_max,
             created: Instant::now(),
-            source: RwLock::new(Source::Loading),
+            source: RwLock::new(MirrorSource::Loading),
             views: Mutex::default(),
             member_revision: AtomicI64::new(0),
             fetches: AtomicU64::new(0),
@@ -217,14 +218,14 @@ impl Mirror {
     pub(crate) fn start(&self) {
         // Install an in-process member right away, so that the first read succeeds immediately.
         if let Some(member) = self.shared.own_member() {
-            self.shared.install(Source::Member(member), false);
+            self.shared.install(MirrorSource::Member(member), false);
         }
         lock(&self.follower).get_or_insert_with(|| self.shared.client.backend.spawn(follower::run(self.shared.clone())));
     }
 
     /// Gives a server's mirror its first confirmation, after a linearizable read of that server which began at this time.
     pub(crate) fn confirm_member(&self, began: SystemTime) {
-        if self.shared.confirmed().is_none() && matches!(*read(&self.shared.source), Source::Member(_)) {
+        if self.shared.confirmed().is_none() && matches!(*read(&self.shared.source), MirrorSource::Member(_)) {
             self.shared.confirm(began);
         }
     }
@@ -239,7 +240,7 @@ impl Mirror {
         let confirmed = self.shared.confirmed();
 
         // The copy's hash table has only some of the pairs, so a miss says nothing.
-        if let Source::Copy(copy) = &*read(&self.shared.source)
+        if let MirrorSource::Copy(copy) = &*read(&self.shared.source)
             && let Some((kv, revision)) = copy.replica.get_quickly(self.prefixed(key).as_deref().unwrap_or(key))
         {
             return Ok(MirrorRead { value: Some(self.strip(kv)), revision, confirmed });
@@ -342,8 +343,8 @@ impl Mirror {
         // Load this before reading, because a later confirmation may refer to a later revision than the one that is read.
         let confirmed = shared.confirmed();
         let (value, revision) = match &*read(&shared.source) {
-            Source::Copy(copy) => read_store(copy.replica.store())?,
-            Source::Member(local) => {
+            MirrorSource::Copy(copy) => read_store(copy.replica.store())?,
+            MirrorSource::Member(local) => {
                 let (value, revision) = shared
                     .readable_store(local)
                     .and_then(|store| read_store(&store))
@@ -351,8 +352,8 @@ impl Mirror {
                 shared.member_revision.fetch_max(revision, Ordering::Relaxed);
                 (value, revision)
             }
-            Source::TooLarge => return Err(Error::MirrorTooLarge { limit: shared.bytes_max }),
-            Source::Loading => {
+            MirrorSource::TooLarge => return Err(Error::MirrorTooLarge { limit: shared.bytes_max }),
+            MirrorSource::Loading => {
                 let cause = shared.error().map_or_else(String::new, |err| format!(": {err}"));
                 return Err(Error::Unavailable(format!("the mirror has not fetched its keys yet{cause}")));
             }
@@ -440,9 +441,9 @@ impl Mirror {
     pub(crate) fn to_json(&self) -> serde_json::Value {
         let source = read(&self.shared.source).clone();
         let (kind, bytes) = match &source {
-            Source::Copy(copy) => ("copy", copy.replica.bytes()),
-            Source::Member(_) => ("server", 0),
-            Source::Loading | Source::TooLarge => ("none", 0),
+            MirrorSource::Copy(copy) => ("copy", copy.replica.bytes()),
+            MirrorSource::Member(_) => ("server", 0),
+            MirrorSource::Loading | MirrorSource::TooLarge => ("none", 0),
         };
         serde_json::json!({
             "source": kind,

@@ -51,6 +51,7 @@ pub struct Records<T, S = Client> {
     value: PhantomData<fn() -> T>,
 }
 
+/// # Typed records
 impl Client {
     /// The records under a prefix, such as `volumes/`.
     pub fn records<T>(&self, prefix: impl Into<String>) -> Records<T> {

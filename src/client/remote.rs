@@ -19,8 +19,8 @@
 //!   (`auth.rs`).
 //! - All calls of a client share one connection. If the connection fails, all calls move to the next endpoint. Only urgent lease renewals
 //!   use several connections at the same time (`renew.rs`).
-//! - A member is *silent* if it has failed a probe, or left a renewal unanswered, that another member has served. Reads, renewals and
-//!   watches then leave it at once. A write in flight cannot, and gets as long to finish as a ping would.
+//! - A member is *silent* if it has not answered a probe or a renewal that another member has answered. Reads, renewals and
+//!   watches then leave it at once. A write that is in flight cannot move, so it may still finish within the keepalive timeout.
 //! - All watches of a client share one stream (`watch.rs`).
 //! - A call that a proxy forwards fails as soon as no endpoint accepts a connection, because its caller has retries of its own.
 //!
@@ -313,7 +313,7 @@ impl RemoteBackend {
                         }
                         match err {
                             // A read-only node has already waited for the store, so do not retry.
-                            Error::Unavailable(ref reason) if reason.starts_with(super::READ_ONLY) => return Err(err),
+                            err if err.is_read_only() => return Err(err),
                             // The attempt timed out: the previous attempt's error is more informative.
                             Error::Timeout if kind.is_idempotent => last_error.take().unwrap_or(Error::Timeout),
                             err => err,

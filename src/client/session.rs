@@ -127,6 +127,7 @@ impl LeaseValidity {
     }
 }
 
+/// # Sessions
 impl Client {
     /// Grants a lease of `ttl` seconds and keeps renewing it. Servers raise a shorter TTL to their minimum (2 s by default).
     ///
@@ -153,7 +154,7 @@ impl Client {
     }
 
     async fn start_session(&self, lease: i64, ttl: i64, mut sent: Instant) -> Result<Session> {
-        // A request that has waited for the store vouches for little of the TTL, or for none. The session would be lost at once.
+        // A slow grant may have consumed much of the TTL, and the session would be lost at once. Renew the lease first.
         let now = now_on(self.backend.runtime());
         if now - sent > seconds(ttl) / RENEWALS && self.lease_keep_alive(lease).await.is_ok() {
             sent = now;

@@ -7,7 +7,7 @@ use super::backend::ClientBackend;
 use super::in_flight::{ErrorPause, InFlight};
 use crate::error::{Error, Result};
 
-pub(super) trait Source: Send + 'static {
+pub(super) trait ItemSource: Send + 'static {
     type Item: 'static;
 
     /// Must be cancel-safe, and keep its progress when it is cancelled.
@@ -23,7 +23,7 @@ struct Paced<S> {
     pause: ErrorPause,
 }
 
-impl<S: Source> Paced<S> {
+impl<S: ItemSource> Paced<S> {
     async fn next(&mut self) -> Result<Option<S::Item>> {
         // A source may have its next item, or its end, ready every time.
         tokio::task::coop::consume_budget().await;
@@ -34,7 +34,7 @@ impl<S: Source> Paced<S> {
 }
 
 /// Adapts a source to `Stream`, by keeping its pending call between polls.
-pub(super) struct Streamed<S: Source> {
+pub(super) struct Streamed<S: ItemSource> {
     paced: Arc<tokio::sync::Mutex<Paced<S>>>,
     pending: InFlight<Result<Option<S::Item>>>,
     waker: Option<Waker>,
@@ -42,7 +42,7 @@ pub(super) struct Streamed<S: Source> {
     has_stopped: bool,
 }
 
-impl<S: Source> Streamed<S> {
+impl<S: ItemSource> Streamed<S> {
     pub fn new(source: S) -> Self {
         let paced = Arc::new(tokio::sync::Mutex::new(Paced { source, pause: ErrorPause::default() }));
         Streamed { paced, pending: InFlight::default(), waker: None, has_stopped: false }

@@ -32,6 +32,7 @@ impl Swap {
     }
 }
 
+/// # Conditional writes
 impl Client {
     /// Puts a key unless it exists.
     ///

@@ -77,6 +77,7 @@ pub struct Registration(Keeper, watch::Sender<Bytes>);
 #[must_use = "dropping a candidacy resigns"]
 pub struct Candidacy(Keeper);
 
+/// # Registrations and candidacies
 impl Client {
     /// Keeps a key in the store, attached to a [session](Self::session) of `ttl` seconds. The work is done in the background.
     pub fn register(&self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>, ttl: i64) -> Registration {

@@ -80,6 +80,7 @@ struct Changes {
     refusal: Option<Error>,
 }
 
+/// # Transactions
 impl Client {
     /// Runs `body`, and commits its writes atomically, unless a key that it has read has changed meanwhile. In that case `body` runs again,
     /// so it should have no other side effects. Nothing is written if it returns an error.

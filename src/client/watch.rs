@@ -24,7 +24,7 @@ use crate::client::local::LocalBackend;
 use crate::client::namespace::Namespace;
 use crate::client::remote::watch::RemoteWatch;
 use crate::client::resume::{Cursor, Inbox, Opening, Origin};
-use crate::client::streamed::{Source, Streamed, impl_stream};
+use crate::client::streamed::{ItemSource, Streamed, impl_stream};
 use crate::error::{ApplyError, Error, Result};
 
 /// How often a node's watch asks the member in this process for progress, so that it can move without falling behind compaction.
@@ -305,7 +305,7 @@ async fn replaced(route: &Option<Arc<Route>>) {
     }
 }
 
-impl Source for Watch {
+impl ItemSource for Watch {
     type Item = WatchMessage;
 
     fn backend(&self) -> &ClientBackend {

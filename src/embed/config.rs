@@ -173,6 +173,7 @@ pub struct EmbedConfig {
     pub promote_timeout: Duration,
     /// The former name of [`promote_timeout`](Self::promote_timeout). It applies only while `promote_timeout` has its default value.
     #[deprecated(note = "use promote_timeout")]
+    #[doc(hidden)]
     pub enlist_timeout: Duration,
     /// How long a server may be silent before a client replaces it automatically; see [`membership`](super::membership). If `None`, servers
     /// are replaced only by operators. The leader's value applies. Set it on all nodes, because a client without a value is considered only

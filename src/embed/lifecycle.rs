@@ -43,13 +43,11 @@ use crate::backup::OwnerKeeper;
 use crate::config::StoreCache;
 use crate::embed::cluster::context::{Departure, NodeContext};
 use crate::embed::cluster::local_server::Failure;
-use crate::embed::cluster::member::is_outdated;
 use crate::embed::cluster::succession::Succession;
-use crate::error::{Error, Result};
+use crate::error::{Error, Result, StartFailure};
 use crate::net::tls::Tls;
 use crate::proxy::ProxyPorts;
 use crate::storage::files::vanished;
-use crate::storage::log_dir::is_log_gone;
 use crate::util::backoff::Backoff;
 use crate::util::sync::lock;
 
@@ -502,7 +500,7 @@ impl Supervisor<'_> {
     async fn handle_failure(&self, parts: &mut NodeParts, node: &NodeContext, failure: Option<Error>) -> Result<Option<RoleEnd>> {
         let control = self.control;
         let outputs = self.outputs;
-        if failure.as_ref().is_some_and(is_outdated) {
+        if failure.as_ref().and_then(StartFailure::of).is_some_and(StartFailure::is_outdated) {
             outputs.withdraw_server();
             parts.close_server(&self.config).await?;
             self.wait_for_verdict(node).await;
@@ -545,7 +543,8 @@ impl Supervisor<'_> {
             tracing::error!(error = %err, "this node's server has failed: the node uses the other servers, and retries");
         }
         outputs.report.set(|facts| facts.server_failure = Some(err.to_string()));
-        node.server.set_failure(if is_outdated(&err) { Failure::Outdated } else { Failure::Other });
+        let is_outdated = StartFailure::of(&err).is_some_and(StartFailure::is_outdated);
+        node.server.set_failure(if is_outdated { Failure::Outdated } else { Failure::Other });
         parts.close_server(&self.config).await?;
         Ok(None)
     }
@@ -610,7 +609,7 @@ impl Supervisor<'_> {
             Error::Io { source, .. } => {
                 matches!(source.kind(), ErrorKind::AddrInUse | ErrorKind::AddrNotAvailable | ErrorKind::PermissionDenied)
             }
-            err => matches!(err, Error::Config(_) | Error::Locked { .. }) && !is_outdated(err) && !is_log_gone(err),
+            err => matches!(err, Error::Config(_) | Error::Locked { .. }) && StartFailure::of(err).is_none(),
         };
         let has_others = node.known().is_some_and(|known| known.servers.iter().any(|server| server.node != node.me().node));
         // The node of an abandoned cluster keeps running, to say why it does not serve, and to take part in a recovery.

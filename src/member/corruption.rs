@@ -57,7 +57,7 @@ use crate::state::mvcc::hash::KvHash;
 
 mod evidence;
 
-use evidence::{Comparison, Source, Suspects, Verdict};
+use evidence::{Comparison, HashOutcome, HashSource, Suspects};
 
 /// Timeout of the startup check. Members that have not responded by then are skipped, so a large history does not prevent serving.
 const INITIAL_TIMEOUT: Duration = Duration::from_secs(5);
@@ -94,7 +94,7 @@ enum Finding {
     Cleared,
     /// A suspected member could not be compared again.
     Unconfirmed,
-    Confirmed(Verdict),
+    Confirmed(HashOutcome),
 }
 
 /// The mismatches that a leader has found in its term, and has yet to settle.
@@ -178,9 +178,9 @@ impl CorruptionChecker {
             }
         };
 
-        let comparison = self.compare(own, Source::Recomputed, INITIAL_TIMEOUT.saturating_sub(began.elapsed())).await;
+        let comparison = self.compare(own, HashSource::Recomputed, INITIAL_TIMEOUT.saturating_sub(began.elapsed())).await;
         let revision = own.hashed;
-        if comparison.verdict() == Verdict::Equal {
+        if comparison.verdict() == HashOutcome::Equal {
             let compared = comparison.hashes.len() - 1;
             let took = began.elapsed();
             tracing::info!(revision, hash = own.hash, compared, ?took, "compared the state with the other members'");
@@ -193,18 +193,18 @@ impl CorruptionChecker {
         };
         self.ctx.counters().corruption_mismatches.inc();
         let doubt = match verdict {
-            Verdict::Wrong(wrong) if !wrong.contains(&self.ctx.id()) => {
+            HashOutcome::Wrong(wrong) if !wrong.contains(&self.ctx.id()) => {
                 tracing::error!(revision, members = hex_list(&wrong), "some members' state differs from the majority's");
                 let checker = self.clone();
                 self.ctx.spawn(async move { _ = checker.raise_alarms(&wrong).await });
                 return Ok(());
             }
-            Verdict::Undecided => {
+            HashOutcome::Undecided => {
                 "Too few voters were compared to tell which state is correct: start the missing ones, and then this member again, before \
                  you repair any. "
             }
-            Verdict::NoMajority => "No state has a majority, so this member's may be the correct one: keep it. ",
-            Verdict::Wrong(_) | Verdict::Equal => "",
+            HashOutcome::NoMajority => "No state has a majority, so this member's may be the correct one: keep it. ",
+            HashOutcome::Wrong(_) | HashOutcome::Equal => "",
         };
 
         let what = format!(
@@ -260,8 +260,8 @@ impl CorruptionChecker {
             // Check the newest hash first, and stop at the first hash that all members have, because a divergence persists in later hashes.
             let found = self.ctx.store().compaction_hashes();
             for own in found.into_iter().rev().filter(|own| own.hashed > done) {
-                let comparison = self.compare(own, Source::Compaction(own.hashed), COMPARE_TIMEOUT).await;
-                let is_equal = comparison.verdict() == Verdict::Equal;
+                let comparison = self.compare(own, HashSource::Compaction(own.hashed), COMPARE_TIMEOUT).await;
+                let is_equal = comparison.verdict() == HashOutcome::Equal;
                 if self.settle(comparison, &mut open).await {
                     done = own.hashed;
                     tracing::info!(revision = own.hashed, hash = own.hash, is_equal, "finished compaction hash check");
@@ -278,7 +278,7 @@ impl CorruptionChecker {
     /// Acts on the leader's comparison: raises alarms if a mismatch is confirmed. Returns false if the comparison should be made again.
     async fn settle(&self, comparison: Comparison, open: &mut OpenMismatches) -> bool {
         let is_complete = comparison.skipped.is_empty();
-        let finding = if comparison.verdict() == Verdict::Equal {
+        let finding = if comparison.verdict() == HashOutcome::Equal {
             open.suspects.record(&comparison);
             if open.suspects.is_empty() { Finding::Cleared } else { Finding::Unconfirmed }
         } else {
@@ -291,9 +291,9 @@ impl CorruptionChecker {
                 open.undecided_since = None;
                 return is_complete;
             }
-            Finding::Confirmed(Verdict::Wrong(wrong)) => wrong,
+            Finding::Confirmed(HashOutcome::Wrong(wrong)) => wrong,
             // The missing voters may yet decide which hash is correct, so wait for them before an alarm stops all writes.
-            Finding::Confirmed(Verdict::Undecided)
+            Finding::Confirmed(HashOutcome::Undecided)
                 if open.undecided_since.get_or_insert_with(Instant::now).elapsed() < UNDECIDED_TIMEOUT =>
             {
                 return false;
@@ -326,7 +326,7 @@ impl CorruptionChecker {
 
             match suspects.record(&comparison) {
                 // The missing voters may answer the next time.
-                Some(Verdict::Undecided) => finding = Finding::Confirmed(Verdict::Undecided),
+                Some(HashOutcome::Undecided) => finding = Finding::Confirmed(HashOutcome::Undecided),
                 Some(verdict) => return Finding::Confirmed(verdict),
                 None if suspects.is_empty() => {
                     tracing::info!("the hash mismatch did not recur: the members agree");
@@ -366,17 +366,17 @@ impl CorruptionChecker {
     /// Compares the newest state, which all members hash anew. Returns `None` if this member's own hash fails.
     async fn compare_newest(&self, limit: Duration) -> Option<Comparison> {
         let own = self.hash_newest(limit).await.inspect_err(|error| tracing::warn!(%error, "failed to hash the history")).ok()?;
-        Some(self.compare(own, Source::Recomputed, limit).await)
+        Some(self.compare(own, HashSource::Recomputed, limit).await)
     }
 
     /// Requests the corresponding hash from all other members, except those known to be corrupt, and logs a mismatch.
-    async fn compare(&self, own: KvHash, source: Source, limit: Duration) -> Comparison {
+    async fn compare(&self, own: KvHash, source: HashSource, limit: Duration) -> Comparison {
         let membership = self.ctx.machine.applied().membership;
         let others = membership.nodes().filter(|(id, _)| **id != self.ctx.id() && !self.ctx.machine.is_corrupt(**id));
         let index = self.ctx.machine.exposed().map_or(0, |id| id.index);
         let asked = others.map(|(&id, member)| async move {
             let client = self.ctx.network.client(id, member);
-            let request = HashRequest { revision: own.hashed, of_compaction: source != Source::Recomputed, index };
+            let request = HashRequest { revision: own.hashed, of_compaction: source != HashSource::Recomputed, index };
             let answer = client.call(request, limit).await;
             let hash = match answer {
                 Err(status) => Err(status.message().to_owned()),

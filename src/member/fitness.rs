@@ -30,7 +30,7 @@ use crate::util::sync::lock;
 pub(super) use room::needs_space;
 use service::Service;
 use stall::StallDetector;
-pub(super) use verdict::{Follower, LeaderView, Reason, Verdict};
+pub(super) use verdict::{Follower, LeaderView, Reason, StepDown};
 
 mod lag;
 mod leader_view;

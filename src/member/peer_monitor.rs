@@ -69,8 +69,11 @@ impl DriftWarnings {
     }
 }
 
-/// Pings the other members in turn, to track their liveness, round-trip time and clock drift. The index that each has applied is passed to
-/// `on_applied`, so that a member that nobody can call learns that it is behind.
+/// Pings the other members in turn, to track their liveness, round-trip time and clock drift. A response also carries two facts:
+///
+/// - The peer's applied index. It is passed to `on_applied`, so that this member learns that it is behind even if no peer can call it.
+/// - Whether the peer's release rewrites the key of a repeated Lock or Campaign call. The lock protocol in `client/queue` relies on
+///   that rewrite only once every member has reported it.
 pub(super) async fn ping_members(ctx: Arc<MemberContext>, on_applied: impl Fn(u64)) {
     let mut last = 0;
     let mut drift_warnings = DriftWarnings::default();

@@ -67,7 +67,7 @@ pub(super) struct StateRepair {
 }
 
 /// A member that may supply a state.
-struct Source {
+struct RepairSource {
     client: MemberClient,
     condition: Condition,
 }
@@ -83,7 +83,7 @@ fn fits(state_bytes: u64, free_bytes: u64) -> bool {
 }
 
 /// Picks the next source after each failure, because a member may fail for a reason that it does not report.
-fn in_turn(mut sources: Vec<Source>, failures: usize) -> Option<Source> {
+fn in_turn(mut sources: Vec<RepairSource>, failures: usize) -> Option<RepairSource> {
     let at = failures.checked_rem(sources.len())?;
     Some(sources.swap_remove(at))
 }
@@ -149,7 +149,7 @@ impl StateRepair {
     }
 
     /// The members that are expected to have an intact and current state. The leader comes last, because it is the busiest.
-    fn sources(&self) -> Vec<Source> {
+    fn sources(&self) -> Vec<RepairSource> {
         let machine = &self.ctx.machine;
         if machine.is_all_corrupt() {
             return Vec::new();
@@ -165,7 +165,7 @@ impl StateRepair {
                 Problem::Damaged => machine.is_blocked(),
                 _ => false,
             };
-            is_sound.then(|| Source { client: self.ctx.network.client(id, member), condition })
+            is_sound.then(|| RepairSource { client: self.ctx.network.client(id, member), condition })
         });
 
         let mut sources: Vec<_> = sources.collect();
@@ -178,7 +178,7 @@ impl StateRepair {
         if self.ctx.machine.is_blocked() { !self.ctx.machine.is_discarded() } else { self.background.is_stuck() }
     }
 
-    async fn sources_to_discard_for(&self) -> Vec<Source> {
+    async fn sources_to_discard_for(&self) -> Vec<RepairSource> {
         let mut suitable = Vec::new();
         if self.is_stuck() {
             for source in self.sources() {
@@ -191,7 +191,7 @@ impl StateRepair {
     }
 
     /// Whether it is safe and necessary to remove the state, and the source's state would then fit.
-    async fn may_discard_for(&self, source: &Source) -> bool {
+    async fn may_discard_for(&self, source: &RepairSource) -> bool {
         let state_bytes = source.condition.state_bytes;
         if state_bytes == 0 || !self.is_stuck() || !self.fitness.is_quorum_with(false, is_fit) {
             return false;
@@ -213,7 +213,7 @@ impl StateRepair {
     }
 
     /// Removes the state, if the source proves that it can supply another.
-    async fn discard(&self, source: &Source) -> Result<(), FetchError> {
+    async fn discard(&self, source: &RepairSource) -> Result<(), FetchError> {
         let least = self.ctx.machine.required_index();
         self.wait_for_commit(source, least).await;
         source.client.verify_snapshot(least).await?;
@@ -236,7 +236,7 @@ impl StateRepair {
     }
 
     /// Replaces the state with the source's. If that fails, a halted state is reloaded from its own files.
-    async fn repair(&self, source: Option<Source>, member_dir: &HeldDir) -> Result<(), FetchError> {
+    async fn repair(&self, source: Option<RepairSource>, member_dir: &HeldDir) -> Result<(), FetchError> {
         let machine = &self.ctx.machine;
         let replaced = match source {
             Some(source) => self.replace(&source, member_dir).await,
@@ -267,7 +267,7 @@ impl StateRepair {
     }
 
     /// Fetches the source's state, and switches to it.
-    async fn replace(&self, source: &Source, member_dir: &HeldDir) -> Result<(), FetchError> {
+    async fn replace(&self, source: &RepairSource, member_dir: &HeldDir) -> Result<(), FetchError> {
         let machine = &self.ctx.machine;
         let _fetching = self.receiver.fetching.lock().await;
         self.check_room(source).await?;
@@ -302,7 +302,7 @@ impl StateRepair {
     }
 
     /// Checks that a second state fits, so that a futile attempt does not fill the disk.
-    async fn check_room(&self, source: &Source) -> Result<()> {
+    async fn check_room(&self, source: &RepairSource) -> Result<()> {
         let store = self.ctx.store();
         // Earlier releases do not report their size.
         let state_bytes = match source.condition.state_bytes {
@@ -331,7 +331,7 @@ impl StateRepair {
 
     /// Gives the source time to reach an index, because an older snapshot is useless. An earlier release reports its progress only on
     /// streams.
-    async fn wait_for_commit(&self, source: &Source, index: u64) {
+    async fn wait_for_commit(&self, source: &RepairSource, index: u64) {
         let deadline = Instant::now() + 2 * self.ctx.options.election_timeout;
         while Instant::now() < deadline && self.fitness.condition_of(source.client.id()).is_some_and(|now| now.committed < index) {
             sleep(self.ctx.options.heartbeat).await;

@@ -18,7 +18,7 @@ use tokio::time::Instant;
 
 use super::context::{LEADER_RETRY, MemberContext};
 use super::election::Election;
-use super::fitness::{Fitness, POLLS, Reason, Verdict};
+use super::fitness::{Fitness, POLLS, Reason, StepDown};
 use super::proposal_queue::ProposalQueue;
 use crate::error::{ApplyError, Error, Result};
 use crate::proto::stream::Problem;
@@ -114,7 +114,7 @@ impl LeadershipTransfer {
 
             let verdict = view.verdict();
             let is_confirmed = confirmation.poll(verdict.map(|verdict| verdict.reason), self.fitness.is_disk_measured_full());
-            let Some(Verdict { reason, transferee }) = verdict.filter(|_| is_confirmed) else { continue };
+            let Some(StepDown { reason, transferee }) = verdict.filter(|_| is_confirmed) else { continue };
 
             // This member looks healthy to itself in these cases, and would otherwise win the next election.
             if matches!(reason, Reason::NoCommit | Reason::Unserved) {

@@ -18,7 +18,7 @@ use crate::api::services::OTHER_CLUSTER;
 use crate::api::watch::requires_leader;
 use crate::api::{Admission, CallInfo, MESSAGE_OVERHEAD, Responses, Router, STREAM_STALL, health, kv, status};
 use crate::budget::memory::Ticket;
-use crate::client::{Client, READ_ONLY, read_within, write_within};
+use crate::client::{Client, read_within, write_within};
 use crate::config::Config;
 use crate::error::{ApplyError, Error, Result};
 use crate::net::channel::STREAM_WINDOW;
@@ -277,8 +277,8 @@ impl Proxy {
         let serializable = request.serializable && !self.orders_reads;
         client.range(RangeRequest { serializable, ..request }).await.map_err(|err| match err {
             // etcd's Go client would retry a read for seconds after `Unavailable`, instead of showing the error.
-            Error::Unavailable(message) if message.starts_with(READ_ONLY) => {
-                Error::Refused { code: Code::FailedPrecondition as i32, message }
+            Error::Unavailable(ref message) if err.is_read_only() => {
+                Error::Refused { code: Code::FailedPrecondition as i32, message: message.clone() }
             }
             err => err,
         })

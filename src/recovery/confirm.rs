@@ -31,9 +31,9 @@ pub(crate) struct StoreCheck {
 impl StoreCheck {
     /// Reads the store for the successor `cluster_id`. `restores` says whether self-restore is still enabled.
     pub async fn poll(&mut self, cluster_id: u64, confirmation: &Confirmation, store: Option<&BackupConfig>, restores: bool) -> Activity {
-        let Some(store) = store else { return Activity::Stopped };
+        let Some(store) = store else { return Activity::Unknown };
         if confirmation.watermarks.is_empty() {
-            return Activity::Stopped;
+            return Activity::Unknown;
         }
 
         // In a manual restore or a recovery, an operator has confirmed that the old cluster is lost. In a self-restore the store is the
@@ -46,13 +46,13 @@ impl StoreCheck {
 
         match self.reader.watermarks(store).await {
             Ok(Some(watermarks)) => self.judge(cluster_id, confirmation, watermarks).unwrap_or_else(|| {
-                if needs_store { wait("the backup store no longer has the former cluster".into()) } else { Activity::Stopped }
+                if needs_store { wait("the backup store no longer has the former cluster".into()) } else { Activity::Unknown }
             }),
             Ok(None) => Activity::Wait(Duration::ZERO, "reading the backup store".into()),
             Err(error) if needs_store => wait(format!("the backup store is not usable: {error}")),
             Err(error) => {
                 tracing::warn!(%error, "cannot check in the backup store that the former cluster has stopped");
-                Activity::Stopped
+                Activity::Unknown
             }
         }
     }
@@ -117,7 +117,7 @@ mod tests {
                 [(Cause::SelfRestore, true, true), (Cause::SelfRestore, false, false), (Cause::ManualRestore, true, false)]
             {
                 let activity = StoreCheck::default().poll(SUCCESSOR, &confirmation(cause), Some(&store), restores).await;
-                assert_eq!(activity != Activity::Stopped, waits, "{activity:?}");
+                assert_eq!(activity != Activity::Unknown, waits, "{activity:?}");
             }
         }
     }

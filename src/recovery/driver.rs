@@ -109,8 +109,8 @@ async fn try_order<T: Transport>(transport: &mut T, confirmed: &Plan, watch: &mu
                  again. If the servers here are a copy, give them a backup store of their own"
             ),
         )),
-        Activity::Stopped if !current.is_within(confirmed) => Err(changed()),
-        Activity::Stopped => transport.order(choice, answers).await.map(|()| None),
+        Activity::Stopped | Activity::Unknown if !current.is_within(confirmed) => Err(changed()),
+        Activity::Stopped | Activity::Unknown => transport.order(choice, answers).await.map(|()| None),
     }
 }
 

@@ -22,7 +22,7 @@ use tokio::time::Instant;
 use tonic::Status;
 
 use crate::config::{Config, Url};
-use crate::error::{Error, Result};
+use crate::error::{Error, Result, StartFailure};
 use crate::net::channel::ChannelConnector;
 use crate::net::peer::unary;
 use crate::proto::peer::{ListedMember, MembersResponse};
@@ -54,9 +54,6 @@ pub(crate) struct Promotion {
     /// Peer URLs at which there may be members.
     pub peer_urls: Vec<String>,
 }
-
-/// Part of the message for a member that has run before and lost its data.
-pub(crate) const BOOTSTRAPPED: &str = "has already been bootstrapped";
 
 /// The reason for ignoring the response of a running member.
 const NO_LEADER: &str = "it does not know of a leader";
@@ -300,14 +297,16 @@ fn joined(config: &Config, reply: &MembersResponse, member: &ListedMember) -> Re
 /// acknowledgements.
 fn bootstrapped(id: u64) -> Error {
     Error::Config(format!(
-        "member {id:x} {BOOTSTRAPPED}, but its data directory is empty: mount its disk, or remove the member and add it again"
+        "member {id:x} {}, but its data directory is empty: mount its disk, or remove the member and add it again",
+        StartFailure::Bootstrapped
     ))
 }
 
 /// The error for a removed member that starts empty, with the settings of its first start.
 fn removed(id: u64) -> Error {
     Error::Config(format!(
-        "member {id:x} {BOOTSTRAPPED}, and was removed since: once it is added again, start it with --initial-cluster-state=existing"
+        "member {id:x} {}, and was removed since: once it is added again, start it with --initial-cluster-state=existing",
+        StartFailure::Bootstrapped
     ))
 }
 

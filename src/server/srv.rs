@@ -29,33 +29,37 @@ pub(crate) async fn service_urls(resolver: &Resolver, service: &str, name: &str,
     let with_tls = resolver.search_list(&format!("_{service}-ssl{suffix}._tcp.{domain}"));
     let without_tls = resolver.search_list(&format!("_{service}{suffix}._tcp.{domain}"));
     let failed = |err: io::Error| Error::Config(format!("error querying DNS SRV records for _{service}: {err}"));
-    let mut failure = None;
+    let mut first_error = None;
     for (with_tls, without_tls) in with_tls.iter().zip(&without_tls) {
         let (https, http) = tokio::join!(resolver.services(with_tls), resolver.services(without_tls));
         let mut urls = Vec::new();
-        let mut errors = Vec::new();
+        let mut refusal = None;
+        let mut failure = None;
         for (scheme, records) in [("https", https), ("http", http)] {
             match records {
                 Ok(records) => urls.extend(records.iter().map(|(host, port)| parse_url(&format!("{scheme}://{host}:{port}")))),
-                Err(err) => errors.push(err),
+                // A name server without an upstream refuses the names that it does not have.
+                Err(err) if err.kind() == REFUSED => refusal = refusal.or(Some(err)),
+                Err(err) => failure = failure.or(Some(err)),
             }
         }
-        let error = errors.into_iter().min_by_key(|err| err.kind() == REFUSED);
+
         if urls.is_empty() {
-            failure = failure.or(error);
+            first_error = first_error.or(failure).or(refusal);
             continue;
         }
-        // A name server without an upstream refuses the names that it does not have.
-        if let Some(err) = error.filter(|err| err.kind() != REFUSED) {
+        // One service has records, but the lookup of the other has failed, so the list may be incomplete.
+        if let Some(err) = failure {
             return Err(failed(err));
         }
+
         let urls: std::result::Result<Vec<Url>, _> = urls.into_iter().collect();
         let mut urls = urls.map_err(|why| Error::Config(format!("an SRV record of {domain}: {why}")))?;
         urls.sort();
         urls.dedup();
         return Ok(urls);
     }
-    failure.map_or(Ok(Vec::new()), |err| Err(failed(err)))
+    first_error.map_or(Ok(Vec::new()), |err| Err(failed(err)))
 }
 
 /// The configuration with the initial members from DNS.
@@ -68,9 +72,10 @@ pub(super) async fn discover(config: &Config, resolver: &Resolver) -> Result<Con
     let own = config.advertised_peer_urls(&config.listen_peer_urls);
     let addresses = async |url: &Url| resolver.addresses(url.host()).await.unwrap_or_default();
     let (own_addresses, found) = tokio::join!(join_few(own.iter().map(addresses)), join_few(urls.iter().map(addresses)));
+
     let mut members = Vec::new();
     let mut own_urls = Vec::new();
-    // A number must not be this member's name.
+    // The other members get numbers as names. A number that is this member's name is skipped.
     let mut numbers = (0u64..).map(|number| number.to_string()).filter(|number| *number != config.name);
     for (url, found) in urls.iter().zip(&found) {
         let is_here = |(ours, addresses): &(&Url, &Vec<_>)| {
@@ -78,6 +83,7 @@ pub(super) async fn discover(config: &Config, resolver: &Resolver) -> Result<Con
                 && (normalized(ours.host()) == normalized(url.host()) || found.iter().any(|ip| addresses.contains(ip)))
         };
         match own.iter().zip(&own_addresses).find(is_here) {
+            // The domain may list this member under both services. Only the scheme that it advertises counts.
             Some((ours, _)) if ours.scheme() != url.scheme() => {}
             Some(_) => {
                 members.push(format!("{}={url}", config.name));
@@ -86,6 +92,7 @@ pub(super) async fn discover(config: &Config, resolver: &Resolver) -> Result<Con
             None => members.push(format!("{}={url}", numbers.next().unwrap_or_default())),
         }
     }
+
     if own_urls.is_empty() {
         let what =
             format!("cannot find local etcd member {:?} in SRV records: its peer URLs are {own:?}, and {domain} has {urls:?}", config.name);

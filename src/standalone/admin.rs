@@ -7,8 +7,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 use super::decision;
-use super::peers::{Answer, Caller, listed};
-use super::port::OTHER_TOKEN;
+use super::peers::{Answer, Caller, OTHER_TOKEN, listed};
 use crate::config::Config;
 use crate::error::{Error, Result};
 use crate::net::channel::ChannelConnector;
@@ -199,7 +198,7 @@ fn check_token(answers: &[Answer]) -> Result<(), String> {
     if answers.iter().any(|answer| answer.profile().is_some()) {
         return Ok(());
     }
-    match answers.iter().find(|answer| answer.state.as_ref().is_err_and(|why| why.contains(OTHER_TOKEN))) {
+    match answers.iter().find(|answer| answer.refuses_token()) {
         Some(answer) => Err(format!("{} refuses the command: {OTHER_TOKEN}", answer.peer.name)),
         None => Ok(()),
     }

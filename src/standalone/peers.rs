@@ -19,6 +19,10 @@ use crate::runtime::tasks::join_few;
 /// How long a process may take to report its state.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
 
+/// The refusal of a command whose token is wrong. Do not reword it: commands recognize it by this text, because the members of 0.1.5 send
+/// all refusals with the same status code.
+pub(super) const OTHER_TOKEN: &str = "it was started with another initial-cluster-token; give the command the members' token";
+
 /// The state of the process at a member's URLs, or the reason why it is unknown.
 #[derive(Clone, Debug)]
 pub(super) struct Answer {
@@ -55,6 +59,10 @@ impl Answer {
     /// Discards the answer, so that the process counts as unreachable.
     pub fn dismiss(&mut self, reason: &str) {
         *self = Answer::new(&self.peer, Err(reason.into()));
+    }
+
+    pub fn refuses_token(&self) -> bool {
+        self.state.as_ref().is_err_and(|why| why.contains(OTHER_TOKEN))
     }
 
     pub fn running(&self) -> Option<&Running> {

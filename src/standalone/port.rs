@@ -11,7 +11,7 @@ use tokio::time::Instant;
 use tonic::Status;
 
 use super::directory;
-use super::peers::{Caller, is_stranger, listed};
+use super::peers::{Caller, OTHER_TOKEN, is_stranger, listed};
 use crate::api::peer::StandaloneHandler;
 use crate::config::{Config, StandaloneOptions};
 use crate::member::Member;
@@ -36,10 +36,6 @@ use crate::util::sync::lock;
 /// How long only the listed members may join after a shrink. A supervisor may restart the removed members before they are stopped for good.
 /// The bar expires so that the cluster heals if the shrink is abandoned.
 const BAR: Duration = Duration::from_secs(300);
-
-/// The refusal of a command whose token is wrong. The command recognises it by this text, so do not reword it: the members of 0.1.5 send
-/// all refusals with the same status code.
-pub(super) const OTHER_TOKEN: &str = "it was started with another initial-cluster-token; give the command the members' token";
 
 /// The phase of the process, as the others see it.
 #[derive(Clone, Default)]

@@ -25,22 +25,12 @@ use super::files::{
     DirLock, if_existing, list_with_prefix, lock_dir_itself, move_into, read_existing, resolved, scrub_whole, sync_dir, write_whole,
 };
 use super::wal::{GUARD_NAME, OWNER_NAME, is_segment_name};
-use crate::error::{Error, Result};
+use crate::error::{Error, Result, StartFailure};
 use crate::util::shortage::if_usable;
 
 /// The default log directory, and the file that points to a different log directory. Both are in the `member` directory.
 const INSIDE: &str = "wal";
 const POINTER: &str = "wal-dir";
-
-/// A part of the error for a log whose disk is blank, or is not mounted yet.
-const LOG_GONE: &str = "at its last start this member had it in";
-
-/// Whether a start has failed because the log is no longer in its directory.
-///
-/// The message has to tell: hosts know this error as [`Error::Config`], a released variant without a field for a typed cause.
-pub(crate) fn is_log_gone(err: &Error) -> bool {
-    matches!(err, Error::Config(what) if what.contains(LOG_GONE))
-}
 
 /// A member's id and its incarnation.
 pub(crate) type LogOwner = (u64, u64);
@@ -81,8 +71,9 @@ pub(super) fn resolve(member: &Path, configured: Option<&Path>, owner: Option<Lo
             "this member's log is in {at}, not in {shown}: move it (mkdir -p '{shown}' && mv -n '{at}'/* '{shown}' && sync), or {or_else}"
         ),
         (false, None, Some(last)) => format!(
-            "there is no log in {shown}; {LOG_GONE} {}: mount that disk, or set --wal-dir to where the log is \
+            "there is no log in {shown}; {} {}: mount that disk, or set --wal-dir to where the log is \
              now. If it is lost, `quorate inspect` shows what remains",
+            StartFailure::LogGone,
             last.display()
         ),
     };

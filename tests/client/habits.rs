@@ -1,7 +1,7 @@
 //! Ordinary habits of a host: it keeps handles and guards, changes its directory, loops without yielding, and calls from a plain thread.
 
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use futures_util::{StreamExt, poll};
 use harness::{eventually, in_process, nodes, until};
@@ -193,7 +193,9 @@ fn members_and_clients_need_no_runtime() {
         })
         .await;
         for server in &servers {
+            let deadline = Instant::now() + TIMEOUT;
             while !server.readiness().is_ready {
+                assert!(Instant::now() < deadline, "a member is not ready: {:?}", server.readiness());
                 std::thread::sleep(Duration::from_millis(20));
             }
         }

@@ -134,7 +134,7 @@ impl Shipper {
             let (catalog, warning) = choice::review(catalog, &*store, &Vec::from_iter(member.voter_urls().into_keys()))?;
             Ok(warning.or_else(|| choice::rival_warning(&member, &catalog)))
         };
-        let warning = self.maker.blocking(finish).await?;
+        let warning = self.maker.run_tracked(finish).await?;
         Ok(warning.or_else(|| self.state().heartbeat_failure.clone()).or_else(|| self.maker.activity().pruning_failure.clone()))
     }
 }

@@ -56,7 +56,7 @@ impl Shipper {
             }
             _ => Ok(()),
         };
-        if let Err(error) = self.maker.blocking(record).await {
+        if let Err(error) = self.maker.run_tracked(record).await {
             tracing::warn!(%error, "failed to record the path of the backup store");
         }
     }

@@ -77,7 +77,7 @@ impl Shipper {
             store.create_folder(&folder(timeline))?;
             if is_unknown { store.put(&reservation_name(revision), "\n".into()) } else { Ok(()) }
         };
-        self.maker.blocking(prepare).await?;
+        self.maker.run_tracked(prepare).await?;
         self.record_store().await;
 
         let shipped_before = stored.catalog.logs.get(&timeline).map(StoredLog::end).unwrap_or_default();

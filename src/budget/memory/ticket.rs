@@ -10,7 +10,7 @@ use tokio::sync::oneshot;
 use super::parts::HUGE_BYTES;
 use super::queue::Place;
 use super::{Account, BUFFER_BYTES_MAX, Charge, Line, Queued, STREAM_BYTES, Standing};
-use crate::budget::pressure::Refusal;
+use crate::budget::pressure::{Refusal, SHORT_OF_MEMORY};
 use crate::error::{Error, Result};
 use crate::util::sync::lock;
 
@@ -164,8 +164,7 @@ impl Ticket {
     /// Like [`cover`](Self::cover), for a read that has reached `bytes`, and may need far more.
     ///
     /// # Errors
-    /// `Stopped` if the memory is not available. This error only unwinds the read, and must not reach the client: the ticket's owner checks
-    /// [`is_short`](Self::is_short), waits, and repeats the read.
+    /// A shortage, which interrupts the read. The ticket then [is short](Self::is_short), so its owner waits and repeats the read.
     pub fn grow_to(&mut self, bytes: usize) -> Result<()> {
         if self.cover(bytes) {
             return Ok(());
@@ -174,7 +173,7 @@ impl Ticket {
             Queued::Reads => (RETRY_FACTOR * bytes).clamp(self.wanted, HUGE_BYTES),
             _ => self.wanted + HUGE_MARGIN_MIN.max(bytes / 2),
         };
-        Err(Error::Stopped)
+        Err(Error::Unavailable(SHORT_OF_MEMORY.into()))
     }
 
     /// Whether the ticket was denied memory, so that the read has to [wait](Self::wait) and start over.

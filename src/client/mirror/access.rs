@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::{LocalCopy, Mirror, Shared, Source, is_lasting};
+use super::{LocalCopy, Mirror, MirrorSource, Shared, is_lasting};
 use crate::client::revision_of;
 use crate::error::Result;
 use crate::proto::etcdserverpb::{RangeRequest, RangeResponse};
@@ -184,7 +184,7 @@ impl LocalCopy {
 impl Shared {
     /// Returns the copy that a proxy may serve, if there is one. A proxy never serves a member's store; the member's own server does that.
     pub(super) fn copy(&self) -> Option<Arc<LocalCopy>> {
-        if let Source::Copy(copy) = &*read(&self.source) { Some(copy.clone()) } else { None }
+        if let MirrorSource::Copy(copy) = &*read(&self.source) { Some(copy.clone()) } else { None }
     }
 }
 

@@ -31,7 +31,7 @@ use tokio::time::Instant;
 
 use super::access::keep_checked;
 use super::idle::{self, Finding, IdleCheck, MISMATCHES_MAX, QUIET_PERIOD};
-use super::{LocalCopy, PROGRESS_BACKOFF, Shared, Source};
+use super::{LocalCopy, MirrorSource, PROGRESS_BACKOFF, Shared};
 use crate::client::local::LocalBackend;
 use crate::client::resume::Opening;
 use crate::client::resume::SeenHistory;
@@ -84,7 +84,7 @@ async fn keep_following(shared: &Arc<Shared>) {
 
         let is_too_large = matches!(outcome, Err(Error::MirrorTooLarge { .. }));
         if is_too_large {
-            shared.install(Source::TooLarge, true);
+            shared.install(MirrorSource::TooLarge, true);
         }
         shared.set_error(outcome.err());
 
@@ -101,7 +101,7 @@ async fn follow(shared: &Shared, member: Option<LocalBackend>, is_replaced: &mut
     let began = SystemTime::now();
     let before = shared.revision_of(&read(&shared.source));
     let (source, listings) = match member {
-        Some(member) => (Source::Member(member), vec![Listed::default(); shared.prefixes.len()]),
+        Some(member) => (MirrorSource::Member(member), vec![Listed::default(); shared.prefixes.len()]),
         None => {
             let (replica, listings) = fetch(shared).await?;
             // The epochs know nothing of a copy that an earlier process has saved.
@@ -111,10 +111,10 @@ async fn follow(shared: &Shared, member: Option<LocalBackend>, is_replaced: &mut
                 copy.access.check(shared).await;
             }
             // The first read that succeeds is to be confirmed already.
-            if matches!(*read(&shared.source), Source::Loading) {
+            if matches!(*read(&shared.source), MirrorSource::Loading) {
                 shared.confirm(began);
             }
-            (Source::Copy(copy), listings)
+            (MirrorSource::Copy(copy), listings)
         }
     };
 
@@ -134,7 +134,7 @@ async fn follow(shared: &Shared, member: Option<LocalBackend>, is_replaced: &mut
     let watches = shared.prefixes.iter().zip(listings).map(watch).collect();
 
     // The listing was a linearizable read, so it is the first confirmation of a copy.
-    let confirmation = matches!(source, Source::Copy(_)).then_some((began, start));
+    let confirmation = matches!(source, MirrorSource::Copy(_)).then_some((began, start));
     let mut follower = Follower {
         shared,
         source: source.clone(),
@@ -190,8 +190,8 @@ async fn fetch(shared: &Shared) -> Result<(Replica, Vec<Listed>)> {
 }
 
 /// Trims a copy's history after changes. Returns only with an error.
-async fn tidy(shared: &Shared, source: &Source) -> Result<Infallible> {
-    let Source::Copy(copy) = source else { return std::future::pending().await };
+async fn tidy(shared: &Shared, source: &MirrorSource) -> Result<Infallible> {
+    let MirrorSource::Copy(copy) = source else { return std::future::pending().await };
     let mut changes = shared.changes.subscribe();
     loop {
         let _ = changes.changed().await;
@@ -204,7 +204,7 @@ async fn tidy(shared: &Shared, source: &Source) -> Result<Infallible> {
 
 /// Sleeps for `pause`, and then performs a linearizable read. Returns the time just before the read and the read's revision, or `None` if
 /// the store's revision has decreased.
-async fn confirm(shared: &Shared, source: &Source, pause: Duration) -> Result<Option<(SystemTime, i64)>> {
+async fn confirm(shared: &Shared, source: &MirrorSource, pause: Duration) -> Result<Option<(SystemTime, i64)>> {
     shared.client.sleep(pause).await?;
     let began = SystemTime::now();
     let before = source.store_revision().max(shared.revision_of(&read(&shared.source)));
@@ -270,7 +270,7 @@ impl PrefixWatch {
 
 struct Follower<'a> {
     shared: &'a Shared,
-    source: Source,
+    source: MirrorSource,
     /// Whether reads go to `source`. False as long as `source` is behind the previous source.
     is_installed: bool,
     watches: Vec<PrefixWatch>,
@@ -348,7 +348,7 @@ impl Follower<'_> {
                     match confirmed {
                         Ok(None) => {
                             // The store was restored. A member already has the restored keys.
-                            if matches!(source, Source::Member(_)) {
+                            if matches!(source, MirrorSource::Member(_)) {
                                 shared.install(source.clone(), true);
                             }
                             break true;
@@ -365,9 +365,9 @@ impl Follower<'_> {
 
         // After a mere compaction the copy's history is still valid, and the store may well have the revisions that its watches need next.
         match &source {
-            Source::Copy(copy) if is_restored => copy.invalidated.cancel(),
-            Source::Copy(copy) => copy.retired.cancel(),
-            Source::Member(_) | Source::Loading | Source::TooLarge => {}
+            MirrorSource::Copy(copy) if is_restored => copy.invalidated.cancel(),
+            MirrorSource::Copy(copy) => copy.retired.cancel(),
+            MirrorSource::Member(_) | MirrorSource::Loading | MirrorSource::TooLarge => {}
         }
         tracing::info!("the store was compacted or restored, or events were missed: fetching the mirror's keys again");
         Ok(())
@@ -406,7 +406,7 @@ impl Follower<'_> {
         while let Some(entry) = self.pending.first_entry().filter(|entry| *entry.key() <= reached) {
             let (revision, changes) = entry.remove_entry();
             let bytes = changes.iter().map(size_of_pair).sum::<usize>();
-            if let Source::Copy(copy) = &self.source {
+            if let MirrorSource::Copy(copy) = &self.source {
                 // The sum is a cheap upper bound: it ignores the pairs that the changes replace.
                 if copy.replica.bytes() + bytes > shared.bytes_max {
                     shared.check_size(copy.replica.bytes_after(&changes)?)?;
@@ -422,7 +422,7 @@ impl Follower<'_> {
         if self.pending_bytes > shared.bytes_max {
             return Err(Error::Unavailable("the watch on one mirrored prefix lags too far behind the watch on another".into()));
         }
-        if let Source::Copy(copy) = &self.source {
+        if let MirrorSource::Copy(copy) = &self.source {
             copy.replica.advance(reached);
         }
 
@@ -457,7 +457,7 @@ impl Follower<'_> {
 
     /// The checks for the quiet watches that are behind; `None` if there are none, or if their server reports their progress.
     fn idle_checks(&mut self) -> Option<Vec<IdleCheck>> {
-        let wanted = self.wanted_revision().filter(|_| matches!(self.source, Source::Copy(_)));
+        let wanted = self.wanted_revision().filter(|_| matches!(self.source, MirrorSource::Copy(_)));
         self.is_refresh_due = false;
 
         let mut checks = Vec::new();
@@ -525,33 +525,34 @@ async fn next_message(watches: &mut [PrefixWatch]) -> (usize, Option<Result<Watc
     .await
 }
 
-impl Source {
+impl MirrorSource {
     fn store_revision(&self) -> i64 {
         match self {
-            Source::Copy(copy) => copy.replica.store().revision(),
-            Source::Member(member) => member.header().revision,
-            Source::Loading | Source::TooLarge => 0,
+            MirrorSource::Copy(copy) => copy.replica.store().revision(),
+            MirrorSource::Member(member) => member.header().revision,
+            MirrorSource::Loading | MirrorSource::TooLarge => 0,
         }
     }
 }
 
 impl Shared {
     /// The highest revision that reads of a source may have seen.
-    fn revision_of(&self, source: &Source) -> i64 {
-        if matches!(source, Source::Member(_)) { self.member_revision.load(Ordering::Relaxed) } else { source.store_revision() }
+    fn revision_of(&self, source: &MirrorSource) -> i64 {
+        if matches!(source, MirrorSource::Member(_)) { self.member_revision.load(Ordering::Relaxed) } else { source.store_revision() }
     }
 
     /// Switches reads to `source`, unless it is behind the current source and `is_forced` is not set. Returns whether it switched.
-    pub(super) fn install(&self, source: Source, is_forced: bool) -> bool {
+    pub(super) fn install(&self, source: MirrorSource, is_forced: bool) -> bool {
         self.install_if(source, is_forced, |_| true)
     }
 
     /// As [`install`](Self::install), if the current source satisfies a condition.
-    pub(super) fn install_if(&self, source: Source, is_forced: bool, condition: impl Fn(&Source) -> bool) -> bool {
+    pub(super) fn install_if(&self, source: MirrorSource, is_forced: bool, condition: impl Fn(&MirrorSource) -> bool) -> bool {
         let mut current = write(&self.source);
         let revision = source.store_revision();
         // A stopped member may be past its handover.
-        let is_stopped = matches!(&source, Source::Member(member) if member.upgrade().and_then(|member| member.check_running()).is_err());
+        let is_stopped =
+            matches!(&source, MirrorSource::Member(member) if member.upgrade().and_then(|member| member.check_running()).is_err());
         if is_stopped || !condition(&current) || (!is_forced && revision < self.revision_of(&current)) {
             return false;
         }
@@ -560,10 +561,10 @@ impl Shared {
         drop(current);
 
         match (previous, source) {
-            (Source::Copy(previous), Source::Copy(copy)) if Arc::ptr_eq(&previous, &copy) => return true,
-            (Source::Copy(previous), source) => {
+            (MirrorSource::Copy(previous), MirrorSource::Copy(copy)) if Arc::ptr_eq(&previous, &copy) => return true,
+            (MirrorSource::Copy(previous), source) => {
                 // A forced switch follows a restore, unless the keys have merely outgrown the limit.
-                if is_forced && !matches!(source, Source::TooLarge) {
+                if is_forced && !matches!(source, MirrorSource::TooLarge) {
                     previous.invalidated.cancel();
                 }
                 previous.retired.cancel();

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use super::{LocalCopy, Shared, Source, scan};
+use super::{LocalCopy, MirrorSource, Shared, scan};
 use crate::client::key_after;
 use crate::client::local::{LocalBackend, StoreReader};
 use crate::error::{Error, Result};
@@ -23,15 +23,15 @@ const VIEWS_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 impl StoreReader for Shared {
     fn release(&self, member: &LocalBackend) {
-        let is_member = |source: &Source| matches!(source, Source::Member(own) if own.is_same_member(member));
+        let is_member = |source: &MirrorSource| matches!(source, MirrorSource::Member(own) if own.is_same_member(member));
         if self.client.backend.timers().check().is_err() {
             return;
         }
 
         if is_member(&read(&self.source)) {
             match self.copy_from(member) {
-                Ok(replica) => drop(self.install_if(Source::Copy(LocalCopy::new(replica, 0)), false, is_member)),
-                Err(Error::MirrorTooLarge { .. }) => drop(self.install_if(Source::TooLarge, true, is_member)),
+                Ok(replica) => drop(self.install_if(MirrorSource::Copy(LocalCopy::new(replica, 0)), false, is_member)),
+                Err(Error::MirrorTooLarge { .. }) => drop(self.install_if(MirrorSource::TooLarge, true, is_member)),
                 Err(err) => tracing::warn!(error = %err, "failed to copy the mirror from the stopped server: it has to be fetched first"),
             }
         }

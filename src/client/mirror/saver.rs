@@ -14,7 +14,7 @@ use tokio::task::JoinHandle;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::file::{self, MirrorFile, Stamp};
-use super::{LocalCopy, Mirror, Shared, Source};
+use super::{LocalCopy, Mirror, MirrorSource, Shared};
 use crate::error::{Error, Result};
 use crate::runtime::environment;
 use crate::storage::files::{DirLock, lock_dir, when_unlocked};
@@ -135,7 +135,7 @@ impl Saver {
 
         let copy = LocalCopy::new(replica, stamp.public);
         *lock(&self.saved) = Some(Saved { copy: Arc::downgrade(&copy), stamp, file: None });
-        shared.install(Source::Copy(copy), true);
+        shared.install(MirrorSource::Copy(copy), true);
         shared.confirmed.store(stamp.confirmed, Ordering::Release);
         tracing::info!(revision = stamp.revision, "loaded the mirror from disk");
         Ok(())
@@ -148,10 +148,10 @@ impl Saver {
         let source = read(&self.shared.source).clone();
         let mut saved = lock(&self.saved);
         let copy = match source {
-            Source::Copy(copy) => copy,
-            Source::Loading => return Ok(()),
+            MirrorSource::Copy(copy) => copy,
+            MirrorSource::Loading => return Ok(()),
             // There is no copy any more, so the file would only grow stale.
-            Source::Member(_) | Source::TooLarge => return saved.take().map_or(Ok(()), |_| file::remove(&self.dir)),
+            MirrorSource::Member(_) | MirrorSource::TooLarge => return saved.take().map_or(Ok(()), |_| file::remove(&self.dir)),
         };
         let pin = copy.replica.store().pin(0).map_err(Error::from)?;
         let stamp = Stamp { revision: pin.at(), confirmed, public: copy.public_revision(&self.shared).min(pin.at()) };

@@ -14,7 +14,7 @@ use futures_util::StreamExt;
 use futures_util::stream::{self, BoxStream};
 use tokio::sync::watch;
 
-use super::{Mirror, MirrorView, Source};
+use super::{Mirror, MirrorSource, MirrorView};
 use crate::client::backend::ClientBackend;
 use crate::client::changes::Changes;
 use crate::client::events::{WatchMessage, confirm_creation, message_of};
@@ -62,7 +62,7 @@ struct Updates {
     /// Also signals a new source.
     changes: watch::Receiver<i64>,
     /// The source that was listed last, and the watch that continues that listing. `None` if a new listing is due.
-    followed: Option<(Source, SourceWatch)>,
+    followed: Option<(MirrorSource, SourceWatch)>,
 }
 
 /// A watch on a mirror's source.
@@ -117,12 +117,12 @@ impl Updates {
         let _view = lock(&mirror.shared.views).clone();
         let source = read(&mirror.shared.source).clone();
         let (mut session, member) = match &source {
-            Source::Copy(copy) => (copy.replica.watch(), None),
-            Source::Member(local) => {
+            MirrorSource::Copy(copy) => (copy.replica.watch(), None),
+            MirrorSource::Member(local) => {
                 let Ok(local) = local.upgrade() else { return Ok(None) };
                 (local.member().watch(), Some(local))
             }
-            Source::Loading | Source::TooLarge => return Ok(None),
+            MirrorSource::Loading | MirrorSource::TooLarge => return Ok(None),
         };
 
         let pin = session.store().pin(0)?;
@@ -165,10 +165,10 @@ impl Updates {
     }
 }
 
-fn is_same(a: &Source, b: &Source) -> bool {
+fn is_same(a: &MirrorSource, b: &MirrorSource) -> bool {
     match (a, b) {
-        (Source::Copy(a), Source::Copy(b)) => Arc::ptr_eq(a, b),
-        (Source::Member(a), Source::Member(b)) => a.is_same_member(b),
+        (MirrorSource::Copy(a), MirrorSource::Copy(b)) => Arc::ptr_eq(a, b),
+        (MirrorSource::Member(a), MirrorSource::Member(b)) => a.is_same_member(b),
         _ => false,
     }
 }

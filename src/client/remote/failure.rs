@@ -5,8 +5,7 @@ use tonic::{Code, ConnectError, Status};
 
 use crate::api::services::OTHER_CLUSTER;
 use crate::budget::pressure::{NOT_RECEIVED, SHORT_OF_MEMORY};
-use crate::client::READ_ONLY;
-use crate::error::{ApplyError, BEHIND, Error};
+use crate::error::{ApplyError, BEHIND, Error, READ_ONLY};
 
 #[derive(Debug)]
 pub(super) enum CallFailure {

@@ -11,8 +11,8 @@
 //! | the deletion of a held lock | another client | lose that lock; the session's other keys are intact |
 //! | neither a held lock nor recent history | a restore with a bump, or a deletion compacted before a watch saw it | lose the session |
 //!
-//! A session that has released a key lists the keys of its lease. Of the held keys it reads only the new ones and the newest other: a
-//! restore that has lost an older one has lost that one too.
+//! A session that has released a key lists the keys of its lease. Each audit reads the held keys that no audit has seen yet, and the newest
+//! of the keys already seen. That is enough, because a restore that loses an older key also loses the newest.
 //!
 //! # Invariants
 //! - A key is deleted only if this session may have created it, and only under its [guard](crate::client::key_locks).
@@ -74,6 +74,16 @@ struct HeldKey {
     seen_at: Option<i64>,
 }
 
+/// The state of a key at a past revision.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum PastKey {
+    /// The key existed, with this create revision.
+    Created(i64),
+    Absent,
+    /// The store no longer has that revision.
+    Compacted,
+}
+
 impl Audit {
     /// Also returns the token that is cancelled when the session is lost, at the latest with the current epoch.
     pub(super) fn new(client: Client, lease: i64, key_locks: Arc<KeyLocks>) -> (Arc<Audit>, CancellationToken) {
@@ -86,7 +96,8 @@ impl Audit {
         let lost = self.lost.child_token();
         let mut keys = lock(&self.keys);
         keys.held.insert(key.clone(), HeldKey { lost: lost.clone(), created, seen_at: None });
-        if keys.released.remove(key) >= Some(created) {
+        // A key that is created after a release has a higher create revision, unless the store has gone back.
+        if keys.released.remove(key).is_some_and(|released| created <= released) {
             self.note_restore();
         }
         lost
@@ -189,8 +200,8 @@ impl Audit {
         let _ = self.check_held(key, held, verified_at).await;
     }
 
-    /// Ends the epoch if the store has a key from before its write at revision `written`. A get has suggested that, but it may come from
-    /// the leasing cache of etcd's proxy, which a range passes.
+    /// Ends the epoch if the store has a key from before its write at revision `written`. A get has suggested a rollback, but its
+    /// result may come from the leasing cache of etcd's proxy. A range request bypasses that cache.
     pub async fn check_rollback(&self, key: &Bytes, written: i64) {
         let only_key = RangeRequest { range_end: [key, &b"\0"[..]].concat().into(), ..RangeRequest::key(key) };
         let stored = self.client.range(only_key).await.and_then(|response| response.key_values());
@@ -199,7 +210,7 @@ impl Audit {
         }
     }
 
-    /// `verified_at` must precede this audit, whose other reads may already be those of a restored store.
+    /// `verified_at` must be from an earlier audit, because the other reads of this audit may already have reached a restored store.
     async fn check_held(&self, key: &Bytes, held: HeldKey, verified_at: i64) -> Result<()> {
         let is_same = |now: &HeldKey| now.created == held.created;
         let (created, revision) = self.read(key, 0).await?;
@@ -214,21 +225,24 @@ impl Audit {
 
         // The key is gone. Unlike a restore, a deletion leaves it in the history.
         match self.read_past(key, held.seen_at.unwrap_or(held.created)).await? {
-            Some(created) if created != Some(held.created) => self.note_restore(),
-            // A restore that raises the revision compacts everything, whereas a routine compaction leaves the last seconds.
-            None if !self.is_deletion(key, held.created, verified_at.max(held.created)..revision).await?
-                && lock(&self.keys).held.get(key).is_some_and(is_same) =>
-            {
-                self.give_up("the key of one of its locks is gone with all recent history, as after a restore");
+            PastKey::Created(created) if created == held.created => self.note_deletion(key, held.created),
+            PastKey::Created(_) | PastKey::Absent => self.note_restore(),
+            PastKey::Compacted => {
+                // A restore that raises the revision compacts everything, whereas a routine compaction leaves the last seconds.
+                let was_deleted = self.is_deletion(key, held.created, verified_at.max(held.created)..revision).await?;
+                if was_deleted || !lock(&self.keys).held.get(key).is_some_and(is_same) {
+                    self.note_deletion(key, held.created);
+                } else {
+                    self.give_up("the key of one of its locks is gone with all recent history, as after a restore");
+                }
             }
-            _ => self.note_deletion(key, held.created),
         }
         Ok(())
     }
 
     /// Whether the history shows that a key was deleted: it reaches back to the start of `revisions`, or it has the key within them.
     async fn is_deletion(&self, key: &[u8], created: i64, mut revisions: Range<i64>) -> Result<bool> {
-        if self.read_past(key, revisions.start).await?.is_some() {
+        if self.read_past(key, revisions.start).await? != PastKey::Compacted {
             return Ok(true);
         }
 
@@ -236,9 +250,9 @@ impl Audit {
         while !revisions.is_empty() {
             let middle = revisions.start.midpoint(revisions.end);
             match self.read_past(key, middle).await? {
-                Some(found) if found == Some(created) => return Ok(true),
-                Some(_) => revisions.end = middle,
-                None => revisions.start = middle + 1,
+                PastKey::Created(found) if found == created => return Ok(true),
+                PastKey::Created(_) | PastKey::Absent => revisions.end = middle,
+                PastKey::Compacted => revisions.start = middle + 1,
             }
         }
         Ok(false)
@@ -257,7 +271,7 @@ impl Audit {
 
         let (released, is_unsettled) = record();
         let (Some(created), _) = self.read(key, 0).await? else { return Ok(()) };
-        if released >= Some(created) {
+        if released.is_some_and(|released| created <= released) {
             self.note_restore();
         } else if is_unsettled {
             tracing::info!(?key, "deleting the key of a lock that was released; a late request has created it again");
@@ -271,11 +285,12 @@ impl Audit {
         Ok(())
     }
 
-    /// The create revision of a key in the past; `None` if that revision was compacted.
-    async fn read_past(&self, key: &[u8], revision: i64) -> Result<Option<Option<i64>>> {
+    async fn read_past(&self, key: &[u8], revision: i64) -> Result<PastKey> {
         match self.read(key, revision).await {
-            Err(err) if err.kind() == ErrorKind::Compacted => Ok(None),
-            outcome => Ok(Some(outcome?.0)),
+            Ok((Some(created), _)) => Ok(PastKey::Created(created)),
+            Ok((None, _)) => Ok(PastKey::Absent),
+            Err(err) if err.kind() == ErrorKind::Compacted => Ok(PastKey::Compacted),
+            Err(err) => Err(err),
         }
     }
 

@@ -8,7 +8,7 @@ use futures_util::stream::{FuturesUnordered, StreamExt};
 use tokio::time::Instant;
 
 use super::{Admin, REQUEST_TIMEOUT};
-use crate::embed::bootstrap::client::{self, Reply};
+use crate::embed::bootstrap::client::{self, NodeClient, Reply};
 use crate::embed::bootstrap::paxos::{NodeId, NodeInfo, NodeRequest, NodeResponse, NodeStanding};
 use crate::embed::cluster::refusal::NO_SOURCE;
 use crate::embed::recovery::answers::{self, Answer, Decision};
@@ -45,6 +45,15 @@ pub(super) struct Census {
     last_answer: Option<Instant>,
 }
 
+/// The depth of a survey.
+pub(super) enum Scope {
+    /// The current state of the given nodes.
+    States,
+    /// Also the data from which each node could recover the cluster, apart from the `damaged` backups. The survey extends to every node that
+    /// an answer names.
+    Sources { damaged: Vec<String> },
+}
+
 /// The outcome of a survey at one address.
 enum Surveyed {
     Answer(Box<Answer>),
@@ -64,7 +73,7 @@ impl Census {
 
     /// Treats the nodes of other deployments as unreachable. The nodes whose `JOIN` list has this digest define the deployment; if there
     /// are none, no node is dismissed.
-    fn dismiss_strangers(&mut self, join_digest: &[u8], with_sources: bool) {
+    fn dismiss_strangers(&mut self, join_digest: &[u8], scope: &Scope) {
         let family = |answer: &Answer| [answer.replaced_clusters(), &[answer.cluster()]].concat();
         let listed = || self.answers().filter(|answer| !join_digest.is_empty() && answer.report.join_digest == join_digest);
         let familiar: Vec<u64> = listed().flat_map(family).collect();
@@ -73,8 +82,10 @@ impl Census {
         let stored: Vec<u64> =
             listed().flat_map(Answer::sources).filter_map(|source| Some(source.log_summary.as_ref()?.cluster_id)).collect();
         let is_foreign_self_restore = |answer: &Answer| {
+            // Only a survey of the sources reads the backup store.
+            let Scope::Sources { .. } = scope else { return false };
             let log_summary = answer.report.profile.as_ref().and_then(|profile| profile.log_summary.as_ref());
-            with_sources && !stored.contains(&answer.cluster()) && log_summary.is_some_and(|it| rests_on_self_restore(&familiar, it))
+            !stored.contains(&answer.cluster()) && log_summary.is_some_and(|it| rests_on_self_restore(&familiar, it))
         };
         let is_stranger = |answer: &Answer| {
             !familiar.is_empty() && (!are_related(family(answer), familiar.iter().copied()) || is_foreign_self_restore(answer))
@@ -116,8 +127,7 @@ impl Census {
 impl Admin {
     /// Asks the nodes at these URLs, and all further nodes that their answers name, for their sources. The `silent` addresses are left out.
     pub(super) async fn survey_sources(&self, urls: Vec<String>, silent: &BTreeSet<String>) -> Census {
-        let request = SurveyRequest { with_sources: true, knows_timelines: true, ..SurveyRequest::default() };
-        let first = self.survey(urls, silent, &request).await;
+        let first = self.survey(urls, silent, &Scope::Sources { damaged: Vec::new() }).await;
 
         // The nodes are asked again if their answers have aged during the wait for the silent ones. They are also asked again if any source
         // is damaged. Otherwise each node that shares the store would have to fail on the same backup first.
@@ -127,14 +137,14 @@ impl Admin {
         }
         let urls = first.nodes().map(|(url, _)| url).chain(first.unbound.iter().cloned()).collect();
         let silent = silent.iter().chain(first.failures.keys()).cloned().collect();
-        let mut second = self.survey(urls, &silent, &SurveyRequest { damaged, ..request }).await;
+        let mut second = self.survey(urls, &silent, &Scope::Sources { damaged }).await;
         second.failures.extend(first.failures);
         second.incomplete.extend(first.incomplete);
         second
     }
 
-    /// Asks the nodes at these URLs, except the `silent` ones. A request for sources also goes to all nodes that they name.
-    pub(super) async fn survey(&self, urls: Vec<String>, silent: &BTreeSet<String>, request: &SurveyRequest) -> Census {
+    /// Asks the nodes at these URLs, except the `silent` ones.
+    pub(super) async fn survey(&self, urls: Vec<String>, silent: &BTreeSet<String>, scope: &Scope) -> Census {
         let mut census = Census::default();
         let mut seen = silent.clone();
         let mut queued: Vec<String> = urls.into_iter().filter(|url| seen.insert(url.clone())).collect();
@@ -143,20 +153,22 @@ impl Admin {
             while requests.len() < REQUESTS_IN_FLIGHT
                 && let Some(url) = queued.pop()
             {
-                requests.push(self.survey_one(url.clone(), request).map(move |outcome| (url, outcome)));
+                requests.push(self.survey_one(url.clone(), scope).map(move |outcome| (url, outcome)));
             }
             let Some((url, outcome)) = requests.next().await else {
-                census.dismiss_strangers(&self.join_digest, request.with_sources);
+                census.dismiss_strangers(&self.join_digest, scope);
                 return census;
             };
 
             match outcome {
                 Surveyed::Answer(answer) => {
                     census.last_answer = Some(Instant::now());
-                    let servers = answer.view.servers.iter().map(|server| &server.peer_url);
-                    for named in servers.chain(answer.survey.iter().flat_map(|survey| &survey.nodes)) {
-                        if request.with_sources && seen.len() < ADDRESSES_MAX && seen.insert(named.clone()) {
-                            queued.push(named.clone());
+                    if let Scope::Sources { .. } = scope {
+                        let servers = answer.view.servers.iter().map(|server| &server.peer_url);
+                        for named in servers.chain(answer.survey.iter().flat_map(|survey| &survey.nodes)) {
+                            if seen.len() < ADDRESSES_MAX && seen.insert(named.clone()) {
+                                queued.push(named.clone());
+                            }
                         }
                     }
                     // A node may answer under several names. Prefer its advertised URL.
@@ -178,34 +190,41 @@ impl Admin {
         }
     }
 
-    /// Surveys one node, and repeats the request while its read of the backup store makes progress.
-    async fn survey_one(&self, url: String, request: &SurveyRequest) -> Surveyed {
+    async fn survey_one(&self, url: String, scope: &Scope) -> Surveyed {
         let mut client = self.dialer.client(url);
-        let present = NodeRequest::Present { from: None };
-
-        // Send a request with the normal timeout first, so that a hung node does not delay the survey by the longer timeout for reading
-        // sources.
-        if request.with_sources
-            && let Err(status) = client.request(None, &present).await
-        {
-            return Surveyed::Silent(status.message().to_owned());
-        }
-
-        let limit = if request.with_sources { REQUEST_TIMEOUT } else { client::REQUEST_TIMEOUT };
-        loop {
-            let command = Some(Command { kind: Some(Kind::Survey(request.clone())), ..Command::default() });
-            match client.exchange(limit, None, &present, Extension { command, ..Extension::default() }).await {
-                Ok(Reply { response: NodeResponse::Present { who, standing, known, .. }, extension, .. }) => {
-                    let survey = extension.outcome.and_then(|outcome| outcome.survey);
-                    if survey.as_ref().is_none_or(|survey| !survey.is_partial) {
-                        let (is_server, report) = (standing == NodeStanding::Server, extension.report.unwrap_or_default());
-                        return Surveyed::Answer(Box::new(Answer { who, view: known, is_server, report, survey }));
-                    }
+        match scope {
+            Scope::States => ask(&mut client, SurveyRequest::default(), client::REQUEST_TIMEOUT).await.unwrap_or_else(Surveyed::Silent),
+            Scope::Sources { damaged } => {
+                // A request with the usual timeout comes first, so that a hung node does not get the long timeout for reading its sources.
+                if let Err(status) = client.request(None, &NodeRequest::Present { from: None }).await {
+                    return Surveyed::Silent(status.message().to_owned());
                 }
-                Ok(_) => return Surveyed::Unbound,
-                Err(status) if request.with_sources => return Surveyed::Incomplete(status.message().to_owned()),
-                Err(status) => return Surveyed::Silent(status.message().to_owned()),
+
+                let request =
+                    SurveyRequest { with_sources: true, knows_timelines: true, damaged: damaged.clone(), ..SurveyRequest::default() };
+                ask(&mut client, request, REQUEST_TIMEOUT).await.unwrap_or_else(Surveyed::Incomplete)
             }
+        }
+    }
+}
+
+/// Sends a request to one node, and repeats it while the answer is partial because the node is still reading its backup store.
+///
+/// # Errors
+/// The message of a request that has failed or timed out.
+async fn ask(client: &mut NodeClient, request: SurveyRequest, timeout: Duration) -> Result<Surveyed, String> {
+    loop {
+        let command = Some(Command { kind: Some(Kind::Survey(request.clone())), ..Command::default() });
+        let reply =
+            client.exchange(timeout, None, &NodeRequest::Present { from: None }, Extension { command, ..Extension::default() }).await;
+        let Reply { response, extension, .. } = reply.map_err(|status| status.message().to_owned())?;
+        let NodeResponse::Present { who, standing, known, .. } = response else { return Ok(Surveyed::Unbound) };
+
+        let survey = extension.outcome.and_then(|outcome| outcome.survey);
+        if survey.as_ref().is_none_or(|survey| !survey.is_partial) {
+            let is_server = standing == NodeStanding::Server;
+            let report = extension.report.unwrap_or_default();
+            return Ok(Surveyed::Answer(Box::new(Answer { who, view: known, is_server, report, survey })));
         }
     }
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
-use super::census::{ANSWER_AGE_MAX, Census};
+use super::census::{ANSWER_AGE_MAX, Census, Scope};
 use super::{Admin, LOOKUP_TIMEOUT, POLL_INTERVAL};
 use crate::backup::Watch;
 use crate::embed::bootstrap::paxos::{NodeId, NodeInfo};
@@ -16,7 +16,6 @@ use crate::error::{Error, Result};
 use crate::member::membership::promotion::ineligible;
 use crate::proto::node::command::Kind;
 use crate::proto::node::{Invitation, RecoveryOrder};
-use crate::proto::recovery::SurveyRequest;
 use crate::recovery::driver::{self, Observation, Transport};
 use crate::recovery::plan::{Action, Choice, Plan};
 use crate::recovery::report::{Outline, RecoverySide, RecoverySource};
@@ -271,7 +270,7 @@ impl Nodes<'_> {
         let deadline = Instant::now() + REJOIN_TIMEOUT;
         while !awaited.is_empty() && Instant::now() < deadline {
             sleep(POLL_INTERVAL).await;
-            let census = self.admin.survey(awaited, &BTreeSet::new(), &SurveyRequest::default()).await;
+            let census = self.admin.survey(awaited, &BTreeSet::new(), &Scope::States).await;
             for (url, node) in census.answers.values() {
                 if self.subject.has_joined(node) {
                     self.subject.nodes.insert(url.clone(), node.who.clone());
@@ -344,7 +343,7 @@ impl Transport for Nodes<'_> {
         let subject = &self.subject;
 
         // The missing nodes are left out, because each would delay every round.
-        let census = self.admin.survey(subject.nodes.keys().cloned().collect(), &BTreeSet::new(), &SurveyRequest::default()).await;
+        let census = self.admin.survey(subject.nodes.keys().cloned().collect(), &BTreeSet::new(), &Scope::States).await;
         if let Some(failure) = subject.failure(&census) {
             return Err(failure);
         }

@@ -28,7 +28,7 @@ use super::paxos::{
 };
 use super::records::{self, Records};
 use super::report::{conflict, waiting_for};
-use super::restoration::{LocalRestore, Participant, RestoreTask, Verdict};
+use super::restoration::{InitialState, LocalRestore, Participant, RestoreTask};
 use super::saver::Saver;
 use crate::error::{Error, Result};
 use crate::proto::node::{RestoreReport, SeenRecords};
@@ -143,7 +143,7 @@ impl Driver {
         let core = Core {
             restore: restore.subscribe(),
             restore_task: task_sender,
-            verdict: Verdict::default(),
+            verdict: InitialState::default(),
             was_greeted: false,
             entries: Vec::new(),
             join: JoinEntries::new(paxos.list(), is_auto),
@@ -330,7 +330,7 @@ struct Core {
     seen: watch::Sender<SeenRecords>,
     restore: watch::Receiver<LocalRestore>,
     restore_task: watch::Sender<RestoreTask>,
-    verdict: Verdict,
+    verdict: InitialState,
     /// Whether a `Hello` has arrived. Only listed nodes receive a `Hello`, and in a large pool a node may have no other way to learn that
     /// it is listed.
     was_greeted: bool,
@@ -460,12 +460,12 @@ impl Core {
                 }
             }
         }
-        self.verdict = Verdict::of(&participants);
+        self.verdict = InitialState::of(&participants);
         self.paxos.set_mandate(self.verdict.mandate(&me, local.staged.as_ref()));
 
         let task = match &self.verdict {
             _ if !self.was_greeted || !self.paxos.expects_bootstrap() => RestoreTask::Idle,
-            Verdict::Restore { builder, .. } if builder.node == me.node && self.paxos.has_enough_nodes() => {
+            InitialState::Restore { builder, .. } if builder.node == me.node && self.paxos.has_enough_nodes() => {
                 RestoreTask::Build { servers: self.paxos.servers() }
             }
             _ => RestoreTask::Survey { may_build: self.paxos.may_be_sole_founder() },

@@ -50,7 +50,7 @@ pub(super) struct Participant<'a> {
 }
 
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(super) enum Verdict {
+pub(super) enum InitialState {
     #[default]
     Empty,
     Wait(String),
@@ -60,20 +60,20 @@ pub(super) enum Verdict {
     },
 }
 
-impl Verdict {
+impl InitialState {
     /// The verdict for these participants. The choice of the builder does not depend on their order.
-    pub fn of(participants: &[Participant<'_>]) -> Verdict {
+    pub fn of(participants: &[Participant<'_>]) -> InitialState {
         if let Some(node) = participants.iter().find(|node| !node.report.doubt.is_empty()) {
-            return Verdict::Wait(format!("node {} waits: {}", node.who.name, node.report.doubt));
+            return InitialState::Wait(format!("node {} waits: {}", node.who.name, node.report.doubt));
         }
 
         // The sources may differ if each node uses a local directory as its backup store.
         let sources = || participants.iter().filter_map(|node| Some((node, node.report.source?)));
-        let Some((holder, latest)) = sources().max_by_key(|(_, source)| source.index) else { return Verdict::Empty };
+        let Some((holder, latest)) = sources().max_by_key(|(_, source)| source.index) else { return InitialState::Empty };
         let holder = &holder.who.name;
         let by_hand = "run `quorate restore STORE --latest --node --rejoin`";
         if let Some((other, _)) = sources().find(|(_, source)| (source.cluster, source.timeline) != (latest.cluster, latest.timeline)) {
-            return Verdict::Wait(format!(
+            return InitialState::Wait(format!(
                 "the stores of nodes {holder} and {} have different histories; stop the node with the right one, {by_hand} there, and start it",
                 other.who.name
             ));
@@ -82,8 +82,8 @@ impl Verdict {
         // Prefer a node that is already restoring, and then the node with the fewest failed attempts.
         let able = sources().filter(|(node, source)| node.report.may_build && source.index == latest.index);
         match able.min_by_key(|(node, _)| (Reverse(node.report.is_building), node.report.failures, node.who.node)) {
-            Some((builder, _)) => Verdict::Restore { builder: builder.who.clone(), revision: latest.revision },
-            None => Verdict::Wait(format!(
+            Some((builder, _)) => InitialState::Restore { builder: builder.who.clone(), revision: latest.revision },
+            None => InitialState::Wait(format!(
                 "node {holder} has the latest backup, but no node that has it is eligible (KV_ELIGIBLE) and reaches itself at JOIN"
             )),
         }
@@ -92,19 +92,19 @@ impl Verdict {
     /// The proposals that the node `me` may make and support.
     pub fn mandate(&self, me: &NodeInfo, staged: Option<&Decision>) -> Mandate {
         match self {
-            Verdict::Empty => Mandate::Any,
-            Verdict::Wait(_) => Mandate::None,
-            Verdict::Restore { builder, .. } if builder.node != me.node => Mandate::Support(builder.node),
-            Verdict::Restore { .. } => staged.cloned().map_or(Mandate::None, Mandate::Propose),
+            InitialState::Empty => Mandate::Any,
+            InitialState::Wait(_) => Mandate::None,
+            InitialState::Restore { builder, .. } if builder.node != me.node => Mandate::Support(builder.node),
+            InitialState::Restore { .. } => staged.cloned().map_or(Mandate::None, Mandate::Propose),
         }
     }
 
     /// The reason that no empty cluster is bootstrapped.
     pub fn description(&self) -> Option<String> {
         match self {
-            Verdict::Empty => None,
-            Verdict::Wait(why) => Some(format!("KV_RESTORE is auto, and {why}")),
-            Verdict::Restore { builder, revision } => Some(format!(
+            InitialState::Empty => None,
+            InitialState::Wait(why) => Some(format!("KV_RESTORE is auto, and {why}")),
+            InitialState::Restore { builder, revision } => Some(format!(
                 "KV_RESTORE is auto, and node {} is chosen to restore revision {revision} from the backup store",
                 builder.name
             )),
@@ -127,15 +127,15 @@ mod tests {
     }
 
     /// The verdict for the nodes 1, 2 and so on.
-    fn verdict(reports: &[RestoreReport]) -> Verdict {
+    fn verdict(reports: &[RestoreReport]) -> InitialState {
         let participant = |(id, report)| Participant { who: node_info(id), report };
-        Verdict::of(&(1..).zip(reports).map(participant).collect::<Vec<_>>())
+        InitialState::of(&(1..).zip(reports).map(participant).collect::<Vec<_>>())
     }
 
     #[test]
     fn builder_has_the_latest_state() {
-        let second = Verdict::Restore { builder: node_info(2), revision: 9 };
-        assert_eq!(verdict(&[RestoreReport::default()]), Verdict::Empty);
+        let second = InitialState::Restore { builder: node_info(2), revision: 9 };
+        assert_eq!(verdict(&[RestoreReport::default()]), InitialState::Empty);
         assert_eq!(verdict(&[RestoreReport::default(), found(7, 5)]), second);
         assert_eq!(verdict(&[found(7, 4), found(7, 5), found(7, 5)]), second);
         assert_eq!(verdict(&[RestoreReport { failures: 1, ..found(7, 5) }, found(7, 5)]), second);

@@ -391,21 +391,38 @@ impl NodeContext {
         self.record.get(|record| record.trust(now))
     }
 
-    /// Applies the current record to the running node: blocks or unblocks writes, tells the arbiter which clusters this cluster replaces,
-    /// updates the trusted CAs and nodes, and renews a server's own certificate if that is due.
+    /// Brings the parts of this node that depend on the cluster's record up to date. Call this after the record has changed.
     pub fn apply_record(&self) {
+        self.update_writability();
+        self.update_adopted_clusters();
+        if let Some(certificates) = &self.certificates {
+            self.update_trust(certificates);
+            self.renew_own_certificate(certificates);
+        }
+    }
+
+    /// Blocks this server's writes while an older cluster is known to run, and unblocks them otherwise.
+    fn update_writability(&self) {
         if let Some(member) = self.member() {
             member.controls().set_read_only(self.older_cluster_reason().as_deref());
         }
+    }
+
+    /// Tells the arbiter which clusters this one has replaced.
+    fn update_adopted_clusters(&self) {
         if let Some(arbiter) = self.recovery.arbiter() {
             arbiter.set_adopted(self.record.get(|record| record.origin.clone()).unwrap_or_default().adopts);
         }
+    }
 
-        let Some(certificates) = &self.certificates else { return };
+    fn update_trust(&self, certificates: &Certificates) {
         certificates.tls.set_trust(self.trust());
         certificates.tls.revoke_untrusted(|node| self.roster.get(NodeId(node)).is_some_and(|contact| contact.is_recent()));
         certificates.tls.set_members(self.member_nodes().into_iter().map(|(member, node)| (member, node.0)).collect());
+    }
 
+    /// A server has the CA's key, so it issues its own certificate when that is due.
+    fn renew_own_certificate(&self, certificates: &Certificates) {
         let has_authority = self.record.get(|record| record.generation() > 0);
         if self.role() == Role::Server && has_authority && !self.is_removed(self.me().node) && certificates.needs_renewal(&self.record) {
             let host = self.me().client_url.parse::<Url>().map(|url| url.host().to_owned()).unwrap_or_default();

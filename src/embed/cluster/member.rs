@@ -11,15 +11,12 @@ use crate::config::{ClusterState, Config, Url};
 use crate::embed::bootstrap::node_dir::NodeDir;
 use crate::embed::bootstrap::paxos::{ClusterView, Decision, NodeId, NodeInfo, PromotionGrant};
 use crate::embed::config::EmbedConfig;
-use crate::error::{Error, Result};
+use crate::error::{Error, Result, StartFailure};
 use crate::member::MemberInfo;
-use crate::member::membership::outdated::{OUTDATED, OtherVotersAt};
-use crate::server::{BOOTSTRAPPED, IdScheme, Promotion};
+use crate::member::membership::outdated::OtherVotersAt;
+use crate::server::{IdScheme, Promotion};
 use crate::storage::dir::identity_in;
 use crate::util::shortage::if_usable;
-
-/// Part of the message for a server whose directory has lost its member's data.
-const DATA_GONE: &str = "its data is gone";
 
 /// The founders' member names: their host names if those are unique, otherwise suffixed with part of the node id. All founders derive the
 /// same names.
@@ -89,15 +86,6 @@ pub(in crate::embed) fn other_voters(view: &ClusterView, own: NodeId) -> OtherVo
     OtherVotersAt(if view.servers.iter().any(|server| server.node != own) { view.as_of } else { 0 })
 }
 
-/// Whether a server has failed because its directory is older than its member, which can therefore never run from it.
-///
-/// This has to match on the error's message. Two of the causes arise inside the server's start, and arrive as a public [`Error`], whose
-/// variants have no field for a typed cause. Each message is built from the constant that is matched here.
-pub(in crate::embed) fn is_outdated(failure: &Error) -> bool {
-    let message = failure.to_string();
-    [OUTDATED, BOOTSTRAPPED, DATA_GONE].iter().any(|cause| message.contains(cause))
-}
-
 /// The configuration of the node's server. `has_run` says whether its member is known to have run in this directory.
 ///
 /// # Errors
@@ -127,10 +115,10 @@ pub(in crate::embed) fn server_config(
             ));
         }
         (Ok(None), _) if has_run && others.is_empty() => {
-            return wrong(format!("{DATA_GONE}, and it is the only server: put the data back, or restore a backup"));
+            return wrong(format!("{}, and it is the only server: put the data back, or restore a backup", StartFailure::DataGone));
         }
         (Ok(None), _) if has_run || needs_data => {
-            return wrong(format!("{DATA_GONE}, and the cluster has other servers: put the data back, or start them"));
+            return wrong(format!("{}, and the cluster has other servers: put the data back, or start them", StartFailure::DataGone));
         }
         (Err(err), _) if needs_data => return Err(err),
         // The server itself reports any other unreadable data.

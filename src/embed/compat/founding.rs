@@ -11,24 +11,28 @@ pub mod agree {
     impl Agreement {
         /// The former name of [`handle_request`](Self::handle_request).
         #[deprecated(note = "use handle_request")]
+        #[doc(hidden)]
         pub fn asked(&mut self, ask: &Ask) -> Vec<Effect> {
             self.handle_request(ask)
         }
 
         /// The former name of [`handle_response`](Self::handle_response).
         #[deprecated(note = "use handle_response")]
+        #[doc(hidden)]
         pub fn answered(&mut self, at: usize, answer: Answer) -> Vec<Effect> {
             self.handle_response(at, answer)
         }
 
         /// The former name of [`promotion`](Self::promotion).
         #[deprecated(note = "use promotion")]
+        #[doc(hidden)]
         pub fn grant(&self) -> Option<&Grant> {
             self.promotion()
         }
 
         /// The former name of [`join_only_cluster`](Self::join_only_cluster).
         #[deprecated(note = "use join_only_cluster")]
+        #[doc(hidden)]
         pub fn settle(&mut self) -> Vec<Effect> {
             self.join_only_cluster()
         }

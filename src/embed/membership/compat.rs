@@ -10,6 +10,7 @@ use crate::error::Result;
 /// # Errors
 /// As [`Node::grow`](crate::embed::Node::grow).
 #[deprecated(note = "use Admin::new(config)?.change(change)")]
+#[doc(hidden)]
 pub async fn change_servers(config: &EmbedConfig, change: &MembershipChange) -> Result<()> {
     Admin::new(config)?.change(change).await
 }

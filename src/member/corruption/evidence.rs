@@ -16,7 +16,7 @@ use crate::runtime::environment::{Fault, has_fault};
 
 /// The result of comparing hashes.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Verdict {
+pub(super) enum HashOutcome {
     /// All hashes are the same.
     Equal,
     /// A majority of the voters agrees on a hash, and these members have a different hash.
@@ -29,7 +29,7 @@ pub(super) enum Verdict {
 
 /// The origin of the compared hashes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Source {
+pub(super) enum HashSource {
     /// Each member has read its history for this comparison.
     Recomputed,
     /// Each member has cached its hash during the compaction at this revision.
@@ -38,7 +38,7 @@ pub(super) enum Source {
 
 /// The members' hashes of one state.
 pub(super) struct Comparison {
-    pub source: Source,
+    pub source: HashSource,
     pub voters: BTreeSet<u64>,
     /// The hashes by member id, including this member's own hash.
     pub hashes: BTreeMap<u64, u32>,
@@ -48,23 +48,23 @@ pub(super) struct Comparison {
 
 impl Comparison {
     /// Determines which members' hashes differ from that of a majority of the voters.
-    pub fn verdict(&self) -> Verdict {
+    pub fn verdict(&self) -> HashOutcome {
         let Comparison { voters, hashes, .. } = self;
         let mut holders: BTreeMap<u32, usize> = BTreeMap::new();
         for (id, hash) in hashes {
             *holders.entry(*hash).or_default() += usize::from(voters.contains(id));
         }
         if holders.len() <= 1 {
-            return Verdict::Equal;
+            return HashOutcome::Equal;
         }
 
         let missing = voters.iter().filter(|id| !hashes.contains_key(id)).count();
         match holders.into_iter().max_by_key(|(_, count)| *count) {
             Some((right, count)) if count * 2 > voters.len() => {
-                Verdict::Wrong(hashes.iter().filter(|(_, hash)| **hash != right).map(|(id, _)| *id).collect())
+                HashOutcome::Wrong(hashes.iter().filter(|(_, hash)| **hash != right).map(|(id, _)| *id).collect())
             }
-            Some((_, count)) if (count + missing) * 2 > voters.len() => Verdict::Undecided,
-            _ => Verdict::NoMajority,
+            Some((_, count)) if (count + missing) * 2 > voters.len() => HashOutcome::Undecided,
+            _ => HashOutcome::NoMajority,
         }
     }
 
@@ -76,7 +76,7 @@ impl Comparison {
 
 /// The members that failed their last comparison, each with the source of that comparison.
 #[derive(Default)]
-pub(super) struct Suspects(BTreeMap<u64, Source>);
+pub(super) struct Suspects(BTreeMap<u64, HashSource>);
 
 impl Suspects {
     pub fn is_empty(&self) -> bool {
@@ -88,14 +88,14 @@ impl Suspects {
     }
 
     /// Adds a comparison. Returns its verdict, as far as that confirms an earlier mismatch.
-    pub fn record(&mut self, comparison: &Comparison) -> Option<Verdict> {
+    pub fn record(&mut self, comparison: &Comparison) -> Option<HashOutcome> {
         let verdict = comparison.verdict();
         let failed = match &verdict {
-            Verdict::Equal => Vec::new(),
-            Verdict::Wrong(wrong) => wrong.clone(),
-            Verdict::Undecided | Verdict::NoMajority => comparison.hashes.keys().copied().collect(),
+            HashOutcome::Equal => Vec::new(),
+            HashOutcome::Wrong(wrong) => wrong.clone(),
+            HashOutcome::Undecided | HashOutcome::NoMajority => comparison.hashes.keys().copied().collect(),
         };
-        let is_independent = |earlier: &Source| *earlier == Source::Recomputed || *earlier != comparison.source;
+        let is_independent = |earlier: &HashSource| *earlier == HashSource::Recomputed || *earlier != comparison.source;
         let has_failed_before = |id: &u64| self.0.get(id).is_some_and(is_independent) || has_fault(Fault::UnpinnedHashes);
         let confirmed: Vec<u64> = failed.iter().copied().filter(has_failed_before).collect();
 
@@ -104,7 +104,7 @@ impl Suspects {
 
         match verdict {
             _ if confirmed.is_empty() => None,
-            Verdict::Wrong(_) => Some(Verdict::Wrong(confirmed)),
+            HashOutcome::Wrong(_) => Some(HashOutcome::Wrong(confirmed)),
             verdict => (confirmed == failed).then_some(verdict),
         }
     }
@@ -114,7 +114,7 @@ impl Suspects {
 mod tests {
     use super::*;
 
-    fn comparison(source: Source, voters: u64, hashes: &[(u64, u32)]) -> Comparison {
+    fn comparison(source: HashSource, voters: u64, hashes: &[(u64, u32)]) -> Comparison {
         let voters: BTreeSet<u64> = (1..=voters).collect();
         let hashes: BTreeMap<u64, u32> = hashes.iter().copied().collect();
         let skipped = voters.iter().copied().filter(|id| !hashes.contains_key(id)).collect();
@@ -122,7 +122,7 @@ mod tests {
     }
 
     /// The verdicts that a series of comparisons among three voters confirms.
-    fn confirmed(series: &[(Source, &[(u64, u32)])]) -> Vec<Verdict> {
+    fn confirmed(series: &[(HashSource, &[(u64, u32)])]) -> Vec<HashOutcome> {
         let mut suspects = Suspects::default();
         series.iter().filter_map(|(source, hashes)| suspects.record(&comparison(*source, 3, hashes))).collect()
     }
@@ -135,28 +135,28 @@ mod tests {
 
     #[test]
     fn majority_of_voters_decides() {
-        let evaluated = |voters, hashes: &[(u64, u32)]| comparison(Source::Recomputed, voters, hashes).verdict();
-        assert_eq!(evaluated(3, ALL_EQUAL), Verdict::Equal);
-        assert_eq!(evaluated(3, &[(1, 7)]), Verdict::Equal);
-        assert_eq!(evaluated(3, SECOND_DIFFERS), Verdict::Wrong(vec![2]));
+        let evaluated = |voters, hashes: &[(u64, u32)]| comparison(HashSource::Recomputed, voters, hashes).verdict();
+        assert_eq!(evaluated(3, ALL_EQUAL), HashOutcome::Equal);
+        assert_eq!(evaluated(3, &[(1, 7)]), HashOutcome::Equal);
+        assert_eq!(evaluated(3, SECOND_DIFFERS), HashOutcome::Wrong(vec![2]));
         // The comparing member may itself be the corrupt one.
-        assert_eq!(evaluated(3, &[(1, 7), (2, 8), (3, 8)]), Verdict::Wrong(vec![1]));
-        assert_eq!(evaluated(3, &[(1, 7), (2, 8)]), Verdict::Undecided);
-        assert_eq!(evaluated(4, THIRD_DIFFERS), Verdict::Undecided);
-        assert_eq!(evaluated(4, ALL_DIFFER), Verdict::NoMajority);
-        assert_eq!(evaluated(3, ALL_DIFFER), Verdict::NoMajority);
-        assert_eq!(evaluated(2, &[(1, 7), (2, 8)]), Verdict::NoMajority);
-        assert_eq!(evaluated(5, &[(1, 7), (2, 8), (3, 7), (4, 9), (5, 7)]), Verdict::Wrong(vec![2, 4]));
+        assert_eq!(evaluated(3, &[(1, 7), (2, 8), (3, 8)]), HashOutcome::Wrong(vec![1]));
+        assert_eq!(evaluated(3, &[(1, 7), (2, 8)]), HashOutcome::Undecided);
+        assert_eq!(evaluated(4, THIRD_DIFFERS), HashOutcome::Undecided);
+        assert_eq!(evaluated(4, ALL_DIFFER), HashOutcome::NoMajority);
+        assert_eq!(evaluated(3, ALL_DIFFER), HashOutcome::NoMajority);
+        assert_eq!(evaluated(2, &[(1, 7), (2, 8)]), HashOutcome::NoMajority);
+        assert_eq!(evaluated(5, &[(1, 7), (2, 8), (3, 7), (4, 9), (5, 7)]), HashOutcome::Wrong(vec![2, 4]));
         // Learners do not count towards the majority, but their hashes can still be found wrong.
-        assert_eq!(evaluated(3, &[(1, 7), (2, 7), (9, 8)]), Verdict::Wrong(vec![9]));
-        assert_eq!(evaluated(3, &[(1, 7), (8, 7), (9, 8)]), Verdict::Undecided);
+        assert_eq!(evaluated(3, &[(1, 7), (2, 7), (9, 8)]), HashOutcome::Wrong(vec![9]));
+        assert_eq!(evaluated(3, &[(1, 7), (8, 7), (9, 8)]), HashOutcome::Undecided);
     }
 
     #[test]
     fn second_mismatch_confirms_the_first() {
-        use Source::*;
+        use HashSource::*;
 
-        let third = [Verdict::Wrong(vec![3])];
+        let third = [HashOutcome::Wrong(vec![3])];
         assert_eq!(confirmed(&[(Recomputed, THIRD_DIFFERS), (Recomputed, THIRD_DIFFERS)]), third);
         assert_eq!(confirmed(&[(Compaction(9), THIRD_DIFFERS), (Recomputed, THIRD_DIFFERS)]), third);
         assert_eq!(confirmed(&[(Compaction(9), THIRD_DIFFERS), (Compaction(12), THIRD_DIFFERS)]), third);
@@ -166,13 +166,13 @@ mod tests {
 
     #[test]
     fn repeated_mismatch_without_a_majority_is_confirmed() {
-        assert_eq!(confirmed(&[(Source::Recomputed, ALL_DIFFER); 2]), [Verdict::NoMajority]);
-        assert_eq!(confirmed(&[(Source::Recomputed, &[(1, 7), (2, 8)][..]); 2]), [Verdict::Undecided]);
+        assert_eq!(confirmed(&[(HashSource::Recomputed, ALL_DIFFER); 2]), [HashOutcome::NoMajority]);
+        assert_eq!(confirmed(&[(HashSource::Recomputed, &[(1, 7), (2, 8)][..]); 2]), [HashOutcome::Undecided]);
     }
 
     #[test]
     fn single_mismatch_accuses_no_member() {
-        use Source::*;
+        use HashSource::*;
 
         assert_eq!(confirmed(&[(Recomputed, THIRD_DIFFERS), (Recomputed, ALL_EQUAL), (Recomputed, THIRD_DIFFERS)]), []);
         assert_eq!(confirmed(&[(Recomputed, THIRD_DIFFERS), (Recomputed, THIRD_IS_SILENT)]), []);

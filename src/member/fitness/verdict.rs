@@ -77,7 +77,7 @@ impl Reason {
 
 /// The decision to stop leading.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::member) struct Verdict {
+pub(in crate::member) struct StepDown {
     pub reason: Reason,
     pub transferee: Option<u64>,
 }
@@ -88,20 +88,20 @@ fn is_faster(follower_delay_ms: u64, leader_wait: Duration) -> bool {
 
 impl LeaderView {
     /// Decides whether to stop leading. Returns `None` if the leader should continue.
-    pub fn verdict(&self) -> Option<Verdict> {
+    pub fn verdict(&self) -> Option<StepDown> {
         if self.is_removed {
-            return Some(Verdict { reason: Reason::Removed, transferee: None });
+            return Some(StepDown { reason: Reason::Removed, transferee: None });
         }
         if !self.has_quorum {
             if environment::has_fault(Fault::NoCheckQuorum) {
                 return None;
             }
-            return Some(Verdict { reason: Reason::NoQuorum, transferee: self.best(|follower| self.can_replace(follower)) });
+            return Some(StepDown { reason: Reason::NoQuorum, transferee: self.best(|follower| self.can_replace(follower)) });
         }
         if !self.can_commit {
             let transferee = self.best(|follower| self.can_replace(follower));
             if transferee.is_some() || self.has_other_quorum {
-                return Some(Verdict { reason: Reason::NoCommit, transferee });
+                return Some(StepDown { reason: Reason::NoCommit, transferee });
             }
         }
 
@@ -119,7 +119,7 @@ impl LeaderView {
             Problem::Corrupt | Problem::Stopping | Problem::LostEntries | Problem::Rebuilding => true,
         });
         if transferee.is_some() {
-            return Some(Verdict { reason: Reason::Unfit(problem), transferee });
+            return Some(StepDown { reason: Reason::Unfit(problem), transferee });
         }
 
         // A fit leader hands over to a follower that would serve more of the other voters. Neither count includes this leader.
@@ -131,7 +131,7 @@ impl LeaderView {
                 && self.can_replace(follower)
         });
         let reason = if self.unserved.is_empty() { Reason::FewerReached } else { Reason::Unserved };
-        transferee.map(|_| Verdict { reason, transferee })
+        transferee.map(|_| StepDown { reason, transferee })
     }
 
     /// The voters that a follower can be expected to serve. A failure between two members is assumed to recur whichever of them leads.
@@ -217,7 +217,7 @@ mod tests {
         assert_eq!(view(Problem::None, &[1, 2, 3]).verdict(), None);
         let mut cut = view(Problem::None, &[1, 2]);
         cut.followers.pop();
-        assert_eq!(cut.verdict(), Some(Verdict { reason: Reason::FewerReached, transferee: Some(2) }));
+        assert_eq!(cut.verdict(), Some(StepDown { reason: Reason::FewerReached, transferee: Some(2) }));
         // A past stall does not cause a handover by itself, and does not mask the lost connectivity.
         cut.condition = condition(Problem::LogStalled, &[2]);
         assert_eq!(transferee(&cut), Some(2));
@@ -242,7 +242,7 @@ mod tests {
 
     #[test]
     fn leader_that_fails_followers_hands_over_to_one_that_serves_more() {
-        assert_eq!(failing(&[2, 3], &[]).verdict(), Some(Verdict { reason: Reason::Unserved, transferee: Some(3) }));
+        assert_eq!(failing(&[2, 3], &[]).verdict(), Some(StepDown { reason: Reason::Unserved, transferee: Some(3) }));
         // The fault may lie with member 3.
         assert_eq!(transferee(&failing(&[3], &[])), Some(2));
     }
@@ -262,24 +262,24 @@ mod tests {
     #[test]
     fn leader_without_quorum_steps_down() {
         let isolated = LeaderView { has_quorum: false, followers: Vec::new(), ..view(Problem::None, &[1]) };
-        assert_eq!(isolated.verdict(), Some(Verdict { reason: Reason::NoQuorum, transferee: None }));
+        assert_eq!(isolated.verdict(), Some(StepDown { reason: Reason::NoQuorum, transferee: None }));
     }
 
     #[test]
     fn leader_that_cannot_commit_hands_over_only_to_a_quorum_without_it() {
         let mut stuck = LeaderView { can_commit: false, ..view(Problem::None, &[1, 2, 3]) };
-        assert_eq!(stuck.verdict(), Some(Verdict { reason: Reason::NoCommit, transferee: Some(3) }));
+        assert_eq!(stuck.verdict(), Some(StepDown { reason: Reason::NoCommit, transferee: Some(3) }));
         stuck.followers.pop();
         stuck.followers[0].condition.reaches = vec![1, 2];
         assert_eq!(stuck.verdict(), None);
         stuck.has_other_quorum = true;
-        assert_eq!(stuck.verdict(), Some(Verdict { reason: Reason::NoCommit, transferee: None }));
+        assert_eq!(stuck.verdict(), Some(StepDown { reason: Reason::NoCommit, transferee: None }));
     }
 
     #[test]
     fn full_leader_hands_over_only_to_a_fit_quorum() {
         let mut full = view(Problem::DiskFull, &[2, 3]);
-        assert_eq!(full.verdict(), Some(Verdict { reason: Reason::Unfit(Problem::DiskFull), transferee: Some(3) }));
+        assert_eq!(full.verdict(), Some(StepDown { reason: Reason::Unfit(Problem::DiskFull), transferee: Some(3) }));
         full.followers[1].condition = condition(Problem::DiskFull, &[1, 2]);
         full.followers[0].condition.reaches = vec![1, 2];
         assert_eq!(full.verdict(), None);

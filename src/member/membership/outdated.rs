@@ -10,14 +10,11 @@
 use openraft::async_runtime::watch::WatchReceiver;
 
 use super::ClusterMembership;
-use crate::error::{Error, Result};
+use crate::error::{Error, Result, StartFailure};
 use crate::member::context::MemberContext;
 use crate::raft::voters::is_only_voter;
 use crate::raft::{Membership, Vote};
 use crate::runtime::environment::{Fault, has_fault};
-
-/// Part of the message with which such a member is stopped.
-pub(crate) const OUTDATED: &str = "its data is older than the cluster's membership";
 
 /// The highest log index at which the cluster is known to have had a voter other than this member; 0 if none is known.
 #[derive(Clone, Copy, Debug, Default)]
@@ -39,8 +36,9 @@ impl OtherVotersAt {
 
 fn outdated(id: u64) -> Error {
     Error::Failed(format!(
-        "member {id:x} was the only server, but {OUTDATED}, which has other servers: the machine may have been rolled back. Start the \
-         other servers, and replace this one; if they are lost, restore a backup, or the output of `quorate inspect --save`"
+        "member {id:x} was the only server, but {}, which has other servers: the machine may have been rolled back. Start the \
+         other servers, and replace this one; if they are lost, restore a backup, or the output of `quorate inspect --save`",
+        StartFailure::OutdatedMembership
     ))
 }
 

@@ -2,6 +2,7 @@
 
 /// The former name of [`log_dump`](crate::raft::log_dump).
 #[deprecated(note = "use quorate::log_dump")]
+#[doc(hidden)]
 pub mod listing {
     pub use crate::raft::log_dump::*;
 }

@@ -47,7 +47,7 @@ pub(crate) mod both;
 mod source;
 
 use both::Both;
-use source::Source;
+use source::InputBytes;
 
 /// Maximum number of operations in one Txn. It is small so that tests reach the limit.
 const MAX_OPS: usize = 6;
@@ -447,7 +447,7 @@ impl Model {
 /// # Panics
 /// If the store and the model differ, or an invariant is violated.
 pub fn run(bytes: &[u8]) {
-    let mut source = Source(bytes);
+    let mut source = InputBytes(bytes);
     let mut both = Both::new(&mut source);
     while !source.0.is_empty() {
         both.step(&mut source);

@@ -96,7 +96,7 @@ impl Combined {
         let basis = others.next()?;
 
         let mut problems: Vec<_> = basis.problems.iter().map(|problem| (problem.clone(), None)).collect();
-        let misses_server = basis.problems.iter().any(|problem| problem.id.starts_with("server-"));
+        let misses_server = basis.problems.iter().any(Problem::is_about_server);
         for other in others {
             // The remedies of another cluster are left out: a former member would advise forcing yet another one. An abandoned restore is
             // such a cluster, but knows its own remedy.

@@ -71,6 +71,11 @@ impl Problem {
             _ => false,
         }
     }
+
+    /// Whether one server does not take its full part in the cluster. Other nodes report problems as JSON, so only the id can tell.
+    pub(super) fn is_about_server(&self) -> bool {
+        matches!(self.id.as_str(), "server-away" | "server-failed" | "server-lags" | "server-unfit")
+    }
 }
 
 fn full_client(name: &str) -> Problem {

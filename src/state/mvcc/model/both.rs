@@ -9,7 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use prost::Message;
 
-use super::source::Source;
+use super::source::InputBytes;
 use super::{Answer, Change, KEYS, LEASES, MAX_OPS, Model, check, header, within};
 use crate::error::{ApplyError, Error};
 use crate::proto::KeyValue;
@@ -170,7 +170,7 @@ fn open(mem: &Arc<Mem>) -> (Arc<Store>, Lessor, usize) {
 }
 
 impl Both {
-    pub fn new(source: &mut Source<'_>) -> Both {
+    pub fn new(source: &mut InputBytes<'_>) -> Both {
         let limits = WatchLimits {
             queue_bytes: source.pick(&[0, 100, 300, 1000, 8 << 20]),
             response_revisions: source.pick(&[1, 2, 5, 1000]),
@@ -198,7 +198,7 @@ impl Both {
         any
     }
 
-    pub fn step(&mut self, source: &mut Source<'_>) {
+    pub fn step(&mut self, source: &mut InputBytes<'_>) {
         if self.deferred.as_ref().is_some_and(|deferred| !lock(deferred).is_empty()) && source.one_in(2) {
             self.run_deferred();
         }
@@ -368,14 +368,14 @@ impl Both {
         self.store.compact_step().expect("read the history").is_some()
     }
 
-    fn collect_blocks(&mut self, source: &mut Source<'_>) {
+    fn collect_blocks(&mut self, source: &mut InputBytes<'_>) {
         self.store.history().collect(source.pick(&[1, 1000, 1 << 20])).expect("write to the backend");
         self.store.history().check_invariants();
         self.check_records(false);
     }
 
     /// Simulates a full disk for a while; the batch that failed may or may not be stored in the end.
-    fn fill_disk(&mut self, source: &mut Source<'_>) {
+    fn fill_disk(&mut self, source: &mut InputBytes<'_>) {
         self.commit();
         self.mem.fail_next_apply(Fault { batch_stays: source.one_in(2), ..Fault::disk_full() });
         if let Err(err) = self.store.history().write_out() {
@@ -387,7 +387,7 @@ impl Both {
     }
 
     /// Simulates a power failure, which loses some of the unsynced data; then restarts, and replays the log from the stored position.
-    fn crash(&mut self, source: &mut Source<'_>) {
+    fn crash(&mut self, source: &mut InputBytes<'_>) {
         self.finish_long();
         let hash = self.store.hash(0).expect("read the history");
         self.mem.crash(source.below(self.mem.unsynced() + 1));

@@ -10,9 +10,9 @@ use crate::proto::etcdserverpb::request_op::Request;
 use crate::proto::etcdserverpb::{Compare, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest, WatchCreateRequest};
 
 /// The input bytes that select the operations. Yields zeros once exhausted.
-pub(super) struct Source<'a>(pub &'a [u8]);
+pub(super) struct InputBytes<'a>(pub &'a [u8]);
 
-impl Source<'_> {
+impl InputBytes<'_> {
     pub fn byte(&mut self) -> u8 {
         let Some((first, rest)) = self.0.split_first() else { return 0 };
         self.0 = rest;
