@@ -212,6 +212,7 @@ pub fn parse_invocation(
 ) -> Result<Invocation> {
     let args = args.into_iter().map(|arg| utf8(arg, "argument")).collect::<Result<Vec<_>>>()?;
     let matches = match match_args(commands::tree().args(ServerArgs::deprecated_flags(&args)), &args)? {
+        // `quorate -h` gets the short help. The `-h` of a subcommand gets clap's.
         Matched::Help(_) if args.iter().any(|arg| arg == "-h") && args[0].starts_with('-') => {
             return Ok(Invocation::Action(Action::Print(commands::short_help())));
         }
@@ -255,7 +256,8 @@ fn parse_server(
     Ok(Action::Run(Box::new(Run { config: settings.config, log: settings.log, notes, standalone: settings.standalone })))
 }
 
-/// Reads and validates a server's settings. `refuse` is called for each invalid value, and decides whether to go on.
+/// Reads and validates a server's settings. `refuse` gets the error for each invalid value: it returns `Err` to stop, or `Ok` to go on.
+/// Passing `&mut Err` therefore stops at the first.
 fn load_settings(
     args: ServerArgs,
     env: impl IntoIterator<Item = (OsString, OsString)>,
@@ -299,7 +301,7 @@ fn read_settings(
                 "loaded server configuration, other configuration command line flags and environment variables will be ignored if provided: {path}"
             )));
 
-            // The root password applies even then, because the store would be open otherwise.
+            // The file replaces all flags and variables, except those for the root password: ignoring them would leave the store open.
             let (passwords, variables): (BTreeMap<_, _>, _) =
                 variables.into_iter().partition(|(name, _)| name.starts_with("ETCD_ROOT_PASSWORD"));
             let (password_flags, assignments): (Vec<_>, _) =
@@ -314,6 +316,7 @@ fn read_settings(
             if !ignored.is_empty() {
                 notes.push(Note::warning(format!("ignored because a configuration file is set: {}", ignored.join(", "))));
             }
+
             let text = config_text(&path, read_file(Path::new(&path)))?;
             let mut load = || {
                 let (assignments, unknown_keys) = yaml::assignments(&text)?;

@@ -163,9 +163,9 @@ pub struct Config {
     pub initial_cluster_token: String,
     /// The ids of the initial members by name, if this member bootstraps the cluster for all of them. If empty, the ids are derived.
     pub(crate) member_ids: BTreeMap<String, u64>,
-    /// The stored verdict of a member that has diverged, so that it applies before the first request.
+    /// Set if this member's cluster has diverged from another. It is passed in here so that it takes effect before the first request.
     pub(crate) divergence: Option<Divergence>,
-    /// Whether the rule of recoveries decides about peers of another cluster. Otherwise they may make the start fail.
+    /// Whether peers that belong to another cluster are left to [recovery](crate::recovery). Otherwise they may make the start fail.
     pub(crate) has_arbiter: bool,
     /// Whether `initial-cluster-state` is `auto`, so that the member joins again by itself once it has no usable data.
     pub(crate) is_auto: bool,
@@ -228,7 +228,7 @@ pub struct Config {
     /// How much history to retain: `5m`, `5` for five hours, or a number of revisions; `0` retains everything. See
     /// [`Config::auto_compaction`].
     pub auto_compaction_retention: String,
-    /// Whether the retention is a node's default, which gives way before it fills the quota.
+    /// Whether to compact more than the retention says when the quota or the memory is getting full. Set for a node's default retention.
     pub(crate) compacts_for_space: bool,
     /// No effect. In etcd, the revisions per compaction step; here steps are always short. Default: 1,000.
     pub compaction_batch_limit: usize,

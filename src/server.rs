@@ -122,12 +122,14 @@ pub(crate) const DRAIN: Duration = Duration::from_secs(2);
 pub struct Server {
     running: Arc<Running>,
     thread: Mutex<Option<JoinHandle<()>>>,
+    /// Receives the result of the shutdown from the server's thread.
     done: Mutex<Option<oneshot::Receiver<Shutdown>>>,
 }
 
 /// State shared between the host's threads and the server's.
 struct Running {
     member: Arc<Member>,
+    /// Keeps the member reachable for in-process clients.
     anchor: Anchor,
     status: Arc<dyn StatusSource>,
     client_addrs: Vec<SocketAddr>,
@@ -148,7 +150,7 @@ pub(crate) struct NodeHooks {
     /// Whether the client port is also the node's local endpoint, which refuses web pages.
     pub is_local_endpoint: bool,
     pub interceptor: Option<Arc<dyn TestHooks>>,
-    /// Ends a transfer of the state during the start. The start's own token then ends only the waits for other members.
+    /// Aborts a state transfer during startup. For a node, the `cancel` token of [`Server::start_with`] only ends waits for other members.
     pub abort: CancellationToken,
 }
 
@@ -156,19 +158,20 @@ pub(crate) struct NodeHooks {
 pub(crate) struct StandaloneHooks {
     /// Serves members that look for their cluster, on the peer port.
     pub handler: StandaloneHandler,
-    /// If set, no client is served until the member's controls lift the delay.
+    /// A reason to serve no client yet. It applies until the owner clears it in the member's [controls](Member::controls).
     pub startup_delay: Option<&'static str>,
     /// The listeners that answer probes and peers until the member's data is open, which can take long.
     pub waiting: Option<Waiting>,
 }
 
-/// The hooks of a server's owner.
+/// The hooks of a server's owner. At most one is set; a server from [`Server::start`] has neither.
 struct Hooks {
     node: Option<NodeHooks>,
     standalone: Option<StandaloneHooks>,
 }
 
-/// A member that has started. The guard stops it if the caller has cancelled the start, even after the member was sent.
+/// A member that has started, and a guard that stops it when dropped. The caller disarms the guard on receipt, so the member stops only if
+/// the caller has cancelled the start.
 type Started = (Arc<Running>, DropGuard);
 
 /// The result of a shutdown, and the steps that it cut short to meet its deadline.
@@ -186,7 +189,7 @@ impl Server {
     /// `Config`; `Locked`, `Format` or `Corrupt` for the data directory; `Io` for the disk and the listeners. After an error
     /// nothing is left running or open.
     pub async fn start(mut config: Config) -> Result<Server> {
-        // The first check reports the settings as they were given.
+        // `launch` validates too. Doing it before the paths are resolved lets an error quote them as they were given.
         config.validate()?;
         config.resolve_paths();
         Server::start_with(config, None, CancellationToken::new(), Origin::Configured).await
@@ -370,7 +373,7 @@ fn spawn(
             Ok(runtime) => runtime.block_on(run(config, hooks, &cancel, &origin, &mut started)),
             Err(err) => Err(Error::io("create the runtime of", &name, err)),
         };
-        // The receivers may be gone.
+        // If `run` has not taken `started`, its error is a failure to start. Either receiver may be gone.
         match (started, ended) {
             (Some(started), Err(err)) => drop(started.send(Err(err))),
             (_, ended) => drop(finished.send(ended.unwrap_or_else(|err| (Err(err), Vec::new())))),
@@ -392,6 +395,8 @@ async fn run(
     origin: &Origin,
     started: &mut Option<oneshot::Sender<Result<Started>>>,
 ) -> Result<Shutdown> {
+    // Startup stops waiting for other members once it has `given_up`, and interrupts a state transfer only once it `is_aborted`. Both hold
+    // if the caller has dropped the start's future. They differ only for a node, which has a separate token for the abort.
     let is_abandoned = || started.as_ref().is_none_or(oneshot::Sender::is_closed);
     let given_up = || cancel.is_cancelled() || is_abandoned();
     let is_aborted = || node.as_ref().map_or(cancel, |node| &node.abort).is_cancelled() || is_abandoned();
@@ -425,6 +430,7 @@ async fn run(
         Cancellation { given_up: &given_up, is_aborted: &is_aborted },
     )
     .await;
+    // Free the ports of the temporary listeners, whether or not the member has opened.
     if let Some(waiting) = standalone.as_mut().and_then(|hooks| hooks.waiting.take()) {
         waiting.stop().await;
     }
@@ -454,10 +460,10 @@ async fn run(
         drop(started.send(Ok((running.clone(), stop.clone().drop_guard()))));
     }
 
-    // Scripts wait for this line and then write, which needs a leader, or query the learner status, which a joining member gets from the
-    // leader.
+    // Log "ready to serve" only once there is a leader. Scripts wait for that line, and then write or query the learner status, both of
+    // which need a leader. Afterwards keep observing the member's health, which logs each change of leader.
     let is_ready = || listeners.status.observe().obstacle(Check::Ready).is_none();
-    let observed = async {
+    let observe_health = async {
         if !is_ready() {
             tracing::info!(clients = ?listeners.client_addrs, peers = ?listeners.peer_addrs, "listening, and waiting for a leader");
         }
@@ -485,7 +491,7 @@ async fn run(
         () = stop.cancelled() => {}
         // A failed member closes its ports immediately, so that clients fail over to other members.
         _ = health.wait_for(|health| !matches!(health, Health::Running)) => stop.cancel(),
-        () = opened.member.fail_on_panic(observed) => stop.cancel(),
+        () = opened.member.fail_on_panic(observe_health) => stop.cancel(),
         () = opened.member.fail_on_panic(listeners.status.sample()) => stop.cancel(),
         never = listeners.status.follow_expiry(&opened.tls) => match never {},
     }
@@ -494,34 +500,41 @@ async fn run(
         _ => Ok(()),
     };
 
-    // Shut down. With a deadline, each step gets only the time that is left, and `cut` lists the steps that were cut short.
+    // Shut down. `capped` limits a step's timeout to the time until the deadline, if there is one.
     let deadline = *lock(&running.deadline);
-    let left = |most: Duration| deadline.map_or(most, |deadline| deadline.saturating_duration_since(Instant::now()).min(most));
+    let capped = |limit: Duration| deadline.map_or(limit, |deadline| deadline.saturating_duration_since(Instant::now()).min(limit));
+    let time_left = || capped(Duration::MAX);
     if failed.is_ok() {
-        // The handover would interrupt the deletions of the waiters' keys.
-        listeners.queue_calls.stop(DRAIN.min(left(Duration::MAX) / 2)).await;
-        opened.member.transfer.leave(left(Duration::from_millis(config.election_timeout_ms / 2))).await;
+        // End the waiting Lock and Campaign calls first: each deletes its key, and handing over leadership would interrupt those writes.
+        listeners.queue_calls.stop(DRAIN.min(time_left() / 2)).await;
+        opened.member.transfer.leave(capped(Duration::from_millis(config.election_timeout_ms / 2))).await;
     }
-    let mut cut = Vec::new();
+
+    // `drain` consumes the listeners, but the connection threads must run until the storage is closed.
+    let mut cut_short = Vec::new();
     let threads = listeners.threads.clone();
-    if listeners.drain(left(DRAIN)).await && deadline.is_some() {
-        cut.push("connections");
+    if listeners.drain(capped(DRAIN)).await && deadline.is_some() {
+        cut_short.push("connections");
     }
-    let for_upload = LAST_UPLOAD_TIMEOUT.min(left(Duration::MAX) / 2);
+
+    // The last call has been answered, so let the continuous backup, if any, ship the end of the log.
+    let for_upload = LAST_UPLOAD_TIMEOUT.min(time_left() / 2);
     if tokio::time::timeout(for_upload, opened.member.controls().grant_last_read()).await.is_err() {
         tracing::warn!("the backup store has not taken the last writes before the shutdown");
     }
-    if left(Duration::MAX).is_zero() {
+
+    if time_left().is_zero() {
         opened.skip_final_write();
-        cut.push("the final write of the state (the log has the data)");
+        cut_short.push("the final write of the state (the log has the data)");
     }
     if matches!(failed, Err(Error::Removed)) {
         opened.record_removal();
     }
 
     opened.member.stop().await;
+    // In-process mirrors read the member's store directly. They must let go of it before its files are closed.
     running.anchor.release_store();
     let closed = opened.close_storage();
     drop(threads);
-    Ok((failed.and(closed), cut))
+    Ok((failed.and(closed), cut_short))
 }

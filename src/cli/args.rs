@@ -52,6 +52,7 @@ fn with_two_dashes(mut command: &Command, args: &[String]) -> Vec<String> {
             Some("help") => "--help".into(),
             _ => format!("--{flag}"),
         });
+        // Exactly the flags that require a value allow hyphens in it. Copy that value unchanged.
         if command.get_arguments().any(|known| known.get_long() == Some(flag) && known.is_allow_hyphen_values_set()) {
             rewritten.extend(args.next());
         }
@@ -61,7 +62,7 @@ fn with_two_dashes(mut command: &Command, args: &[String]) -> Vec<String> {
 
 /// Formats a clap error as one line, without the usage.
 fn describe(mut error: clap::Error, args: &[String]) -> String {
-    // Name an unknown flag as it was written. A single letter resembles no flag.
+    // If an unknown flag was written with one dash, undo the rewriting in the message. For a single letter, also drop clap's suggestion.
     if let Some(ContextValue::String(flag)) = error.get(ContextKind::InvalidArg).cloned()
         && let Some(written) = flag.strip_prefix('-').filter(|written| args.iter().any(|arg| arg.split('=').next() == Some(written)))
         && error.kind() == ErrorKind::UnknownArgument

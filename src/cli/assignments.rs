@@ -50,7 +50,8 @@ impl ServerArgs {
         for (name, value) in given(matches) {
             let Some((flag, is_deprecated)) = server_flags::find(name) else { continue };
             let source = format!("--{name}");
-            // Any other value may look like a flag, as in etcd. This one would leave the store open, and put the password into the log.
+            // As in etcd, a value may look like a flag: `--name $EMPTY --root-password=x` sets the name. Refuse that one case, because it
+            // would leave the store without a password, and put the password into the log.
             if value.starts_with("--root-password") {
                 return Err(Error::Config(format!("{source} has taken --root-password as its value; is a variable empty?")));
             }
@@ -66,7 +67,7 @@ impl ServerArgs {
     }
 }
 
-/// The variables that begin with `ETCD_` and are not empty, sorted.
+/// The variables that begin with `ETCD_` and are not empty, sorted. Those that set no flag are listed without their values.
 pub(super) fn etcd_variables(env: impl IntoIterator<Item = (OsString, OsString)>) -> Result<BTreeMap<String, String>> {
     let mut variables = BTreeMap::new();
     for (name, value) in env {
@@ -118,7 +119,8 @@ pub(super) fn apply(
 ) -> Result<()> {
     for (at, Assignment { flag, source, value, is_deprecated }) in assignments.iter().enumerate() {
         flag.apply(settings, source, value).or_else(&mut *refuse)?;
-        if assignments[at + 1..].iter().all(|later| later.flag.name != flag.name) {
+        let is_last_value = assignments[at + 1..].iter().all(|later| later.flag.name != flag.name);
+        if is_last_value {
             flag.check_supported(source, value).or_else(&mut *refuse)?;
         }
         if let FlagEffect::Ignored(why) = flag.effect

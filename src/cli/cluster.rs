@@ -125,6 +125,7 @@ pub(super) fn parse_with_access(
     Ok((parse_source(matches, env, Some(&access))?, access))
 }
 
+/// `access` is `None` for a command without the flags of [`access_args`].
 fn parse_source(
     matches: &ArgMatches,
     env: impl IntoIterator<Item = (OsString, OsString)>,
@@ -139,7 +140,8 @@ fn parse_source(
     let file = |flag: Option<PathBuf>, name| flag.or_else(|| variable(name).map(PathBuf::from));
     let tls = TlsFiles { ca: file(tls.ca, "ETCDCTL_CACERT"), cert: file(tls.cert, "ETCDCTL_CERT"), key: file(tls.key, "ETCDCTL_KEY") };
 
-    // etcdctl uses TLS for an address without a scheme if it has TLS files, or is told to.
+    // As in etcdctl, an address without a scheme uses TLS if there are TLS files, or with --insecure-transport=false. In `--endpoints` this
+    // holds only for commands with the access flags; for the others such an address is always `http`.
     let is_tls = !tls.is_empty() || access.is_some_and(|access| access.is_secure);
     let urls_of = |list: &str, is_tls| list.split(',').map(|text| parse_endpoint(text, is_tls)).collect::<Result<Vec<Url>, String>>();
     let mut endpoints = Vec::new();
@@ -152,6 +154,7 @@ fn parse_source(
         endpoints = urls_of(&list, is_tls).map_err(|why| invalid("ETCDCTL_ENDPOINTS", &list, &why))?;
     }
 
+    // Use the nodes if there is no endpoint, or if an https endpoint cannot be verified without the nodes' own credentials.
     let has_nodes = data_dir.is_some() || NODE_VARIABLES.into_iter().any(|name| variable(name).is_some());
     let lacks_ca = tls.ca.is_none() && !access.is_some_and(|access| access.skips_verification) && endpoints.iter().any(Url::is_tls);
     if has_nodes && (endpoints.is_empty() || lacks_ca) {

@@ -1,4 +1,4 @@
-//! Flag definitions and value parsers. The flag tables are in `server_flags`, `backup`, `inspect`, `log`, `proxy` and `test_server`.
+//! Flag definitions and value parsers. The flag tables are in `server_flags`, and in the module of each command.
 
 use std::path::PathBuf;
 
@@ -60,7 +60,7 @@ pub(super) struct Flag<T> {
     pub effect: FlagEffect<T>,
 }
 
-/// A flag that stores its parsed value in a field.
+/// A flag that stores its parsed value in a field: `set!(group, name, kind, default, help, field = parser)`.
 macro_rules! set {
     ($group:expr, $name:literal, $kind:expr, $default:literal, $help:literal, $($field:ident).+ = $parse:expr) => {
         Flag {

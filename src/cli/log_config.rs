@@ -47,6 +47,7 @@ impl LogConfig {
     pub(super) fn validate(&self) -> Result<()> {
         self.tracing.validate()?;
         let files = self.outputs.iter().filter(|output| matches!(output, LogOutput::File(_))).count();
+        // Rotation needs exactly one file. It is also accepted, without effect, if the outputs are both standard streams.
         if !self.rotation.is_enabled || files == 1 || (files == 0 && self.outputs.len() > 1) {
             return Ok(());
         }

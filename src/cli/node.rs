@@ -140,7 +140,7 @@ fn parse_credentials(args: &ArgMatches, json: bool) -> Result<NodeCommand> {
     let options = CredentialsOptions { name, lifetime: duration(args, "lifetime")?, is_read_only: args.get_flag("read-only") };
     let has_options = options != CredentialsOptions::default();
 
-    // A word that is meant as a command must not become a directory with full access to the cluster.
+    // A word such as `list` is probably meant as a command. Taking it for DIR would write credentials with full access to the cluster.
     let dir: String = required(args, "DIR");
     if args.get_flag("list") || (dir == "list" && !has_options) {
         return Ok(NodeCommand::ListCredentials { json });

@@ -1,6 +1,6 @@
-//! Warnings for the settings that ask for a login, for encryption or for backups, and have no effect as they were written.
+//! Warnings for settings that should protect the data, by authentication, encryption or backups, but do not work as they were written.
 //!
-//! They still start a member, as in earlier releases. No warning quotes a value.
+//! The member still starts, as in earlier releases. No warning quotes a value.
 
 use std::ffi::OsString;
 
@@ -18,7 +18,7 @@ pub(super) fn of_empty(flag: &str, source: &str) -> Option<Note> {
     Some(Note::warning(format!("{source} is empty, so it does not {purpose}")))
 }
 
-/// The warning for a variable that is empty, or is one of an embedded node.
+/// The warning for such a variable if it is empty, or if it has the embedded mode's prefix `KV_` instead of `ETCD_`.
 pub(super) fn of_variable((name, value): &(OsString, OsString)) -> Option<Note> {
     let name = name.to_str()?;
     let (mode, setting) = name.split_once('_')?;
@@ -34,10 +34,11 @@ pub(super) fn of_variable((name, value): &(OsString, OsString)) -> Option<Note> 
     }
 }
 
-/// The warning for a key of the file `text` whose value YAML has dropped or converted, such as `#x`, `!x` or `012`. `scalar` is the
-/// value as the flag gets it.
+/// The warning for such a key in the configuration file, if YAML has dropped or converted its value, as it does with `#x`, `!x` or `012`.
+/// `value` is the parsed value, `scalar` the same as the text that the flag gets, and `text` the whole file.
 pub(super) fn of_key(key: &str, value: &Value, scalar: Option<&str>, text: &str) -> Option<Note> {
     let empty = of_empty(key, key)?;
+    // Find the value as it was typed, on the last line that has the key.
     let typed = text.lines().filter_map(|line| line.trim_start_matches('\u{feff}').strip_prefix(key)?.strip_prefix(':')).next_back();
     let typed = typed.unwrap_or_default().trim();
 

@@ -131,6 +131,8 @@ pub(super) fn parse(matches: &ArgMatches) -> Result<ProxyCommand> {
     apply(matches, FLAGS, &mut settings)?;
     apply(matches, UNUSED_FLAGS, &mut settings)?;
     let ProxySettings { mut config, endpoints, listen_addr, leasing_prefix, debug } = settings;
+
+    // An address without a scheme uses TLS if its side, the endpoints or the listener, has TLS settings.
     let parse = |flag, text: &str, is_tls| url(text, is_tls).map_err(|why| flag::invalid(flag, text, &why));
     let dials_tls = !config.tls.is_empty() || config.insecure_skip_tls_verify;
     let endpoints = endpoints.unwrap_or_else(|| vec!["127.0.0.1:2379".into()]);
@@ -139,6 +141,7 @@ pub(super) fn parse(matches: &ArgMatches) -> Result<ProxyCommand> {
     let serves_tls = security.cert_file.is_some() || security.key_file.is_some() || security.trusted_ca_file.is_some() || security.auto_tls;
     config.server.listen_client_urls = vec![parse("--listen-addr", listen_addr.as_deref().unwrap_or("127.0.0.1:23790"), serves_tls)?];
     config.validate()?;
+
     let ignored = "ignored --experimental-leasing-prefix: linearizable reads are forwarded; --mirror keeps keys readable";
     let notes = (!leasing_prefix.is_empty()).then(|| Note::warning(ignored.into())).into_iter().collect();
     let log = LogConfig { level: if debug { LogLevel::Debug } else { LogLevel::Info }, ..LogConfig::default() };

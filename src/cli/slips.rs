@@ -1,4 +1,6 @@
 //! Explains the common causes of an unexpected word on the command line.
+//!
+//! A *stray* word directly follows a flag, or its value, without belonging to it: `b` in `--name a b`, or `false` in `--pre-vote false`.
 
 use clap::Command;
 use clap::error::{ContextKind, ContextValue, ErrorKind};
@@ -38,7 +40,8 @@ const QUOTE: &str = "write the value without spaces, or quote it";
 pub(super) fn explain(command: &Command, error: &clap::Error, args: &[String]) -> Option<String> {
     let context = error.get(ContextKind::InvalidSubcommand).or_else(|| error.get(ContextKind::InvalidArg));
     let Some(ContextValue::String(word)) = context else { return None };
-    // The value may be a secret.
+
+    // The word looks like `NAME=value`. Omit the value, which may be a secret.
     if let Some((name, _)) = word.split_once('=').filter(|_| word.starts_with(char::is_uppercase)) {
         return Some(format!("unexpected argument '{}=...'; set a variable before the program's name", name.escape_debug()));
     }
@@ -50,7 +53,7 @@ pub(super) fn explain(command: &Command, error: &clap::Error, args: &[String]) -
     }
 
     let (stray, cause) = args.contains(word).then(|| cause_of(command, word, args))?.unwrap_or((word, String::new()));
-    // A word may be a login or a token, or the rest of one.
+    // The cause names the flag before the word. If that flag takes a secret, the word may be part of the secret, so hide it.
     let is_secret = SECRETS.iter().any(|secret| cause.contains(secret));
     let show = |word| if is_secret { "...".into() } else { without_user(word).escape_debug().to_string() };
     match error.kind() {
@@ -60,8 +63,9 @@ pub(super) fn explain(command: &Command, error: &clap::Error, args: &[String]) -
     }
 }
 
-/// The error for an unknown flag that belongs to a later command, or that is the rest of a secret.
+/// The error for an unknown flag that is really the rest of an unquoted password, or that belongs to a command named later on the line.
 fn of_flag(root: &Command, flag: &str, args: &[String]) -> Option<String> {
+    // Matches `--password abc -def`. `match_args` has rewritten the last word as `--def`, so `flag` has one more dash than was typed.
     let is_rest = |words: &&[String]| words[0].starts_with('-') && words[0].ends_with("password") && words[2] == flag[1..];
     if let Some([secret, ..]) = args.windows(3).find(is_rest) {
         return Some(format!("unexpected argument '...' after the value of {}; {QUOTE}", secret.escape_debug()));
@@ -82,10 +86,11 @@ fn of_command(word: &str) -> Option<String> {
     }
 }
 
-/// Finds the last stray word up to `word` that follows a flag: an earlier one may have taken the place of an operand. Returns it with that
-/// flag and the likely cause. The flag's value is left out, because it may be a secret.
+/// Finds the last stray word up to the rejected `word`. The two differ if clap took the stray word for an operand, and then rejected the
+/// real operand. Returns the stray word, and a clause with its flag and the likely cause. The flag's value, maybe a secret, is left out.
 fn cause_of<'a>(root: &Command, word: &str, args: &'a [String]) -> Option<(&'a String, String)> {
     let mut command = root;
+    // The flag directly before the current word, with its value.
     let mut before: Option<(&str, Option<&str>)> = None;
     let mut stray = None;
     let mut args = args.iter();

@@ -72,6 +72,8 @@ pub(super) fn parse(matches: &ArgMatches) -> Result<Invocation> {
     if matches.contains_id("print-helper") {
         return Ok(Invocation::Action(Action::Print(GO_HELPER.into())));
     }
+
+    // Parse the member's flags as a server's, after defaults for tests that they may override.
     let cost = format!("--bcrypt-cost={}", BCRYPT_COSTS.start());
     let flags: Vec<&str> = values(matches, "MEMBER_FLAGS").collect();
     let args = ["--threads=1", "--log-level=error", &cost].into_iter().chain(flags.iter().copied()).map(Into::into);
@@ -79,10 +81,13 @@ pub(super) fn parse(matches: &ArgMatches) -> Result<Invocation> {
         Action::Run(run) => run,
         action => return Ok(Invocation::Action(action)),
     };
+
     let named = flags.iter().filter(|flag| flag.starts_with('-')).filter_map(|flag| flag.trim_start_matches('-').split('=').next());
     let named: Vec<&str> = named.collect();
     command.warnings = run.notes.iter().filter(|note| note.is_warning).map(|note| note.text.clone()).collect();
     command.warnings.extend(named.iter().filter(|name| has_no_effect(name)).map(|name| format!("--{name} has no effect on a test server")));
+
+    // The members get their addresses from --port first, and then from --listen-client-urls.
     if let Some(first) = matches.get_one::<u16>("port") {
         let port = |at| first.checked_add(u16::try_from(at).ok()?).map(|port| SocketAddr::from((Ipv4Addr::LOCALHOST, port)));
         let addresses = (0..command.members).map(port).collect::<Option<_>>();

@@ -159,6 +159,8 @@ pub(crate) fn plain_entries(text: &str) -> Result<Vec<PlainEntry>> {
         let invalid = || Error::Config(format!("invalid value for {key}: it must be a string, a number or a list of them"));
         plain.push(PlainEntry { key: key.clone(), typed: String::new(), converted: converted.ok_or_else(invalid)? });
     }
+
+    // Parse the file again, this time without YAML's conversions, to fill in `typed`.
     if !entries.is_empty() {
         let typed = serde_saphyr::with_deserializer_from_str_with_options(text, options(), |file| TypedValues(&entries).deserialize(file));
         plain.iter_mut().zip(typed.map_err(parse_error)?).for_each(|(entry, typed)| entry.typed = typed);
@@ -207,6 +209,7 @@ fn scalar(value: Value) -> Option<String> {
     }
 }
 
+/// Adds the assignment for a key. `flag` is the result of [`server_flags::find`]; if it is `None`, adds a warning instead.
 fn push(
     flag: Option<(&'static Flag<ServerSettings>, bool)>,
     source: String,
@@ -217,7 +220,7 @@ fn push(
     let Some((flag, is_deprecated)) = flag else {
         let suggestion =
             server_flags::nearest(&source).filter(|name| *name != source).map(|name| format!("; did you mean {name}?")).unwrap_or_default();
-        // The key may be a variable with its value.
+        // The key may be a pasted `NAME=value`. Omit the value, which may be a secret.
         let source = source.split('=').next().unwrap_or_default();
         notes.push(Note::warning(format!("unknown key in the configuration file, ignored: {source}{suggestion}")));
         return Ok(());
@@ -283,7 +286,7 @@ impl<'de> Visitor<'de> for TopLevelVisitor {
         Ok(TopLevelEntries(Vec::new()))
     }
 
-    /// A file of variables, a key and a token each read as one string, which the default error would quote.
+    /// A wrong file, such as one with variables, a private key or a token, parses as one string. The default error would quote its secrets.
     fn visit_str<E: serde::de::Error>(self, _: &str) -> std::result::Result<TopLevelEntries, E> {
         Err(E::invalid_type(serde::de::Unexpected::Other("plain text"), &self))
     }

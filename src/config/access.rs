@@ -13,7 +13,7 @@ impl Config {
     /// # Errors
     /// `Config` if the setting is invalid.
     pub(crate) fn token_setting(&self) -> Result<TokenSetting<'_>> {
-        // The options are not quoted, because one may hold a secret in the place of its file.
+        // An error shows only the kind of token, because an option may hold a key that was pasted in place of its path.
         let kind = self.auth_token.split([',', '=']).next().unwrap_or_default();
         TokenSetting::parse(&self.auth_token).map_err(|why| invalid("auth-token", format!("{kind:?}"), why))
     }

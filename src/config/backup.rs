@@ -71,7 +71,7 @@ pub struct BackupConfig {
     pub key_file: Option<PathBuf>,
     /// Counts the bytes that backups write. Default: `None`.
     pub progress: Option<Progress>,
-    /// The [warning](Self::likely_mistake) about `dir` as it was given, once that has been made absolute.
+    /// The [warning](Self::likely_mistake) about `dir` as it was given. It is saved here, because making `dir` absolute hides the mistake.
     pub(crate) misspelling: Option<String>,
     pub(crate) cache: StoreCache,
 }
@@ -135,7 +135,7 @@ impl BackupConfig {
         self.timetable().map(drop)
     }
 
-    /// Refuses a key that was typed in place of its path, before an error quotes it, and a key file in a build that could only ignore it.
+    /// Refuses a key that was given in place of its path, so that no error quotes it. A build without encryption refuses any key file.
     pub(crate) fn check_key_file(path: &Path) -> Result<()> {
         if holds_key(path) {
             return Err(Error::Config("the key file of backups is set to a key; save that in a file, and set the file's path".into()));
@@ -147,7 +147,7 @@ impl BackupConfig {
         Err(Error::Config("this build does not support key files for backups (cargo feature `encryption`)".into()))
     }
 
-    /// A warning for a self-restore with these settings, whose own names are `restore`, `continuous` and `schedule`.
+    /// A warning if these settings are too weak for an automatic restore. The argument has the names of three settings, for the message.
     pub(crate) fn self_restore_warning(&self, [restore, continuous, schedule]: [&str; 3]) -> Option<String> {
         match (&self.continuous, &self.schedule) {
             (Some(_), _) => None,
@@ -181,7 +181,7 @@ impl BackupConfig {
     }
 }
 
-/// Whether a setting has a secret key of age instead of a path.
+/// Whether a setting holds a secret key, in the format of the `age` encryption tool, instead of a path.
 fn holds_key(path: &Path) -> bool {
     path.to_string_lossy().contains("AGE-SECRET-KEY-") && !path.exists()
 }
@@ -307,6 +307,7 @@ pub(crate) fn redacted_location(location: &Path) -> String {
     }
     let (before, query) = text.split_at(text.find(['?', '#']).unwrap_or(text.len()));
     let scheme = before.split_once("://").map_or("", |(scheme, _)| scheme);
+    // `without_user` hides everything before an `@`, including a scheme that it does not know, such as `s3`. Put that back.
     let hidden = match without_user(before) {
         std::borrow::Cow::Owned(hidden) if !hidden.contains("://") => format!("{scheme}://{hidden}"),
         hidden => hidden.into_owned(),
@@ -348,9 +349,11 @@ pub struct RestoreOptions {
     pub initial_cluster_token: String,
     /// The ids of all members by name, if only this one is restored, and the others get the data from it.
     pub(crate) member_ids: BTreeMap<String, u64>,
-    /// The amount to add to the backup's revision. If the data directory or the backup store knows of revisions that come close to the
-    /// result, a single member adds it to the highest of them instead, and one of several members is refused. 0 keeps the backup's revision
-    /// in any case. Default: [`BUMP_REVISION`].
+    /// The amount to add to the backup's revision, so that revisions that clients have seen are not reused. 0 always keeps the backup's
+    /// revision. Default: [`BUMP_REVISION`].
+    ///
+    /// The data directory or the backup store may know of revisions that come close to the sum. A single-member restore then adds the
+    /// amount to the highest of those revisions instead. The restore of one of several members is refused.
     pub bump_revision: u64,
     /// Whether to mark all earlier revisions as compacted, so that existing watches are cancelled. Must be set if and only if the revision
     /// is bumped. Default: true.
@@ -383,9 +386,9 @@ pub struct RestoreOptions {
     /// When importing from etcd, the value of etcd's `--max-learners` flag, which decides the outcome of membership changes in its WAL.
     /// Default: 1.
     pub etcd_max_learners: usize,
-    /// Whether the restored cluster claims the place of the lost one, whose nodes or `auto` members then set their data aside and join it.
-    /// A restore over a standalone member's directory, with that cluster's own list, does so in any case. Any other restore makes a copy,
-    /// which affects no cluster. Default: false.
+    /// Whether the restored cluster replaces the lost one, whose nodes or `auto` members then set their data aside and join it. This is
+    /// implied by a restore over a standalone member's directory, with that cluster's own `initial_cluster`. Any other restore makes a
+    /// copy, which affects no cluster. Default: false.
     pub rejoin: bool,
     /// Counts the bytes of data that the restore has copied. Default: `None`.
     pub progress: Option<Progress>,

@@ -33,7 +33,7 @@ const LOG_CACHE_BYTES_MAX: usize = 16 << 20;
 const UNWRITTEN_BYTES_MAX: usize = 32 << 20;
 const PROPOSAL_BYTES_MAX: usize = 32 << 20;
 
-/// With less, writers would be slowed before the background writer has begun to write.
+/// Minimum of [`Budget::unwritten_bytes`]. With less, clients' writes would be slowed before the background writer has even begun to write.
 const UNWRITTEN_BYTES_MIN: usize = 8 << 20;
 
 /// Allowance for a request's envelope and credentials.
@@ -46,7 +46,7 @@ pub(crate) const CONNECTIONS_MAX: usize = 60_000;
 const OWN_FILES: usize = 64;
 const FILES_PER_THREAD: usize = 4;
 
-/// The host keeps a quarter of the descriptors by default, but no more than this.
+/// By default, a quarter of the descriptors is left to the host program, but no more than this.
 const HOST_FILES_MAX: usize = 4096;
 
 /// The sizes of a member's caches and queues, and the counters of its clients.
@@ -102,7 +102,8 @@ impl Config {
         let unwritten_bytes = (limit / 32).clamp(UNWRITTEN_BYTES_MIN, UNWRITTEN_BYTES_MAX);
         let proposal_bytes = (limit / 32).max(request_bytes).min(PROPOSAL_BYTES_MAX);
 
-        // The default cache takes half of this share. The rest is for freed memory that the allocator keeps.
+        // The value cache gets an eighth of the limit, or its configured size if that is larger. The default cache fills half of the
+        // eighth, and the rest is for freed memory that the allocator keeps.
         let cache_share = self.value_cache_bytes.unwrap_or(0).clamp(limit / 8, limit / 4);
         let fixed = BASE_BYTES + cache_share + log_cache_bytes + 2 * unwritten_bytes + proposal_bytes;
         let ceiling = self.memory_ceiling().map(|bytes| Ceiling::new(bytes, BASE_BYTES, fixed));

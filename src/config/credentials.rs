@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-/// The default lifetime of credentials. It is also the lifetime of those that earlier releases issued without an entry.
+/// The default lifetime of credentials. It also applies to those from earlier releases, which kept no record of them.
 pub(crate) const LIFETIME: Duration = Duration::from_secs(365 * 24 * 3600);
 
 /// The properties of new credentials. The default is full access for a year, without a name.

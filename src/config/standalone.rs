@@ -17,7 +17,7 @@ pub struct StandaloneOptions {
     pub(crate) backup: BackupConfig,
     pub(crate) root_password: Option<Password>,
     pub(crate) root_password_file: Option<PathBuf>,
-    /// Whether a start gives the user root that password, if it has another.
+    /// Whether a start changes the password of the user root to the configured one, if they differ.
     pub(crate) resets_root_password: bool,
 }
 

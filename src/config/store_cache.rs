@@ -1,10 +1,11 @@
-//! The slot through which the parts of one running node or member share their knowledge of its backup store. It travels with the settings,
-//! because each part opens the store from those.
+//! A slot for a cache of what is known about a backup store, shared by all parts of one node or member. It is a field of the backup
+//! settings, because each part opens the store from its own clone of them.
 
 use std::any::Any;
 use std::sync::{Arc, Mutex};
 
-/// The default shares nothing. It is no setting, so all values are equal.
+/// The slot. Its content is type-erased, because the cache is defined in a higher layer. The default value has no slot, and shares nothing.
+/// All values are equal, so that the cache does not affect the comparison of settings.
 #[derive(Clone, Debug, Default)]
 #[cfg_attr(not(feature = "object-store"), allow(dead_code, reason = "only buckets share a cache"))]
 pub(crate) struct StoreCache(Option<Arc<Mutex<Box<dyn Any + Send>>>>);
@@ -15,7 +16,7 @@ impl StoreCache {
         StoreCache(Some(Arc::new(Mutex::new(Box::new(())))))
     }
 
-    /// The cache for a store that is read with these keys. It replaces any other.
+    /// The cache for the store at `url`, as read with these encryption keys. A cache for another store or other keys is discarded.
     #[cfg(feature = "object-store")]
     pub fn get<T: Default + Send + Sync + 'static>(&self, url: &str, key_ids: &[u64]) -> Arc<T> {
         let Some(mut slot) = self.0.as_deref().map(crate::util::sync::lock) else { return Arc::default() };

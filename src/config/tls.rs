@@ -166,10 +166,11 @@ impl TransportSecurity {
         }
     }
 
-    /// `prefix` is the prefix of the settings' flag names. As in etcd, settings that are not in use may contradict each other.
+    /// `prefix` is that of the flag names: empty for the client settings, or `peer-`. `is_used` says whether these settings are needed for
+    /// TLS. If they are not, they may contradict each other, as in etcd.
     fn validate_flag_combinations(&self, prefix: &str, is_used: bool) -> Result<()> {
         let named = |name: &str| format!("{prefix}{name}");
-        // Some flags of the client settings have a prefix, too.
+        // Most client flags have no prefix, but a few have `client-`, such as `client-crl-file`.
         let prefixed = |name: &str| format!("{}{name}", if prefix.is_empty() { "client-" } else { prefix });
         let cert = ("cert-file", &self.cert_file);
         let key = ("key-file", &self.key_file);

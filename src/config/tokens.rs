@@ -78,6 +78,7 @@ impl<'a> JwtOptions<'a> {
         if private_key.is_none() && (public_key.is_none() || sign_method.starts_with("HS")) {
             return Err("auth: missing key data: set priv-key, or pub-key to verify tokens only".into());
         }
+        // A negative duration counts as zero.
         let ttl = match ttl
             .map(|ttl| ttl.strip_prefix('-').map_or_else(|| parse_duration(ttl), |rest| parse_duration(rest).map(|_| Duration::ZERO)))
         {

@@ -39,6 +39,7 @@ pub(crate) fn size<T: TryFrom<i128>>(text: &str) -> Result<T, String> {
         let (prefix, base) = unit.strip_suffix('i').filter(|prefix| !prefix.is_empty()).map_or((unit, 1000_i128), |prefix| (prefix, 1024));
         let power = ["", "k", "m", "g", "t"].iter().position(|known| *known == prefix)?;
 
+        // Stay in integers: 1.5G is 15 * 1000^3 / 10. A fraction needs a unit.
         let number = number.trim_end();
         let has_fraction = |(_, fraction): &(&str, &str)| power > 0 && fraction.bytes().all(|byte| byte.is_ascii_digit());
         let (whole, fraction) = number.split_once('.').filter(has_fraction).unwrap_or((number, ""));

@@ -19,6 +19,8 @@ impl Config {
         for name in self.host_whitelist.iter().filter(|name| name.contains(|c: char| c == '/' || c.is_whitespace())) {
             warnings.push(format!("host-whitelist has {name:?}, which matches no request; list host names or addresses, without scheme"));
         }
+
+        // The client settings, whose flags have no prefix, and the peer settings each get at most one warning.
         let clients = &self.client_transport_security;
         let peers = &self.peer_transport_security;
         for (prefix, files, is_used) in [("", clients, self.client_listeners().any(Url::is_tls)), ("peer-", peers, self.has_tls_peers())] {

@@ -16,8 +16,8 @@ use crate::embed::admin::Admin;
 use crate::embed::{Backend, EmbedConfig};
 use crate::error::{Error, Result};
 
-/// How long members and nodes have to report their status. It exceeds the time for which they wait for a dead server, and leaves the
-/// command time to end within three seconds.
+/// How long members and nodes have to report their status. It exceeds the time that they themselves wait for a dead server, and still lets
+/// the command finish within three seconds.
 const STATUS_TIMEOUT: Duration = Duration::from_millis(2750);
 
 /// The addresses and credentials of a cluster.
@@ -27,7 +27,7 @@ pub struct Cluster {
     options: RemoteOptions,
     /// Set for a cluster of embedded nodes.
     admin: Option<Admin>,
-    /// Whether the only endpoint is the health port of a node with an external etcd. It serves nothing but the status.
+    /// Whether the nodes use an external etcd. `endpoints` then has only a node's health port, if any, which serves nothing but the status.
     is_health_port: bool,
 }
 
@@ -81,6 +81,7 @@ impl Cluster {
     /// endpoints are split evenly between clusters.
     pub async fn client(&self) -> Result<Client> {
         let (urls, client) = self.endpoints_and_client().await?;
+        // Several endpoints from the operator may lead to different clusters. Keep only those of the largest.
         if self.admin.is_some() || urls.len() < 2 {
             return Ok(client);
         }
@@ -140,6 +141,7 @@ impl Cluster {
         let fetch = async |destination| {
             timeout_at(deadline, page::fetch(&connector, &destination, &options)).await.unwrap_or_else(|_| Err("no answer in time".into()))
         };
+        // A host name may have several addresses, each with a different member. Ask them all.
         let ask = async |url: &Url| {
             let destinations = timeout_at(deadline, Destination::all_of(url)).await.unwrap_or_else(|_| vec![url.clone().into()]);
             let answers = members::best_of(join_all(destinations.into_iter().map(&fetch)).await);
@@ -149,7 +151,7 @@ impl Cluster {
     }
 }
 
-/// The user and password, from the flags or else from etcdctl's variables. Without a password of its own, the user may include one.
+/// The user and password, from the flags or else from etcdctl's variables. Without `--password`, the user may be `name:password`.
 fn login(flags: &AccessFlags) -> (String, Secret) {
     let setting = |flag: &str, name| if flag.is_empty() { std::env::var(name).unwrap_or_default() } else { flag.to_owned() };
     let user = setting(&flags.user, "ETCDCTL_USER");

@@ -22,7 +22,7 @@ pub(super) struct Connected {
     /// The member's name, or its URL if the name is not known.
     pub name: String,
     pub header: ResponseHeader,
-    /// A client for each URL that leads to the member. A proxy answers in the name of a member too, but lacks the diagnostics.
+    /// A client for each URL that answers with this member's id. All are kept, because some may be a proxy, which lacks the diagnostics.
     clients: Vec<Client>,
     /// The cluster's members, as far as this one knows them.
     listed: Vec<Member>,
@@ -71,7 +71,8 @@ impl Connected {
     }
 }
 
-/// The answers from the addresses of one name, or else the first failure. The members themselves report it if one of them is missing.
+/// Reduces the outcomes for the addresses of one host name to the successes, or to the first failure if there is no success. The other
+/// failures can be dropped, because the members that answer reveal which members are missing.
 pub(super) fn best_of<T>(mut outcomes: Vec<Result<T, String>>) -> Vec<Result<T, String>> {
     if outcomes.iter().any(Result::is_ok) {
         outcomes.retain(Result::is_ok);
@@ -131,12 +132,15 @@ pub(super) async fn connect(client: &Client, endpoints: &[Url]) -> Result<(Vec<C
 
     let newest = search.found.values().filter(|member| !member.listed.is_empty()).max_by_key(|member| member.header.revision);
     let listed = newest.map(|member| member.listed.clone()).unwrap_or_default();
-    // A local endpoint answers in the name of a member, and lists itself after that member's own URL.
+
+    // Try the advertised URLs of the members that were not found, or maybe only through a proxy. An embedded node's local endpoint is such
+    // a proxy: it answers with a member's id, and lists its own URL after that member's.
     let may_be_proxied = |member: &Member| client_urls(member).skip(1).any(|url| endpoints.contains(&url));
     let remaining = listed.iter().filter(|member| !search.found.contains_key(&member.id) || may_be_proxied(member));
     let further: Vec<Url> = remaining.flat_map(client_urls).filter(|url| !endpoints.contains(url)).collect();
     search.try_urls(client, &further).await?;
 
+    // Name the members that were found, and report the others. Failures that belong to no listed member are reported by URL.
     let mut missing = MissingMembers::default();
     for member in &listed {
         let name = member_label(0, &member.name, member.peer_urls.first().map_or("", String::as_str));
@@ -157,8 +161,8 @@ pub(super) async fn connect(client: &Client, endpoints: &[Url]) -> Result<(Vec<C
     Ok((connected, missing))
 }
 
-/// The endpoints without those of strangers, and with those that have answered first. Another cluster may have got the address of a lost
-/// member.
+/// Removes the endpoints that belong to another cluster than the largest; such a cluster may have taken over a lost member's address.
+/// Endpoints that do not answer are kept, and moved to the end.
 ///
 /// # Errors
 /// As [`largest_cluster`].
@@ -181,7 +185,7 @@ pub(super) async fn without_strangers(client: &Client, urls: Vec<Url>) -> Result
 /// The id of the cluster of which the most members have answered; `None` if none has.
 ///
 /// # Errors
-/// `Config` if that holds for several clusters.
+/// `Config` if several clusters are tied.
 fn largest_cluster(outcomes: &[Result<Connected, String>]) -> Result<Option<u64>> {
     let mut clusters: BTreeMap<u64, BTreeSet<u64>> = BTreeMap::new();
     for Connected { header, .. } in outcomes.iter().flatten() {

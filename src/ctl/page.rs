@@ -42,7 +42,7 @@ pub(super) async fn fetch(connector: &ChannelConnector, destination: &Destinatio
     };
     let mut request = Request::get("/status.json").header(HOST, host);
     if !options.username.is_empty() {
-        // A token would need a quorum, but the member checks a password by itself.
+        // Send the password itself. Logging in for a token would need a quorum, whereas the member can check a password alone.
         let login = BASE64_STANDARD.encode(format!("{}:{}", options.username, options.password.reveal()));
         request = request.header(AUTHORIZATION, format!("Basic {login}"));
     }

@@ -115,6 +115,8 @@ impl ClusterStatus {
             (Some(used), None) => bytes(used),
             (None, _) => "unknown".into(),
         };
+
+        // `basis` is the status of the one member or node that the combined status is based on.
         let time = |ms: &Value| unix_time::from_millis(ms.as_u64()?);
         let backup = match time(&self.document["backups"]["newestAt"]).zip(time(&self.document["at"])) {
             Some((newest, now)) if self.combined.basis.leads => past(newest, now),

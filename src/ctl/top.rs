@@ -71,6 +71,7 @@ impl TopReport {
         if report.members.is_empty() { Err(report.missing.to_error()) } else { Ok(report) }
     }
 
+    /// Adds one member's sample. Its brief connections are merged as described at [`BRIEF_REQUESTS_MAX`].
     fn include(&mut self, member: String, sample: SampleResponse) {
         let mut brief: BTreeMap<(&str, &str), usize> = BTreeMap::new();
         for source in sample.clients.iter().filter_map(brief_source) {
@@ -89,7 +90,8 @@ impl TopReport {
         self.members.push(member);
     }
 
-    /// Gives a client whose load is spread over many connections a row.
+    /// If the table cannot list all connections, merges the small ones that have the same IP address, name and member into one row, `ip:*`.
+    /// A client whose load is spread over many connections then ranks by their sum.
     fn merge_small_connections(&mut self) {
         if self.clients.0.len() <= ROWS_MAX {
             return;

@@ -77,7 +77,7 @@ pub enum Fault {
     UnpinnedHashes,
 }
 
-/// A limit in bytes. A simulation divides it by the same factor as the log's segments, so that its small loads reach the limit.
+/// Returns a limit in bytes unchanged, except in a simulation. There it shrinks like the log's segments, so that small loads reach it.
 pub(crate) fn scaled(bytes: u64) -> u64 {
     #[cfg(feature = "simulation")]
     if is_simulated() {

@@ -76,6 +76,7 @@ impl<T: Clone + PartialEq + Send + Sync + 'static> Relay<T> {
 
 /// Copies each value of `source` to `target`, until either is closed.
 async fn forward<T: Clone + PartialEq + Send + Sync + 'static>(mut source: watch::Receiver<T>, target: Arc<watch::Sender<T>>) {
+    // The queue of the delivery thread, while there is such a thread. Dropping the queue ends the thread.
     let mut thread = None;
     loop {
         tokio::select! {
@@ -90,6 +91,7 @@ async fn forward<T: Clone + PartialEq + Send + Sync + 'static>(mut source: watch
 
         thread = thread.or_else(|| start_thread(target.clone()).ok());
         let Some(deliveries) = &thread else {
+            // No thread could be started. Mark the value as unseen, so that the next round tries again.
             source.mark_changed();
             sleep(RETRY_PAUSE).await;
             continue;

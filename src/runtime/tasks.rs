@@ -19,8 +19,8 @@ use tokio::task::{JoinError, JoinHandle};
 pub(crate) type BoxedOutput = Box<dyn Any + Send>;
 pub(crate) type BoxedWork = Box<dyn FnOnce() -> BoxedOutput + Send>;
 
-/// Yields until the runtime has polled its sockets and timers. `yield_now` returns sooner if anything else wakes the task, even the task
-/// itself, and the runtime then polls them only after some sixty turns.
+/// Yields until the runtime has polled its sockets and timers. A plain `yield_now` returns sooner if anything else wakes the task, even the
+/// task itself, and a busy runtime polls its sockets and timers only after about sixty task polls.
 pub(crate) async fn yield_to_io() {
     // The set polls the inner future again only after that future's own waker was called.
     FuturesUnordered::from_iter([tokio::task::yield_now()]).next().await;

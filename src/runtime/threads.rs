@@ -4,8 +4,9 @@
 //!
 //! # Invariants
 //! - Every thread that starts here runs the hook before its own work.
-//! - A refused thread is an error, never a panic. tokio panics if a blocking pool has no thread and cannot start one, and queues the work
-//!   if it has one. So each of our runtimes starts one with the runtime, and keeps its blocking threads until it shuts down.
+//! - If the OS refuses to start a thread, that is an error, never a panic. tokio panics if it cannot add a thread to an empty blocking
+//!   pool, but queues the work if the pool has a thread. So each of our runtimes starts a blocking thread when it is built, and keeps its
+//!   blocking threads until it shuts down.
 
 use std::cell::RefCell;
 use std::fmt;
@@ -124,8 +125,8 @@ pub(crate) fn spawn_scoped<'scope, T: Send + 'scope>(
     })
 }
 
-/// Runs work that takes much memory once, on a new thread or else on this one. glibc keeps the memory that a thread has freed for that
-/// thread, and passes it on to the next new one when the thread has ended.
+/// Runs one-off work that needs much memory on a short-lived thread, or on this thread if none can be started. glibc reserves freed memory
+/// for the thread that used it, and hands it to the next new thread only once that thread has exited.
 pub(crate) fn run_apart<T: Send>(name: &str, work: impl Fn() -> T + Sync) -> T {
     let dispatcher = tracing::dispatcher::get_default(Clone::clone);
     let span = tracing::Span::current();
@@ -193,7 +194,8 @@ pub(crate) fn runtime(pool_name: &str, pool_threads: usize) -> io::Result<Runtim
         .on_thread_start(move || run_hook(hook.clone()))
         .build()?;
 
-    // Wait a while, because with tokio's feature `test-util` a job that no thread has taken keeps its runtime's descriptors open.
+    // Start the pool's first thread. Retry for a while before failing, because a failure can leak: with tokio's feature `test-util`, a job
+    // that no thread has taken keeps its runtime's descriptors open.
     let mut probe = PoolProbe::new()?;
     for _ in 1..POOL_ATTEMPTS {
         if probe.start_thread(runtime.handle()).is_ok() {
@@ -232,6 +234,7 @@ pub(crate) fn spawn_runtime(
 
 /// Runs work on a runtime's blocking pool. If that is the host's, and can start no thread, the work waits for one.
 pub(super) fn spawn_blocking(runtime: &Handle, work: BoxedWork) -> tokio::task::JoinHandle<BoxedOutput> {
+    // Our own pools always have a thread. The host's pool may have none, so start one first, by the means that cannot panic.
     let probe = if runtime.name() == Some(RUNTIME_NAME) { None } else { PoolProbe::new().ok() };
     let Some(mut probe) = probe else { return runtime.spawn_blocking(work) };
     if probe.start_thread(runtime).is_ok() {
@@ -251,13 +254,13 @@ pub(super) fn spawn_blocking(runtime: &Handle, work: BoxedWork) -> tokio::task::
     })
 }
 
-/// Starts the first thread of a blocking pool without risking a panic. Of all that tokio runs there, only a write to a file reports a
-/// refused thread as an error.
+/// Starts the first thread of a blocking pool without risking a panic, by writing to a dummy file. A file write is the only operation on
+/// that pool for which tokio returns an error, instead of panicking, if the thread cannot be started.
 struct PoolProbe(tokio::fs::File);
 
 impl PoolProbe {
     fn new() -> io::Result<PoolProbe> {
-        // A write to the reading end has no effect.
+        // The dummy file is the reading end of a pipe, so a write to it has no effect.
         let (reader, _) = io::pipe()?;
         Ok(PoolProbe(std::fs::File::from(OwnedFd::from(reader)).into()))
     }

@@ -43,6 +43,7 @@ const IDLE_AFTER: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 struct Burst {
+    /// The share of the time for which the work may run.
     share: f64,
     end: Instant,
 }

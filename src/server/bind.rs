@@ -20,7 +20,7 @@ pub(crate) async fn bind_all(urls: &[Url], tls: &Option<Acceptor>, shared: bool,
         }
         let listener = match (url.socket_path(), url.listen_ip(), url.port()) {
             (Some(path), _, _) => Listener::unix(path).await?,
-            // Bind both address families, unless an IPv6 URL needs the same port for itself.
+            // 0.0.0.0 and [::] each bind both address families. But 0.0.0.0 binds only IPv4 if an IPv6 URL needs the same port.
             (None, Some(ip), Some(port)) if ip.is_unspecified() && !(ip.is_ipv4() && has_ipv6(urls, port)) => {
                 Listener::on_all_addresses(SocketAddr::new(ip, port), shared).await?
             }

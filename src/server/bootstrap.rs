@@ -10,6 +10,8 @@
 //! promoted  knows its id; Members, requested from b    ->  confirmation that it is still a member, and has not run before
 //! ```
 //!
+//! Functions that wait for other members poll `given_up`, which returns true once startup has been cancelled.
+//!
 //! # Invariants
 //! - A member that has lost its data is not accepted again under the same id: it could vote twice in a term.
 
@@ -55,7 +57,8 @@ pub(crate) struct Promotion {
     pub peer_urls: Vec<String>,
 }
 
-/// The reason for ignoring the response of a running member.
+/// The reason for ignoring a response that is not `newest`. A member sets that field if it could read its member list linearizably, which
+/// needs a leader.
 const NO_LEADER: &str = "it does not know of a leader";
 
 /// How often a promoted member logs that it is still searching for its cluster.
@@ -132,7 +135,8 @@ pub(crate) fn bootstrap_identity(config: &Config, peer_urls: &[Url], ids: IdSche
         cluster_id: ids.cluster_id(members.iter().map(|(id, ..)| *id).collect()),
         member_id: *member_id,
         name: config.name.clone(),
-        // Given ids are not stored, so a later start must not bootstrap with derived ones.
+        // A `joined` member never bootstraps from derived ids. That matters if the ids were given: they are not stored, so a later start
+        // would derive different ones.
         joined: !config.member_ids.is_empty(),
         incarnation: 0,
     })
@@ -234,6 +238,8 @@ async fn try_to_join(config: &Config, connector: &ChannelConnector, no_leader: &
             Err(err) => failures.push(format!("{url}: {}", err.message())),
         }
     }
+
+    // A member with a leader has answered, so waiting for an election would not help.
     if let Some(err) = mismatch {
         *no_leader = false;
         return Err(err);
@@ -258,7 +264,8 @@ fn find_member(config: &Config, configured: &[(String, Vec<Url>)], reply: &Membe
         return wrong(format!("member count is unequal: {} here, {} there ({remedy})", configured.len(), reply.members.len()));
     }
 
-    // A host name may resolve to any address. So match members with identical URLs first, and then those with the same name.
+    // Pair each member with an entry of `initial-cluster`. A host name may resolve to any address, so several entries may fit a member.
+    // The similarity is `None` if the URLs cannot match, and otherwise (identical URLs, same name). The best matches are paired first.
     let similarity = |member: &ListedMember, (name, configured): &(String, Vec<Url>)| {
         let urls: Vec<Url> = member.peer_urls.iter().filter_map(|url| url.parse().ok()).collect();
         Url::may_be_same_set(configured, &urls).then(|| (urls.iter().all(|url| configured.contains(url)), *name == member.name))
@@ -287,6 +294,7 @@ fn find_member(config: &Config, configured: &[(String, Vec<Url>)], reply: &Membe
 
 /// The identity of a process that joins as `member`.
 fn joined(config: &Config, reply: &MembersResponse, member: &ListedMember) -> Result<Identity> {
+    // A member publishes its name when it first runs, and votes only after it has started.
     if member.published || member.votes {
         return Err(bootstrapped(member.id));
     }
@@ -318,14 +326,14 @@ fn removed(id: u64) -> Error {
 /// `Config` if another member's response shows that this member has already run in the cluster.
 pub(super) async fn initial_identity(config: &Config, ids: IdScheme, connector: &ChannelConnector) -> Result<Identity> {
     let peer_urls = config.advertised_peer_urls(&config.listen_peer_urls);
-    let own = bootstrap_identity(config, &peer_urls, ids)?;
-    let other = bootstrap_identity(config, &peer_urls, IdScheme::Sha256)?;
-    let answers: Vec<_> = members_at_each(initial_peer_urls(config, &own.name), connector).collect().await;
+    let preferred = bootstrap_identity(config, &peer_urls, ids)?;
+    let legacy = bootstrap_identity(config, &peer_urls, IdScheme::Sha256)?;
+    let answers: Vec<_> = members_at_each(initial_peer_urls(config, &preferred.name), connector).collect().await;
 
-    let mut identity = &own;
+    let mut identity = &preferred;
     let mut has_leader = false;
     for reply in answers.into_iter().filter_map(|(_, answer)| answer.ok()) {
-        let Some(ours) = [&own, &other].into_iter().find(|ours| ours.cluster_id == reply.cluster_id) else { continue };
+        let Some(ours) = [&preferred, &legacy].into_iter().find(|ours| ours.cluster_id == reply.cluster_id) else { continue };
         let found = reply.members.iter().find(|member| member.id == ours.member_id);
         match found {
             Some(member) if member.published => return Err(bootstrapped(ours.member_id)),

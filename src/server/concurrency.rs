@@ -22,12 +22,12 @@ pub(super) fn add_methods(router: Router, api: &Api, calls: &QueueCalls) -> Rout
         .unary(ELECTION, "Resign", api, |api, call, request| election::resign(api.client(call), request))
 }
 
-/// A member or a proxy at which calls wait.
+/// A member or a proxy that serves the methods that wait for other clients: Lock, Campaign and Observe.
 pub(crate) trait Endpoint: Send + Sync {
     /// The client through which a call is executed.
     fn client(&self, call: CallInfo) -> Client;
 
-    /// Called before a Lock or Campaign returns. The holder's later reads must reach the revision in `_header`.
+    /// Called before a Lock or Campaign returns, so that the endpoint can make the holder's later reads reach the revision in `_header`.
     fn note_acquired(&self, _header: &Option<ResponseHeader>) {}
 }
 

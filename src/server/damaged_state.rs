@@ -103,7 +103,7 @@ pub(super) fn check_log_exists(dir: &DataDir, log: &LogState) -> Result<()> {
     Ok(())
 }
 
-/// Tells whether a start was cancelled.
+/// The two degrees to which a start can be cancelled.
 #[derive(Clone, Copy)]
 pub(super) struct Cancellation<'a> {
     /// Whether to stop waiting for other members.
@@ -112,7 +112,8 @@ pub(super) struct Cancellation<'a> {
     pub is_aborted: &'a (dyn Fn() -> bool + Sync),
 }
 
-/// Replaces a state that could not be opened. The caller then opens the new state.
+/// Replaces a state that could not be opened. The caller then opens the new state. `had_state` says whether the state's directory existed
+/// before this start.
 ///
 /// # Errors
 /// Returns `err` itself if replacing the state cannot help, because something else is damaged or the member has no peers. `Removed`;
@@ -243,15 +244,17 @@ async fn fetch_from(
     identity: &Identity,
     opener: &StateOpener<'_>,
     purged: u64,
-    given_up: &(dyn Fn() -> bool + Sync),
+    is_aborted: &(dyn Fn() -> bool + Sync),
 ) -> Result<(), FetchError> {
-    let (file, last) = client.fetch_snapshot(dir.member(), purged, given_up).await?;
-    // A later attempt finds only the empty state that this one leaves.
+    let (file, last) = client.fetch_snapshot(dir.member(), purged, is_aborted).await?;
+
+    // Set the old state aside only once. If this attempt fails later, the next finds only the empty state that `read` creates.
     set_aside(dir, std::mem::take(has_old_state))?;
     let cluster = identity.cluster_id;
     let state = opener.read()?;
     let history = opener.history.clone();
-    // This blocks on the disk, for a long time if the state is large. That is acceptable because nothing else runs on this runtime yet.
+
+    // The build blocks on the disk, for a long time if the state is large.
     let built = tokio::task::spawn_blocking(move || {
         let built = build(file.path(), &state, cluster, last, history);
         state.close();

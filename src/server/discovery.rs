@@ -41,6 +41,7 @@ pub(super) async fn discover(config: &Config, given_up: &(dyn Fn() -> bool + Syn
     if endpoints.is_empty() {
         return Ok(None);
     }
+
     let client = Client::remote(endpoints.clone(), options(&config.discovery))?;
     let size_key = format!("{REGISTRY}/{token}/_config/size");
     let size = retry(given_up, || client.get(size_key.clone())).await?.ok_or_else(|| failed("size key not found"))?;
@@ -53,6 +54,7 @@ pub(super) async fn discover(config: &Config, given_up: &(dyn Fn() -> bool + Syn
     let own = urls.iter().map(|url| format!("{}={url}", config.name)).collect::<Vec<_>>().join(",");
     let mut logged: Option<Instant> = None;
     loop {
+        // Only the first `size` registrations count. Register unless those places are taken, and then wait until all are.
         let mut members = retry(given_up, || client.list(prefix.clone())).await?.kvs;
         members.sort_by_key(|member| member.create_revision);
         members.truncate(size);

@@ -29,8 +29,8 @@ use crate::runtime::environment;
 use crate::storage::dir::DataDir;
 use crate::storage::wal::Wal;
 
-/// Makes this member the sole member of a new cluster. `membership` is the latest membership in the directory. Returns whether there were
-/// other members.
+/// Makes this member the sole member of a new cluster. `membership` is the latest membership in the directory. Returns whether the
+/// directory has a new cluster id; it has not if the member was alone already, or if the flag was applied before.
 ///
 /// # Errors
 /// `Config` if the responding members form a majority with this member; `Removed`; `Io`.
@@ -50,6 +50,7 @@ pub(super) async fn leave_others(dir: &mut DataDir, wal: &Wal, membership: &Memb
         return Ok(false);
     }
 
+    // Refuse if the cluster still has a quorum.
     let own = membership.get_node(&identity.member_id).cloned().ok_or(Error::Removed)?;
     let others: Vec<u64> = membership.nodes().map(|(&id, _)| id).filter(|id| *id != identity.member_id).collect();
     let voters: Vec<u64> = membership.voter_ids().collect();
@@ -73,6 +74,9 @@ pub(super) async fn leave_others(dir: &mut DataDir, wal: &Wal, membership: &Memb
     // Set the id first: if startup is interrupted now, the next start resumes here.
     let old = std::mem::replace(&mut identity.cluster_id, environment::random().max(1));
     dir.set_cluster(identity.cluster_id)?;
+
+    // The new timeline continues the old cluster's after this member's last entry, and gives up any later writes. The timeline id 0
+    // stands for all timelines of the old cluster.
     let (term, index) = wal.log_state().last.map_or((0, 0), |last| (last.term, last.index));
     let fork = Fork { term, index, is_ancestor: true, ..Fork::replacing(old, 0, Consent::LostSuffix) };
     append_forced(wal, identity.member_id, own, timeline::command(Change::ForcedFrom(old), vec![fork])).await?;

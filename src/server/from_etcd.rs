@@ -36,7 +36,7 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 /// How often an unchanged reason for waiting is logged.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Which program responds at a member's peer URLs.
+/// Which program responds at a member's peer URLs. If its URLs differ, the variant that is listed last counts.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Peer {
     Unreachable,
@@ -64,7 +64,8 @@ pub(super) async fn convert(config: &Config, tls: &mut Tls, given_up: &(dyn Fn()
     let converted = async {
         let mut etcd = etcd;
         if !config.force_new_cluster && etcd.members.members.len() > 1 {
-            // The others convert on this member's word, so it must not fail afterwards.
+            // Once this member serves its peers, they count it towards the majority, and convert their own directories. So check first
+            // that its conversion can succeed.
             let wal_dir = config.wal_dir.clone();
             let checked = tokio::task::spawn_blocking(move || etcd.check_feasible(wal_dir.as_deref()).map(|()| etcd));
             etcd = checked.await.map_err(Error::failed)??;
@@ -95,7 +96,7 @@ pub(super) async fn convert(config: &Config, tls: &mut Tls, given_up: &(dyn Fn()
     Ok(())
 }
 
-/// Serves etcd's member list.
+/// Adds the peer method `Members`, which answers with the member list in etcd's directory.
 fn add_members(router: Router, etcd: &EtcdDirectory) -> Router {
     let members = etcd.members.list().into_iter().map(|member| ListedMember {
         id: member.id,
@@ -147,6 +148,7 @@ async fn wait_for_peers(
         } else if ready * 2 > voters.len() {
             return Ok(());
         } else if runs(Peer::Stranger) && is_removed(etcd, connector).await {
+            // An `auto` member joins again by itself after a removal. Any other member waits for the operator.
             if config.is_auto {
                 return Err(Error::Removed);
             }
@@ -195,7 +197,7 @@ async fn probe(url: &str, etcd: &EtcdDirectory, id: u64, connector: &ChannelConn
     }
 }
 
-/// Whether a reply is from the member `id`, and lists the member `own`. Earlier releases send no id, and no list until they serve.
+/// Whether a reply is from the member `id`, and lists the member `own`. Earlier releases send the id 0, and no list until they serve.
 fn confirms(reply: &MembersResponse, id: u64, own: u64) -> bool {
     let lists = |id| reply.members.iter().any(|member| member.id == id);
     match reply.member_id {

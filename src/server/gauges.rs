@@ -13,13 +13,13 @@ use crate::util::sync::{lock, read};
 const NORMAL_SIZE_FACTOR: u64 = 3;
 const NORMAL_SIZE_MARGIN: u64 = 100 << 20;
 
-/// The database's size in the sense of etcd's alerts. They compare it with the quota, and take its excess over the bytes in use for waste
-/// that needs a defragmentation. Normal overhead is neither.
+/// The database size to report in etcd's metric: the bytes in use, plus only the disk space beyond the normal size. etcd's alerts compare
+/// this size with the quota, and ask for a defragmentation if it far exceeds the bytes in use. Normal overhead must trigger neither.
 fn etcd_total_bytes(in_use: u64, disk: u64) -> u64 {
     in_use + disk.saturating_sub(NORMAL_SIZE_FACTOR * in_use + NORMAL_SIZE_MARGIN)
 }
 
-/// Returns the function that reads a member's gauges. `limits` holds the limits of all listeners.
+/// Returns the function that reads a member's gauges. `limits` are those of the client, peer and monitoring ports.
 pub(super) fn gauges(member: Arc<Member>, limits: [Arc<Limits>; 3], compacted_at: Arc<AtomicU64>) -> Arc<dyn Fn() -> Gauges + Send + Sync> {
     Arc::new(move || {
         let store = member.store();

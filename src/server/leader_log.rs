@@ -12,7 +12,7 @@ use tokio::time::Instant;
 use crate::member::Member;
 use crate::telemetry::status::{Leader, LocalHealth};
 
-/// Remembers the leader of the last snapshot.
+/// Remembers the leader between two calls of [`observe`](Self::observe).
 #[derive(Default)]
 pub(super) struct LeaderLog {
     /// The leader's id and term.
@@ -27,11 +27,12 @@ struct Departed {
     label: String,
     reason: &'static str,
     at: Instant,
+    /// Whether "lost leader" has been logged.
     is_logged: bool,
 }
 
 impl LeaderLog {
-    /// Logs the change since the last snapshot, if any.
+    /// Logs the change of leader since the last call, if any.
     pub fn observe(&mut self, member: &Member, health: &LocalHealth) {
         let current = health.live_leader();
         let before = std::mem::replace(&mut self.current, current);
@@ -59,6 +60,7 @@ impl LeaderLog {
                 tracing::info!(%leader, term, previous = %departed.label, reason = departed.reason, "elected leader");
             }
             Some(departed) if departed.is_logged => tracing::info!(%leader, term, "regained leader"),
+            // The same leader is back in the same term, before its loss was logged.
             Some(_) => {}
         }
     }

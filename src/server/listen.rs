@@ -28,10 +28,12 @@ use crate::telemetry::status::LocalHealth;
 /// The open listeners of a member.
 pub(super) struct Listeners {
     pub api: Api,
+    /// The Lock and Campaign calls in flight.
     pub queue_calls: QueueCalls,
     pub status: Arc<MemberStatus>,
     pub client_addrs: Vec<SocketAddr>,
     pub peer_addrs: Vec<SocketAddr>,
+    /// All listeners except those for peers.
     serving: Vec<Serving>,
     serving_peers: Vec<Serving>,
     #[cfg(feature = "testing")]
@@ -56,7 +58,8 @@ impl Listeners {
         let peers = join_few(self.serving_peers.iter().map(|serving| serving.stop(deadline.saturating_duration_since(Instant::now()))));
         let (streams, peers) = tokio::join!(timeout_at(deadline, self.api.member.transport().drain()), peers);
         cut.extend(peers.into_iter().chain([streams.is_err()]));
-        // The source holds the `Member`, which must not stay alive for as long as a host keeps the metrics.
+
+        // Remove the source of the gauges. It holds the `Member`, which would otherwise live for as long as a host keeps the metrics.
         self.metrics.set_source(None);
         cut.contains(&true)
     }
@@ -147,12 +150,13 @@ impl OpenMember {
         for listener in client_http {
             serving.push(Serving::start_on(threads.clone(), listener, limits.client.clone(), apps.client_http.clone()));
         }
-        // Do not serve metrics on the connection threads, because a scraper's connection would permanently take the slot meant for the
-        // first client.
+        // Keep metrics out of `threads`. It gives the member's own thread to one connection, and a scraper's permanent connection would
+        // take that place from the first client.
         for listener in monitoring {
             serving.push(Serving::start(listener, limits.monitoring.clone(), apps.monitoring.clone()));
         }
 
+        // Announce this member's name and client URLs to the cluster.
         self.member.publish(api.info.client_urls.clone());
         Ok(Listeners {
             api,
@@ -247,8 +251,10 @@ impl OpenMember {
 
         // With a separate HTTP port, the client port serves only gRPC, as in etcd.
         let shared_http = if config.listen_client_http_urls.is_empty() { client_http.http.clone() } else { None };
+        // As the `gate`, the member turns gRPC clients away during its startup delay.
         let client = App { grpc: Some(grpc), http: shared_http, gate: Some(self.member.clone()), ..App::default() };
 
+        // The monitoring port accepts any host name, and its status page needs no login.
         let http = self.http(config, node, &[]).with_status(StatusPage::new(status.clone(), None));
         let monitoring = App { http: Some(Arc::new(http)), ..App::default() };
         Ok(ClientApps { queue_calls, client, client_http, monitoring })
@@ -261,13 +267,14 @@ impl OpenMember {
             router = api::peer::standalone_router(router, &hooks.handler);
         }
 
-        let sealed_only = |node: &NodeHooks| Arc::new(api::peer::bootstrap_router(&node.handler, slow, &self.metrics));
-        let uncertified = node.map(|node| (limits.uncertified.clone(), sealed_only(node)));
+        // At a node, callers without a certificate from the cluster's own CA reach only the node's handler, under separate limits.
+        let handler_only = |node: &NodeHooks| Arc::new(api::peer::bootstrap_router(&node.handler, slow, &self.metrics));
+        let uncertified = node.map(|node| (limits.uncertified.clone(), handler_only(node)));
         let http = self.http(config, node, &[]).with_streams(self.member.transport().clone());
         App { grpc: Some(Arc::new(router)), http: Some(Arc::new(http)), uncertified, ..App::default() }
     }
 
-    /// The HTTP paths that all ports have.
+    /// The HTTP paths that all ports have. `hosts` are the host names that requests may use; an empty list allows all.
     fn http(&self, config: &Config, node: Option<&NodeHooks>, hosts: &[String]) -> Http {
         let versions = Versions { server: ETCD_VERSION, cluster: STORAGE_VERSION, storage: STORAGE_VERSION };
         let refuses_pages = node.is_some_and(|node| node.is_local_endpoint);

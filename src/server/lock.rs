@@ -9,14 +9,15 @@
 //! lease, and a lease that already holds the lock acquires it again, as in etcd.
 //!
 //! # Invariants
-//! - Cancelling a waiting call removes its key from the queue. Without a leader, the removal is repeated once every peer has shown that it
-//!   runs 0.1.7 or later. A granted lock is held until it is unlocked or its lease expires.
-//! - A waiting call fails as soon as its lease expires. It outlasts its token, but not its user's password or permissions.
+//! - Cancelling a waiting call removes its key from the queue. If that fails for lack of a leader, it is retried, provided that every peer
+//!   is known to run 0.1.7 or later. A granted lock is held until it is unlocked or its lease expires.
+//! - A waiting call fails as soon as its lease expires. It survives the expiry of its authentication token, but not a change of its user's
+//!   password, or the loss of the user's permissions.
 //!
 //! # Caveats
-//! - A key stays if its member crashes or stops without a quorum, or if the write that creates it has an unknown outcome. It keeps its
-//!   place, and later holds the lock, until its lease ends or calls again. Only the caller knows whether it has acquired that key at
-//!   another member meanwhile.
+//! - A waiter's key is left behind if its member crashes or stops without a quorum, or if the write that creates it has an unknown outcome.
+//!   The key keeps its place in the queue, and eventually holds the lock, until its lease expires or a new call with that lease takes it
+//!   over. No member can safely delete it, because the caller may have retried at another member, and acquired the lock with that key.
 
 use tonic::Code;
 

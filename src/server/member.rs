@@ -43,7 +43,8 @@ pub(super) mod client_port;
 #[cfg(feature = "testing")]
 pub(super) mod memory;
 
-/// The source of the identity of a member without data.
+/// The source of the identity of a member without data. `Founder` and `Promoted` are servers of embedded nodes; their [`OtherVotersAt`]
+/// reveals a data directory that was rolled back to a time when the member was the only voter.
 #[derive(Clone, Debug)]
 pub(crate) enum Origin {
     /// The identity is derived from the configuration.
@@ -111,14 +112,15 @@ impl OpenMember {
         }
 
         // Load these first, because an error in the configuration must not leave anything behind.
-        let uses_files = node_tls.is_none();
+        let uses_configured_tls = node_tls.is_none();
         let mut tls = node_tls.map_or_else(|| Tls::open(config), Ok)?;
         let tokens = Arc::new(TokenProvider::open(config)?);
 
         // The steps are boxed, because nested futures count towards the compiler's recursion limit.
         let given_up = cancellation.given_up;
         let mut dir = Box::pin(open_directory(config, origin, &mut tls, given_up)).await?;
-        if uses_files {
+        // Generated certificates are stored in the data directory, so they could not be loaded earlier.
+        if uses_configured_tls {
             tls.open_generated(config)?;
         }
 
@@ -127,9 +129,10 @@ impl OpenMember {
         let Storage { clock, wal, history, metrics, machine } =
             Box::pin(open_storage(config, origin, &dir, &identity, connector.clone(), cancellation)).await?;
 
+        // The state has passed its checks: keep its files as they are now, and clear the marker of a rebuild.
         machine.store().history().backend().accept()?;
         dir.set_rebuilt()?;
-        // If the disk is full, the next start claims the log instead.
+        // Mark the log as this member's. If the disk is full, the next start does that instead.
         ignore_full_disk(dir.claim_log())?;
 
         let membership = Self::checked_membership(config, origin, &identity, &wal, &machine)?;
@@ -144,10 +147,13 @@ impl OpenMember {
         }
 
         if config.force_new_cluster && super::force_new_cluster::leave_others(&mut dir, &wal, &membership, &connector).await? {
+            // `leave_others` has stored a new cluster id.
             identity = dir.identity().cloned().ok_or(Error::Removed)?;
         } else if !config.force_new_cluster {
+            // A start without the flag lets it take effect again.
             dir.set_forced(false)?;
         }
+
         if discovered.is_none() && !identity.joined && wal.log_state().last.is_none() {
             // The first start was interrupted, and the cluster has yet to be bootstrapped.
             discovered = discover(config, given_up).await?;
@@ -197,7 +203,7 @@ impl OpenMember {
         Ok((identity, discovered))
     }
 
-    /// The latest membership in a member's data.
+    /// The latest membership in a member's data. For an embedded server, also checks that the data is not outdated.
     ///
     /// # Errors
     /// As [`newest_membership`] and [`OtherVotersAt::check`].
@@ -288,6 +294,9 @@ impl OpenMember {
         // openraft's futures are boxed, because they are nested deeply, and count towards the compiler's recursion limit in a host.
         let raft = Box::pin(Raft::new(identity.member_id, raft_config, network.clone(), log_store, applier)).await;
         let raft = raft.map_err(|err| wal.failed().unwrap_or(Error::failed(err)))?;
+
+        // A new log gets the initial membership, unless the member joins an existing cluster. A member that bootstraps with given ids is
+        // marked as `joined` too; see `bootstrap_identity`.
         let initialized = Box::pin(raft.is_initialized()).await.map_err(Error::failed)?;
         if !initialized && (!identity.joined || !config.member_ids.is_empty()) {
             let members = initial_membership(config, &identity)?;
@@ -424,8 +433,8 @@ async fn open_storage(
     Ok(Storage { clock, wal, history, metrics, machine })
 }
 
-/// Whether a member that was given its id has yet to receive an entry that could hold a write. The entries up to index 1 are the initial
-/// membership, and either the first leader's empty entry or the state of an automatic restore, which can be repeated.
+/// Whether a member that was given its id has yet to receive an entry that could hold a write. Entry 0 is the initial membership. Entry 1
+/// is either the first leader's empty entry or the state from an automatic restore, and such a restore can be repeated.
 pub(crate) fn is_blank(identity: &Identity, wal: &Wal, machine: &StateMachine) -> bool {
     let last = wal.log_state().last.map(|id| id.index).max(machine.applied_log_id().map(|id| id.index));
     identity.joined && last <= Some(1)

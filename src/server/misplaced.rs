@@ -11,7 +11,8 @@
 //! ```
 //!
 //! A member that was bootstrapped alone, is still alone, and now has other members in `initial-cluster` only gets a warning: its data may
-//! be the authoritative copy. For an `auto` member only the first row applies, because it compares clusters by their writes.
+//! be the authoritative copy. With `initial-cluster-state=auto` only the first row applies: such a member starts, and then
+//! [recovery](crate::recovery) compares the two clusters by their writes.
 //!
 //! # Invariants
 //! - A directory is never treated as foreign if a member of its own cluster responds, or merely because of `force-new-cluster`.
@@ -51,6 +52,7 @@ pub(super) async fn check(config: &Config, identity: &Identity, membership: &Mem
         Err(Error::Config(format!("the data directory {} belongs to {whose}, but {but}", dir.display())))
     };
 
+    // Refuse another member's directory: our name and URL both differ from the stored ones, and the URL is that of another member.
     let others = || membership.nodes().filter(|(id, _)| *id != member_id);
     if has_moved
         && *name != config.name
@@ -59,7 +61,8 @@ pub(super) async fn check(config: &Config, identity: &Identity, membership: &Mem
         return refused(format!("the flags are those of member {id:x} ({:?}): correct --data-dir", config.name));
     }
 
-    // The directory may have writes that the other cluster lacks, and a recovery can only find them while this member runs.
+    // An `auto` member starts even if its peers belong to another cluster. Its directory may have writes that the other cluster lacks, and
+    // a recovery can only find them while this member runs.
     if config.has_arbiter {
         return Ok(());
     }
@@ -70,6 +73,7 @@ pub(super) async fn check(config: &Config, identity: &Identity, membership: &Mem
     let listed = initial_members(config, &[], IdScheme::Sha1).unwrap_or_default();
     let stays_alone = began_alone && others().next().is_none() && listed.len() > 1;
 
+    // Ask the stored members which cluster they belong to, and also those in `initial-cluster` if the flags contradict the directory.
     let mut urls: BTreeSet<String> = others().flat_map(|(_, other)| other.peer_urls.clone()).collect();
     if has_moved || stays_alone {
         urls.extend(initial_peer_urls(config, name));
@@ -86,6 +90,7 @@ pub(super) async fn check(config: &Config, identity: &Identity, membership: &Mem
         }
     }
 
+    // All replies are from other clusters. Refuse if they come from most voters, or if one of those clusters has a member at our new URL.
     let voters: Vec<_> = membership.voter_ids().filter_map(|id| membership.get_node(&id)).collect();
     let foreign_voters = voters.iter().filter(|voter| foreign.iter().any(|(_, url)| voter.peer_urls.contains(url))).count();
     let of_majority = if foreign_voters * 2 > voters.len() { foreign.first() } else { None };

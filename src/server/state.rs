@@ -136,7 +136,7 @@ pub(crate) fn load_state_machine(
     Ok(Arc::new(machine))
 }
 
-/// Checks that state and log match, and then accepts the log. If they do not match, the log is unchanged.
+/// Checks that state and log match, and then [makes the log writable](Wal::accept). If they do not match, the log is unchanged.
 pub(crate) async fn check_log_matches(machine: &StateMachine, wal: &Wal) -> Result<(), OpenError> {
     let interrupted = interrupted_install(machine, &wal.log_state());
     if interrupted.is_none() {

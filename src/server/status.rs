@@ -25,10 +25,10 @@ use crate::util::sync::lock;
 pub(super) struct MemberStatus {
     api: Api,
     metrics: Arc<Metrics>,
-    /// Set if the member is a node's server.
+    /// Supplies the embedded node's part of the status. `None` means that the member belongs to no node.
     notes: Option<NotesSource>,
     samples: RecentSamples,
-    /// The write access as of the last snapshot.
+    /// Whether the member accepted writes when its health was last read.
     access: Mutex<Option<WriteAccess>>,
     leaders: Mutex<LeaderLog>,
 }
@@ -45,8 +45,8 @@ impl MemberStatus {
         })
     }
 
-    /// Takes a snapshot of the member's health, and records its changes. Call this on the member's thread, where the leader and the term
-    /// change together.
+    /// Reads the member's health, logs a change of leader, and records a change of write access. Call this on the member's thread, where
+    /// the leader and the term change together.
     pub fn observe(&self) -> LocalHealth {
         let health = self.api.member.local_health();
         lock(&self.leaders).observe(&self.api.member, &health);
@@ -86,8 +86,10 @@ impl MemberStatus {
         WriteAccess::update(&mut lock(&self.access), refusal).clone()
     }
 
-    /// The write access of the embedded node, if there is one, because its host relies on that. The node tolerates a short outage, so the
-    /// member's own refusal comes first while the node uses the member.
+    /// The write access to report. In an embedded node this is the result of the node's probes, because the host relies on that result.
+    ///
+    /// The probes tolerate a short outage. So if they still succeed while this member refuses writes, the refusal is reported, unless the
+    /// node sends its requests to other servers.
     fn access(&self, health: &LocalHealth, uses_other_servers: bool) -> WriteAccess {
         let own = self.update_access(health);
         match self.metrics.counters.node.write_access() {
@@ -138,6 +140,7 @@ fn standalone_notes(member: &Member) -> NodeNotes {
     let diverged = member.controls().divergence().map(|divergence| NodeWarning::Diverged(divergence.reason));
     let set_aside = member.controls().writes_set_aside().map(NodeWarning::WritesSetAside);
 
+    // Only a member with `initial-cluster-state=auto` records the size of its `initial-cluster`. For others, `listed_members` is 0.
     let voters = member.membership.members().1.values().filter(|listed| listed.votes).count();
     let shortage = match member.controls().listed_members() {
         listed if voters < listed => Some(format!("{voters} of the {listed} listed members vote")),

@@ -30,11 +30,12 @@ const REQUEST_BYTES_MAX: usize = 64 << 10;
 /// Why a member does not serve yet.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Reason {
-    /// The label of the conversion's metric.
+    /// The label for the metric that tracks a conversion from etcd; `None` if the wait is not part of a conversion.
     pub label: Option<&'static str>,
     pub text: String,
 }
 
+/// The temporary listeners. [Stop](Self::stop) them before the member binds the same ports.
 pub(crate) struct Waiting {
     reason: Arc<Mutex<Reason>>,
     serving: Vec<Serving>,
@@ -43,7 +44,7 @@ pub(crate) struct Waiting {
 }
 
 impl Waiting {
-    /// The `notes` select the remedy on the status page.
+    /// Opens all ports except the [peer port](Self::serve_peers). The `notes` select the remedy on the status page.
     ///
     /// # Errors
     /// `Io` if a port cannot be opened.
@@ -54,6 +55,8 @@ impl Waiting {
         metrics.set_source(Some(Arc::new(move || gauges.clone())));
         let current = reason.clone();
         metrics.set_write_source(Arc::new(move || WriteGauges { conversion: lock(&current).label, ..WriteGauges::default() }));
+
+        // The shared reason also answers the health checks; see `impl Checks` below.
         let status = Arc::new(WaitingStatus { name: config.name.clone(), reason: reason.clone(), notes, since: environment::now() });
         let http = |hosts: &[String]| {
             let versions = Versions { server: ETCD_VERSION, cluster: STORAGE_VERSION, storage: STORAGE_VERSION };
@@ -61,12 +64,14 @@ impl Waiting {
             Http::new(reason.clone(), metrics.clone(), versions).with_access(access).with_status(StatusPage::new(status.clone(), None))
         };
         let app = |http: Http| App { http: Some(Arc::new(http)), ..App::default() };
+
         let mut waiting =
             Waiting { reason: reason.clone(), serving: Vec::new(), budget: config.budget(), closed: metrics.closed_connections() };
         for (urls, port, app, setting) in [
             (
                 &config.listen_client_urls,
                 Port::Client,
+                // The gate closes HTTP/2 connections at once, so that gRPC clients try other endpoints.
                 App { gate: Some(reason.clone()), ..app(http(&config.host_whitelist)) },
                 "listen-client-urls",
             ),
@@ -82,7 +87,7 @@ impl Waiting {
         Ok(waiting)
     }
 
-    /// Lets the other members count this one.
+    /// Opens the peer port with the caller's service, so that the other members can see that this member is up.
     ///
     /// # Errors
     /// `Io` if a port cannot be opened.
@@ -125,7 +130,7 @@ impl StatusSource for WaitingStatus {
     }
 }
 
-/// Liveness probes pass, because a restart would not end the wait, and would repeat a conversion or a restore.
+/// Liveness probes, which read serializably, pass: a restart would not end the wait, and would repeat a conversion or a restore.
 impl Checks for Mutex<Reason> {
     fn local_health(&self) -> LocalHealth {
         LocalHealth { startup_delay: Some(lock(self).text.clone()), ..LocalHealth::default() }

@@ -79,7 +79,7 @@ pub struct TestCluster {
     partition: Arc<Partition>,
 }
 
-/// A member, running or not.
+/// A member, running or not. Starting it takes two steps: [`listen`](Self::listen), and then [`TestCluster::launch`].
 struct Slot {
     config: Config,
     client_port: Arc<ClientPort>,
@@ -235,6 +235,7 @@ impl TestCluster {
     /// `Io` if threads run out.
     pub async fn checkpoint(&self) -> Result<Checkpoint> {
         let mut slots = self.slots.lock().await;
+        // Mark the running members to be started again. Stopped members stay stopped.
         slots.iter_mut().filter(|slot| slot.is_running()).try_for_each(Slot::keep_clients)?;
         let mut data = Vec::new();
         self.restart(&mut slots, |slots| data.extend(slots.iter().map(|slot| slot.data.copy()))).await?;
@@ -412,7 +413,7 @@ impl Slot {
         Ok(())
     }
 
-    /// Like [`listen`](Self::listen), before a restart that clients are not to notice.
+    /// Like [`listen`](Self::listen), and also keeps the client connections open, so that clients do not notice the restart.
     fn keep_clients(&mut self) -> Result<()> {
         self.client_port.keep();
         self.listen()

@@ -59,7 +59,7 @@ struct State {
     /// The total time by which the clock has been advanced, in nanoseconds.
     skipped: u64,
     faults: Faults,
-    /// Cancelled when all members restart.
+    /// Cancelled when all members restart, which fails the calls that a fault is delaying.
     restart: CancellationToken,
     /// The open client connections, and the signal that closes them.
     connections: (TaskTracker, CancellationToken),
@@ -116,7 +116,7 @@ impl Controls {
         Controls { spares_probes: true, ..Controls::default() }
     }
 
-    /// Numbers the next member.
+    /// Registers a member under the next number.
     pub(super) fn add_member(&self, name: &str, port: Option<&Arc<ClientPort>>) {
         let mut state = lock(&self.state);
         state.names.push(name.to_owned());
@@ -167,6 +167,7 @@ impl Controls {
         })
         .await?;
 
+        // Let the ports handle the renewals and disconnections that have already arrived, so that the list of open streams is current.
         let ports: Vec<_> = lock(&self.state).ports.iter().filter_map(Weak::upgrade).collect();
         join_few(ports.iter().map(|port| port.catch_up())).await;
         let spared = {
@@ -176,6 +177,7 @@ impl Controls {
         self.advance_sparing(by, &spared).await
     }
 
+    /// Advances the clock, and postpones the expiry of the `spared` leases by the same time.
     async fn advance_sparing(&self, by: Duration, spared: &BTreeSet<i64>) -> Result<()> {
         let mut skip = loop {
             let leader = self.leader().await?;
@@ -233,7 +235,8 @@ impl Controls {
     /// Waits until all members have caught up, and then tells the open keep-alive streams which of their leases have ended.
     async fn report_ended_leases(&self) -> Result<()> {
         let leader = self.leader().await?;
-        // A lease is gone before its entry counts as applied, so wait for the end of that entry.
+        // A revoked lease disappears before its log entry counts as applied, so `catch_up` could miss that entry. `applied_point` returns
+        // only between two entries.
         leader.applied_point().await?;
         self.catch_up().await?;
         let header = leader.header_now();
@@ -337,7 +340,7 @@ impl Controls {
         members.into_iter().filter(|member| matches!(*member.health().borrow(), Health::Running)).collect()
     }
 
-    /// Whether the running members that are not isolated are a majority of the voters, as any one of them knows the voters.
+    /// Whether the running members that are not isolated are a majority of the voters, by the membership of at least one of them.
     pub(super) fn has_quorum(&self) -> bool {
         let running = self.running();
         let is_running = |id: &u64| running.iter().any(|member| member.identity.member_id == *id);
@@ -384,7 +387,8 @@ impl Controls {
         self.until("the members to catch up", || applied().iter().all(|own| *own >= newest)).await
     }
 
-    /// Inspects the members by their own clock. tokio reads that of the current runtime, which the test may have paused.
+    /// Runs `inspect` in a member's runtime context, so that it sees the members' clock. tokio takes the time from the current runtime, and
+    /// the test may have paused the clock of its own.
     pub(super) fn on_members_clock<T>(&self, inspect: impl FnOnce() -> T) -> T {
         let member = self.all_running().pop();
         let _entered = member.as_ref().map(|member| member.runtime().enter());
@@ -412,7 +416,8 @@ impl Controls {
 /// The leases that a skip of the clock has expired.
 struct TimeSkip {
     expired: Vec<i64>,
-    /// The last leader that knows them to be expired, and its promotion.
+    /// The id of the last leader that knows them to be expired, and its lessor's epoch, which changes each time that the member takes over
+    /// lease expiry.
     primary: (u64, u32),
 }
 
@@ -422,7 +427,7 @@ impl TimeSkip {
         let mut lessor = lock(&member.machine.lessor);
         let Some(epoch) = lessor.primary_epoch() else { return false };
 
-        // An election since the skip has given every lease its full TTL again.
+        // An election since the skip has given every lease its full TTL again, so expire the leases at the new leader.
         if self.primary != (member.identity.member_id, epoch) {
             self.primary = (member.identity.member_id, epoch);
             self.expired.iter().for_each(|lease| lessor.expire_one(*lease));

@@ -40,6 +40,7 @@ pub struct Fault {
     method: Option<String>,
     prefix: Option<Bytes>,
     member: Option<usize>,
+    /// The number of matching requests that the fault has yet to affect.
     count: u64,
     ends_streams: bool,
 }
@@ -167,6 +168,7 @@ impl Faults {
         Ok(())
     }
 
+    /// Uses up one count of the first fault that matches a request, and returns its effect.
     pub fn take(&mut self, member: usize, path: &str, request: Option<&[u8]>) -> Option<Interference> {
         let fault = self.0.iter_mut().find(|fault| fault.matches(member, path, request))?;
         fault.count -= 1;

@@ -48,7 +48,7 @@ struct Filtered {
     socket: Box<dyn ByteStream>,
     partition: Arc<Partition>,
     ends: [u16; 2],
-    /// Set once the connection was cut.
+    /// `None` until the connection is cut; then a future that completes when that partition ends.
     healed: Option<Pin<Box<WaitForCancellationFutureOwned>>>,
 }
 

@@ -26,7 +26,7 @@ use super::progress::with_progress;
 /// The exit code of `import --check` if the move would be refused.
 const EXIT_REFUSED: u8 = 3;
 
-/// How long a restore looks for a cluster that still serves. After a real loss nothing answers.
+/// How long a restore looks for a cluster that still serves. It is short, because after a real loss every restore waits this long.
 const SERVING_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The text to print, and whether the command succeeded.
@@ -138,6 +138,7 @@ fn save(source: &ClusterSource, dir: PathBuf, keep: usize, key_file: Option<Path
 }
 
 pub fn restore(mut command: RestoreCommand) -> ExitCode {
+    // A directory is a backup store if the flags choose a state from it, and otherwise an etcd data directory.
     let is_from_store = command.options.chooses_state();
     let is_import = command.file.is_dir() && !is_from_store;
     command.options.key_file = key_file_or_default(command.options.key_file);
@@ -163,7 +164,8 @@ pub fn restore(mut command: RestoreCommand) -> ExitCode {
             // Importing an etcd data directory loses no writes.
             return (text, true);
         }
-        // A snapshot in etcd's format does not name its cluster.
+
+        // A snapshot in etcd's format does not name its cluster; the id is then 0.
         let cluster = if restored.from_cluster_id == 0 { String::new() } else { format!(" of cluster {:x}", restored.from_cluster_id) };
         if restored.is_successor {
             text += "the new cluster claims the place of the old one: nodes and `auto` members of that set their data aside, and join it\n";
@@ -176,9 +178,9 @@ pub fn restore(mut command: RestoreCommand) -> ExitCode {
             restored.backup_revision,
             time(restored.created),
         );
-        if (restored.is_successor || restored.aside.is_some())
-            && let Some(name) = serving_server(&command)
-        {
+
+        let replaces_cluster_or_data = restored.is_successor || restored.aside.is_some();
+        if replaces_cluster_or_data && let Some(name) = serving_server(&command) {
             let _ = writeln!(
                 text,
                 "warning: a cluster still serves at {}. To replace it, stop all its servers before you start this one. To repair only this \
@@ -190,7 +192,8 @@ pub fn restore(mut command: RestoreCommand) -> ExitCode {
     }))
 }
 
-/// The name of a listed server whose cluster has a leader. Members whose peer port needs a certificate cannot be asked.
+/// The name of a server in `JOIN` or `--initial-cluster` whose cluster has a leader. Members whose peer port needs a certificate cannot be
+/// asked.
 fn serving_server(command: &RestoreCommand) -> Option<String> {
     let ask = async {
         if command.node {

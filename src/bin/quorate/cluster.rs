@@ -11,6 +11,7 @@ use super::{block_on, recover, report, unsupported};
 
 pub fn run(command: ClusterCommand) -> ExitCode {
     let ClusterCommand { config, previous_cluster, operation, keep, .. } = command;
+    // The outer error is a failure to set the command up, and the inner one is the operation's own message.
     match block_on(async { Ok(execute(&ClusterAdmin::new(config, &previous_cluster)?, operation, keep.as_deref()).await) }) {
         Ok(Ok(outcome)) => {
             let _ = writeln!(std::io::stdout(), "{}", printable(&outcome));

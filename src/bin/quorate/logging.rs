@@ -41,8 +41,9 @@ mod rotation;
 use output::Output;
 use rotation::RotatingFile;
 
-/// The most that a flush delays an ordinary exit, and a panic or a forced exit. A stalled output is given up sooner.
+/// How long a flush may delay an ordinary exit. It gives up sooner on a stalled output.
 const EXIT_FLUSH_LIMIT: Duration = Duration::from_secs(10);
+/// How long a flush may delay a panic or a forced exit.
 const URGENT_FLUSH_LIMIT: Duration = Duration::from_millis(500);
 
 /// A guard to hold until the process exits: spans are exported as long as it lives, and its drop flushes the log.
@@ -54,7 +55,7 @@ pub struct Installed {
 
 impl Drop for Installed {
     fn drop(&mut self) {
-        // The exporter may log a failure.
+        // Drop the exporter before the flush, because it may log a failure.
         #[cfg(feature = "opentelemetry")]
         drop(self.exporter.take());
         flush(EXIT_FLUSH_LIMIT);
@@ -72,8 +73,10 @@ fn flush(limit: Duration) {
     outputs.iter().flatten().for_each(|output| output.flush(deadline));
 }
 
-/// Flushes the log at a panic, which may abort the process. If the log has standard error, the message takes its queue too: the default
-/// hook would block the thread on a full pipe, although sled's panics are caught.
+/// Installs a panic hook that flushes the log, because a panic may abort the process.
+///
+/// If standard error is an output of the log, the panic message goes through that output's queue. The default hook would block on a full
+/// pipe, and so hang a thread that could have continued: sled's panics are caught.
 fn handle_panics(stderr: Option<Output>) {
     let default_hook = panic::take_hook();
     panic::set_hook(Box::new(move |info| {
@@ -110,7 +113,7 @@ pub fn install(config: &LogConfig, now: fn() -> SystemTime) -> Result<Installed,
         Output::start(open(output, &config.rotation, now)?, dropped.clone(), report)
     };
 
-    // A refused thread is an error of the start, so the message of the panic that reports it is suppressed.
+    // `Output::start` catches the panic of a thread that cannot be started, and returns an error. Keep that panic from being printed.
     let default_hook = panic::take_hook();
     panic::set_hook(Box::new(|_| {}));
     let outputs = config.outputs.iter().map(start).collect::<Result<Vec<_>, Error>>();
@@ -152,7 +155,7 @@ pub fn install_for_command() {
     let _ = of_command().try_init();
 }
 
-/// Uses that subscriber while the arguments are parsed, which decide on the lasting one.
+/// Runs `parse` with the subscriber of [`install_for_command`]. The global subscriber depends on the arguments, so none is installed yet.
 pub fn while_parsing<T>(parse: impl FnOnce() -> T) -> T {
     tracing::subscriber::with_default(of_command(), parse)
 }

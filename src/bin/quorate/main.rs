@@ -50,7 +50,7 @@ const START_GRACE: Duration = Duration::from_secs(10);
 fn main() -> ExitCode {
     quorate::system::raise_open_file_limit();
 
-    // etcd's image has no entry point, so the commands that were written for it begin with its program.
+    // Skip a leading `etcd` or `/path/to/etcd`. etcd's image has no entry point, so container commands written for it begin that way.
     let mut args = std::env::args_os().skip(1).peekable();
     args.next_if(|first| first.to_str().is_some_and(|first| first == "etcd" || (first.starts_with('/') && first.ends_with("/etcd"))));
     let invocation = logging::while_parsing(|| cli::parse_invocation(args, std::env::vars_os(), cli::read_config_file));
@@ -239,7 +239,7 @@ fn new_runtime(what: &str) -> Result<Runtime, Error> {
     Builder::new_current_thread().enable_all().build().map_err(|error| failed(what, &error))
 }
 
-/// Runs a member, or a command's requests. A DNS lookup that still hangs afterwards is not waited for.
+/// Runs `work` on a new runtime, and then shuts the runtime down without waiting, because a DNS lookup may still hang on it.
 fn block_on<T>(work: impl Future<Output = Result<T, Error>>) -> Result<T, Error> {
     let runtime = new_runtime("the main thread")?;
     let outcome = runtime.block_on(work);

@@ -43,7 +43,7 @@ pub fn run(command: NodeCommand) -> ExitCode {
     }
 }
 
-/// If the quorum is lost, the status page's account of it.
+/// The status page's description of a lost quorum; `None` if the cluster has a quorum, or reports no status.
 async fn lost_quorum(cluster: &Cluster) -> Option<String> {
     let lost = cluster.status().await.ok()?.lost_quorum()?;
     Some(format!("{lost} `quorate status` shows the remedy."))
@@ -58,6 +58,7 @@ async fn execute_and_explain(command: NodeCommand, cluster: &Cluster) -> Result<
         _ => {}
     }
 
+    // Without a quorum, `resume` cannot work. `wait` and `list` still run, with a warning.
     let is_resume = command == NodeCommand::Resume;
     let is_wait = matches!(command, NodeCommand::Wait(_));
     if (is_resume || is_wait || matches!(command, NodeCommand::List { .. }))
@@ -75,7 +76,7 @@ async fn execute_and_explain(command: NodeCommand, cluster: &Cluster) -> Result<
         Err(error) => error,
     };
     let message = match error {
-        // The timeout of a wait does not mean that no member can be reached.
+        // A wait that times out fails with `Unavailable`, whose usual text would claim that no member can be reached. Show only its reason.
         Error::Unavailable(pending) if is_wait => pending,
         error => error.to_string(),
     };
@@ -85,7 +86,7 @@ async fn execute_and_explain(command: NodeCommand, cluster: &Cluster) -> Result<
     })
 }
 
-/// Waits until the cluster reports that it accepts writes. Nodes of earlier releases report no status, and are taken at their word.
+/// Waits until the cluster reports that it accepts writes. Without a status, as from nodes of earlier releases, it succeeds at once.
 async fn confirm_writes(cluster: &Cluster) -> Result<(), String> {
     let deadline = Instant::now() + RESUME_TIMEOUT;
     while let Some(reason) = cluster.status().await.ok().and_then(|status| status.write_refusal()) {
@@ -176,7 +177,7 @@ fn to_json(node: &NodeSummary) -> serde_json::Value {
     })
 }
 
-/// A row with the roles and the member ids of `quorate status`. The JSON keeps its released word, `server`.
+/// A row of the table, which names roles as `quorate status` does. The JSON keeps the role `server`, as in earlier releases.
 fn node_row(node: &NodeSummary, has_leader: bool) -> [String; 9] {
     let role = match role(node) {
         "server" if has_leader => "follower",

@@ -20,6 +20,7 @@ pub fn with_progress<T>(activity: &'static str, work: impl FnOnce(Option<Progres
     let Ok(style) = ProgressStyle::with_template(TEMPLATE) else { return work(None) };
     line.set_style(style);
     let progress = Progress::default();
+    // Nothing is sent: dropping `working` tells the drawing thread to stop.
     let (working, done) = mpsc::channel::<()>();
     let counted = progress.clone();
     std::thread::scope(|threads| {

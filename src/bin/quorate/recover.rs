@@ -1,4 +1,7 @@
 //! `quorate node recover` and `quorate cluster recover`: show the plan, get the operator's consent, and carry it out.
+//!
+//! A *side* is one version of the data that the recovery could keep. There are several if clusters have diverged, and the operator then
+//! chooses one with `--keep`.
 
 use std::io::Write as _;
 
@@ -17,7 +20,9 @@ enum Mode {
 /// Recovers standalone members. Returns the command's last line of output.
 pub async fn members(admin: &ClusterAdmin, keep: Option<&str>, is_confirmed: bool, without_backups: bool) -> Result<String, String> {
     let plan = admin.plan_recovery(keep, without_backups).await?;
-    let chosen = show(&plan.outline, Mode::Members, true)?;
+    // Only embedded nodes issue credentials that a recovery could invalidate.
+    let keeps_credentials = true;
+    let chosen = show(&plan.outline, Mode::Members, keeps_credentials)?;
     if !is_confirmed {
         return Err(format!("nothing was changed. {}Add --yes to recover", advice(&plan.outline, chosen)));
     }
@@ -61,7 +66,7 @@ fn print(text: &str) {
     let _ = write!(std::io::stdout(), "{text}");
 }
 
-/// Prints the plan. Returns the chosen side, or the refusal of a plan without one.
+/// Prints the plan. Returns the chosen side, or an error that asks the operator to choose one.
 fn show(outline: &Outline, mode: Mode, keeps_credentials: bool) -> Result<&RecoverySide, String> {
     let has_sides = outline.sides.len() > 1;
     let heading = match outline.chosen() {
@@ -145,8 +150,8 @@ fn loss(side: &RecoverySide, mode: Mode) -> String {
     }
 }
 
-/// Refuses a plan that `--yes` alone does not cover. A server of the cluster is at least nearly current, but any other source may be far
-/// older than the data that could not be read.
+/// Requires `--keep` in addition to `--yes` if the plan warns of data that could not be read, and its source is not a server of the
+/// cluster. A server is at least nearly current, but a backup or set-aside data may be far older than the unread data.
 fn check_unattended(outline: &Outline, chosen: &RecoverySide, keep: Option<&str>) -> Result<(), String> {
     if keep.is_some() || chosen.source == Some(RecoverySource::Server) || outline.warnings.is_empty() {
         return Ok(());

@@ -29,7 +29,7 @@ const PINGS_PER_PERIOD: u32 = 3;
 
 static SENDER: OnceLock<UnixDatagram> = OnceLock::new();
 
-/// Opens the socket for all notifications, so that they need no free descriptor later. After a failure, each of them tries again.
+/// Opens the socket in advance, so that notifications need no free descriptor later. If that fails, each notification tries again.
 pub fn prepare() {
     if std::env::var_os("NOTIFY_SOCKET").is_some() {
         let _ = sender();

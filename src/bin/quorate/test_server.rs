@@ -28,18 +28,21 @@ pub fn run(command: TestServerCommand) -> Result<(), Error> {
     super::new_runtime("the main thread")?.block_on(serve(command, parent))
 }
 
-/// Runs the same command in a process group of its own, and relays its first line.
+/// Runs the same command in a process group of its own, and relays its output up to the JSON line that says that it is ready.
 fn detach() -> Result<(), Error> {
     let failed = |error| super::failed("the detached server", &error);
     let mut args: Vec<_> = std::env::args_os().skip(1).collect();
     let own_flags_end = args.iter().position(|arg| arg == "--").unwrap_or(args.len());
     args.splice(own_flags_end..own_flags_end, ["--detach=false".into(), "--keep-running=true".into()]);
+
     // The server must not inherit the output, because a caller that captures it would wait for the server's end.
     let (output, writer) = std::io::pipe().map_err(failed)?;
     let mut server = Command::new(std::env::current_exe().map_err(failed)?);
     server.args(args).process_group(0).stdin(Stdio::null()).stdout(writer.try_clone().map_err(failed)?).stderr(writer);
     let mut child = server.spawn().map_err(failed)?;
+    // The `Command` holds the pipe's writing end. Close it, so that the loop ends if the server exits.
     drop(server);
+
     for line in BufReader::new(output).lines().map_while(Result::ok) {
         if serde_json::from_str::<serde_json::Value>(&line).is_ok_and(|ready| ready["control"].is_string()) {
             return print(&format!("{line}\n"));
@@ -63,6 +66,7 @@ async fn serve(command: TestServerCommand, parent: Option<Pid>) -> Result<(), Er
     options.root_password = Some(command.root_password).filter(|password| !password.is_empty()).map(Secret::new);
     let cluster = TestCluster::start_with(options).await?;
     let api = ControlApi::bind(&cluster).await?;
+
     let endpoints: Vec<String> = cluster.endpoints().iter().map(ToString::to_string).collect();
     let mut ready = json!({"control": api.url().to_string(), "endpoints": endpoints, "pid": std::process::id()});
     let tls = cluster.tls_files();
@@ -72,6 +76,7 @@ async fn serve(command: TestServerCommand, parent: Option<Pid>) -> Result<(), Er
     let signal = super::watch_signals()?;
     let stdin_closed = watch_stdin()?;
     print(&format!("{ready}\n"))?;
+
     let parent_exited = async {
         while getppid() == parent {
             tokio::time::sleep(PARENT_POLL).await;
@@ -84,7 +89,7 @@ async fn serve(command: TestServerCommand, parent: Option<Pid>) -> Result<(), Er
         () = parent_exited, if !command.keep_running => "its parent has exited; --detach keeps it running".into(),
     };
     if command.keep_running {
-        // Nobody reads the standard error of a detached server, and its log has only errors by default.
+        // The standard error of a detached server is not read, so use the log. Its default level shows only errors.
         tracing::error!("stopping, because {reason}");
     } else {
         say(&format!("stopping, because {reason}"));

@@ -12,6 +12,7 @@ use crate::util::listening::Listening;
 use crate::util::sync::lock;
 
 pub(crate) struct ClientPort {
+    /// `None` while the port is closed.
     open: Mutex<Option<OpenPort>>,
     listen: Box<dyn Fn() -> Result<Listening<TcpListener>> + Send + Sync>,
     limits: OnceLock<Arc<Limits>>,
@@ -22,6 +23,7 @@ pub(crate) struct ClientPort {
 
 struct OpenPort {
     serving: Serving,
+    /// The services of the current server. A later server replaces them, without closing the connections.
     app: Arc<Mutex<App>>,
     _listener: Listening<TcpListener>,
 }
@@ -34,6 +36,7 @@ impl ClientPort {
         Ok(ClientPort { open: Mutex::default(), listen: Box::new(listen), limits: OnceLock::new(), is_kept: false.into(), thread })
     }
 
+    /// The port's limits. The first server creates them, and later servers share them, because connections outlive a server.
     pub(in crate::server) fn limits(&self, create: impl FnOnce() -> Arc<Limits>) -> Arc<Limits> {
         self.limits.get_or_init(create).clone()
     }

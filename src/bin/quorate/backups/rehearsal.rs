@@ -1,4 +1,4 @@
-//! `quorate backup check`.
+//! `quorate backup check`: rehearses a restore into a temporary directory, and checks the age of the restored state.
 
 use std::path::Path;
 use std::time::{Duration, SystemTime};
@@ -37,7 +37,7 @@ pub fn check(mut config: BackupConfig, max_age: Option<Duration>, json: bool) ->
     let age = began.duration_since(current_at).unwrap_or_default();
     let too_old = max_age.filter(|max| age > *max);
     let too_old = too_old.map(|max| format!("the store was last up to date {} s ago, and --max-age is {max:?}", age.as_secs()));
-    // A time in the future would hide any age.
+    // A store whose time lies in the future would pass any --max-age. So fail too if it is ahead of the present by more than that limit.
     let too_old = too_old.or_else(|| {
         let ahead = current_at
             .duration_since(began)
@@ -79,7 +79,7 @@ fn remove_on_signal(dir: &Path) -> Result<(), Error> {
     let dir = dir.to_owned();
     let wait = move || {
         if signal.blocking_recv().is_ok() {
-            // The restore goes on, and may create a file during the first attempt.
+            // Try twice: the restore is still running, and a file that it creates can make the first removal fail.
             let _ = std::fs::remove_dir_all(&dir).or_else(|_| std::fs::remove_dir_all(&dir));
             std::process::exit(EXIT_INTERRUPTED);
         }

@@ -50,7 +50,7 @@ struct Queue {
 }
 
 impl Output {
-    /// Starts the thread. Once lines are written again after a loss, it calls `report` with the number of lost ones.
+    /// Starts the thread. When lines can be written again after some were dropped, the thread calls `report` with the number dropped.
     ///
     /// # Errors
     /// `Failed` if the thread cannot be started.
@@ -64,7 +64,7 @@ impl Output {
         let writer = Writer { destination, shared: shared.clone(), report: Box::new(report) };
         let builder = NonBlockingBuilder::default().lossy(true).buffered_lines_limit(QUEUED_LINES_MAX).thread_name("log");
 
-        // The builder panics if the system refuses the thread.
+        // The builder panics if the thread cannot be started. Its guard must never be dropped; see the module docs.
         let started = panic::catch_unwind(AssertUnwindSafe(|| builder.finish(writer)));
         let (sender, guard) = started.map_err(|_| Error::Failed("cannot start the thread of the log".into()))?;
         std::mem::forget(guard);
@@ -83,7 +83,7 @@ impl Output {
         queue.lines += 1;
         queue.bytes += line.len();
         drop(queue);
-        // The line has a place in the channel, so this cannot fail.
+        // The channel holds `QUEUED_LINES_MAX` lines too, so it has room for every line that was counted.
         let _ = self.sender.clone().write_all(line.as_bytes());
     }
 
@@ -135,7 +135,8 @@ impl Write for Writer {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
         let is_written = self.write_line(line).is_ok();
 
-        // The report needs room in the queue. It is made while this line still counts, so that a flush waits for the report too.
+        // `report` logs a line itself, so call it only if the queue has room, and without the lock. The current line is subtracted
+        // afterwards, so that a flush waits for the report too.
         let mut queue = self.shared.queue();
         let has_room = queue.lines <= QUEUED_LINES_MAX / 2 && queue.bytes - line.len() <= QUEUED_BYTES_MAX / 2;
         if !is_written {
@@ -156,7 +157,7 @@ impl Write for Writer {
         Ok(line.len())
     }
 
-    /// No destination keeps a whole line in a buffer.
+    /// Does nothing, because every destination is unbuffered or line-buffered.
     fn flush(&mut self) -> io::Result<()> {
         Ok(())
     }

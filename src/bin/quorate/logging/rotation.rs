@@ -31,7 +31,7 @@ const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 pub struct RotatingFile {
     path: PathBuf,
     file: File,
-    /// Bytes in the file.
+    /// Bytes in the file, or bytes written since a rotation failed.
     size: u64,
     /// Whether the file has been renamed, and a new one could not be created yet.
     lacks_file: bool,
@@ -126,7 +126,7 @@ impl RotatingFile {
 impl Write for RotatingFile {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
         if self.lacks_file || (self.size > 0 && self.size + line.len() as u64 > self.rotation.max_bytes) {
-            // After any other failure, retry after another `max_bytes` have been written.
+            // If the new file cannot be created, the next write tries again. Any other failure is retried after another `max_bytes`.
             let _ = self.rotate();
             self.size = 0;
         }

@@ -53,7 +53,8 @@ pub(super) async fn run<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'st
     let delays = |faults: &watch::Receiver<StoreFault>| matches!(*faults.borrow(), StoreFault::Slow(_) | StoreFault::Hung);
     let Some(mut faults) = store_faults().filter(delays) else { return work() };
 
-    // The thread is declared before the channels. If this future is dropped, its requests therefore fail before it is joined.
+    // `worker` is declared before the channels, so it is dropped after them. If this future is dropped, the thread's requests then fail,
+    // and joining it cannot hang.
     let mut worker = Worker(None);
     let (request, requests) = channel();
     let (answers, answer) = channel();
@@ -63,6 +64,7 @@ pub(super) async fn run<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'st
     }));
     worker.0.replace(thread);
 
+    // `recv` blocks the simulation while the thread runs: until its next request, or until it exits.
     while requests.recv().is_ok() {
         let fault = *faults.borrow();
         if let StoreFault::Slow(delay_ms) = fault {
