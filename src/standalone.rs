@@ -89,7 +89,9 @@ impl Standalone {
     pub async fn run(&self) -> Result<()> {
         let Standalone { config, stop, .. } = self;
 
-        // The data directory may hold other programs' files too.
+        // If root runs the member in a service's directory, the service could not open the new files later. The keeper therefore hands them
+        // to the directory's owner while the member runs. It gets only the member's own subdirectories, because the data directory may hold
+        // other programs' files too.
         let [member, certificates] = [MEMBER, "fixtures"].map(|name| config.effective_data_dir().join(name));
         let mut keeper = OwnerKeeper::default();
         keeper.add(&member, &member);
@@ -146,6 +148,7 @@ impl Standalone {
 /// The [`Machine`] used in production, with real ports and a real server.
 struct Host<'a> {
     member: &'a Standalone,
+    /// The listeners that answer while no server runs, and the connector to the other members; `None` unless those listeners are open.
     waiting: Option<(Waiting, ChannelConnector)>,
 }
 
@@ -160,7 +163,8 @@ impl Machine for Host<'_> {
         tls.open_generated(config)?;
         let reason = Reason { label: None, text: "asking the other members".into() };
         let notes = NodeNotes { is_auto: true, has_backup_store: self.member.options.backups().is_some(), ..NodeNotes::default() };
-        let mut waiting = Waiting::start(config, &tls, 0, reason, notes).await?;
+        let unknown_member_id = 0;
+        let mut waiting = Waiting::start(config, &tls, unknown_member_id, reason, notes).await?;
         waiting.serve_peers(config, &tls, |router| standalone_router(router, &self.member.port.handler())).await?;
 
         let connector = ChannelConnector::for_peers(tls.connector, config.member_address());

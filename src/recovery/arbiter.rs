@@ -6,7 +6,7 @@
 //!                                  --> Diverged: the other cluster is stored as a rival
 //! read the backup store            --> a successor with writes is stored as a rival
 //! meet a peer                      --> it counts towards the quorum, and its rivals are adopted
-//! the log changes                  --> rivals that are settled are dropped
+//! the log changes                  --> rivals are dropped if the divergence is over
 //! ```
 //!
 //! # Invariants
@@ -204,11 +204,12 @@ impl Arbiter {
         let mut backoff = STORE_BACKOFF;
         let mut retry_at = Instant::now();
         loop {
-            let asks = self.member().is_some_and(|member| member.controls().is_store_check_pending());
+            let is_requested = self.member().is_some_and(|member| member.controls().is_store_check_pending());
             let is_unchecked = self.state().is_store_unchecked;
-            if asks || (is_unchecked && Instant::now() >= retry_at) {
+            if is_requested || (is_unchecked && Instant::now() >= retry_at) {
                 match self.meet_store(None).await {
-                    Ok(true) if asks => _ = self.member().inspect(|member| member.controls().complete_store_check()),
+                    Ok(true) if is_requested => _ = self.member().inspect(|member| member.controls().complete_store_check()),
+                    // The read continues in the next round, or no request is waiting for it.
                     Ok(_) => {}
                     Err(_) => retry_at = Instant::now() + backoff.next_delay(),
                 }
@@ -241,7 +242,7 @@ impl Arbiter {
     }
 
     /// Handles the profile of another server. If [`must_leave`](Self::must_leave) holds afterwards, the caller must stop the server and
-    /// call [`decide`](Self::decide).
+    /// call [`decide`](Self::decide). `are_listed_together` says that each of the two servers lists the other.
     pub async fn meet(&self, other: &ServerProfile, are_listed_together: bool) -> Verdict {
         if other.cluster_id == self.cluster_id {
             self.meet_peer(other).await;
@@ -249,6 +250,7 @@ impl Arbiter {
         }
         self.refresh().await;
 
+        // A machine that has moved from one cluster to the other must not count towards the majority of both.
         let own = self.profile();
         if let Some(replaced) = own.voter_replaced_by(other) {
             self.state().heard.remove(&replaced);
@@ -270,7 +272,7 @@ impl Arbiter {
             }
             verdict
         };
-        self.store().await;
+        self.persist().await;
         verdict
     }
 
@@ -295,7 +297,7 @@ impl Arbiter {
         if !peer.rivals.is_empty() {
             self.refresh().await;
             self.state().verdicts.adopt(peer);
-            self.store().await;
+            self.persist().await;
         }
     }
 
@@ -309,7 +311,7 @@ impl Arbiter {
         if ends.iter().any(|end| end.cluster_id != self.cluster_id) {
             self.refresh().await;
             self.state().verdicts.judge_store(&ends);
-            self.store().await;
+            self.persist().await;
         }
         self.state().is_store_unchecked = false;
         Ok(true)
@@ -333,7 +335,7 @@ impl Arbiter {
             self.refresh().await;
             let leaves = self.leave().await;
             self.state().has_left |= leaves;
-            self.store().await;
+            self.persist().await;
         }
 
         let state = self.state();
@@ -348,11 +350,12 @@ impl Arbiter {
         match verdict {
             Verdict::Join(loss) => {
                 let lost_writes = self.give_up(&other.log_summary.unwrap_or_default(), loss).await;
-                let is_reported = lost_writes.is_some();
+                let has_loss_to_report = lost_writes.is_some();
                 self.set_yielded(true, lost_writes);
+
                 // Health reports a lost suffix from the verdict file. If that file cannot be written, the server stays, and tries again at
                 // the next meeting.
-                let is_recorded = self.store().await || !is_reported;
+                let is_recorded = self.persist().await || !has_loss_to_report;
                 if !is_recorded {
                     self.set_yielded(false, None);
                 }
@@ -366,14 +369,15 @@ impl Arbiter {
         }
     }
 
+    /// Records whether the server has left for a successor, and the lost writes that health is to report.
     fn set_yielded(&self, has_yielded: bool, lost_writes: Option<String>) {
         let file = &mut self.state().verdicts.file;
         file.has_yielded = has_yielded;
         file.lost_writes = lost_writes.unwrap_or_default();
     }
 
-    /// Saves the data of the stopped server as a backup, if `successor` lacks some of it. Returns a description of a loss that health has to
-    /// report.
+    /// Saves the data of the stopped server as a backup, if `successor` lacks some of it. Returns a description of a loss that health has
+    /// to report.
     pub(super) async fn give_up(&self, successor: &LogSummary, loss: Loss) -> Option<String> {
         environment::count(match loss {
             Loss::None => "joins without a loss",
@@ -385,6 +389,7 @@ impl Arbiter {
             return None;
         }
 
+        // The last revision of this cluster that the successor has.
         let kept = rule::forks_from(successor, &own).map(|fork| fork.revision).max().unwrap_or(0);
 
         // A rollback that started while cut off from the old cluster wins, even if the old cluster was still serving. The operator may not
@@ -395,6 +400,7 @@ impl Arbiter {
         let saved = environment::try_blocking(move || Ok(dir.save_given_up(&own, &data_dir))).await.ok().flatten();
 
         let cluster = self.cluster_id;
+        // With this flag stored, `rule::is_suffix_unacknowledged` does not take the rollback for consent, so health keeps the report.
         self.state().verdicts.file.has_recent_write |= is_overruled;
         (loss == Loss::Suffix || is_overruled).then(|| match saved {
             Some((file, last)) => {
@@ -426,7 +432,7 @@ impl Arbiter {
         }
         let is_sole_voter = subject == Subject::Node || self.restored_urls().len() < 2;
         let evidence = self.state().verdicts.check_rollback(others, is_sole_voter);
-        self.store().await;
+        self.persist().await;
         evidence
     }
 
@@ -442,7 +448,7 @@ impl Arbiter {
         let activity = self.store_check.lock().await.poll(self.cluster_id, &confirmation, store.as_ref(), *restores).await;
         if let Activity::Running(evidence) = &activity {
             self.state().verdicts.abandon(evidence);
-            self.store().await;
+            self.persist().await;
         }
         activity
     }
@@ -479,7 +485,7 @@ impl Arbiter {
         }
 
         self.state().verdicts.drop_settled();
-        self.store().await;
+        self.persist().await;
     }
 
     async fn read_running(&self, member: Arc<Member>) -> Result<()> {
@@ -510,6 +516,7 @@ impl Arbiter {
         Ok(())
     }
 
+    /// Reads the log summary from the files of the stopped server, once.
     async fn read_stopped(&self) -> Result<()> {
         let (timeline, revision) = match &*self.state() {
             State { is_final: true, .. } => return Ok(()),
@@ -554,7 +561,7 @@ impl Arbiter {
 
     /// Applies the verdicts to the running server, and then writes them to disk. Returns false if the write failed; the next call retries
     /// it.
-    async fn store(&self) -> bool {
+    async fn persist(&self) -> bool {
         self.apply();
         let mut stored = self.stored.clone().lock_owned().await;
         let file = self.state().verdicts.file.clone();

@@ -23,7 +23,8 @@ const CHANGED: &str = "Changed";
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// How long the chosen side may still report a divergence. A settled verdict disappears within one poll interval of that side's servers.
+/// How long the chosen side may still report a divergence after the order. Its servers need a moment to apply the decision and to drop
+/// their rivals. A divergence that lasts longer is about writes that the plan did not cover.
 const VERDICT_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// How long the nodes of a recovered cluster may take to let their hosts write. Each node first needs a few successful probes of the
@@ -55,7 +56,7 @@ pub(crate) enum Observation {
     Building,
     /// It does not answer, or has no quorum.
     Absent,
-    /// It has met another side, with this verdict.
+    /// It has diverged from another side. The string describes the divergence.
     Diverged(String),
     Serving(Progress),
 }
@@ -83,25 +84,32 @@ pub(crate) async fn recover<T: Transport>(transport: &mut T, confirmed: &Plan, m
     let mut stall = StallTimer::start(T::STALL_TIMEOUT);
     loop {
         match try_order(transport, confirmed, &mut watch).await {
-            Ok(None) => return follow(transport).await,
-            Ok(Some(delay)) => {
+            Ok(OrderStatus::Given) => return follow(transport).await,
+            Ok(OrderStatus::Postponed(delay)) => {
                 sleep(delay).await;
                 stall = StallTimer::start(T::STALL_TIMEOUT);
             }
-            Err(err) if may_pass(&err) && !stall.is_stalled() => sleep(POLL_INTERVAL).await,
+            Err(err) if is_transient(&err) && !stall.is_stalled() => sleep(POLL_INTERVAL).await,
             Err(err) => return Err(err),
         }
     }
 }
 
-/// Gives the order, if the plan still holds. Returns a delay instead if the backup store has to be watched for longer.
-async fn try_order<T: Transport>(transport: &mut T, confirmed: &Plan, watch: &mut Watch) -> Result<Option<Duration>> {
+enum OrderStatus {
+    /// The recovery has been ordered, by this command or by another operator.
+    Given,
+    /// The backup store has not been quiet for long enough. Try again after this delay.
+    Postponed(Duration),
+}
+
+/// Gives the order, if the plan still holds and the backup store shows no activity of the replaced clusters.
+async fn try_order<T: Transport>(transport: &mut T, confirmed: &Plan, watch: &mut Watch) -> Result<OrderStatus> {
     let changed = || ineligible(CHANGED, "the sides or their data differ from the plan, so nothing was changed: run the command again");
-    let Some((current, answers)) = transport.replan().await? else { return Ok(None) };
+    let Some((current, answers)) = transport.replan().await? else { return Ok(OrderStatus::Given) };
     let choice = current.choice.as_ref().ok_or_else(changed)?;
 
     match watch.observe(&choice.resolution.watermarks) {
-        Activity::Wait(delay, _) => Ok(Some(delay)),
+        Activity::Wait(delay, _) => Ok(OrderStatus::Postponed(delay)),
         Activity::Running(evidence) => Err(ineligible(
             HAS_QUORUM,
             format!(
@@ -110,13 +118,12 @@ async fn try_order<T: Transport>(transport: &mut T, confirmed: &Plan, watch: &mu
             ),
         )),
         Activity::Stopped | Activity::Unknown if !current.is_within(confirmed) => Err(changed()),
-        Activity::Stopped | Activity::Unknown => transport.order(choice, answers).await.map(|()| None),
+        Activity::Stopped | Activity::Unknown => transport.order(choice, answers).await.map(|()| OrderStatus::Given),
     }
 }
 
-/// Whether the error is transient, so that the order can be retried: another operator is at work, or a node has closed its port for a
-/// moment.
-fn may_pass(err: &Error) -> bool {
+/// Whether the order can be retried after this error: another operator is at work, or a node has closed its port for a moment.
+fn is_transient(err: &Error) -> bool {
     match err {
         Error::Ineligible { reason, .. } => [reason::BUSY, UNREACHABLE].contains(&reason.as_str()),
         err => matches!(err, Error::OutcomeUnknown(_) | Error::Unavailable(_)),
@@ -130,13 +137,13 @@ fn may_pass(err: &Error) -> bool {
 /// transport.
 pub(crate) async fn follow<T: Transport>(transport: &mut T) -> Result<Progress> {
     let mut stall = StallTimer::start(T::STALL_TIMEOUT);
-    let mut undivided_at = Instant::now();
+    let mut last_without_divergence = Instant::now();
     let mut completed_at = None;
     loop {
         sleep(POLL_INTERVAL).await;
         let observation = transport.observe().await?;
         if !matches!(observation, Observation::Diverged(_)) {
-            undivided_at = Instant::now();
+            last_without_divergence = Instant::now();
         }
 
         match observation {
@@ -148,7 +155,7 @@ pub(crate) async fn follow<T: Transport>(transport: &mut T) -> Result<Progress> 
                     T::STALL_TIMEOUT
                 )));
             }
-            Observation::Diverged(verdict) if undivided_at.elapsed() >= VERDICT_TIMEOUT => {
+            Observation::Diverged(verdict) if last_without_divergence.elapsed() >= VERDICT_TIMEOUT => {
                 return Err(Error::Failed(format!(
                     "the plan was carried out, but further writes have turned up: {verdict}. Run the command again to see the sides"
                 )));

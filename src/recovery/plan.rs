@@ -118,11 +118,15 @@ impl Candidate {
         self.holder.is_some() && self.source.kind() == Kind::Server
     }
 
-    /// Whether this copy may take the place of `other` without an operator's choice.
+    /// Whether this copy may take the place of `other` without an operator's choice, so that `other` does not form a side of its own.
+    ///
+    /// In general it may if it has all writes of `other`. The early returns are the cases in which that is not enough.
     fn covers(&self, other: &Candidate) -> bool {
         let own = &self.log_summary;
         let theirs = &other.log_summary;
         let loss = rule::loss(own, theirs);
+
+        // A rival whose data is unreachable cannot stand in for data that a participant has.
         if self.holder.is_none() && other.holder.is_some() {
             return false;
         }
@@ -130,8 +134,8 @@ impl Candidate {
             return loss == Loss::None;
         }
 
-        // The reverse direction: `other` has replaced this copy, as in a rollback, and an operator has accepted the loss of this copy's
-        // extra writes. Those writes must not make this copy win again.
+        // This copy may have more writes only because `other` has replaced it, as in a rollback. An operator has then accepted the loss of
+        // those writes, so they must not make this copy win again.
         if matches!(rule::loss(theirs, own), Loss::Chosen | Loss::Suffix) {
             return false;
         }
@@ -139,9 +143,9 @@ impl Candidate {
         // A successor that exists only in the backup store may come from a trial restore. It does not replace a predecessor that still has
         // a quorum, or whose own backups the store still lists as current.
         let is_successor = rule::succeeds(own, theirs);
-        let is_running_successor = is_successor && self.is_server();
-        let is_outlived = is_successor && self.source.kind() == Kind::Backup && (other.has_quorum || other.source.kind() == Kind::Backup);
-        if is_outlived {
+        let is_successor_in_store = is_successor && self.source.kind() == Kind::Backup;
+        let other_has_gone_on = other.has_quorum || other.source.kind() == Kind::Backup;
+        if is_successor_in_store && other_has_gone_on {
             return false;
         }
 
@@ -152,12 +156,14 @@ impl Candidate {
         }
 
         // Only a running successor replaces a cluster that serves.
+        let is_running_successor = is_successor && self.is_server();
         if other.is_serving && !is_running_successor {
             return false;
         }
 
         match loss {
             Loss::None => true,
+            // An operator has accepted this loss. That counts only if the successor has a server, or the writes are already set aside.
             Loss::Chosen | Loss::Suffix => is_running_successor || other.source.kind() == Kind::SetAside,
             Loss::Unaccepted => false,
         }
@@ -207,13 +213,18 @@ fn candidates(participants: &[Participant]) -> Vec<Candidate> {
     }
     retain_related(&mut all, participants);
 
-    // Every node of a large cluster may offer the same backup. Only the best of equal copies is compared with the others.
+    // Sort the newest log first, and among equal logs prefer the more suitable participant, and then a server. The holder and the name only
+    // make the order independent of the order of the answers.
     all.sort_by_cached_key(|it| {
         Reverse((it.log_summary.end.map(LogEnd::rank), it.suitability, it.is_server(), it.holder, it.source.name.clone()))
     });
+
+    // Drop duplicates, because every node of a large cluster may offer the same backup. Servers are always kept, so that each side can list
+    // its servers.
     let mut distinct: Vec<Candidate> = Vec::new();
     for mut candidate in all {
         let cluster_id = candidate.log_summary.cluster_id;
+        // Only the first server of a cluster, which has the newest log, represents its quorum.
         candidate.has_quorum &= !distinct.iter().any(|known| known.has_quorum && known.log_summary.cluster_id == cluster_id);
         candidate.is_serving = candidate.has_quorum && participants.iter().all(|it| it.cluster_id != cluster_id || it.rivals.is_empty());
         if candidate.is_server()
@@ -223,7 +234,8 @@ fn candidates(participants: &[Participant]) -> Vec<Candidate> {
         }
     }
 
-    // A copy that covers all others comes first. The sort is stable, so the order above breaks the ties.
+    // `sides` picks its heads in this order, so the copies that cover the most others come first. Among those, prefer a quorum, then
+    // reachable data, and then the copy that succeeds the most others. The sort is stable, so the order above breaks remaining ties.
     let all = distinct.clone();
     distinct.sort_by_cached_key(|it| {
         let covered = all.iter().filter(|other| it.covers(other)).count();
@@ -246,6 +258,7 @@ fn retain_related(candidates: &mut Vec<Candidate>, participants: &[Participant])
     candidates.retain(|it| it.log_summary.family().any(|id| named.contains(&id) || claimed.contains(&id)));
 }
 
+/// Groups the candidates, which are sorted best first, into sides. Each candidate that no earlier head covers heads a new side.
 fn sides(candidates: &[Candidate]) -> Vec<Side> {
     let mut heads: Vec<&Candidate> = Vec::new();
     for candidate in candidates {
@@ -298,6 +311,7 @@ fn side(head: &Candidate, candidates: &[Candidate]) -> Side {
         Kind::Server => format!("absent-{:x}", head.log_summary.cluster_id),
         Kind::SetAside => format!("{}/{}", head.holder_name, head.source.name),
         Kind::Backup => {
+            // Timeline 0 means that the timeline has no id.
             format!("backup-{:x}", if head.log_summary.timeline == 0 { head.log_summary.cluster_id } else { head.log_summary.timeline })
         }
     });
@@ -321,6 +335,7 @@ fn find_side<'a>(sides: &'a [Side], name: &str) -> Result<&'a Side, Refusal> {
     Err(Refusal::Name(format!("{problem}; these can be kept: {}", usable.join(", "))))
 }
 
+/// Describes the writes that may be missing from every side: after a gap in a shipped log, or of a cluster that has left no data.
 fn gaps(candidates: &[Candidate], participants: &[Participant]) -> Vec<String> {
     let mut gaps: Vec<String> = candidates.iter().map(|it| it.source.gap.clone()).filter(|gap| !gap.is_empty()).collect();
 

@@ -157,6 +157,7 @@ impl Rebuilder {
 
     async fn build(&self, order: Order, staging: Arc<dyn Staging>) -> Result<ServerDir> {
         let hung = || Error::Failed("the backup store hangs. Repeat the command when it answers, or after a restart of this server".into());
+        // The lock is still taken if the thread of an earlier order is stuck in a read of the store.
         let job = self.job.clone().try_lock_owned().map_err(|_| hung())?;
         let name = order.offer.source.name.clone();
         let reads_store = matches!(order.offer.location, Location::Store(_));
@@ -201,7 +202,9 @@ impl Rebuilder {
         loop {
             match lifecycle::next_step(&facts) {
                 Step::Check(Check::Predecessor) => {
-                    facts.predecessor = Some(check.poll(new.cluster_id, &confirmation, self.sources.store.as_ref(), false).await);
+                    // This setting matters only after a self-restore, not in a recovery.
+                    let restores = false;
+                    facts.predecessor = Some(check.poll(new.cluster_id, &confirmation, self.sources.store.as_ref(), restores).await);
                 }
                 Step::Check(Check::Log) => facts.fate = Some(self.replace_server(server, &new).await),
                 Step::Check(Check::Peers) => {

@@ -128,9 +128,9 @@ fn describe(side: &Side, plan: &Plan, sources: &[&Source]) -> RecoverySide {
     // The side's own revisions start after the last fork at which another side branched off this cluster, or else after the cluster's first
     // revision. Two sides on one timeline have no record of where they diverged, so no range is reported for them.
     let forks = others().flat_map(|other| rule::forks_from(other, own).chain(rule::forks_from(own, other)));
-    let shared = forks.filter(|fork| fork.cluster_id == own.cluster_id).map(|fork| fork.revision).fold(own.first_revision, i64::max);
+    let last_shared = forks.filter(|fork| fork.cluster_id == own.cluster_id).map(|fork| fork.revision).fold(own.first_revision, i64::max);
     let revision = own.revision.max(head.revision);
-    let is_counted = revision > shared && !others().any(|other| other.shares_timeline(own));
+    let is_range_known = revision > last_shared && !others().any(|other| other.shares_timeline(own));
 
     // `revision` does not include entries that are only in the log. Without a quorum, a server cannot apply its uncommitted writes, and a
     // backup's revision is only a lower bound.
@@ -156,7 +156,7 @@ fn describe(side: &Side, plan: &Plan, sources: &[&Source]) -> RecoverySide {
         term: end.term,
         index: end.index,
         has_own_writes: others().any(|other| rule::loss(other, own) != Loss::None),
-        own_revisions: is_counted.then(|| shared + 1..=revision),
+        own_revisions: is_range_known.then(|| last_shared + 1..=revision),
         may_have_more_writes: !has_all_applied || others().any(|other| rule::loss(other, &inherited) != Loss::None),
         written_before: backups.map(|backup| created(backup)).min(),
         has_quorum: side.head.has_quorum(),

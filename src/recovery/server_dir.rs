@@ -73,6 +73,7 @@ impl ServerDir {
 
         let Some((log, _)) = if_usable(self.readable_log())? else { return Ok(None) };
         let log_summary = LogSummary::of_log(file.cluster_id, &timeline.unwrap_or_default(), &log, 0, None);
+        // For a loss that health reports, keep the fact that the server was still taking writes: a rollback does not acknowledge those.
         let has_recent_write = file.has_recent_write && !file.lost_writes.is_empty();
         Ok(log_summary.end.is_some().then_some(LogSummary { has_recent_write, ..log_summary }))
     }

@@ -271,6 +271,7 @@ fn with_verdicts(dirs: Vec<ServerDir>) -> Result<impl Iterator<Item = (ServerDir
     Ok(read?.into_iter().flatten())
 }
 
+/// The source that a set-aside server offers; `None` if its cluster was abandoned, or has never served.
 fn read_copy((dir, file): (ServerDir, VerdictFile)) -> Result<Option<Offer>> {
     if !file.abandoned.is_empty() {
         return Ok(None);
@@ -279,6 +280,7 @@ fn read_copy((dir, file): (ServerDir, VerdictFile)) -> Result<Option<Offer>> {
     let revision = dir.given_up_revision(&log_summary)?.unwrap_or(0);
     let mut offer = Offer::of_directory(Kind::SetAside, dir, log_summary);
     offer.source.revision = revision;
+    // Health warns of the lost writes that a verdict file names.
     offer.source.is_reported = !file.lost_writes.is_empty();
     Ok(Some(offer))
 }

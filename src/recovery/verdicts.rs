@@ -1,5 +1,6 @@
 //! One server's verdicts on the clusters that it has met: applies the [rule](super::rule), and keeps the results. It does no I/O; the
-//! [arbiter](super::arbiter) supplies the log, and stores the file. A *rival* is a cluster from which this one has diverged.
+//! [arbiter](super::arbiter) supplies the log, and stores the file. A *rival* is a cluster from which this one has diverged. It is
+//! *settled* once that divergence is over.
 //!
 //! For example, cluster B was recovered from c, and its predecessor A has writes on a and b whose loss no operator has accepted.
 //! 1. Server a returns, and meets c. Each stores the other's cluster as a rival. Cluster A stops its writes; B goes on, because A has no
@@ -33,7 +34,7 @@ pub(super) struct Verdicts {
     pub file: VerdictFile,
     /// The summary of the log alone.
     pub log: Option<LogSummary>,
-    /// Whether the log may have entries beyond the readable ones.
+    /// Whether the log is damaged or missing, and so may have entries beyond the readable ones.
     pub is_cut_short: bool,
     /// The end of the log when the server first started in this process.
     pub index_at_start: Option<u64>,
@@ -64,6 +65,8 @@ impl Verdicts {
             !self.file.had_majority && self.file.rivals.iter().any(|it| it.stops_writes && it.succeeds(&log_summary));
         log_summary.has_majority = self.has_majority && !has_stopped_without_majority;
 
+        // The unreadable part of the log may hold committed writes. Pretend that there is one at the highest possible index, which no other
+        // copy can have. The rule then never concludes that this log can be given up without a loss.
         if self.is_cut_short {
             let end = LogEnd { index: u64::MAX, ..log_summary.end.unwrap_or_default() };
             log_summary.last_write = Some(end);
@@ -151,6 +154,7 @@ impl Verdicts {
         self.file.has_recent_write |= witness.has_recent_write;
         self.file.had_majority |= rival.stops_writes && witness.has_majority;
 
+        // Find the entry to update: that of the same cluster, or the last one if the list is full. Otherwise append the rival.
         let rivals = &mut self.file.rivals;
         let known = rivals.iter().position(|known| known.cluster_id() == rival.cluster_id());
         let Some(at) = known.or((rivals.len() >= RIVALS_MAX).then_some(RIVALS_MAX - 1)) else {
@@ -169,6 +173,7 @@ impl Verdicts {
                 "this cluster now stops its writes for the one from which it has diverged; `quorate status` names the remedy"
             );
         }
+        // Keep the description with the later write. Once set, `stops_writes` stays set, and the earlier ids in `servers` win.
         if known.is_none() || last_write(rival) > last_write(&earlier) {
             rivals[at] = rival.clone();
         }
@@ -181,6 +186,7 @@ impl Verdicts {
         let Some(own) = self.log_summary() else { return };
         let VerdictFile { rivals, voters, .. } = &mut self.file;
         rivals.retain(|rival| !rival.is_settled(&own, voters));
+        // These two facts were stored for the verdicts on the rivals. A server that has left for a successor keeps them with its data.
         if rivals.is_empty() && !self.file.has_yielded {
             self.file.has_recent_write = false;
             self.file.had_majority = false;

@@ -101,20 +101,27 @@ impl ClusterAdmin {
         let mut barred = Vec::new();
         let outcome = self.remove_unlisted(allows_unreachable, &mut barred).await;
         if outcome.is_err() && !barred.is_empty() {
+            // Lift the bar, by sending a list that has the barred members too.
             barred.extend_from_slice(&self.listed);
             self.survey(Some(Order::Shrink(Shrink { listed: barred, remove: false }))).await;
         }
         outcome
     }
 
-    /// Does the work of [`shrink`](Self::shrink), and records in `barred` the members that it may have barred from joining, so that the
-    /// caller can lift the bar after a failure.
+    /// Does the work of [`shrink`](Self::shrink). Each round surveys the members, and asks the leader for one step, until the membership
+    /// has only listed members.
+    ///
+    /// Before each step the unlisted members are *barred* from joining, because a removed member with `auto` would join again at once.
+    /// `barred` receives the members that this may affect, so that the caller can lift the bar after a failure.
     async fn remove_unlisted(&self, allows_unreachable: bool, barred: &mut Vec<Peer>) -> Result<String, String> {
-        let order = |remove| Some(Order::Shrink(Shrink { listed: self.listed.clone(), remove }));
+        let bar_unlisted = || Some(Order::Shrink(Shrink { listed: self.listed.clone(), remove: false }));
+        let take_step = || Some(Order::Shrink(Shrink { listed: self.listed.clone(), remove: true }));
+
         let began = Instant::now();
         let mut stall = StallTimer::start(STALL_TIMEOUT);
+        // Why the last round has not taken a step. It becomes the error if the command stalls.
         let mut obstacle: Option<String> = None;
-        let mut has_found_unlisted = false;
+        let mut has_ever_had_unlisted = false;
         loop {
             let answers = self.survey(None).await;
             check_token(&answers)?;
@@ -122,11 +129,12 @@ impl ClusterAdmin {
                 return Err(format!("cannot shrink the cluster: {}; run `quorate cluster recover` first", divergence.reason));
             }
 
-            // The members of a replaced cluster are about to leave, and their terms do not compare with the successor's.
-            let current = decision::holders(&answers).ok().and_then(|holders| Some(holders.first()?.1.cluster_id));
+            // Find the member with the newest log, which knows the latest membership. Ignore the members of a replaced cluster: they are
+            // about to leave, and their terms do not compare with the successor's.
+            let current_cluster = decision::holders(&answers).ok().and_then(|holders| Some(holders.first()?.1.cluster_id));
             let members = || {
                 let running = answers.iter().filter_map(Answer::running);
-                running.filter(|member| !member.membership.is_empty() && current.is_none_or(|id| id == member.cluster_id))
+                running.filter(|member| !member.membership.is_empty() && current_cluster.is_none_or(|id| id == member.cluster_id))
             };
             let newest = members().max_by_key(|member| (member.last_term, member.last_index));
 
@@ -138,26 +146,29 @@ impl ClusterAdmin {
                 return Err(format!("cannot shrink the cluster: {}", obstacle.as_deref().unwrap_or("it makes no progress")));
             }
 
-            // Accept that no member answers only if no unlisted member is known. An unlisted member is about to be stopped, and may have
-            // the only data.
-            let allows_silence = allows_unreachable && !has_found_unlisted && answers.len() == self.listed.len();
+            // If no member answers, the command may succeed only if no unlisted member is known: such a member is about to be stopped, and
+            // may have the only data. `survey` returns extra answers for the unlisted members that it has heard of.
+            let knows_unlisted = has_ever_had_unlisted || answers.len() != self.listed.len();
+            let allows_silence = allows_unreachable && !knows_unlisted;
 
             obstacle = if let Some(newest) = newest {
                 self.check_urls(&newest.membership)?;
                 let has_unlisted = newest.membership.iter().any(|peer| !peer.is_among(&self.listed));
-                has_found_unlisted |= has_unlisted;
-                match (has_unlisted, has_found_unlisted) {
+                has_ever_had_unlisted |= has_unlisted;
+                match (has_unlisted, has_ever_had_unlisted) {
                     (false, false) => {
-                        // Send the list anyway, to replace the list of an earlier shrink.
-                        self.survey(order(false)).await;
+                        // Send the list anyway, to replace the bar of an earlier shrink.
+                        self.survey(bar_unlisted()).await;
                         return Ok("all members are listed; nothing was changed".into());
                     }
                     (false, true) if newest.is_membership_committed => {
                         return Ok(format!("the members are now {}", names(&newest.membership)));
                     }
+                    // A member is still to be removed, or the last removal is not committed yet.
                     _ => {}
                 }
 
+                // Fail if the members belong to unrelated clusters.
                 decision::holders(&answers)?;
                 let up = answers.iter().filter(|answer| answer.peer.is_among(&self.listed) && answer.running().is_some()).count();
                 match decision::leader(members()) {
@@ -168,8 +179,8 @@ impl ClusterAdmin {
                         if barred.is_empty() {
                             barred.extend(answers.iter().flat_map(|answer| answer.details.listed.iter().chain([&answer.peer])).cloned());
                         }
-                        self.survey(order(false)).await;
-                        self.caller.call(leader, order(true), STEP_TIMEOUT).await.err()
+                        self.survey(bar_unlisted()).await;
+                        self.caller.call(leader, take_step(), STEP_TIMEOUT).await.err()
                     }
                     None => Some("the cluster has no leader".into()),
                 }

@@ -1,4 +1,7 @@
 //! The rules of `initial-cluster-state=auto`, as functions of the other members' answers.
+//!
+//! A member is *blank* until it receives its first entry that could hold a write. A running member that is not blank is a *holder* of its
+//! cluster's data.
 
 use super::peers::Answer;
 use crate::proto::recovery::{LogSummary, ServerProfile};
@@ -29,12 +32,14 @@ pub(super) enum Step {
     Wait(String),
 }
 
-/// Decides for the member `name`. `own` is `None` if it has the data of a former member.
+/// Decides the next step of the member `name`. `own` is its own answer as an empty process, or `None` if it is not empty, because it has
+/// the data of a former member.
 pub(super) fn next_step(name: &str, own: Option<&Empty>, answers: &[Answer]) -> Step {
     let holders = match holders(answers) {
         Ok(holders) => holders,
         Err(conflict) => return Step::Wait(conflict),
     };
+    // The running members of the holders' cluster. If there is no holder, all running members.
     let members = || {
         let running = answers.iter().filter_map(Answer::running);
         running.filter(|member| holders.iter().all(|(_, holder)| holder.cluster_id == member.cluster_id))
@@ -58,6 +63,7 @@ pub(super) fn next_step(name: &str, own: Option<&Empty>, answers: &[Answer]) -> 
         return Step::Wait(format!("no cluster answers, and a new one needs all listed members to be empty: {}", obstacles.join("; ")));
     }
 
+    // All members are empty. The one with the first name bootstraps, and the others wait for it.
     let empty = answers.iter().filter_map(|answer| match &answer.state {
         Ok(State::Empty(empty)) => Some((answer.peer.name.as_str(), &empty.reason)),
         _ => None,
@@ -153,13 +159,16 @@ pub(super) fn is_stranded(own: &Running, answers: &[Answer]) -> bool {
     if peers.iter().any(|peer| !peer.is_blank) {
         return false;
     }
+    // The listed members have formed another cluster instead.
     if strangers.iter().any(|stranger| stranger.leader != 0) {
         return true;
     }
+    // A process that is silent or starting may still turn out to be a member of this cluster.
     if answers.iter().any(|answer| matches!(answer.state, Err(_) | Ok(State::Starting(_)))) {
         return false;
     }
 
+    // The cluster can form only if a majority of its voters runs, or is empty and still holds its reserved id.
     let present: Vec<u64> = peers.iter().map(|peer| peer.member_id).chain(answers.iter().filter_map(Answer::reserved_id)).collect();
     !peers.iter().any(|peer| has_majority(&peer.membership, &present))
 }

@@ -54,7 +54,7 @@ pub(super) async fn catch_up(member: &Member) {
     }
 }
 
-/// Whether the member votes, and the others know its directory.
+/// Whether the member votes, and has published its attributes to the other members, if there are any.
 fn is_in_membership(member: &Member) -> bool {
     let (_, members) = member.membership.members();
     members.get(&member.identity.member_id).is_some_and(|own| own.votes && (own.published || members.len() == 1))

@@ -1,4 +1,7 @@
 //! The loop of a standalone member: find a place in a cluster, run the server, and start over if that place is gone.
+//!
+//! Only a member with `initial-cluster-state=auto` looks for a cluster, or starts over. It has an [`Arbiter`], which compares its cluster
+//! with other clusters, and decides whether its data may still be used. Any other member has no arbiter, and runs its server once.
 
 use std::collections::BTreeMap;
 use std::future::{pending, ready};
@@ -72,11 +75,19 @@ pub(crate) struct Lifecycle<'a, M> {
     pub machine: M,
 }
 
+/// How the server is started.
+enum StartMode {
+    /// The directory and the settings have all that the server needs.
+    Ordinary,
+    /// This member creates the cluster for all listed members. The map has their [reserved ids](super#reserved-ids), by name.
+    Bootstrap(BTreeMap<String, u64>),
+}
+
 /// The outcome of an attempt to become a member.
 enum Attempt {
-    /// The directory has a member. If that member bootstraps the cluster, the map has the ids of all members, by name.
-    Admitted(BTreeMap<String, u64>),
-    /// Try again after this delay.
+    /// The directory has a member, and its server may start.
+    Admitted(StartMode),
+    /// Report this reason, and try again after the delay.
     Wait(String, Duration),
 }
 
@@ -92,9 +103,11 @@ enum End {
     Failed(Error),
     /// The member was removed while it was away.
     Removed,
+    /// The member has no data yet, and its cluster will never form: the bootstrap or the join was interrupted.
     Stranded,
-    /// The rule tells the member to join another cluster.
+    /// The arbiter has met a cluster that this member has to join.
     Superseded,
+    /// An operator has ordered a new cluster to be built on this member.
     Recovery(Box<rebuild::Order>),
 }
 
@@ -109,22 +122,21 @@ async fn close_backups(backups: Option<Backups>) {
 impl<M: Machine> Lifecycle<'_, M> {
     /// Runs the member until `stop` is cancelled, or it fails.
     pub async fn run(mut self) -> Result<()> {
-        // Wrong settings must fail before anything is written.
+        // Wrong settings must fail before anything is written. The survey is created only to validate the backup settings.
         let password = root_password::read(self.options)?;
         self.options.backups().map(|store| StoreSurvey::new(store, Vec::new())).transpose()?;
 
         let stop = self.stop;
         loop {
-            let Some(member_ids) = stop.run_until_cancelled(Box::pin(self.prepare(password.is_some()))).await else { return Ok(()) };
+            let Some(mode) = stop.run_until_cancelled(Box::pin(self.prepare(password.is_some()))).await else { return Ok(()) };
             let profile = self.port.profile();
             let divergence = profile.as_ref().and_then(ServerProfile::divergence);
-            let config = Config {
-                member_ids: member_ids?,
-                divergence,
-                has_arbiter: profile.is_some(),
-                is_auto: self.options.is_auto,
-                ..self.config.clone()
+            let member_ids = match mode? {
+                StartMode::Ordinary => BTreeMap::new(),
+                StartMode::Bootstrap(reserved_ids) => reserved_ids,
             };
+            let has_arbiter = profile.is_some();
+            let config = Config { member_ids, divergence, has_arbiter, is_auto: self.options.is_auto, ..self.config.clone() };
 
             self.port.enter(Phase::Starting);
             let is_first_start = directory::is_first_start(self.config);
@@ -148,8 +160,8 @@ impl<M: Machine> Lifecycle<'_, M> {
 
     // ---- Without a server
 
-    /// Returns when the server can be started on the directory, with the ids of [`Attempt::Admitted`].
-    async fn prepare(&mut self, has_password: bool) -> Result<BTreeMap<String, u64>> {
+    /// Returns when the server can be started on the directory.
+    async fn prepare(&mut self, has_password: bool) -> Result<StartMode> {
         let config = self.config;
         if self.options.is_auto {
             self.port.rebuilder.sources.open().await;
@@ -157,24 +169,28 @@ impl<M: Machine> Lifecycle<'_, M> {
         }
 
         when_unlocked(|| directory::install_recovered(config)).await?;
+
+        // A new cluster with a root password must not serve clients until it has enabled authentication.
         let enables_login = config.initial_cluster_state == ClusterState::New && has_password;
         if enables_login && when_unlocked(|| directory::read(config)).await? == Content::Empty {
             directory::begin_first_start(config)?;
         }
-        Ok(BTreeMap::new())
+        Ok(StartMode::Ordinary)
     }
 
-    async fn find_cluster(&mut self) -> Result<BTreeMap<String, u64>> {
+    /// Repeats [`attempt`](Self::attempt) until the member may start. Meanwhile the peer port answers the other members.
+    async fn find_cluster(&mut self) -> Result<StartMode> {
         if when_unlocked(|| directory::read(self.config)).await? == Content::Etcd {
-            return Ok(BTreeMap::new());
+            return Ok(StartMode::Ordinary);
         }
         let caller = self.port.caller(self.machine.listen().await?);
 
+        // The survey of the backup store outlives an attempt, because it measures how long the store has been quiet.
         let mut store = None;
         let mut logged_at = Instant::now();
         loop {
             let (reason, delay) = match self.attempt(&caller, &mut store).await {
-                Ok(Attempt::Admitted(member_ids)) => return Ok(member_ids),
+                Ok(Attempt::Admitted(mode)) => return Ok(mode),
                 Ok(Attempt::Wait(reason, delay)) => (reason, delay),
                 // The operator may be restoring a backup into the directory. A shortage of resources is temporary too.
                 Err(error) if matches!(error, Error::Locked { .. }) || error.is_shortage() => {
@@ -188,6 +204,7 @@ impl<M: Machine> Lifecycle<'_, M> {
                 tracing::warn!(reason, "waiting for a cluster");
                 logged_at = Instant::now();
             }
+            // Sleep, unless an operator orders a recovery.
             if let Ok(order) = timeout(delay, self.port.rebuilder.next_order()).await {
                 self.recover(order).await?;
             }
@@ -201,6 +218,8 @@ impl<M: Machine> Lifecycle<'_, M> {
             Content::Member(identity) => drop(self.port.open_arbiter(self.config, identity)?),
             _ => self.port.close_arbiter(self.config),
         }
+
+        // A member that was held back stays held until its checks pass, and an empty process keeps its reserved id.
         match content {
             Content::Member(_) if self.port.is_held() => {}
             Content::Member(_) | Content::Etcd => self.port.enter(Phase::Starting),
@@ -211,9 +230,10 @@ impl<M: Machine> Lifecycle<'_, M> {
         Ok(content)
     }
 
+    /// Makes one attempt to become a member: resumes the member in the directory, or else joins or creates a cluster.
     async fn attempt(&self, caller: &Caller, store: &mut Option<StoreSurvey>) -> Result<Attempt> {
         match self.publish_content()? {
-            Content::Etcd => return Ok(Attempt::Admitted(BTreeMap::new())),
+            Content::Etcd => return Ok(Attempt::Admitted(StartMode::Ordinary)),
             Content::Member(identity) => return self.resume(caller, &identity).await,
             Content::Empty | Content::Removed => self.config.validate_bootstrap()?,
         }
@@ -239,11 +259,15 @@ impl<M: Machine> Lifecycle<'_, M> {
         let Identity { cluster_id, member_id, .. } = *identity;
         let arbiter = self.port.open_arbiter(self.config, identity)?;
         let mut peer_urls = directory::peer_urls(self.config)?;
-        // A member restored without `initial-cluster` is a one-member cluster at the default URL, which the listed members could never
-        // join. Add that URL, so that the check below treats the directory as moved.
-        if !self.others().is_empty() && arbiter.is_unconfirmed().await && arbiter.restored_urls().is_empty() {
+
+        // A restore without `initial-cluster` creates a one-member cluster at the default peer URL, which the listed members could never
+        // join. Such a member must not start, but it has no peers whose URLs `is_copy` could find foreign. So pass the default URL as if
+        // it were a peer's.
+        let has_listed_peers = !self.others().is_empty();
+        if has_listed_peers && arbiter.is_unconfirmed().await && arbiter.restored_urls().is_empty() {
             peer_urls.extend(Config::default().listen_peer_urls.iter().map(ToString::to_string));
         }
+
         let obstacle = if self.port.rebuilder.sources.is_damaged(&arbiter.dir.name) {
             // Starting on damaged data would end the process, but the next recovery needs the process to answer.
             Some(Obstacle::Damaged)
@@ -251,6 +275,7 @@ impl<M: Machine> Lifecycle<'_, M> {
             meeting::is_copy(self.config, member_id, &peer_urls).await?.then(|| Obstacle::Moved(peer_urls[0].clone()))
         };
 
+        // The arbiter awaits this future when its checks need the answers of the other members.
         let peers = async {
             let answers =
                 Visitor { arbiter: &arbiter, connector: &caller.connector, member_id, port: self.port }.meet(&self.others()).await;
@@ -270,7 +295,8 @@ impl<M: Machine> Lifecycle<'_, M> {
         let held = match step {
             DataStep::SetAside(reason) => {
                 if !arbiter.profile().abandoned.is_empty() {
-                    // The operator's command may still be waiting for the new cluster.
+                    // This member's restored cluster is abandoned. Report that as the failure of the recovery, because the operator's
+                    // command may still be waiting for the new cluster.
                     self.port.rebuilder.finish(Some(reason.clone()));
                 }
                 directory::retire(self.config)?;
@@ -278,8 +304,9 @@ impl<M: Machine> Lifecycle<'_, M> {
                 return Ok(Attempt::wait(format!("this member joins again, because {reason}")));
             }
             DataStep::Wait(delay, reason) => Attempt::Wait(reason, delay),
+            // Only an operator can help. The process does not exit, because it has to report the reason and take part in a recovery.
             DataStep::Fail(reason) => Attempt::Wait(reason, RUNNING_POLL),
-            DataStep::Start => return Ok(Attempt::Admitted(BTreeMap::new())),
+            DataStep::Start => return Ok(Attempt::Admitted(StartMode::Ordinary)),
             step => return Err(Error::Failed(format!("a member cannot take the step {step:?}"))),
         };
         self.port.enter(Phase::Held);
@@ -287,6 +314,7 @@ impl<M: Machine> Lifecycle<'_, M> {
     }
 
     async fn join(&self, caller: &Caller, leader: &Peer) -> Result<Attempt> {
+        // The leader calls this member's URLs back, and admits it only if it finds this number there.
         let attempt = environment::random();
         self.port.enter(Phase::Joining { attempt });
 
@@ -296,10 +324,12 @@ impl<M: Machine> Lifecycle<'_, M> {
         match caller.call(leader, Some(Order::Join(Join { name, peer_urls, attempt, token })), limit).await {
             Ok(Response { state: Some(State::Running(leader)), added, profile, .. }) => {
                 let admitted = self.become_member(leader.cluster_id, added)?;
-                // A cluster that has diverged must take no write through its new member either.
+                // A cluster that has diverged must take no write through its new member either. So open the new member's arbiter, and let
+                // it copy the leader's rivals before the server starts.
                 self.publish_content()?;
                 if let (Some(arbiter), Some(profile)) = (self.port.arbiter(), profile) {
-                    arbiter.meet(&profile, true).await;
+                    let are_listed_together = true;
+                    arbiter.meet(&profile, are_listed_together).await;
                 }
                 Ok(admitted)
             }
@@ -312,7 +342,7 @@ impl<M: Machine> Lifecycle<'_, M> {
         tracing::info!(cluster = %format_args!("{cluster_id:x}"), member = %format_args!("{member_id:x}"), "joining the cluster");
         let incarnation = environment::random().max(1);
         directory::create(self.config, Identity { cluster_id, member_id, name: self.config.name.clone(), joined: true, incarnation })?;
-        Ok(Attempt::Admitted(BTreeMap::new()))
+        Ok(Attempt::Admitted(StartMode::Ordinary))
     }
 
     /// Creates a cluster of all listed members, empty or from the backup store.
@@ -321,6 +351,7 @@ impl<M: Machine> Lifecycle<'_, M> {
             let own_urls = listed(self.config).into_iter().flat_map(|peer| peer.peer_urls).collect();
             store.insert(StoreSurvey::new(&self.options.backup, own_urls)?).seen_running = directory::seen_running(self.config)?;
         }
+        // The state to restore; `None` if the cluster starts empty.
         let point = match store {
             Some(store) => match store.poll().await {
                 Finding::Empty => None,
@@ -353,24 +384,24 @@ impl<M: Machine> Lifecycle<'_, M> {
         tracing::info!("all members are empty: bootstrapping a new cluster");
         let identity = bootstrap_identity(&config, &[], IdScheme::Sha1)?;
         directory::create(&config, Identity { incarnation: environment::random().max(1), ..identity })?;
-        Ok(Attempt::Admitted(config.member_ids))
+        Ok(Attempt::Admitted(StartMode::Bootstrap(config.member_ids)))
     }
 
     /// Returns a new [reserved id](super#reserved-ids) of each member, if all were empty at one moment.
     async fn reserve_ids(&self, caller: &Caller) -> Result<Option<BTreeMap<String, u64>>> {
         let others = self.others();
-        let drawn = caller.survey(&others, Some(Order::Reserve(Reserve {}))).await;
+        let reserved = caller.survey(&others, Some(Order::Reserve(Reserve {}))).await;
         let confirmed = caller.survey(&others, None).await;
         self.publish_content()?;
 
         let are_empty = |answers: &[Answer]| decision::next_step(&self.config.name, self.port.empty().as_ref(), answers) == Step::Bootstrap;
-        if !are_empty(&drawn)
+        if !are_empty(&reserved)
             || !are_empty(&confirmed)
-            || !drawn.iter().map(Answer::reserved_id).eq(confirmed.iter().map(Answer::reserved_id))
+            || !reserved.iter().map(Answer::reserved_id).eq(confirmed.iter().map(Answer::reserved_id))
         {
             return Ok(None);
         }
-        let reserved_ids = drawn.iter().filter_map(|answer| Some((answer.peer.name.clone(), answer.reserved_id()?)));
+        let reserved_ids = reserved.iter().filter_map(|answer| Some((answer.peer.name.clone(), answer.reserved_id()?)));
         Ok(Some(reserved_ids.chain([(self.config.name.clone(), environment::random().max(1))]).collect()))
     }
 
@@ -403,9 +434,12 @@ impl<M: Machine> Lifecycle<'_, M> {
         };
 
         self.port.enter(Phase::Starting);
-        let ships_last =
+
+        // The backups keep the server's files open, so they normally close first. But on a shutdown, a member that ships its log must
+        // still upload the writes that the server acknowledges while it stops. Its backups close after the server.
+        let ships_last_writes =
             matches!(end, End::Shutdown) && OptionFuture::from(backups.as_ref().map(Backups::prepare_stop)).await == Some(true);
-        close_backups(backups.take_if(|_| !ships_last)).await;
+        close_backups(backups.take_if(|_| !ships_last_writes)).await;
         let stopped = self.machine.stop_server(server).await;
         close_backups(backups).await;
         match stopped {
@@ -413,22 +447,25 @@ impl<M: Machine> Lifecycle<'_, M> {
             Err(error) => return Err(error),
         }
 
-        // Checked again, because entries may have arrived since the decision.
+        // A *blank* member has no entry that could hold a write, so its directory may be deleted. Check that only now, because entries may
+        // have arrived until the server stopped.
         let is_blank = is_blank(&member.identity, member.wal(), &member.machine);
         let identity = member.identity.clone();
         drop(member);
+
+        // Without `auto` the member does not join again, so its directory stays as it is.
         let Some(arbiter) = arbiter else { return if let End::Failed(error) = end { Err(error) } else { Ok(()) } };
         arbiter.detach();
 
-        let departure = match end {
+        let reason_to_rejoin = match end {
             End::Failed(error) => return Err(error),
             End::Recovery(order) => return self.recover(*order).await,
-            // The next attempt to start applies the verdict to the final log.
+            // A superseded member keeps its directory for now: `resume` checks the verdict against the final log, and sets it aside.
             End::Shutdown | End::Superseded => None,
             End::Removed => Some("it was removed from its cluster"),
             End::Stranded => is_blank.then_some("its bootstrap or its join was interrupted"),
         };
-        let Some(reason) = departure else { return Ok(()) };
+        let Some(reason) = reason_to_rejoin else { return Ok(()) };
 
         tracing::warn!(reason, "this member joins again");
         if is_blank {
@@ -459,7 +496,7 @@ impl<M: Machine> Lifecycle<'_, M> {
         Ok(())
     }
 
-    /// Returns when a member with `auto` has lost its place.
+    /// Returns when the member has lost its place in the cluster. Never returns for a member without `auto`, which has no arbiter.
     async fn watch(&self, member: &Member, arbiter: Option<&Arbiter>) -> End {
         let Some(arbiter) = arbiter else { return pending().await };
         let report_lost_suffixes = async {
@@ -495,6 +532,7 @@ impl<M: Machine> Lifecycle<'_, M> {
             peers.retain(|peer| peer.id != member_id);
             let unknown: Vec<_> = self.others().into_iter().filter(|peer| !peer.is_among(&peers)).collect();
             if member.leadership.has_leader() {
+                // Postpone the warning below, so that it is logged only after a whole interval without a leader.
                 logged_at = Instant::now();
                 if member.controls().divergence().is_none() {
                     peers.retain(|peer| !member.transport().get(peer.id).is_some_and(|link| link.is_connected()));

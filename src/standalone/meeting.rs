@@ -29,12 +29,12 @@ impl Visitor<'_> {
     /// Asks the `peers`, and applies the rule to each.
     pub async fn meet(&self, peers: &[Peer]) -> Vec<Answer> {
         let has_majority = || self.arbiter.profile().log_summary.map(|log_summary| log_summary.has_majority);
-        let told = has_majority();
+        let sent_majority = has_majority();
         let answers = self.visit(peers).await;
 
         // A stopped member reads its log summary only once it meets another cluster, and counts its peers only once they answer. If the
         // first round has changed either, send the profile again: the other cluster needs both before this member serves.
-        if told == has_majority() { answers } else { self.visit(peers).await }
+        if sent_majority == has_majority() { answers } else { self.visit(peers).await }
     }
 
     async fn visit(&self, peers: &[Peer]) -> Vec<Answer> {
@@ -50,6 +50,7 @@ impl Visitor<'_> {
         let mut met: Vec<_> = answers.iter().filter_map(|answer| Some((answer.profile()?, answer.lists(&self.port.peer_urls)))).collect();
         met.sort_by_key(|(profile, _)| profile.cluster_id != cluster_id);
         for (profile, lists_this_member) in met {
+            // A cluster that does not list this member, and is related only by a self-restore, may belong to another deployment.
             if lists_this_member || !self.port.rebuilder.sources.is_foreign_self_restore(&self.arbiter.profile(), &profile).await {
                 self.arbiter.meet(&profile, lists_this_member).await;
             }

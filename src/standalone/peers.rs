@@ -98,7 +98,7 @@ pub(super) fn listed(config: &Config) -> Vec<Peer> {
 }
 
 /// Whether the tokens of two processes show that they belong to different deployments. Members of the same cluster are never strangers,
-/// even if their tokens differ.
+/// even if their tokens differ. A digest of 0, as from a command or from releases up to 0.1.5, matches any token.
 pub(super) fn is_stranger(own: Option<&ServerProfile>, theirs: &ServerProfile, token_digests: [u64; 2]) -> bool {
     let is_peer = own.is_some_and(|own| own.cluster_id == theirs.cluster_id);
     !is_peer && !token_digests.contains(&0) && token_digests[0] != token_digests[1]

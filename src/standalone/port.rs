@@ -45,9 +45,11 @@ pub(super) enum Phase {
     /// The member has data, and does not start yet.
     Held,
     Empty {
+        /// The [reserved id](super#reserved-ids); 0 until a bootstrap asks for one.
         reserved_id: u64,
     },
     Joining {
+        /// The random number in the request to join, which the leader expects to find when it calls back.
         attempt: u64,
     },
     Removed,
@@ -75,7 +77,7 @@ struct Shared {
     phase: Phase,
     reason: Option<String>,
     /// The members that the last shrink listed, and the time at which its [`BAR`] expires.
-    admitted: Option<(Vec<Peer>, Instant)>,
+    allowed_joiners: Option<(Vec<Peer>, Instant)>,
     /// The verdicts of the member in the directory.
     arbiter: Option<(Identity, Arc<Arbiter>)>,
     /// The cluster of a removed member, and its predecessors.
@@ -200,6 +202,9 @@ impl Port {
     async fn serve(&self, request: Request) -> Result<Response, String> {
         let Request { peer_url, member_id, order, profile, caller_urls, token, token_digest } = request;
         let member = self.member();
+
+        // Refuse a call that was meant for another process, as when a cached name points to a reused address. The dialed URL must be in
+        // this process's settings, or be this member's URL in the membership.
         let is_member_there = |member: &Member| {
             membership_of(member).iter().any(|peer| peer.id == member.identity.member_id && peer.peer_urls.contains(&peer_url))
         };
@@ -238,7 +243,8 @@ impl Port {
             }
             (Some(Order::Join(join)), Some(member)) => added = self.admit(member, join).await?,
             (Some(Order::Shrink(shrink)), Some(member)) => {
-                lock(&self.shared).admitted = Some((shrink.listed.clone(), Instant::now() + BAR));
+                lock(&self.shared).allowed_joiners = Some((shrink.listed.clone(), Instant::now() + BAR));
+                // The cluster is now meant to have only the members that stay.
                 if self.is_auto {
                     member.controls().set_listed_members(self.listed.iter().filter(|peer| peer.is_among(&shrink.listed)).count());
                 }
@@ -276,6 +282,7 @@ impl Port {
         })
     }
 
+    /// The state that this process reports. `caller` is the caller's member id, or 0 if it has none.
     fn state(&self, caller: u64) -> State {
         let phase = lock(&self.shared).phase.clone();
         match phase {
@@ -309,6 +316,7 @@ impl Port {
             return Err(format!("member {id:x} at {} is named {name} too: remove it, or choose another name", peer_urls.join(",")));
         }
 
+        // Call back: the process at these URLs must be the one that has asked to join. That also shows that no former member runs there.
         let caller = Caller::new(member.transport().connector().clone());
         for answer in caller.survey(if former.is_empty() { std::slice::from_ref(&joiner) } else { &former }, None).await {
             match answer.state {
@@ -329,7 +337,7 @@ impl Port {
 
     fn check_not_barred(&self, joiner: &Peer) -> Result<(), String> {
         let is_barred =
-            lock(&self.shared).admitted.as_ref().is_some_and(|(peers, until)| *until > Instant::now() && !joiner.is_among(peers));
+            lock(&self.shared).allowed_joiners.as_ref().is_some_and(|(peers, until)| *until > Instant::now() && !joiner.is_among(peers));
         if is_barred {
             return Err(format!("`quorate cluster shrink` has excluded this member: run it with a list that has it, or wait {BAR:?}"));
         }

@@ -17,6 +17,9 @@ use crate::proto::recovery::{LogEnd, LogSummary, Resolution, Watermark};
 use crate::raft::timeline::forks;
 use crate::recovery::rule::{self, Loss};
 
+/// In a fork, this timeline id stands for all timelines of the cluster.
+const ANY_TIMELINE: u64 = 0;
+
 /// The answers of a survey, with the copies and the sides that they show.
 pub(super) struct Survey<'a> {
     pub participants: &'a [Participant],
@@ -32,6 +35,7 @@ impl Survey<'_> {
 
     fn action(&self, kept: &Candidate) -> Action {
         let claims = |id: u64| kept.log_summary.family().any(|claimed| claimed == id);
+        // Whether the other clusters would join without a new decision, because the kept side already claims them all.
         let all_join = self.sides.len() == 1 && self.other_clusters(kept).all(claims);
 
         // If the store has backups of both the kept cluster and another, `restore --latest` cannot choose between them. The kept cluster
@@ -57,11 +61,11 @@ impl Survey<'_> {
         let kept = &side.head;
         let mut decided: Vec<Fork> = self.candidates.iter().map(|other| fork_from(other, kept, self.is_given_up(other, side))).collect();
 
-        // A cluster of which only clients are left has no candidate, but has to join too.
+        // A cluster of which only clients are left has no candidate, but has to join too. Its timeline is unknown.
         for id in self.other_clusters(kept) {
-            self.add_claim(&mut decided, &Fork::replacing(id, 0, Consent::None), kept);
+            self.add_claim(&mut decided, &Fork::replacing(id, ANY_TIMELINE, Consent::None), kept);
         }
-        // The same applies to the clusters that any candidate has claimed before.
+        // So do the clusters that any candidate has claimed before.
         for claim in self.known_forks().filter(|fork| fork.is_claim()) {
             self.add_claim(&mut decided, claim, kept);
         }
@@ -84,23 +88,24 @@ impl Survey<'_> {
     /// Whether the operator, by keeping `side`, consents to losing all writes of `other` that `side` lacks.
     fn is_given_up(&self, other: &Candidate, side: &Side) -> bool {
         let kept = &side.head;
-        // The operator has chosen set-aside writes that health reports. The rebuilt cluster will have those writes, but their directory
-        // remains, and health keeps reporting it until the fork from its timeline has `Consent::All`.
+        // A source `is_reported` if it is data that was set aside, and health warns that the cluster lacks its last writes. If the operator
+        // keeps such a source, the rebuilt cluster has those writes. But the directory remains, and the warning ends only once the fork
+        // from its timeline has `Consent::All`. So the kept source itself counts as given up.
         if kept.source.is_reported && other.log_summary == kept.log_summary {
             return true;
         }
 
-        // `covers` alone is not enough: reported set-aside writes can form their own side even though `kept` covers them.
+        // With several sides, the operator has chosen against the heads of the other sides, and against all else that `kept` does not
+        // cover. The heads need their own test, because a reported source can head a side even though `kept` covers it.
         let heads_other_side = self.sides.iter().any(|it| it.name != side.name && it.head.log_summary == other.log_summary);
         self.sides.len() > 1 && (heads_other_side || !kept.covers(other))
     }
 
-    /// Adds a claim on a timeline to `decided`. Does nothing if `decided` already has a fork from that timeline, or if the kept side has
-    /// such a fork and no node of the claimed cluster is left.
+    /// Adds a claim on a timeline to `decided`, unless `decided` already has a fork from that timeline.
     fn add_claim(&self, decided: &mut Vec<Fork>, claim: &Fork, kept: &Candidate) {
         let Fork { cluster_id, timeline, revision, .. } = *claim;
-        // Timeline 0 stands for any timeline of the cluster, so any fork from that cluster matches it.
-        let is_in = |forks: &[Fork]| forks.iter().any(|it| it.cluster_id == cluster_id && (timeline == 0 || it.timeline == timeline));
+        let is_in =
+            |forks: &[Fork]| forks.iter().any(|it| it.cluster_id == cluster_id && (timeline == ANY_TIMELINE || it.timeline == timeline));
         if is_in(decided) {
             return;
         }
@@ -108,8 +113,9 @@ impl Survey<'_> {
         if !is_in(&kept.log_summary.forks) {
             decided.push(Fork { surveyed_revision: revision, ..claim.inherited() });
         } else if self.participants.iter().any(|it| it.cluster_id == cluster_id) {
-            // The kept side has such a fork, but a node of that cluster is still there. The fork gets this decision's number, and
-            // keeps the consent that it had.
+            // The kept side already has such a fork, which is enough unless a node of that cluster is still there. Then repeat the fork, so
+            // that it gets this decision's number. `Consent::None` adds no consent, and removes none either: when the new forks are merged
+            // with the kept side's, the stronger consent wins.
             decided.push(Fork { surveyed_revision: revision, ..Fork::replacing(cluster_id, timeline, Consent::None) });
         }
     }

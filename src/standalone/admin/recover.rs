@@ -50,11 +50,14 @@ impl ClusterAdmin {
             }
             Refusal::Name(problem) => refuse(&problem),
         })?;
+
+        // The id of the chosen side's cluster. If the operator has yet to choose, it is 0, which matches no member.
         let kept = plan.choice.as_ref().map_or(0, |choice| choice.side.head.log_summary.cluster_id);
         if plan.is_settled() {
             return Err(refuse(evidence_of_quorum(kept, &answers).unwrap_or_default()));
         }
 
+        // List the members of the kept cluster that do not run, according to its newest membership.
         let peers = || answers.iter().filter_map(Answer::running).filter(|member| member.cluster_id == kept);
         let membership =
             peers().max_by_key(|member| (member.last_term, member.last_index)).into_iter().flat_map(|newest| &newest.membership);
@@ -79,6 +82,7 @@ impl ClusterAdmin {
             answers = self.ask_for_sources(&present, &request).await?;
         }
 
+        // A member that is held back waits for the backup store or for an operator, so it does not count as starting.
         let is_busy = |it: &&Answer| it.details.is_rebuilding || matches!(it.state, Ok(State::Starting(Starting { is_held: false })));
         match answers.iter().find(is_busy) {
             Some(busy) => Err(format!("cannot recover: {} is starting or recovering; try again when it has finished", busy.peer.name)),
@@ -98,6 +102,7 @@ impl ClusterAdmin {
         }
         loop {
             match self.caller.call(&first.peer, Some(Order::Survey(request.clone())), ORDER_TIMEOUT).await {
+                // The process is still reading the store, so ask again.
                 Ok(response) if response.inventory.as_ref().is_some_and(|found| found.is_partial) => {}
                 Ok(response) => return Ok(Answer::new(&first.peer, Ok(response))),
                 Err(why) => {
@@ -136,6 +141,7 @@ struct Members<'a> {
 /// The details of the order that was given, needed to follow its progress.
 #[derive(Default)]
 struct Ordered {
+    /// The member that has the chosen side's data, and has received the order.
     holder: Peer,
     is_rebuild: bool,
     /// The clusters that are given up.
@@ -160,7 +166,8 @@ impl Transport for Members<'_> {
         let holder = answers.iter().find(|it| Some(id_of(&it.peer)) == head.holder).expect("a side without a holder cannot be chosen");
         let is_rebuild = choice.action == Action::Rebuild;
 
-        // Release 0.1.4 ignores the resolution.
+        // A holder that sends no inventory runs release 0.1.4, or without `auto`. It would ignore the resolution, so it cannot carry out a
+        // choice between sides.
         if holder.details.inventory.is_none() && (!is_rebuild || plan.sides.len() > 1) {
             return Err(Error::Failed(format!(
                 "cannot recover: {} runs release 0.1.4, or without initial-cluster-state=auto, and so cannot choose a side. Restart it \
@@ -178,6 +185,7 @@ impl Transport for Members<'_> {
         };
         self.admin.caller.call(&holder.peer, Some(order), ORDER_TIMEOUT).await.map_err(|why| driver::failed_at(&holder.peer.name, &why))?;
 
+        // A rebuild gives up every known cluster, including that of its source. Otherwise the kept cluster stays.
         let running = answers.iter().filter_map(|answer| Some(answer.profile()?.cluster_id));
         let known = running.chain(choice.resolution.forks.iter().map(|fork| fork.cluster_id));
         let former = known.filter(|id| is_rebuild || *id != cluster_id).collect();
@@ -207,14 +215,14 @@ impl Transport for Members<'_> {
             return Ok(Observation::Diverged(divergence.reason));
         }
 
-        let is_settled = |answer: &Answer| match answer.running() {
+        let needs_no_wait = |answer: &Answer| match answer.running() {
             Some(member) => member.cluster_id == new.cluster_id && !member.is_blank && answer.peer.is_among(&new.membership),
             // A member closes its port while it switches clusters, so a silent member is still awaited if it answered before the order.
             None => answer.state.is_err() && !answer.peer.is_among(present),
         };
-        let unsettled: Vec<Peer> = answers.iter().filter(|answer| !is_settled(answer)).map(|answer| answer.peer.clone()).collect();
-        let pending = (!unsettled.is_empty()).then(|| format!("{} should have joined by now", names(&unsettled)));
-        Ok(Observation::Serving(Progress { voters: new.membership.len(), pending, remaining: unsettled.len(), write_refusal: None }))
+        let awaited: Vec<Peer> = answers.iter().filter(|answer| !needs_no_wait(answer)).map(|answer| answer.peer.clone()).collect();
+        let pending = (!awaited.is_empty()).then(|| format!("{} should have joined by now", names(&awaited)));
+        Ok(Observation::Serving(Progress { voters: new.membership.len(), pending, remaining: awaited.len(), write_refusal: None }))
     }
 }
 
@@ -227,6 +235,7 @@ fn warnings(answer: &Answer) -> Vec<String> {
     answer.details.inventory.iter().flat_map(|found| &found.warnings).map(|warning| format!("{}: {warning}", answer.peer.name)).collect()
 }
 
+/// Converts a member's answer into the input of the plan. `all` are the answers of all members.
 fn participant(answer: &Answer, all: &[Answer]) -> Participant {
     let running = answer.running();
     let profile = answer.profile().unwrap_or_default();
@@ -235,12 +244,15 @@ fn participant(answer: &Answer, all: &[Answer]) -> Participant {
 
     let mut sources = match (&answer.details.inventory, running) {
         (Some(found), _) => found.sources.clone(),
+        // Release 0.1.4, or a member without `auto`, sends no inventory. Its only source is its running server.
         (None, Some(member)) => {
             let end = Some(LogEnd { term: member.last_term, index: member.last_index });
             vec![Source { name: MEMBER.into(), end, ..Source::default() }]
         }
         (None, None) => Vec::new(),
     };
+
+    // A blank member has no entry that could hold a write, so there is nothing to rebuild from it.
     let is_blank = running.is_some_and(|member| member.is_blank);
     if is_blank && !is_in_majority {
         sources.retain(|source| source.name != MEMBER);
@@ -255,6 +267,7 @@ fn participant(answer: &Answer, all: &[Answer]) -> Participant {
         former_clusters: profile.log_summary.iter().flat_map(|log_summary| log_summary.family()).chain([cluster_id]).collect(),
         has_never_served: is_blank || !profile.abandoned.is_empty(),
         is_in_majority,
+        // Prefer a process that has sent an inventory, and then one that is still a member.
         suitability: u8::from(is_member) + u8::from(answer.details.inventory.is_some()) * 2,
         sources,
         rivals: profile.rivals,
