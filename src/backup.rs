@@ -331,8 +331,8 @@ impl Backups {
         }
 
         let member = node.member.as_ref().map(Arc::downgrade).unwrap_or_default();
-        let source = BackupScope::Node { leads: node.leads.clone(), member, expectation: expectation.clone() };
-        let maker = BackupMaker::open(client, config, Some(counters.clone()), source)?;
+        let scope = BackupScope::Node { leads: node.leads.clone(), member, expectation: expectation.clone() };
+        let maker = BackupMaker::open(client, config, Some(counters.clone()), scope)?;
         counters.backups.begin(environment::now(), None);
         Backups::run(maker)?.supervised(counters, Subject::Node(node, expectation))
     }
@@ -341,7 +341,7 @@ impl Backups {
         let schedule = maker.config.timetable()?.map(|timetable| Schedule::new(timetable, maker.config.jitter));
         let backups = Backups { maker: Arc::new(maker), supervisor: None, executor: Executor::current()? };
         if let Some(schedule) = schedule {
-            backups.spawn(|maker| maker.follow(schedule));
+            backups.spawn(|maker| maker.run_schedule(schedule));
         }
         Ok(backups)
     }

@@ -79,6 +79,7 @@ impl<'a> Agreement<'a> {
             let pause = sleep(interval);
             let own = self.publish(|own| own.base = self.shipper.and_then(Shipper::base).unwrap_or_default());
             let leader = self.member.leadership.leader();
+            // The leader asks all other members, and any other member asks only the leader.
             let asked = self.member.membership.members().1.into_keys().filter(|id| *id != own_id && [own_id, *id].contains(&leader));
             let answers = join_few(asked.map(|id| self.member.membership.ask_backup_setup(id, interval))).await;
             let others: Vec<(String, BackupSetup)> = answers.into_iter().flatten().collect();
@@ -113,6 +114,7 @@ impl<'a> Agreement<'a> {
     async fn look_for_base(&self) {
         let is_remote = BackupLocation::is_object_store(&self.maker.config.dir);
         let set_view = |has_base, failure| drop(self.publish(|own| (own.has_base, own.failure) = (has_base, failure)));
+        // The base that was last looked for, and when an object store is due to be checked for it again.
         let mut last: Option<(String, Instant)> = None;
         let mut has_found = false;
         loop {

@@ -30,6 +30,7 @@ impl Lineage {
     /// was drawn at random.
     pub fn descends_from(&self, earlier: &Lineage, is_cluster_unique: bool) -> bool {
         let is_same_timeline = match earlier.point.timeline {
+            // `earlier` has no timeline id, so other evidence must show that it stems from the same bootstrap.
             0 => is_cluster_unique || self.shares_member(earlier),
             id => id == self.point.timeline,
         };
@@ -42,6 +43,9 @@ impl Lineage {
     pub fn supersedes(&self, earlier: &Lineage) -> bool {
         let own = &self.point;
         let other = &earlier.point;
+
+        // Timeline 0 means that a backup has no timeline id. A cluster id alone may be repeated by an empty start, so compare the members'
+        // incarnations instead or, failing that, the times.
         if own.cluster_id == other.cluster_id && (own.timeline == 0 || other.timeline == 0) {
             if !self.incarnations.is_empty() && !earlier.incarnations.is_empty() {
                 return self.shares_member(earlier) && other.order() <= own.order();

@@ -106,6 +106,13 @@ const ABORT_TIMEOUT_STOPPING: Duration = Duration::from_secs(1);
 /// Extra time that shutdown waits for an abort, to allow for a busy machine.
 const ABORT_GRACE: Duration = Duration::from_millis(500);
 
+/// Whether the caller blocks until a failed upload is cleaned up.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum AbortMode {
+    Wait,
+    Background,
+}
+
 /// A [`BackupStore`] under a prefix in an object store.
 pub(super) struct Bucket {
     client: Arc<BucketClient>,
@@ -287,9 +294,9 @@ impl BucketClient {
         send().or_else(|error| if self.enable_checksums(&error) { send() } else { Err(error) })
     }
 
-    /// Spawns the cleanup of a failed upload, and waits for it if `is_awaited`. `cleanup` returns whether it succeeded. The request thread
-    /// outlives the cleanup even if the caller drops this client.
-    fn abort(self: &Arc<Self>, name: &str, cleanup: impl Future<Output = bool> + Send + 'static, is_awaited: bool) {
+    /// Spawns the cleanup of a failed upload. `cleanup` returns whether it succeeded. The request thread outlives the cleanup even if the
+    /// caller drops this client.
+    fn abort(self: &Arc<Self>, name: &str, cleanup: impl Future<Output = bool> + Send + 'static, mode: AbortMode) {
         let (sender, receiver) = mpsc::sync_channel(1);
         let stop = self.stop.clone();
         let guard = (self.uploads.token(), self.clone());
@@ -302,7 +309,7 @@ impl BucketClient {
             let _ = sender.send(is_done.unwrap_or(false));
             drop(guard);
         });
-        if is_awaited && receiver.recv_timeout(ABORT_TIMEOUT + THREAD_GRACE) != Ok(true) {
+        if mode == AbortMode::Wait && receiver.recv_timeout(ABORT_TIMEOUT + THREAD_GRACE) != Ok(true) {
             tracing::warn!(
                 store = self.url,
                 name,
@@ -374,10 +381,13 @@ fn redacted(text: &str) -> String {
     let (before, xml) = text.split_at(text.find('<').unwrap_or(text.len()));
     let element = |name: &str| Some(xml.split_once(&format!("<{name}>"))?.1.split_once('<')?.0);
     let elements: Vec<&str> = ["Code", "Message"].into_iter().filter_map(element).collect();
+
+    // Find where a non-XML response begins: after the HTTP status and its colon, or else after the other marker.
     let status = before.find(STATUS).map(|at| at + STATUS.len());
     let status = status.and_then(|at| Some(at + before[at..].find(": ")? + 2));
     let response = status.or_else(|| before.find(RESPONSE).map(|at| at + RESPONSE.len())).unwrap_or(before.len());
     let (before, response) = before.split_at(response);
+
     let mut message = format!("{before}{}{}", redacted_response(response), elements.join(": ")).replace(char::is_control, " ");
     message.truncate(message.floor_char_boundary(MESSAGE_BYTES));
     message
@@ -551,13 +561,13 @@ impl BackupWriter for ObjectWriter {
     fn write(&mut self, bytes: &[u8]) -> Result<()> {
         self.buffer.extend_from_slice(bytes);
         while self.buffer.len() > PART_BYTES {
-            self.send_part(PART_BYTES).inspect_err(|_| self.abort(true))?;
+            self.send_part(PART_BYTES).inspect_err(|_| self.abort(AbortMode::Wait))?;
         }
         Ok(())
     }
 
     fn finish(mut self: Box<Self>, min_revision: i64, stop: &CancellationToken) -> Result<BackupInfo> {
-        self.complete(min_revision, stop).inspect_err(|_| self.abort(true))
+        self.complete(min_revision, stop).inspect_err(|_| self.abort(AbortMode::Wait))
     }
 }
 
@@ -581,7 +591,7 @@ impl ObjectWriter {
         match self.upload_part(&name, part.clone()) {
             // A multipart upload declares its checksum algorithm when it starts, so start a new upload.
             Err(error) if self.sent == 0 && self.client.enable_checksums(&error) => {
-                self.abort(true);
+                self.abort(AbortMode::Wait);
                 self.upload_part(&name, part)?;
             }
             outcome => outcome?,
@@ -615,6 +625,7 @@ impl ObjectWriter {
         if stop.is_cancelled() {
             return Err(Error::Stopped);
         }
+
         self.may_exist = true;
         match self.upload.clone() {
             Some(upload) => {
@@ -627,6 +638,7 @@ impl ObjectWriter {
                 self.client.put(&name, &bytes)?;
             }
         }
+
         let path = self.client.path(&name);
         let (head, stored) = format::verify(self.keys.decrypt(Box::new(self.client.reader(&name)), &path)?, &path).map_err(as_damage)?;
         // The summary has the size of the plain text, so the sizes are comparable only without encryption.
@@ -644,7 +656,7 @@ impl ObjectWriter {
     }
 
     /// Aborts the upload and removes the object, if any.
-    fn abort(&mut self, is_awaited: bool) {
+    fn abort(&mut self, mode: AbortMode) {
         let upload = self.upload.take();
         let name = self.header.as_ref().map_or(String::new(), |header| header.name.clone());
         let object = self.may_exist.then(|| self.client.key(&name));
@@ -665,13 +677,13 @@ impl ObjectWriter {
             }
             all_removed
         };
-        self.client.abort(&name, cleanup, is_awaited);
+        self.client.abort(&name, cleanup, mode);
     }
 }
 
 impl Drop for ObjectWriter {
     fn drop(&mut self) {
         // Drop must not block.
-        self.abort(false);
+        self.abort(AbortMode::Background);
     }
 }

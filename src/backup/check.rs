@@ -55,6 +55,7 @@ pub fn check_import(etcd_dir: impl AsRef<Path>, options: &RestoreOptions) -> Res
     let began = Instant::now();
     let opened = EtcdDirectory::open(etcd_dir.as_ref(), options.etcd_wal_dir.as_deref(), options.etcd_max_learners);
     let Some(etcd) = check.unless_refused(opened)? else { return Ok(check) };
+
     check.version = etcd.version.map(|(major, minor)| format!("{major}.{minor}"));
     check.cluster_id = Some(etcd.cluster_id);
     check.member_id = Some(etcd.member_id);
@@ -62,11 +63,13 @@ pub fn check_import(etcd_dir: impl AsRef<Path>, options: &RestoreOptions) -> Res
     check.refusals.clone_from(&etcd.refusals);
     check.refusals.extend(etcd.member_refusal());
     check.warnings.clone_from(&etcd.notes);
+
     check.unless_refused(converted_log(&options.data_dir, options.etcd_wal_dir.as_deref()))?;
     if etcd.uncommitted() > 0 && check.members.len() > 1 {
         let count = etcd.uncommitted();
         check.warnings.push(format!("the revision and the hash include {count} entries that the next leader may commit or replace"));
     }
+
     let trial = check.try_conversion(&etcd, options, began);
     check.unless_refused(trial)?;
 
@@ -107,6 +110,7 @@ impl ImportCheck {
         let hash = hashing.finish();
         self.hash = Some(hash.hash);
         self.compact_revision = Some(hash.compacted);
+
         let contents = self.contents.insert(Contents::of(machine));
         if contents.leases > 0 {
             self.warnings.push("leases restart with their full TTL, or from their last checkpoint, as after a restart of etcd".into());
@@ -117,6 +121,7 @@ impl ImportCheck {
         if !machine.alarms().is_empty() {
             self.warnings.push("alarms stay raised until `etcdctl alarm disarm`".into());
         }
+
         drop(state);
         self.needed_bytes = Some(files::allocated_bytes(dir.member())?);
         Ok(())

@@ -130,6 +130,8 @@ pub(super) fn at_revision(catalog: &Catalog, revision: i64, has_key: bool) -> Re
         backups.retain(|backup| is_trusted(backup, has_key));
         chain_towards(catalog, &backups, revision)
     });
+
+    // Only one timeline may reach the revision. If none is known to, take the one that comes closest.
     let (mut reaching, short): (Vec<Chain>, Vec<Chain>) = chains.partition(|chain| catalog.end(chain.end.key()).revision >= revision);
     if reaching.len() > 1 {
         return Err(Refusal::Diverged(reaching.into_iter().map(|chain| chain.base).collect()));

@@ -1,5 +1,5 @@
 //! The states that the backup store offers to a [recovery](crate::recovery): the end of each timeline that has not been replaced by
-//! another.
+//! another. Such a timeline is *open*.
 //!
 //! `restore --latest` and a self-restore [choose](super::choice) among the same ends, and refuse if there are several. A recovery compares
 //! the ends with the data of the surviving servers.
@@ -69,6 +69,7 @@ impl StoreContent {
     }
 }
 
+/// Describes the end of a chain as a source for a recovery. `usable` is the catalog `all` without the damaged and the untrusted backups.
 fn describe(chain: Chain, usable: &Catalog, all: &Catalog, store: &dyn BackupStore) -> Result<(Source, RestorePoint)> {
     let base = &chain.base;
     let (header, timeline) = format::timeline(store.open(&base.name)?, &base.path).map_err(as_damage)?;

@@ -104,6 +104,8 @@ pub fn export(data_dir: impl AsRef<Path>) -> Result<Option<Exported>> {
     if !is_default && files::resolved(&wal_dir).starts_with(files::resolved(&member)) {
         return Err(refused(data_dir, "its --wal-dir is within the directory `member`, which an export replaces: move the log first"));
     }
+
+    // The log is outside the member if `--wal-dir` says so, or if the default path is a link. `linked` is the target of that link.
     let linked = if is_default { linked_log(data_dir)? } else { None };
     // A log directory outside the member is shared with etcd's WAL for a moment. Each program ignores the other's files.
     let shared = if is_default { linked.clone() } else { Some(wal_dir.clone()) };
@@ -242,17 +244,22 @@ impl ExportedMember<'_> {
             EntryPayload::Normal(proposal) => proposal.commands(),
             EntryPayload::Blank => &[],
         };
+
         let before = machine.alarms();
-        let outcomes = machine.apply_entry(entry, true)?;
+        let wants_outcomes = true;
+        let outcomes = machine.apply_entry(entry, wants_outcomes)?;
         let after = machine.alarms();
         let effective = commands.iter().zip(outcomes).filter_map(|(command, outcome)| effective_command(command, &outcome.ok()?));
         let effective: Vec<Command> = effective.collect();
+
         // The translation clears alarms first and raises them last, so only an alarm that is active both before and after the entry can
         // make etcd reject a request.
         let lasting = Alarms(before.iter().filter(|alarm| after.contains(alarm)).copied().collect());
         if effective.iter().filter_map(|command| command.op.as_ref()).any(|op| lasting.may_reject(op)) {
             return Err(cannot("writes during an alarm"));
         }
+
+        // Fill the entry's slots with its requests, and the remaining slots with empty entries.
         let cleared = alarm_commands(&before, &after, AlarmAction::Deactivate);
         let raised = alarm_commands(&after, &before, AlarmAction::Activate);
         let mut requests = cleared.chain(effective).chain(raised).filter_map(encode_command);

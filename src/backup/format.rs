@@ -88,6 +88,7 @@ pub(super) fn timeline(source: impl Read, path: &Path) -> Result<(Header, Timeli
 /// Reads the timeline. If it has no id, also reads the members, whose incarnations then identify the cluster.
 fn read_members(decoder: &mut Decoder<impl Read>, path: &Path) -> Result<Members> {
     let mut members = Members::default();
+    // Metadata is sorted by name, so stop at the first item after the members' attributes.
     while members.timeline().id == 0
         && let Some(Item::Meta { key, value }) = decoder.next_item()?
         && (key[..] < *META_ATTRIBUTES || key.starts_with(META_ATTRIBUTES))

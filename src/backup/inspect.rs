@@ -94,11 +94,13 @@ pub struct Contents {
 pub fn inspect(options: &InspectOptions) -> Result<Inspection> {
     let member = member_dir(&options.data_dir)?;
     let _lock = files::lock_if_used(&member)?;
+
     let mut found = Inspection::default();
     let identity = found.unless_damaged(identity_in(&member).and_then(|found| found.ok_or_else(|| missing(member.join("identity")))))?;
     if let Some(Identity { name, member_id, cluster_id, .. }) = identity.clone() {
         (found.name, found.member_id, found.cluster_id) = (Some(name), Some(member_id), Some(cluster_id));
     }
+
     let wal_dir = options.wal_dir.clone().map_or_else(|| log_dir::last_used(&member), Ok)?;
     if let Some(identity) = &identity {
         log_dir::check_owner(&wal_dir, Some(identity.as_log_owner()))?;
@@ -117,6 +119,8 @@ pub fn inspect(options: &InspectOptions) -> Result<Inspection> {
         found.unless_damaged(Sled::verify_file(&member.join("state")))?;
     }
     found.state = stored.as_ref().map(|state| Contents::of(&state.machine));
+
+    // Replay the log onto the stored state, or onto an empty one if the stored state is damaged.
     let mut state = stored.map_or_else(|| OfflineState::open(&scratch.path().join("empty")), Ok)?;
     // If the log is damaged, replay only committed entries: its unreadable part may hold a later leader's replacements for the others.
     let extent = if is_log_intact { Replay::All } else { Replay::Committed };
@@ -128,6 +132,7 @@ pub fn inspect(options: &InspectOptions) -> Result<Inspection> {
     };
     found.is_complete = is_log_intact && is_replayed && state.machine.applied_log_id().is_some();
 
+    // A salvaged state is used only if it gets further than the replay above.
     let is_salvageable = found.state.is_none() && !found.is_complete && member.join("state").is_dir();
     if options.salvage
         && is_salvageable

@@ -151,9 +151,10 @@ pub(super) fn latest(backups: &[BackupInfo]) -> Result<&BackupInfo, Doubt<'_>> {
 /// The backups between which an operator has to choose.
 fn candidates<'a>(backups: &'a [BackupInfo], all_ends: &[(&'a BackupInfo, &'a Lineage)]) -> Vec<&'a BackupInfo> {
     let is_open = |lineage: &Lineage| !all_ends.iter().any(|(_, end)| *end != lineage && end.supersedes(lineage));
-    // Backups without a timeline id may come from several bootstraps of one cluster id, so they can have a second open end.
+    // A backup is open if no end supersedes it. Backups without a timeline id may come from several bootstraps of one cluster id, so an
+    // open backup need not be among `all_ends`. The last of those is a candidate too.
     let is_end = |lineage: &Lineage| all_ends.iter().any(|(_, end)| *end == lineage);
     let open = readable(backups).filter(|(_, lineage)| is_open(lineage));
-    let (first, second): (Vec<_>, Vec<_>) = open.partition(|(_, lineage)| is_end(lineage));
-    first.into_iter().chain(ends(second.into_iter())).map(|(backup, _)| backup).collect()
+    let (open_ends, others): (Vec<_>, Vec<_>) = open.partition(|(_, lineage)| is_end(lineage));
+    open_ends.into_iter().chain(ends(others.into_iter())).map(|(backup, _)| backup).collect()
 }

@@ -1,4 +1,8 @@
 //! Makes backups, one at a time: on request and when they are due. Removes the expired ones, and reports the results.
+//!
+//! If several processes share a store, only the one that is [*on duty*](BackupMaker::is_on_duty), normally the leader, makes the scheduled
+//! backups. Before each, it looks in the store for a successor of its cluster, because a cluster that has been replaced must not write
+//! there.
 
 use std::future::pending;
 use std::sync::{Arc, Mutex, MutexGuard, Weak};
@@ -64,7 +68,7 @@ pub(super) struct Activity {
     pub next: Option<SystemTime>,
     pub pruning_failure: Option<String>,
     /// The number of regular backups that this process has made.
-    made: u64,
+    regular_backups: u64,
 }
 
 pub(super) struct BackupMaker {
@@ -72,7 +76,7 @@ pub(super) struct BackupMaker {
     pub config: BackupConfig,
     pub store: Arc<dyn BackupStore>,
     counters: Option<Arc<Counters>>,
-    source: BackupScope,
+    scope: BackupScope,
     /// Held during a backup.
     making: tokio::sync::Mutex<()>,
     /// Held while listing, so that an unresponsive store blocks only one thread.
@@ -88,11 +92,11 @@ impl BackupMaker {
     ///
     /// # Errors
     /// As [`location::store`].
-    pub fn open(client: Client, mut config: BackupConfig, counters: Option<Arc<Counters>>, source: BackupScope) -> Result<BackupMaker> {
+    pub fn open(client: Client, mut config: BackupConfig, counters: Option<Arc<Counters>>, scope: BackupScope) -> Result<BackupMaker> {
         config.validate()?;
         config.resolve_paths();
         let stop = CancellationToken::new();
-        let is_shared = !matches!(source, BackupScope::Member { .. });
+        let is_shared = !matches!(scope, BackupScope::Member { .. });
         let store = location::store(&config, is_shared, &stop)?;
         // Other stores may be slow to respond, and must not block this thread.
         let last_try = if is_shared || BackupLocation::is_object_store(&config.dir) { None } else { store.read_last_try() };
@@ -101,7 +105,7 @@ impl BackupMaker {
             config,
             store,
             counters,
-            source,
+            scope,
             making: Default::default(),
             listing: Default::default(),
             activity: Mutex::new(Activity { last_try, ..Activity::default() }),
@@ -112,7 +116,7 @@ impl BackupMaker {
 
     /// Whether the other members are meant to have the same settings.
     pub fn is_shared(&self) -> bool {
-        !matches!(self.source, BackupScope::Member { .. })
+        !matches!(self.scope, BackupScope::Member { .. })
     }
 
     pub fn activity(&self) -> MutexGuard<'_, Activity> {
@@ -135,12 +139,14 @@ impl BackupMaker {
     }
 
     /// Runs backups when they are due, until the future is dropped.
-    pub async fn follow(self: Arc<Self>, mut schedule: Schedule) {
+    pub async fn run_schedule(self: Arc<Self>, mut schedule: Schedule) {
+        // The next attempt is the first one after this time.
         let mut after = environment::now();
         let mut has_failed = false;
         // Whether the last scheduled time may have passed while this process was down, or while another process was responsible.
         let mut may_have_missed = true;
-        let mut made = 0;
+        // The number of regular backups as of the previous attempt. Any further backup was made on demand.
+        let mut known_backups = 0;
         loop {
             let attempt = schedule.next(after, has_failed);
             self.activity().next = attempt.as_ref().map(|attempt| attempt.due);
@@ -151,7 +157,8 @@ impl BackupMaker {
                 continue;
             };
 
-            // An extra attempt is a retry, or makes up for a missed backup.
+            // Sleep until the attempt is due, or until a missed backup has to be made up for. An *extra* attempt is one outside the
+            // timetable: a retry, or such a late backup.
             let is_extra = tokio::select! {
                 biased;
                 slept = sleep_until(due) => match slept {
@@ -164,24 +171,27 @@ impl BackupMaker {
                 },
                 () = self.until_missed(&schedule, due), if may_have_missed => true,
             };
-            let needs_check = !self.check_for_successor().await;
+            let retries_successor_check = !self.check_for_successor().await;
 
             after = environment::now();
             has_failed = false;
-            may_have_missed = !self.accept_duty();
+            let is_on_duty = self.accept_duty();
+            may_have_missed = !is_on_duty;
 
             // An on-demand backup since the last attempt makes an extra attempt unnecessary.
-            let made_before = std::mem::replace(&mut made, self.activity().made);
-            if may_have_missed || (is_extra && made != made_before) {
+            let previous_backups = std::mem::replace(&mut known_backups, self.activity().regular_backups);
+            let is_redundant = is_extra && known_backups != previous_backups;
+            if !is_on_duty || is_redundant {
                 continue;
             }
+
             let Ok(_making) = self.making.try_lock() else {
                 // Another backup is in progress. Schedule a retry, which is skipped if that backup is a regular one and succeeds.
                 has_failed = true;
                 continue;
             };
-            has_failed = self.attempt(BackupKind::Regular, needs_check).await.is_err();
-            made = self.activity().made;
+            has_failed = self.make_and_report(BackupKind::Regular, retries_successor_check).await.is_err();
+            known_backups = self.activity().regular_backups;
             // Skip scheduled times that passed during the backup.
             after = environment::now();
         }
@@ -190,7 +200,7 @@ impl BackupMaker {
     /// Whether this process is responsible for scheduled and continuous backups now. A fenced cluster, which has stopped its writes because
     /// of another cluster, leaves the store to that other cluster.
     pub fn is_on_duty(&self) -> bool {
-        match &self.source {
+        match &self.scope {
             BackupScope::Member { .. } => true,
             BackupScope::Leader(member) => member.leadership.is_leader() && !member.controls().is_fenced(),
             BackupScope::Node { leads, .. } => leads.as_ref().is_some_and(|leads| leads()),
@@ -199,7 +209,7 @@ impl BackupMaker {
 
     /// Checks a shared store for a successor of this cluster, which may fence the cluster. Returns false if the check failed or timed out.
     async fn check_for_successor(&self) -> bool {
-        let member = match &self.source {
+        let member = match &self.scope {
             BackupScope::Member { .. } => None,
             BackupScope::Leader(member) => Some(member.clone()),
             BackupScope::Node { member, .. } => member.upgrade(),
@@ -232,7 +242,7 @@ impl BackupMaker {
     /// Returns whether this process makes the backup that is due now, and updates a node's [`Expectation`] accordingly.
     fn accept_duty(&self) -> bool {
         let is_responsible = self.is_on_duty();
-        if let BackupScope::Node { expectation: Some(expectation), .. } = &self.source {
+        if let BackupScope::Node { expectation: Some(expectation), .. } = &self.scope {
             expectation.on_due(is_responsible);
         }
         is_responsible
@@ -255,7 +265,7 @@ impl BackupMaker {
         let Ok(mut stored) = self.list().await else { return };
         // A backup that is ahead of the cluster belongs to an earlier cluster with the same id.
         stored.retain(|backup| backup.revision <= committed.revision && backup.kind() == BackupKind::Regular);
-        let timeline = match &self.source {
+        let timeline = match &self.scope {
             BackupScope::Member { timeline } => *timeline,
             BackupScope::Leader(member) => Some(member.timeline().id),
             BackupScope::Node { .. } => None,
@@ -269,49 +279,54 @@ impl BackupMaker {
     /// Creates a backup, after waiting for any backup in progress.
     pub async fn back_up(&self, kind: BackupKind) -> Result<BackupInfo> {
         let _making = self.making.lock().await;
-        self.attempt(kind, false).await
+        let retries_successor_check = false;
+        self.make_and_report(kind, retries_successor_check).await
     }
 
-    /// Creates a backup and reports the result. The caller holds `making`. `needs_check` means that the check for a successor was not
-    /// completed; it is then repeated once the store responds.
-    async fn attempt(&self, kind: BackupKind, needs_check: bool) -> Result<BackupInfo> {
+    /// Creates a backup, applies the retention, and reports the result. The caller holds `making`. `retries_successor_check` is set if the
+    /// caller's check for a successor has failed or timed out; the check is then repeated once the store responds.
+    async fn make_and_report(&self, kind: BackupKind, retries_successor_check: bool) -> Result<BackupInfo> {
         let mut begun = environment::now();
         self.activity().is_running = true;
         // Reset the flag even if this future is dropped.
         let _running = Running(self);
-        let mut made = self.make(begun, kind, needs_check).await;
+        let mut outcome = self.make(begun, kind, retries_successor_check).await;
+
+        // Another process, such as the previous leader, may hold the lock of a shared directory. Only the process on duty waits for it.
         let deadline = tokio::time::Instant::now() + LOCKED_TIMEOUT;
         let mut has_waited = false;
-        while let Err(Failure::Other(error @ Error::Locked { .. })) = &made
+        while let Err(Failure::Other(error @ Error::Locked { .. })) = &outcome
             && tokio::time::Instant::now() < deadline
         {
             match (self.is_on_duty(), has_waited) {
                 (true, false) => tracing::warn!(%error, "waiting for the backup of another process"),
                 (true, true) => {}
-                // The backup is now the job of the next leader, so it has not failed.
+                // This process has lost the duty while it waited. The next leader makes the backup, so report no failure.
                 (false, true) => return Err(error.clone()),
+                // An on-demand backup by a process that is not on duty fails without waiting.
                 (false, false) => break,
             }
             has_waited = true;
             tokio::time::sleep(LOCKED_POLL).await;
             begun = environment::now();
-            made = self.make(begun, kind, needs_check).await;
+            outcome = self.make(begun, kind, retries_successor_check).await;
         }
 
+        // Start over if the stream from a remote member has broken.
         for _ in 0..RESTARTS_MAX {
-            let Err(Failure::Interrupted(error @ Error::Unavailable(_))) = &made else { break };
+            let Err(Failure::Interrupted(error @ Error::Unavailable(_))) = &outcome else { break };
             tracing::warn!(%error, "restarting the backup");
-            made = self.make(begun, kind, needs_check).await;
+            outcome = self.make(begun, kind, retries_successor_check).await;
         }
-        let made = made.map_err(|(Failure::Interrupted(error) | Failure::Other(error))| error);
+        let outcome = outcome.map_err(|(Failure::Interrupted(error) | Failure::Other(error))| error);
 
         let counters = self.counters.as_ref().map(|counters| &counters.backups);
-        match &made {
+        match &outcome {
             Ok(made) => {
                 let took = environment::now().duration_since(begun).ok();
                 tracing::info!(name = %made.name, revision = made.revision, bytes = made.bytes, ?took, "made a backup");
                 self.remove_expired(made).await;
-                self.activity().made += u64::from(kind == BackupKind::Regular);
+                self.activity().regular_backups += u64::from(kind == BackupKind::Regular);
                 if let Some(counters) = counters {
                     counters.made.inc();
                     counters.note(made.created);
@@ -325,20 +340,22 @@ impl BackupMaker {
             }
         }
 
-        let last = LastTry { at: begun, outcome: made.as_ref().map(|made| made.name.clone()).map_err(Error::to_string) };
+        let last = LastTry { at: begun, outcome: outcome.as_ref().map(|made| made.name.clone()).map_err(Error::to_string) };
         self.activity().last_try = Some(last.clone());
         let store = self.store.clone();
         if let Err(error) = self.run_tracked(move || store.write_last_try(&last)).await {
             tracing::warn!(%error, "cannot store the result of the backup");
         }
-        made
+        outcome
     }
 
-    async fn make(&self, begun: SystemTime, kind: BackupKind, needs_check: bool) -> Result<BackupInfo, Failure> {
+    /// Streams one backup from the member into the store.
+    async fn make(&self, begun: SystemTime, kind: BackupKind, retries_successor_check: bool) -> Result<BackupInfo, Failure> {
         let store = self.store.clone();
         let mut writer = self.run_tracked(move || store.create(begun, kind)).await?;
-        // A check that keeps failing must not stop the backups.
-        if needs_check && self.check_for_successor().await && !self.is_on_duty() {
+        // The store has just responded, so repeat the check. If it finds a successor with writes, this process is no longer on duty. If it
+        // fails again, go on: a check that keeps failing must not stop the backups.
+        if retries_successor_check && self.check_for_successor().await && !self.is_on_duty() {
             return Err(Error::Failed("this server no longer leads, or its cluster has a successor".into()).into());
         }
 
@@ -379,7 +396,7 @@ impl BackupMaker {
 
     /// Removes backups beyond the configured limits. Failed removals are retried after the next backup.
     async fn remove_expired(&self, new: &BackupInfo) {
-        let is_cluster_unique = matches!(self.source, BackupScope::Node { .. });
+        let is_cluster_unique = matches!(self.scope, BackupScope::Node { .. });
         let retention = Retention { keep: self.config.keep, keep_for: self.config.keep_for, is_cluster_unique };
         let store = self.store.clone();
         let new = new.clone();

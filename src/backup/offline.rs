@@ -86,6 +86,8 @@ impl OfflineState {
         let ends = log.log_state();
         let applied = self.machine.applied_log_id();
         let next = applied.map_or(0, |id| id.index + 1);
+
+        // The log is behind the state if it ends before the last applied entry, or has an entry of another term at that index.
         let is_other_entry = applied.is_some_and(|id| log.log_id(id.index).is_some_and(|own| own.term != *id.leader_id));
         let is_behind = ends.next() < next || is_other_entry;
         if is_behind && applied == self.machine.installed() {
@@ -96,6 +98,7 @@ impl OfflineState {
             let what = format!("replay must start at entry {next}, but the log covers the range {}..{}", ends.first, ends.next());
             return Err(Error::Corrupt { path: path.to_owned(), offset: None, what });
         }
+
         let committed = ends.committed.and_then(|bytes| internal::LogId::decode(bytes).ok()).map_or(0, |id| id.index);
         for entry in entries_from(log, next) {
             let entry = entry?;
@@ -103,7 +106,8 @@ impl OfflineState {
             if !is_wanted(&entry) || (extent == Replay::Committed && entry.log_id.index > committed && has_peers()) {
                 return Ok(Some(entry.log_id.index));
             }
-            self.machine.apply_entry(&entry, false)?;
+            let wants_outcomes = false;
+            self.machine.apply_entry(&entry, wants_outcomes)?;
             self.write_if_due()?;
         }
         Ok(None)

@@ -99,7 +99,8 @@ impl<T: Send + 'static> StoreReader<T> {
             // A late timer means that this process was paused, including the read. That time does not count as a stall.
             read.progress_at += wake_at.elapsed();
             read.polled_at = Instant::now();
-            if std::mem::replace(&mut read.responses, read.open.store.responses()) != read.responses {
+            let earlier_responses = std::mem::replace(&mut read.responses, read.open.store.responses());
+            if read.responses != earlier_responses {
                 read.progress_at = Instant::now();
             } else if read.progress_at.elapsed() >= self.stall_timeout {
                 let hung = io::Error::new(io::ErrorKind::TimedOut, format!("it has not answered for {:?}", self.stall_timeout));

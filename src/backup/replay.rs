@@ -65,16 +65,20 @@ impl RestorePlan {
         Catalog::read_ends(&**store)?.conclude(&**store, attempt, |_| false)
     }
 
+    /// Chooses the chain to restore. `source` either names the backup to start from, or is the store, and the backup is chosen here. The
+    /// options say where to stop: at a time, at a revision, or else at the end of the log.
     fn new(store: Arc<dyn BackupStore>, mut catalog: Catalog, source: &Path, options: &RestoreOptions) -> Result<RestorePlan> {
         let named = catalog.backups.iter().find(|backup| source.ends_with(&backup.name)).cloned();
         if named.is_none() && location::store_of(source).is_some() {
             return Err(Error::io("open", source, std::io::ErrorKind::NotFound.into()));
         }
+
         let own_urls = options.peer_urls();
         if let Some(time) = options.to_time {
             return RestorePlan::before(time, store, catalog, named, &own_urls);
         }
 
+        // The catalog has only the end of each log so far. List the segments that the choice below needs.
         match (&named, options.to_revision) {
             (Some(base), _) => catalog.list_after(&*store, base.point())?,
             (None, Some(revision)) => list_towards(&mut catalog, &*store, revision)?,
@@ -82,17 +86,21 @@ impl RestorePlan {
         }
 
         let has_key = store.keys().encrypts();
+        // `planned_index` is set for a self-restore or a recovery. It is the last entry that the store had when the restore was planned.
         let chosen = match (&named, options.to_revision, options.planned_index) {
             (None, Some(revision), _) => choice::at_revision(&catalog, revision, has_key),
+            // The latest state of this deployment, ignoring the backups of copies that have run on other machines.
             (None, None, _) => choice::latest_for(&choice::without_bystanders(catalog.clone(), &own_urls), &own_urls, has_key),
             // The named backup is unreadable. Go on, so that the attempt to read it reports the cause.
             (Some(base), ..) if base.lineage.is_none() => Ok(catalog.chain(base)),
             (Some(base), Some(revision), _) if revision < base.revision => {
                 return Err(Error::Config(format!("{} is later than revision {revision}; name its store instead", source.display())));
             }
+            // The chain must reach the end of its timeline.
             (Some(base), None, None) => choice::continued(&catalog, base),
-            (Some(base), _, index) => match catalog.chain(base) {
-                chain if Some(chain.end.index) < index => Err(choice::gap_after(&catalog, chain)),
+            // The chain may end earlier, but must reach the planned entry. Only the replay shows whether it reaches a revision.
+            (Some(base), _, planned_index) => match catalog.chain(base) {
+                chain if planned_index.is_some_and(|planned| chain.end.index < planned) => Err(choice::gap_after(&catalog, chain)),
                 chain => Ok(chain),
             },
         };
@@ -135,7 +143,7 @@ impl RestorePlan {
         let is_done = |header: &Header| options.to_revision.is_some_and(|wanted| header.revision >= wanted);
 
         let mut has_reached_time = false;
-        let mut last = None;
+        let mut previous_end = None;
         let mut compacted_at = 0;
         let replayed = read_ahead(&*self.store, &self.chain.segments, |stored, fetched| {
             // Stop before looking at `fetched`: a segment beyond the wanted revision may be damaged, which may be why the operator chose
@@ -151,11 +159,12 @@ impl RestorePlan {
                 return Ok(false);
             }
 
-            check_link(&*self.store, stored, &segment, last)?;
+            check_link(&*self.store, stored, &segment, previous_end)?;
 
             for entry in entries {
                 if entry.log_id.index > header.applied.index && !is_done(header) {
-                    state.machine.apply_until(&entry, false, options.to_revision)?;
+                    let wants_outcomes = false;
+                    state.machine.apply_until(&entry, wants_outcomes, options.to_revision)?;
                     state.write_if_due()?;
                     let written = state.machine.store().history().appended_bytes();
                     if written > compacted_at + COMPACTION_BYTES {
@@ -167,12 +176,14 @@ impl RestorePlan {
                     header.revision = state.machine.store().revision();
                 }
             }
+
+            // The member that shipped these entries had reached `segment.revision` with them, so a lower revision means another history.
             if header.revision < segment.revision && !is_done(header) {
                 return Err(diverged(&*self.store, stored));
             }
 
             header.created_unix_s = segment.created_unix_s;
-            last = link_of(&segment);
+            previous_end = link_of(&segment);
             options.progress.iter().for_each(|progress| progress.add(stored.bytes as usize));
             Ok(!is_done(header))
         });
@@ -277,15 +288,16 @@ pub(super) fn read_ahead(
         Ok((segment, entries))
     };
 
+    // Use as many readers as possible, given that each holds one segment in memory.
     let fits = |readers: &usize| segments.chunks(*readers).all(|ahead| ahead.iter().map(|it| it.bytes).sum::<u64>() <= READ_AHEAD_BYTES);
     let readers = (READERS_MIN..=store.concurrency()).rfind(fits).unwrap_or(READERS_MIN);
 
     std::thread::scope(|threads| {
         // The segments are assigned to the readers round-robin. A reader exits when its receiver is dropped.
         let mut receivers = Vec::new();
-        for turn in 0..readers.min(segments.len()) {
+        for reader in 0..readers.min(segments.len()) {
             let (sender, receiver) = mpsc::sync_channel(0);
-            let read = move || segments.iter().skip(turn).step_by(readers).all(|stored| sender.send(fetch(stored)).is_ok());
+            let read = move || segments.iter().skip(reader).step_by(readers).all(|stored| sender.send(fetch(stored)).is_ok());
             let spawned = crate::runtime::threads::spawn_scoped(threads, "quorate-restore", read);
             receivers.push(spawned.is_ok().then_some(receiver));
         }

@@ -192,8 +192,11 @@ pub(super) fn restore_planned(
         };
         return Err(Error::Config(what));
     }
+
     crate::storage::kind::check_restore_target(&options.data_dir)?;
     finish_interrupted(&options.data_dir)?;
+
+    // A directory at this point is etcd's. If the member stays in etcd's cluster, the directory is converted instead of restored.
     let etcd = file.is_dir().then(|| EtcdDirectory::open(file, options.etcd_wal_dir.as_deref(), options.etcd_max_learners)).transpose()?;
     etcd.iter().try_for_each(EtcdDirectory::check_data)?;
     let etcd = match etcd {
@@ -202,12 +205,16 @@ pub(super) fn restore_planned(
     };
     let source = Restorable::open(file, options)?;
 
+    // A restore of the latest state over a cluster's directory may not be meant as a rollback. Only the store can tell.
     let takeover = &match &plan {
         Some(RestorePlan { chain, catalog, .. }) if options.latest && options.to_revision.is_none() && options.to_time.is_none() => {
             takeover.of_latest(chain.end.cluster_id, catalog.logs.contains_key(&chain.end.key()))
         }
         _ => takeover.clone(),
     };
+
+    // The new cluster must start above every revision that is known: to the stores, to the data directory, or to a recovery's survey. A
+    // recovery reuses the store's content from its survey, because the store may hang.
     let catalogs = match &plan {
         None if takeover.is_recovery() => takeover.store.iter().map(|content| content.catalog.clone()).collect(),
         plan => known_stores(file, plan.as_ref(), options),
@@ -220,8 +227,12 @@ pub(super) fn restore_planned(
     };
     let surveyed = takeover.decided_forks().iter().map(|fork| fork.surveyed_revision);
     let known = catalogs.iter().map(Catalog::revision).chain(surveyed).fold(in_directory, i64::max);
-    let is_alone = config.initial_members()?.len() < 2 || !options.member_ids.is_empty();
-    let first_revision = &|restored| first_revision(restored, known, options.bump_revision, is_alone);
+
+    // Members that are restored separately must all arrive at the same revision. Only a member that is restored alone may choose a higher
+    // one by itself: either it is the only member, or the others get their data from it.
+    let others_get_data_from_it = !options.member_ids.is_empty();
+    let is_restored_alone = config.initial_members()?.len() < 2 || others_get_data_from_it;
+    let first_revision = &|restored| first_revision(restored, known, options.bump_revision, is_restored_alone);
     // Refuse a bump that is too small before anything is written.
     first_revision(options.to_revision.or(plan.as_ref().map(|plan| plan.chain.end.revision)).unwrap_or(source.revision()))?;
 
@@ -385,6 +396,9 @@ impl NewMember<'_> {
         let file = self.file;
         let applied = seed::applied(restored::last(), (self.first_revision)(self.source.revision())?);
         let progress = self.options.progress.as_ref();
+
+        // Both callbacks need `self`. The first yields the items. The second runs after the last item, because the new cluster's ids depend
+        // on the backup's checksum, and returns the new cluster's metadata.
         let this = RefCell::new(&mut *self);
         let mut cluster = None;
         seed::write_state(path, file, applied, progress, &mut || this.borrow_mut().next_item(), &mut || {
@@ -463,18 +477,19 @@ impl NewMember<'_> {
 
     /// Returns the next item from the source, skipping metadata that is not restored.
     fn next_item(&mut self) -> Result<Option<Item>> {
-        let is_move = self.options.bump_revision == 0 && matches!(self.source, Restorable::Etcd(_));
+        // etcd's data without a bump is a migration, which keeps all metadata, including alarms and the remaining TTLs of leases.
+        let is_migration = self.options.bump_revision == 0 && matches!(self.source, Restorable::Etcd(_));
         loop {
             let (key, value) = match self.source.next_item()? {
                 Some(Item::Meta { key, value }) => (key, value),
                 other => return Ok(other),
             };
-            self.alarms += usize::from(is_move && key.starts_with(META_ALARM));
+            self.alarms += usize::from(is_migration && key.starts_with(META_ALARM));
             self.has_auth |= key == META_ENABLED;
             if key == META_TIMELINE || key.starts_with(META_ATTRIBUTES) {
                 self.former.load(&key, &value).map_err(|what| Error::Corrupt { path: self.file.to_owned(), offset: None, what })?;
             }
-            if is_move || key == META_COMPACTED {
+            if is_migration || key == META_COMPACTED {
                 return Ok(Some(Item::Meta { key, value }));
             }
             if is_kept(&key) {

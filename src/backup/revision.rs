@@ -27,12 +27,12 @@ const RESTORED_AT: &str = "restored-at";
 /// Returns the restored cluster's first revision, which is normally `backup + bump`. A bump of 0 keeps the backup's revision.
 ///
 /// The result must exceed the highest `known` revision by a margin: half of the bump, and at most half of [`BUMP_REVISION`]. If it does
-/// not, a member that `is_alone` uses `known + bump` instead.
+/// not, a member that `is_restored_alone` uses `known + bump` instead.
 ///
 /// # Errors
 /// `Config` if the revision is too large, or if the margin is too small and the member is one of several. Each of those may know different
 /// revisions, so the operator has to give all of them a larger bump.
-pub(super) fn first_revision(backup: i64, known: i64, bump: u64, is_alone: bool) -> Result<i64> {
+pub(super) fn first_revision(backup: i64, known: i64, bump: u64, is_restored_alone: bool) -> Result<i64> {
     let above = |base: i64| {
         let revision = base.checked_add_unsigned(bump).filter(|revision| *revision <= REVISION_MAX);
         revision.ok_or_else(|| Error::Config(format!("bump-revision is {bump}; added to the revision {base} it exceeds the maximum")))
@@ -42,7 +42,7 @@ pub(super) fn first_revision(backup: i64, known: i64, bump: u64, is_alone: bool)
     if bump == 0 || planned.saturating_sub_unsigned(margin) >= known {
         return Ok(planned);
     }
-    if is_alone {
+    if is_restored_alone {
         return above(known);
     }
 

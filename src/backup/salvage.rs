@@ -71,6 +71,7 @@ pub(super) fn salvage(dir: &Path, scratch: &Path, log: &Wal, log_dir: &Path, ext
     let store = state.machine.store();
     let stored_revision = store.revision();
 
+    // Replay only the entries whose effect cannot depend on the loss. Any entry may depend on a lost lease or user.
     let is_safe = |entry: &RaftEntry| report.lost_metadata == 0 && (!report.may_lack_keys || is_blind(entry));
     let is_replayed = match state.replay_while(log, log_dir, extent, is_safe) {
         Err(Error::Corrupt { .. }) => false,
@@ -115,6 +116,7 @@ fn copy_intact(dir: &Path, copy: &Path, built: &Path) -> Result<Salvage> {
     })?;
 
     let compacted = metas.get(META_COMPACTED).and_then(|mark| mark[..].try_into().ok()).map_or(-1, i64::from_be_bytes);
+    // If the gaps in the keys' versions account for every lost record, only overwritten values are lost.
     let are_keys_current = !losses.is_unlocated && versions.missing_after(compacted) == losses.records;
     // The store takes its revision from its last record, or from the compaction mark.
     if !are_keys_current {

@@ -166,14 +166,15 @@ impl Shipper {
         }
 
         let mut cursor = position()?;
-        let turn = self.member.controls().request_last_read();
+        // The stopping server grants this request after it has answered its last call, and waits until the grant is dropped.
+        let last_read = self.member.controls().request_last_read();
         Some(async move {
             // The share may have been unmounted. Check now, because the member forgets its chain once it hands over its leadership.
             if !BackupLocation::is_object_store(&self.maker.config.dir) && !matches!(self.check_chain().await, Ok(true)) {
                 return;
             }
 
-            let Some(Ok(_turn)) = self.maker.stop.run_until_cancelled(turn).await else { return };
+            let Some(Ok(_grant)) = self.maker.stop.run_until_cancelled(last_read).await else { return };
             let _uploading = self.uploading.lock().await;
             cursor = self.cursor().unwrap_or(cursor);
             let (end, revision) = self.committed();
@@ -226,16 +227,16 @@ impl Shipper {
         self.state().is_resumed = true;
         self.heartbeat_due.notify_one();
 
-        let mut is_first = true;
+        let mut is_first_upload = true;
         let mut next_base = Instant::now();
         while self.is_resumed() && cursor.timeline == self.timeline() {
             let next_round = Instant::now() + self.interval;
-            // A deposed leader still ships the entries that it has committed: there may be no successor.
-            let is_complete = self.upload().await?;
+            // A deposed leader still ships the entries that it has committed: there may be no next leader.
+            let needs_base = !self.upload().await?;
             if !self.is_resumed() || !self.maker.is_on_duty() || self.member.leadership.term() != term {
                 break;
             }
-            if !is_complete {
+            if needs_base {
                 if Instant::now() < next_base {
                     sleep(self.poll_interval()).await;
                 } else {
@@ -249,7 +250,7 @@ impl Shipper {
             if self.report(|state| state.failure.take()).flatten().is_some() {
                 tracing::info!("the log is shipped to the backup store again");
             }
-            if std::mem::take(&mut is_first) {
+            if std::mem::take(&mut is_first_upload) {
                 self.maintenance_due.notify_one();
             }
 

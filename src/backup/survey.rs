@@ -173,12 +173,12 @@ impl StoreSurvey {
         }
         self.last = Some((ends, finding.clone()));
 
-        let is_anothers = watermarks.iter().any(|watermark| watermark.cluster_id == self.seen_running);
+        let has_running_cluster = watermarks.iter().any(|watermark| watermark.cluster_id == self.seen_running);
         let needed = self.watch.duration();
         let store = self.open.store.path("");
         let reason = match finding {
             Finding::Wait(reason) => reason,
-            _ if is_anothers => format!(
+            _ if has_running_cluster => format!(
                 "cluster {:x} was seen writing to the backup store {}, and may still run without these machines, so they do not restore \
                  it. Use another store. If they are meant to take its place, stop one, and run `quorate restore STORE --latest` there, for \
                  a node with `--node --rejoin`",

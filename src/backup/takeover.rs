@@ -224,12 +224,14 @@ impl Takeover {
     /// - No restore claims one of the `strangers` merely because it supersedes that cluster's backups.
     /// - A rollback without `--rejoin` claims only the directory's own family, if `source` is outside that family.
     pub(crate) fn limit_claims(&self, forks: &mut [Fork], source: u64, strangers: &[u64]) {
+        // Whether a cluster belongs to the directory's own family.
         let is_previous = |id: u64| self.given_up.contains(&id) || self.resolution.forks.iter().any(|fork| fork.cluster_id == id);
-        let is_implied =
+        let is_rollback_without_rejoin =
             matches!(self.kind, Kind::Rollback(Directory::ListedMember) | Kind::Latest { directory: Directory::ListedMember, .. });
-        let is_foreign = is_implied && !is_previous(source);
-        let is_unintended = |fork: &Fork| strangers.contains(&fork.cluster_id) && fork.kind() == ForkKind::Automatic;
-        forks::disclaim(forks, |fork| self.kind == Kind::Copy || is_unintended(fork) || (is_foreign && !is_previous(fork.cluster_id)));
+        let is_source_foreign = is_rollback_without_rejoin && !is_previous(source);
+        let is_on_stranger = |fork: &Fork| strangers.contains(&fork.cluster_id) && fork.kind() == ForkKind::Automatic;
+        let is_outside_family = |fork: &Fork| is_source_foreign && !is_previous(fork.cluster_id);
+        forks::disclaim(forks, |fork| self.kind == Kind::Copy || is_on_stranger(fork) || is_outside_family(fork));
     }
 
     /// The conditions for the first start of the cluster with this timeline, given the stores that the restore has read.

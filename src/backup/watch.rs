@@ -23,7 +23,7 @@ const READS: u32 = 4;
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Activity {
     Stopped,
-    /// The store has no evidence either way: there is none, it is unreadable, or it does not have the cluster. That holds nothing back.
+    /// No evidence either way: there is no store, it is unreadable, or it does not have the cluster. Callers go on as for `Stopped`.
     Unknown,
     /// Read the store again after this delay. The string is the reason for waiting.
     Wait(Duration, String),

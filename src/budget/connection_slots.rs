@@ -42,6 +42,7 @@ pub(crate) struct ConnectionSlots {
 impl ConnectionSlots {
     /// `total` must be at least [`SLOTS_MIN`].
     pub fn new(total: usize) -> Arc<ConnectionSlots> {
+        // In the order of `Port`: clients, peers, monitoring, uncertified callers, probes.
         let few = (total / 64).clamp(4, 64);
         let reserved = [total / 4, (total / 16).max(32), few, few, few];
         let most = [total, total, total / 8, total / 8, few];

@@ -22,7 +22,7 @@
 //! - Each [kind](Buffer::kind) of buffer may use all buffer memory that the other kinds leave free, and at least a quarter of the total. So
 //!   writes that wait for a quorum cannot starve reads, and the slow reader of a huge result cannot starve gets.
 //! - Work of any size is admitted while its kind is below that limit. So a kind exceeds its limit by at most one piece of work, plus the
-//!   [reserve for modest work](MODEST_BYTES). Even work that is larger than the pool runs, unless it would pass the [`ceiling`].
+//!   [reserve for modest work](MODEST_BYTES). Even work that is larger than the pool runs, unless it would exceed the [`ceiling`].
 //! - A call takes its buffers in one order: upload, read or result, conversion. It never waits for a kind that it holds, or for an earlier
 //!   kind, so waiting cannot deadlock. The transport closes connections that hold buffers and make no progress.
 //! - Clients keep a quarter of the pool, however large the state is. If the state takes more than the rest, the member exceeds
@@ -80,6 +80,7 @@ pub(crate) struct ClientMemory {
     pub ceiling: Option<Ceiling>,
     used: [AtomicUsize; Part::COUNT],
     lines: [Line; Queued::ALL.len()],
+    /// The id of the next [`Account`].
     accounts: AtomicU64,
     /// The bytes that several connections may hold together.
     shared: Arc<AtomicUsize>,
@@ -351,6 +352,7 @@ impl Drop for Holding {
 #[derive(Debug)]
 pub(crate) struct Charge {
     memory: Arc<ClientMemory>,
+    /// The counter of the connection, or of the shared memory, to which the bytes are attributed as well.
     held: Option<Arc<AtomicUsize>>,
     part: Part,
     bytes: AtomicUsize,

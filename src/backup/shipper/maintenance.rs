@@ -91,10 +91,11 @@ impl Shipper {
             return Ok(self.state().heartbeat_failure.clone());
         }
 
+        // The stored chain must reach the entry that had been shipped when the store was listed.
         let has_key = self.maker.store.keys().encrypts();
         let mut catalog = stored.catalog;
         let chain = catalog.current_base(timeline, has_key).map(|base| catalog.chain(base));
-        let Some(chain) = chain.filter(|chain| chain.end.index >= index && !stored.is_damaged) else {
+        let Some(chain) = chain.filter(|chain| chain.end.index >= index && !stored.is_chain_unusable) else {
             self.lose_chain(&format!("a part of the log in {}", self.maker.config.dir.display()));
             return Ok(None);
         };

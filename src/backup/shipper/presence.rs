@@ -80,7 +80,7 @@ impl Shipper {
         let find = move || names.into_iter().find_map(|name| store.exists(&name).map(|exists| (!exists).then_some(name)).transpose());
         let missing = environment::blocking(find).await.map_err(Error::of_task)?.transpose()?;
 
-        // Another chain may have begun meanwhile.
+        // Record the checked segment, unless another chain has begun meanwhile. In that case the result no longer applies.
         let is_current = self.state().chain.as_mut().filter(|ends| ends.base == base).map(|ends| ends.checked = last).is_some();
         match missing {
             Some(name) if is_current => {

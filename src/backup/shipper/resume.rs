@@ -33,8 +33,9 @@ pub(super) struct Stored {
     chain: Option<Chain>,
     /// The end of a chain whose log is unbroken, but that is not continued.
     superseded_end: Option<TimelinePoint>,
-    /// Whether the base or the last segment is listed, but cannot be used.
-    pub is_damaged: bool,
+    /// Whether the listed chain must not be continued: its last segment or its base is unreadable, or the base is from another release or
+    /// key.
+    pub is_chain_unusable: bool,
 }
 
 impl Shipper {
@@ -43,6 +44,7 @@ impl Shipper {
         self.member.reads.barrier().await?;
         self.member.name_timeline().await;
         let timeline = self.timeline();
+        // The log's folder is named after the timeline's id, which is 0 until the cluster has committed one.
         if timeline.1 == 0 {
             return Err(Error::Config("continuous backups begin once all members are upgraded, and the cluster accepts writes".into()));
         }
@@ -70,12 +72,12 @@ impl Shipper {
         // A restored cluster already hands out revisions, and may be lost again before its first base is complete. Reserve its revision in
         // the store, so that the next restore starts above it.
         let (_, revision) = self.committed();
-        let is_unknown =
-            self.member.timeline().parent.is_some() && stored.catalog.revision() < revision && !stored.catalog.logs.contains_key(&timeline);
+        let is_restored = self.member.timeline().parent.is_some();
+        let needs_reservation = is_restored && stored.catalog.revision() < revision && !stored.catalog.logs.contains_key(&timeline);
         let store = self.maker.store.clone();
         let prepare = move || {
             store.create_folder(&folder(timeline))?;
-            if is_unknown { store.put(&reservation_name(revision), "\n".into()) } else { Ok(()) }
+            if needs_reservation { store.put(&reservation_name(revision), "\n".into()) } else { Ok(()) }
         };
         self.maker.run_tracked(prepare).await?;
         self.record_store().await;
@@ -86,6 +88,7 @@ impl Shipper {
             let fingerprint = stored.last.filter(|(index, _)| *index == end.index).map(|(_, fingerprint)| fingerprint);
             Cursor { timeline, index: end.index, revision: end.revision, fingerprint, shipped_before, saved_before }
         };
+        // Without a chain to continue, the cursor is at index 0, which makes the shipper begin with a new base.
         let cursor = cursor_at(stored.chain.as_ref().map(|chain| chain.end).unwrap_or_default());
         let superseded = stored.superseded_end.map(cursor_at);
 
@@ -134,25 +137,27 @@ fn stored_in(mut catalog: Catalog, store: &dyn BackupStore, timeline: TimelineKe
 
     let end = catalog.end(timeline).index;
     let chain = base.map(|base| catalog.chain(&base));
-    let is_end_damaged = chain.as_ref().is_some_and(|chain| !chain.segments.is_empty() && last.is_none());
-    let is_damaged = match &chain {
-        Some(chain) => is_end_damaged || !is_current(store, chain)?,
+    let is_end_unreadable = chain.as_ref().is_some_and(|chain| !chain.segments.is_empty() && last.is_none());
+    let is_chain_unusable = match &chain {
+        Some(chain) => is_end_unreadable || !is_base_current(store, chain)?,
         None => false,
     };
 
-    let unbroken = chain.filter(|chain| !is_end_damaged && last.is_none_or(|(index, _)| index <= chain.end.index));
+    // The chain is unbroken if no shipped segment lies beyond its end. It is continued only if it also reaches the end of the timeline, and
+    // is usable. Otherwise a new base supersedes it, and the shipper fills the gap between the two.
+    let unbroken = chain.filter(|chain| !is_end_unreadable && last.is_none_or(|(index, _)| index <= chain.end.index));
     let (chain, superseded_end) = match unbroken {
-        Some(chain) if chain.end.index == end && !is_damaged => (Some(chain), None),
+        Some(chain) if chain.end.index == end && !is_chain_unusable => (Some(chain), None),
         unbroken => (None, unbroken.map(|chain| chain.end)),
     };
-    Ok(Stored { catalog, last, chain, superseded_end, is_damaged })
+    Ok(Stored { catalog, last, chain, superseded_end, is_chain_unusable })
 }
 
 /// Whether the chain's base was made by this release, and with the current encryption key.
 ///
 /// A new base after an upgrade keeps the replay of another release's entries short. A new base after a key rotation lets the operator
 /// retire the old key.
-fn is_current(store: &dyn BackupStore, Chain { base, .. }: &Chain) -> Result<bool> {
+fn is_base_current(store: &dyn BackupStore, Chain { base, .. }: &Chain) -> Result<bool> {
     let open = || format::reader(store.keys().current().decrypt(store.open_raw(&base.name)?, &base.path)?, &base.path);
     Ok(if_usable(open())?.is_some_and(|reader| reader.header().version == env!("CARGO_PKG_VERSION")))
 }
@@ -189,6 +194,6 @@ mod tests {
         fixture.store.put(&fixture.segment(Fixture::END), "damaged".into()).unwrap();
         let stored = read(&*fixture.store, TIMELINE).unwrap();
         assert!(stored.chain.is_none());
-        assert!(stored.is_damaged);
+        assert!(stored.is_chain_unusable);
     }
 }

@@ -63,9 +63,10 @@ impl Ceiling {
 
 impl ClientMemory {
     /// Whether one piece of work of this size would take the process beyond its ceiling, even if it ran alone.
-    pub fn passes_ceiling(&self, bytes: usize) -> bool {
+    pub fn exceeds_ceiling(&self, bytes: usize) -> bool {
         let Some(ceiling) = &self.ceiling else { return false };
         let state = self.used(Part::State);
+        // The state is 0 in a process that runs no member.
         let taken = if state == 0 { ceiling.base_bytes } else { ceiling.member_bytes + state };
         // Always allow a quarter of the pool (or of the ceiling, if smaller), so that a store beyond its bound still serves ordinary reads
         // and deletes.
@@ -73,9 +74,9 @@ impl ClientMemory {
     }
 
     /// # Errors
-    /// `ResourceExhausted` with the `remedy`, if the work [passes the ceiling](Self::passes_ceiling).
+    /// `ResourceExhausted` with the `remedy`, if the work [exceeds the ceiling](Self::exceeds_ceiling).
     pub fn check_ceiling(&self, bytes: usize, remedy: &str) -> Result<()> {
-        if !self.passes_ceiling(bytes) {
+        if !self.exceeds_ceiling(bytes) {
             return Ok(());
         }
         let message = format!("this request needs {} MiB of memory, which is more than memory-ceiling leaves: {remedy}", bytes >> 20);

@@ -2,6 +2,17 @@
 //!
 //! A read often learns its size only as it goes, so it asks its ticket before it takes more memory. If the ticket cannot get that memory at
 //! once, the read drops everything that it holds, waits for a larger amount, and starts over.
+//!
+//! The size of the work decides how it is admitted:
+//!
+//! | size | admission |
+//! |---|---|
+//! | *small*: up to [`SMALL_BYTES`] | never waits |
+//! | *modest*: up to [`MODEST_BYTES`](super::MODEST_BYTES) | may overtake larger waiters, by using a reserve beyond the limit |
+//! | larger | waits in the queue until its kind of buffer is below the limit |
+//!
+//! The *limit* is a kind's share of the pool, and only delays work. The [*ceiling*](super::Ceiling) is the size at which the process would
+//! be killed. A read that would exceed the ceiling even if it ran alone is refused, because waiting cannot help.
 
 use std::sync::atomic::Ordering::SeqCst;
 
@@ -40,8 +51,9 @@ impl Account {
     /// fits the reserve for modest work.
     pub fn try_admit(&self, part: Queued, bytes: usize) -> Option<Charge> {
         let queue = lock(&self.memory.line(part).queue);
-        let is_its_turn = queue.len() == 0 && !self.memory.is_full(part);
-        (is_its_turn || (!queue.has_modest() && self.memory.has_reserve_for(part, bytes))).then(|| self.charge(part, bytes))
+        let has_room = queue.len() == 0 && !self.memory.is_full(part);
+        // Modest work may overtake larger waiters, but not other modest ones.
+        (has_room || (!queue.has_modest() && self.memory.has_reserve_for(part, bytes))).then(|| self.charge(part, bytes))
     }
 
     /// Waits in the queue of `part`, and then charges `bytes`. Dropping the future leaves the queue, or frees the memory if it was already
@@ -61,15 +73,15 @@ impl Account {
         turn.await.map_err(|_| Error::Stopped)
     }
 
-    /// Like [`admit`](Self::admit), for a call. While the call waits, it is charged to [`Standing::Waiters`].
+    /// Like [`admit`](Self::admit), for a call. A waiting call holds memory too, so it is charged to [`Standing::Waiters`] meanwhile.
     ///
     /// # Errors
-    /// A refusal, if a further waiting call would take the reserve of short calls.
+    /// A refusal, if there is no memory for another waiting call.
     pub async fn admit_call(&self, part: Queued, bytes: usize, reason: Refusal) -> Result<Charge> {
         if let Some(charge) = self.try_admit(part, bytes) {
             return Ok(charge);
         }
-        let _place = self.memory.try_charge(Standing::Waiters, STREAM_BYTES, reason)?;
+        let _waiting = self.memory.try_charge(Standing::Waiters, STREAM_BYTES, reason)?;
         self.admit(part, bytes).await
     }
 
@@ -102,22 +114,23 @@ impl Account {
 pub(crate) struct Ticket {
     account: Option<Account>,
     charge: Option<Charge>,
-    /// The bytes to wait for after a request for more memory was denied; otherwise 0.
-    wanted: usize,
-    /// The size that the read had asked for when it was denied, without any margin.
-    reached: usize,
+    /// The size that the read had asked for when it was last denied. It is checked against the ceiling.
+    denied_bytes: usize,
+    /// The size that [`wait`](Self::wait) asks for: `denied_bytes` plus a margin. It is 0 unless the ticket [is short](Self::is_short).
+    retry_bytes: usize,
     /// The bytes that the read may take without admission.
-    free_bytes: usize,
+    exempt_bytes: usize,
 }
 
 impl Ticket {
     pub fn new(account: Option<&Account>) -> Ticket {
-        Ticket { account: account.cloned(), charge: None, wanted: 0, reached: 0, free_bytes: SMALL_BYTES }
+        Ticket { account: account.cloned(), charge: None, denied_bytes: 0, retry_bytes: 0, exempt_bytes: SMALL_BYTES }
     }
 
-    /// The ticket of a catch-up step. It may take less without admission, because all watch streams may fall behind at once.
+    /// The ticket for one step of a watch that catches up from the history. It may take less without admission than other reads, because
+    /// all watch streams may fall behind at once.
     pub fn for_step(account: Option<&Account>) -> Ticket {
-        Ticket { free_bytes: STREAM_BYTES, ..Ticket::new(account) }
+        Ticket { exempt_bytes: STREAM_BYTES, ..Ticket::new(account) }
     }
 
     fn bytes(&self) -> usize {
@@ -126,16 +139,20 @@ impl Ticket {
 
     /// Returns whether the read may take `bytes` in total. If not, it has to drop its memory and [wait](Self::wait).
     pub fn cover(&mut self, bytes: usize) -> bool {
-        let Some(account) = self.account.as_ref().filter(|it| bytes > self.free_bytes && bytes + it.read_overhead > self.bytes()) else {
+        // The host's own reads have no account, and so no limit.
+        let Some(account) = &self.account else { return true };
+        let is_already_covered = bytes <= self.exempt_bytes || bytes + account.read_overhead <= self.bytes();
+        if is_already_covered {
             return true;
-        };
+        }
 
-        // The margin lets a read grow a little, also while it waits.
+        // Ask for an eighth more, so that the read can grow a little without asking again, even if its data grows while it waits.
         let wanted = bytes + bytes / 8 + account.read_overhead;
         let part = Queued::of_read(wanted);
         let memory = &account.memory;
         let granted = match &self.charge {
-            _ if memory.passes_ceiling(bytes) => None,
+            // Deny the memory here. `wait` then fails with the refusal.
+            _ if memory.exceeds_ceiling(bytes) => None,
             // A read that was already admitted may grow, even if others wait, as long as the other reads alone are below the limit.
             Some(own) if own.part == part.into() => {
                 (memory.used_by_kind(part) - own.bytes() < memory.limit(part)).then(|| account.charge(part, wanted))
@@ -143,8 +160,8 @@ impl Ticket {
             _ => account.try_admit(part, wanted),
         };
         let Some(charge) = granted else {
-            self.wanted = wanted;
-            self.reached = bytes;
+            self.retry_bytes = wanted;
+            self.denied_bytes = bytes;
             return false;
         };
         self.charge = Some(charge);
@@ -157,7 +174,7 @@ impl Ticket {
         let more = bytes.saturating_sub(self.bytes());
         let is_plenty = |it: &Account| it.memory.total_of_buffers() + more <= it.memory.for_buffers().min(BUFFER_BYTES_MAX) / 2;
         let is_granted = self.account.as_ref().is_none_or(is_plenty) && self.cover(bytes);
-        self.wanted = 0;
+        self.retry_bytes = 0;
         is_granted
     }
 
@@ -169,16 +186,18 @@ impl Ticket {
         if self.cover(bytes) {
             return Ok(());
         }
-        self.wanted = match Queued::of_read(self.wanted) {
-            Queued::Reads => (RETRY_FACTOR * bytes).clamp(self.wanted, HUGE_BYTES),
-            _ => self.wanted + HUGE_MARGIN_MIN.max(bytes / 2),
+
+        // The final size is unknown, so widen the margin, to avoid starting over many times.
+        self.retry_bytes = match Queued::of_read(self.retry_bytes) {
+            Queued::Reads => (RETRY_FACTOR * bytes).clamp(self.retry_bytes, HUGE_BYTES),
+            _ => self.retry_bytes + HUGE_MARGIN_MIN.max(bytes / 2),
         };
         Err(Error::Unavailable(SHORT_OF_MEMORY.into()))
     }
 
     /// Whether the ticket was denied memory, so that the read has to [wait](Self::wait) and start over.
     pub fn is_short(&self) -> bool {
-        self.wanted > 0
+        self.retry_bytes > 0
     }
 
     pub fn release(&mut self) {
@@ -188,12 +207,12 @@ impl Ticket {
     /// Gives up the ticket's memory, and waits for the amount that it was short of.
     ///
     /// # Errors
-    /// A refusal, if the read would pass the ceiling.
+    /// A refusal, if the read would exceed the ceiling.
     pub async fn wait(mut self) -> Result<Ticket> {
         self.release();
         if let Some(account) = &self.account {
-            account.memory.check_ceiling(self.reached, SMALLER_READ)?;
-            self.charge = Some(account.admit(Queued::of_read(self.wanted), std::mem::take(&mut self.wanted)).await?);
+            account.memory.check_ceiling(self.denied_bytes, SMALLER_READ)?;
+            self.charge = Some(account.admit(Queued::of_read(self.retry_bytes), std::mem::take(&mut self.retry_bytes)).await?);
         }
         Ok(self)
     }
@@ -201,9 +220,9 @@ impl Ticket {
     /// Like [`wait`](Self::wait), for a call.
     ///
     /// # Errors
-    /// A refusal, if a further waiting call would take the reserve of short calls.
+    /// A refusal, if there is no memory for another waiting call.
     pub async fn wait_as_call(self) -> Result<Ticket> {
-        let _place = self.account.as_ref().map(|it| it.memory.try_charge(Standing::Waiters, STREAM_BYTES, Refusal::Reads)).transpose()?;
+        let _waiting = self.account.as_ref().map(|it| it.memory.try_charge(Standing::Waiters, STREAM_BYTES, Refusal::Reads)).transpose()?;
         self.wait().await
     }
 
