@@ -98,6 +98,7 @@ impl NodeSummary {
         let report = listed.report.unwrap_or_default();
         Some(NodeSummary {
             id: NodeId(wire::from_id(&who.node)?).to_string(),
+            // An id of 0 is absent. Releases up to 0.1.4 have the id only in the report.
             member_id: [listed.member, report.member].into_iter().find(|id| listed.is_member && *id != 0),
             name: who.name,
             role: if listed.is_member { Role::Server } else { Role::Client },
@@ -171,6 +172,7 @@ impl Admin {
             let ip = config.listen_ip.filter(|ip| !ip.is_unspecified()).or_else(|| source_ip(INTERNET))?;
             config.clone().with_advertise_ip(ip).peer_url().ok()
         };
+        // The same digest as in the nodes' reports. The number of servers is fixed at 0, so that only the entries count.
         let join_digest = wire::id(JoinList::new(config.join.clone(), 0).id);
         let local = config.peer_url().ok().or_else(detected).map(|url| url.to_string());
         Ok(Admin {
@@ -336,7 +338,8 @@ impl Admin {
         self.send_to_server(&Request::Command(Kind::Resume(Hello {}))).await.map(drop)
     }
 
-    /// Fetches a ticket from one node, and sends it a command. `None` if that node does not answer at the URL, so nothing was sent.
+    /// Fetches a single-use [ticket](super::bootstrap::admin) from one node, and sends the node a command with it. `None` if that node does
+    /// not answer at the URL, so nothing was sent.
     async fn send_to_node(&self, url: String, node: NodeId, command: Kind) -> Option<Result<Outcome>> {
         let mut client = self.dialer.client(url);
         let reply = client.request(Some(node), &NodeRequest::Present { from: None }).await.ok()?;
@@ -366,6 +369,7 @@ impl Admin {
 
             let mut client = self.dialer.client(url.clone());
             let failure = match client.request(None, &NodeRequest::Present { from: None }).await.map(|reply| reply.response) {
+                // If no cluster is expected, the first node that has a cluster determines it.
                 Ok(NodeResponse::Present { known, .. }) if *cluster.get_or_insert(known.decision.cluster) != known.decision.cluster => {
                     "it belongs to another cluster".to_owned()
                 }
@@ -373,8 +377,8 @@ impl Admin {
                     let servers = known.servers.into_iter().map(|server| server.peer_url);
                     next.extend(servers.filter(|server| seen.len() < ADDRESSES_MAX && seen.insert(server.clone())));
                     match standing {
-                        // Only a server that is not ready is skipped. After any other outcome the request may have taken effect, or
-                        // would be refused again.
+                        // The search continues only past a server that is not ready. After any other outcome the request may have taken
+                        // effect, or another server would refuse it too.
                         NodeStanding::Server => match send(&mut client, who.node, ticket, request).await {
                             Err(Error::Ineligible { reason, what }) if reason == reason::NOT_READY => what,
                             outcome => return outcome,
@@ -453,6 +457,7 @@ async fn send(client: &mut NodeClient, to: NodeId, ticket: u128, request: &Reque
         (_, Some(outcome)) => return Ok(outcome),
         (_, None) => (reason::NOT_READY.into(), "its release does not support the request".into()),
     };
+    // A failure without a reason means that the server does not know whether the request took effect.
     Err(if reason.is_empty() { Error::OutcomeUnknown(what) } else { Error::Ineligible { reason, what } })
 }
 

@@ -74,6 +74,7 @@ impl NodeBackups {
 
     /// The problems that no failed or missed backup shows.
     pub fn warnings(&self) -> Vec<NodeWarning> {
+        // Backups are stranded if they belong to another cluster, beside which this cluster has started empty.
         let [stranded, found] = self.counters.backups.store_problems();
         let store = self.misspelled.clone().or(found).or_else(|| self.backups.pruning_failure());
         stranded.map(NodeWarning::StrandedBackups).into_iter().chain(store.map(NodeWarning::BackupStore)).collect()

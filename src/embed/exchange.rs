@@ -8,6 +8,8 @@
 //!
 //! The [prober](crate::embed::probe::nodes) sends the requests, and the [peer port](super::peer_port) serves them.
 //!
+//! A *view* lists the cluster's servers. A *twin* is a second process with a node's id, which runs on a copy of its directory.
+//!
 //! # Invariants
 //! - A record is accepted only from a server.
 //! - A new run of a node is recorded only once the node's last known URL has been asked; see [`copies`].
@@ -55,6 +57,7 @@ pub(in crate::embed) async fn absorb(node: &NodeContext, Reply { response, exten
     if who.node == node.me().node {
         return meet_twin(node, who, extension.report.as_ref());
     }
+    // The responder says that another process, at the URL `holder`, has this node's id.
     if !extension.holder.is_empty() {
         return consider_accusation(node, who, known, extension).await;
     }
@@ -87,7 +90,8 @@ pub(in crate::embed) async fn absorb(node: &NodeContext, Reply { response, exten
         node.apply_record();
     }
 
-    // A restore over this directory inherits the cluster's claims. A server has them in its own files.
+    // A restore over this directory must know which clusters this one has replaced. A server has those forks in its own files, so only a
+    // client stores them in its record.
     if node.role() == Role::Client
         && let Some(log_summary) = extension.report.as_ref().and_then(|report| report.profile.as_ref()?.log_summary.as_ref())
         && !log_summary.forks.is_empty()
@@ -101,6 +105,7 @@ pub(in crate::embed) async fn absorb(node: &NodeContext, Reply { response, exten
     if extension.has_leader && node.server.is_outdated() {
         node.depart(Departure::Outdated);
     }
+    // An outdated server must depart as `Outdated` instead, so that its data is never deleted.
     if extension.is_member_removed && node.role() == Role::Server && !is_outdated_by(node, known) {
         node.depart(Departure::Replaced);
     }
@@ -156,7 +161,7 @@ pub(super) async fn observe(
     let report = report.cloned().unwrap_or_else(|| compat::assumed_report(node, who, view));
     merge_older_clusters(node, &report).await;
     adopt_verdicts(node, &report).await;
-    // A client keeps it for a recovery after the loss of all servers.
+    // Clients store the desired number of servers too, for a recovery after the loss of all servers.
     let server_target = report.server_target;
     node.roster.note(who.clone(), report);
     node.merge_server_target(server_target).await;
@@ -178,8 +183,8 @@ async fn should_learn(node: &NodeContext, ours: &ClusterView, view: &ClusterView
     let own = Run { who: node.me(), session: node.driver.session };
     let is_sole = node.role() == Role::Server && ours.servers.iter().all(|server| server.node == own.who.node);
 
-    // If the view lists this sole server at another address, a copy has grown a cluster of its own from there. The exception is a server
-    // that has just moved, and has left no twin behind.
+    // If the newer view lists this sole server at another address, a copy has grown a cluster of its own from there, and the view is
+    // ignored. The exception is a server that has itself just moved away from that address, if no twin answers there.
     if is_sole && let Some(url) = previous_url(None, view, own.who) {
         let has_moved = previous_url(None, ours, own.who).is_some();
         if !has_moved || twin_at(node, url, own).await.is_some() {

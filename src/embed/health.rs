@@ -77,7 +77,9 @@ pub(super) struct Report {
 /// Facts about a node, filled in as it starts.
 #[derive(Clone)]
 pub(super) struct NodeFacts {
+    /// `None` until the node's first start is complete.
     pub role: Option<Role>,
+    /// `None` until the node has joined a cluster, and always with an external etcd.
     pub cluster: Option<u128>,
     /// Whether this client was promoted, once it has a cluster.
     pub promoted: Option<watch::Receiver<bool>>,
@@ -96,6 +98,7 @@ pub(super) struct NodeFacts {
     pub backend_switch: Option<String>,
     /// The last error of a supervised node's server. Cleared when the server runs again.
     pub server_failure: Option<String>,
+    /// Set while this node is due to replace the dead server on its machine.
     pub succession: Option<Succession>,
     pub expiries: Vec<Expiry>,
 }
@@ -344,6 +347,7 @@ impl Checks for Report {
 
     fn read(&self, serializable: bool) -> BoxFuture<'_, Result<()>> {
         Box::pin(async move {
+            // A serializable read checks only that the node is alive. A linearizable read checks that it is ready.
             if !serializable && self.is_replacing_server() {
                 return Err(Error::Unavailable("this node takes the place of its machine's server, and does not vote yet".into()));
             }

@@ -9,6 +9,9 @@
 //! The [`parts`] of a role are opened anew for each role. The [`outputs`] and the local [`endpoint`] outlive them, so the host keeps one
 //! client. An unsupervised node loops back to the first step only during startup; after that it reports a failure instead.
 //!
+//! A task that finds that the node cannot keep its role records a [`Departure`]. The supervisor then ends the role, and stores the
+//! departure, which takes effect when the directory is opened again.
+//!
 //! # Invariants
 //! - Everything that was opened is closed, even if startup fails halfway.
 //! - A supervised node gives up only if it was removed, its configuration or state file is unusable, or it is the only server and has
@@ -36,7 +39,7 @@ use super::exchange::start_check;
 use super::probe::nodes::NodeProber;
 use super::recovery::rebuild;
 use super::recovery::self_restore::SelfRestore;
-use super::security::{KeyUse, Security, keep_finished_move};
+use super::security::{KeyUse, Security, ignore_stale_tls_mode};
 use super::{health, membership};
 use crate::api::Serving;
 use crate::backup::OwnerKeeper;
@@ -85,7 +88,7 @@ pub(super) struct Control {
     pub deadline: Mutex<Option<Instant>>,
 }
 
-/// The channel on which the host waits for the start.
+/// The channel on which the host waits for the start; `None` once the start is complete.
 pub(super) type Started = Option<oneshot::Sender<Result<RunningNode>>>;
 
 /// Runs a node on its own runtime until it stops. Once the node is running, takes `started` and signals it. An error before that point is
@@ -102,7 +105,9 @@ pub(super) async fn run(mut config: EmbedConfig, control: &Control, started: &mu
     }
 
     let security = Security::open(&config)?;
+    // `tls` serves only to report when the certificate files expire.
     let tls = Tls { client: None, peer: security.acceptor.clone(), connector: security.options.connector.clone() };
+    // If root runs the node in a service's directories, `keeper` hands new files to the owners of those directories.
     let mut keeper = OwnerKeeper::default();
     keeper.add(&config.data_dir.join(state_file::FILE), &config.data_dir);
     if let Some(logs) = &config.wal_dir {
@@ -122,7 +127,7 @@ pub(super) async fn run(mut config: EmbedConfig, control: &Control, started: &mu
         late: late.clone(),
         security,
         has_moved: false,
-        may_succeed: true,
+        needs_succession_check: true,
         health_port: None,
         endpoint: None,
         last_dir: None,
@@ -130,7 +135,7 @@ pub(super) async fn run(mut config: EmbedConfig, control: &Control, started: &mu
         limit: ShutdownLimit::default(),
     };
 
-    // The start is cancelled instead of dropped, because its resources must be closed in order.
+    // An unsupervised start times out by cancelling `late`. Its future is not dropped, because its resources must be closed in order.
     let timer = async {
         if !control.is_supervised {
             sleep(start_timeout).await;
@@ -148,10 +153,11 @@ pub(super) async fn run(mut config: EmbedConfig, control: &Control, started: &mu
         never = timer => match never {},
     };
 
+    // The keeper is dropped after the last write, so that it hands over all files. The directory is unlocked last; see `last_dir`.
     outputs.close();
     supervisor.close_endpoint().await;
     if let Some(port) = supervisor.health_port {
-        port.stop(supervisor.limit.left(DRAIN)).await;
+        port.stop(supervisor.limit.remaining(DRAIN)).await;
     }
     outputs.close_mirror().await;
     drop(keeper);
@@ -182,7 +188,7 @@ struct Supervisor<'a> {
     has_moved: bool,
     /// Whether to check for a [`Succession`] after the next join. Set at the start, and when the node has lost its directory or its
     /// server's data.
-    may_succeed: bool,
+    needs_succession_check: bool,
     health_port: Option<Serving>,
     /// The local endpoint, and the key that it presents.
     endpoint: Option<(ProxyPorts, Option<KeyUse>)>,
@@ -193,6 +199,11 @@ struct Supervisor<'a> {
 }
 
 impl Supervisor<'_> {
+    /// Whether the node's first start is still in progress, so that an error goes to the host's pending call.
+    fn is_host_waiting(&self) -> bool {
+        self.started.is_some()
+    }
+
     async fn run(&mut self) -> Result<()> {
         self.config.log_warnings();
         let warning = backend_switch::check(&self.config);
@@ -210,7 +221,7 @@ impl Supervisor<'_> {
                 | Err(err @ (Error::Removed | Error::Config(_) | Error::Format { .. } | Error::Corrupt { .. })) => break err,
                 // Only a supervised node retries, and only once its start is complete. Until then the error is returned to the waiting
                 // host.
-                Err(err) if self.started.is_some() || !self.control.is_supervised => break err,
+                Err(err) if self.is_host_waiting() || !self.control.is_supervised => break err,
                 Err(_) if self.control.stop.is_cancelled() => return Ok(()),
                 Err(err) => {
                     if err.is_shortage() {
@@ -225,7 +236,7 @@ impl Supervisor<'_> {
             }
         };
 
-        if self.started.is_none() && !self.control.stop.is_cancelled() {
+        if !self.is_host_waiting() && !self.control.stop.is_cancelled() {
             // The host keeps running, and decides what to do.
             self.outputs.fail(&failure);
             self.close_endpoint().await;
@@ -263,7 +274,7 @@ impl Supervisor<'_> {
 
     async fn close_endpoint(&mut self) {
         if let Some((ports, _)) = self.endpoint.take() {
-            ports.stop(self.limit.left(DRAIN)).await;
+            ports.stop(self.limit.remaining(DRAIN)).await;
         }
     }
 
@@ -274,7 +285,7 @@ impl Supervisor<'_> {
 
     /// Ends the role, so that the node starts again at its new address.
     async fn move_to(&mut self, ip: IpAddr) -> RoleEnd {
-        if !self.control.is_supervised && self.started.is_none() {
+        if !self.control.is_supervised && !self.is_host_waiting() {
             return RoleEnd::Failed(Error::Failed(format!("the address of this machine has changed to {ip}: start the node again")));
         }
 
@@ -297,19 +308,19 @@ impl Supervisor<'_> {
             end = self.join_and_serve(&mut parts) => end,
             never = watch_directory => match never {},
         };
-        self.may_succeed |= self.started.is_some() || *parts.node.departure.borrow() == Some(Departure::Outdated);
+        self.needs_succession_check |= self.is_host_waiting() || *parts.node.departure.borrow() == Some(Departure::Outdated);
 
-        // The failures and verdicts of this role do not apply to another directory.
+        // If the path leads to another directory now, discard `end`: the failures and verdicts of this role do not apply there.
         if !self.control.stop.is_cancelled() && parts.leave_if_displaced(&mut self.config) {
-            self.may_succeed = true;
-            let can_start_over = is_supervised || self.started.is_some();
+            self.needs_succession_check = true;
+            let can_start_over = is_supervised || self.is_host_waiting();
             end = Ok(if can_start_over { RoleEnd::Changed } else { RoleEnd::Failed(vanished(&self.config.data_dir)) });
         }
 
         if self.control.stop.is_cancelled() {
             self.limit.deadline = *lock(&self.control.deadline);
-            // Waiting calls need the client to delete their keys.
-            self.outputs.queue_calls.stop(crate::server::DRAIN.min(self.limit.left(Duration::MAX) / 2)).await;
+            // End the waiting Lock and Campaign calls before the client is closed, because they need the client to delete their keys.
+            self.outputs.queue_calls.stop(crate::server::DRAIN.min(self.limit.remaining(Duration::MAX) / 2)).await;
             self.outputs.close();
             self.last_dir = Some(parts.dir.clone());
         } else {
@@ -350,6 +361,8 @@ impl Supervisor<'_> {
         if self.health_port.is_none() {
             self.health_port = health::open(config.listening_ip()?, &config, &outputs.report).await?;
         }
+
+        // A restored cluster may have to wait until its predecessor has stopped. `show` puts the reason on the health page.
         let show = |why: String| {
             outputs.report.set(|facts| facts.progress = Some(watch::channel(BootstrapProgress::Waiting(WaitCause::Other, why)).1));
         };
@@ -369,12 +382,12 @@ impl Supervisor<'_> {
         if let Some(end) = self.join(parts, &config).await? {
             return Ok(end);
         }
-        // A new node learns only now how its cluster connects.
-        if keep_finished_move(&mut self.config, &mut self.security, node.known().as_ref()) {
+        // A new node learns only now whether its cluster requires TLS. If that changes its TLS mode, the parts must be opened again.
+        if ignore_stale_tls_mode(&mut self.config, &mut self.security, node.known().as_ref()) {
             return Ok(RoleEnd::Changed);
         }
 
-        if self.control.is_supervised && std::mem::take(&mut self.may_succeed) {
+        if self.control.is_supervised && std::mem::take(&mut self.needs_succession_check) {
             let succession = Succession::due(&node, &config);
             outputs.report.set(|facts| facts.succession = succession);
         }
@@ -398,6 +411,7 @@ impl Supervisor<'_> {
     async fn join(&mut self, parts: &mut NodeParts, config: &EmbedConfig) -> Result<Option<RoleEnd>> {
         let node = parts.node.clone();
         let mut self_restore = SelfRestore::new(&node, config, parts.dir.clone());
+        // The self-restore returns only if the backup store has changed since this node restored from it.
         let mut has_store_changed = false;
         let mut moved = None;
         tokio::select! {
@@ -416,12 +430,14 @@ impl Supervisor<'_> {
         if let Some(ip) = moved {
             return Ok(Some(self.move_to(ip).await));
         }
+        // If the departure is withdrawn, open the parts again, because it may have cut the join short.
         if node.is_superseded() && !node.confirm_superseded().await {
             return Ok(Some(RoleEnd::Changed));
         }
         if matches!(*node.departure.borrow(), Some(Departure::Copied | Departure::Displaced | Departure::Superseded(_))) {
             return self.depart(&node).await.map(Some);
         }
+        // Opening the directory again installs or discards a staged cluster.
         Ok((is_staged || has_store_changed).then_some(RoleEnd::Changed))
     }
 
@@ -443,7 +459,7 @@ impl Supervisor<'_> {
             if parts.server.is_none() || !endpoint::is_taken_by_server(&self.config) {
                 match self.open_endpoint().await {
                     // The error is fatal only during the first start, and even then not if the node's server is down.
-                    Err(err) if self.started.is_some() && (node.role() == Role::Client || parts.server.is_some()) => return Err(err),
+                    Err(err) if self.is_host_waiting() && (node.role() == Role::Client || parts.server.is_some()) => return Err(err),
                     opened => node.log_failure("open the local etcd endpoint", opened),
                 }
             }
@@ -453,6 +469,8 @@ impl Supervisor<'_> {
             let mut departure = node.departure.subscribe();
             let mut promoted = node.driver.promoted();
             let pause = if is_server_down { backoff.next_delay_at(Instant::now()) } else { Duration::ZERO };
+
+            // A new address and an operator's order to recover are handled after the `select!`, whose futures borrow `self` and `parts`.
             let mut moved = None;
             let mut ordered = None;
             failure = tokio::select! {
@@ -485,6 +503,7 @@ impl Supervisor<'_> {
                 parts.close_server(&self.config).await?;
                 match control.stop.run_until_cancelled(rebuild::stage(node, &self.config, parts.dir.clone(), order)).await {
                     Some(true) => return Ok(RoleEnd::Recovered),
+                    // Staging has failed, so the old server is started again below.
                     Some(false) => {}
                     None => return Ok(RoleEnd::Stopped),
                 }
@@ -506,6 +525,7 @@ impl Supervisor<'_> {
             self.wait_for_verdict(node).await;
         }
 
+        // A server leaves for a successor only if the verdict also holds for its final log, so it is closed first.
         if node.is_superseded() && node.recovery.arbiter().is_some() {
             outputs.withdraw_server();
             parts.close_server(&self.config).await?;
@@ -531,7 +551,7 @@ impl Supervisor<'_> {
         }
 
         let Some(err) = failure else { return Ok(None) };
-        if control.stop.is_cancelled() && self.started.is_none() {
+        if control.stop.is_cancelled() && !self.is_host_waiting() {
             return Ok(Some(RoleEnd::Stopped));
         }
         if !self.can_do_without_server(node, &err) {
@@ -560,6 +580,7 @@ impl Supervisor<'_> {
         node.server.set_outdated(false);
 
         let is_replaced = *departure.borrow() == Some(Departure::Replaced);
+        // The data is outdated even if the member was removed too. Departing as `Outdated` keeps the data from ever being deleted.
         if is_replaced {
             node.depart(Departure::Outdated);
         }
@@ -580,15 +601,17 @@ impl Supervisor<'_> {
             self.close_endpoint().await;
         }
 
+        // `cancel` ends the wait for other nodes. `abort` also ends a state transfer that is making progress.
         let abort = self.late.child_token();
         let cancel = abort.child_token();
-        let is_host_waiting = self.started.is_some();
+        let is_host_waiting = self.is_host_waiting();
         let mut departure = parts.node.departure.subscribe();
         let timer = async {
             let _ = timeout(self.config.start_timeout, departure.wait_for(Option::is_some)).await;
             cancel.cancel();
 
-            // A transfer starts over with each attempt, so a state that takes longer than the timeout would never arrive.
+            // Unless the host is waiting, the timeout does not abort a transfer. A transfer starts over with each attempt, so a state that
+            // takes longer than the timeout would never arrive.
             if !is_host_waiting {
                 let _ = departure.wait_for(Option::is_some).await;
             }
@@ -615,14 +638,18 @@ impl Supervisor<'_> {
         // The node of an abandoned cluster keeps running, to say why it does not serve, and to take part in a recovery.
         let is_abandoned = node.recovery.abandoned().is_some();
         // A shortage of resources is temporary, so it is fatal only during the first start.
-        let is_passing = err.is_shortage() && self.started.is_none();
-        self.control.is_supervised && (has_others || is_abandoned || is_passing) && !(is_mistake && self.started.is_some())
+        let is_temporary = err.is_shortage() && !self.is_host_waiting();
+
+        let is_fatal_mistake = is_mistake && self.is_host_waiting();
+        self.control.is_supervised && (has_others || is_abandoned || is_temporary) && !is_fatal_mistake
     }
 
     /// Persists the reason that the node cannot continue in its role. If no departure is recorded, the reason is that its member was
     /// removed.
     async fn depart(&self, node: &NodeContext) -> Result<RoleEnd> {
-        let changes_role = self.control.is_supervised || self.started.is_some();
+        // An unsupervised node can change its role only during its first start. After that it fails instead.
+        let changes_role = self.control.is_supervised || self.is_host_waiting();
+        // This has no effect if another departure is recorded.
         node.depart(Departure::Replaced);
         let mut departure = node.departure.subscribe();
 

@@ -30,9 +30,9 @@ const BLOCKING_THREADS: usize = 4;
 
 /// A running node. Dropping it stops it without waiting; [`shutdown`](Self::shutdown) waits. See the [module](super).
 ///
-/// Each watch receiver that it returns starts with the current value, and gets later ones a moment after the node. While the host keeps a
-/// value borrowed from a receiver, that receiver and its clones are not updated; the node is not affected. While 16 receivers of one kind
-/// exist, further ones are clones of each other, and start with the last value that those have got.
+/// Each watch receiver that it returns starts with the current value, and gets later values a moment after they change. While the host
+/// keeps a value borrowed from a receiver, that receiver and its clones are not updated; the node is not affected. Up to 16 receivers of
+/// one kind are independent in this way. Any further ones are clones of one shared receiver, and start with its last value.
 #[must_use = "dropping a node stops it"]
 pub struct Node {
     running: RunningNode,
@@ -45,7 +45,8 @@ pub struct Node {
     done: Mutex<Option<oneshot::Receiver<Result<()>>>>,
 }
 
-/// The sources of the host's receivers.
+/// The sources of the host's receivers. A [`Relay`] copies each value to the host, so that a host which keeps a value borrowed cannot block
+/// the node.
 struct Relays {
     role: Relay<Role>,
     endpoints: Relay<Vec<String>>,
@@ -81,7 +82,8 @@ impl Node {
     /// `Config`; `Removed` for a node that an operator has removed; `Locked`, `Format` or `Corrupt` for the data directory; `Io`. After an
     /// error nothing is left running or open.
     pub async fn supervise(config: EmbedConfig) -> Result<Node> {
-        Node::start_boxed(config, true).await
+        let is_supervised = true;
+        Node::start_boxed(config, is_supervised).await
     }
 
     /// Starts a node in a fixed role. Returns once the role is known and, on a server node, the server is serving. To change the role, the
@@ -96,7 +98,8 @@ impl Node {
     /// state (both can be retried); `Removed` for a node that an operator has removed; `Locked`, `Format` or `Corrupt` for the data
     /// directory; `Io`. After an error nothing is left running or open.
     pub async fn start(config: EmbedConfig) -> Result<Node> {
-        Node::start_boxed(config, false).await
+        let is_supervised = false;
+        Node::start_boxed(config, is_supervised).await
     }
 
     #[inline(never)]
@@ -237,7 +240,7 @@ impl Node {
         let failure = failed.borrow().clone();
         let reason = match failure {
             Some(err) => format!("the node has stopped: {err}"),
-            // The sender belongs to the node's thread.
+            // The channel is closed, so the node's thread, which owns the sender, has exited.
             None if failed.has_changed().is_err() => "the node has stopped".to_owned(),
             None => return self.running.report.readiness(),
         };
@@ -266,9 +269,9 @@ impl Node {
         self.node_backups()?.back_up().await
     }
 
-    /// The backups of all nodes in [`EmbedConfig::backup`]'s directory, and any backup in progress. On a server `next` is when the leader
-    /// makes the next backup, by this server's own clock and jitter; on a client it is `None`.
-    /// [`list_with`](crate::backup::list_with) lists backups without a running node.
+    /// The backups of all nodes in [`EmbedConfig::backup`]'s directory, and any backup in progress. On a server, `next` estimates when the
+    /// leader will make the next scheduled backup: it is computed with this server's own clock and jitter, so the leader's time may differ.
+    /// On a client `next` is `None`. [`list_with`](crate::backup::list_with) lists backups without a running node.
     ///
     /// # Errors
     /// `Io` if the directory cannot be read; `Config` if no directory is set.

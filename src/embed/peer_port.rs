@@ -125,7 +125,7 @@ async fn serve_poll(
 
     let view = theirs.view.clone().and_then(wire::known_from).filter(|view| view.decision.cluster == cluster);
     let is_twin = who.node == node.me().node && theirs.report.as_ref().is_none_or(|report| report.session != node.driver.session);
-    // A request may be old. Only a response proves that its sender is running now.
+    // A twin is another process with this node's id. Its request may be old, so ask it back: only a response proves that it is running now.
     if is_twin
         && node.report().is_checking
         && let Some(twin) = identify(node, &who.peer_url).await.filter(|twin| twin.who.node == who.node)
@@ -155,6 +155,8 @@ async fn serve_poll(
         Some(_) => return log_refusal(node, Some(who.node), "another key is pinned to the node's id, or no more keys can be pinned"),
         None => None,
     };
+
+    // Send the record if the sender's copy differs. Only a current server that TLS has identified gets the CA's private keys.
     if !node.record.digest().is_reported(report) {
         let gets_keys = identity.is_some() && report.member != 0 && !response.is_member_removed && node.is_server(who.node);
         response.record = Some(node.record.get(|record| if gets_keys { record.clone() } else { record.public() }));

@@ -136,9 +136,9 @@ impl Security {
 
 /// Ignores `KV_TLS_MODE=prepare` once all servers of the node's cluster require TLS, so that a stale setting cannot reopen plain text.
 /// Returns whether that has changed the configuration.
-pub(super) fn keep_finished_move(config: &mut EmbedConfig, security: &mut Security, known: Option<&ClusterView>) -> bool {
-    let has_moved = known.is_some_and(|known| known.servers.iter().all(|server| is_tls(&server.peer_url)));
-    let is_stale = config.tls_mode == TlsMode::Prepare && has_moved;
+pub(super) fn ignore_stale_tls_mode(config: &mut EmbedConfig, security: &mut Security, known: Option<&ClusterView>) -> bool {
+    let all_require_tls = known.is_some_and(|known| known.servers.iter().all(|server| is_tls(&server.peer_url)));
+    let is_stale = config.tls_mode == TlsMode::Prepare && all_require_tls;
     if is_stale {
         tracing::warn!("ignored KV_TLS_MODE=prepare, because the cluster has finished its move to TLS; unset it, and KV_PLAINTEXT");
         config.tls_mode = TlsMode::Required;
@@ -170,6 +170,8 @@ pub(super) fn check_transport(config: &EmbedConfig, state: &NodeState, has_key: 
 
     let is_client = matches!(state, NodeState::Bound { role: Role::Client, .. });
     let has_files = !config.tls.is_empty();
+    // `is_tls(url)` is the transport of the cluster. A cluster with TLS has its own CA if this node has a key, and otherwise uses
+    // certificate files.
     Err(Error::Config(match (is_tls(url), has_key) {
         (false, _) if has_files => format!(
             "KV_TLS_CA is set, but this node's cluster was bootstrapped in plain text ({url}), and cannot switch to certificate files; unset \

@@ -40,8 +40,8 @@ pub(super) struct Census {
     pub failures: BTreeMap<String, String>,
     /// Warnings about the failed addresses at which a node answered, but did not complete its survey.
     incomplete: Vec<String>,
-    /// When the last answer arrived. The survey's age is measured from then, because asking again would save only the later wait for silent
-    /// nodes: a slow backup store would be slow again.
+    /// When the last answer arrived. The survey's age is measured from then, and not from its start: a second survey can skip the wait for
+    /// silent nodes, but would have to wait for a slow backup store again.
     last_answer: Option<Instant>,
 }
 
@@ -74,6 +74,8 @@ impl Census {
     /// Treats the nodes of other deployments as unreachable. The nodes whose `JOIN` list has this digest define the deployment; if there
     /// are none, no node is dismissed.
     fn dismiss_strangers(&mut self, join_digest: &[u8], scope: &Scope) {
+        // `listed` yields the answers with this `JOIN` list. `familiar` has the ids of their clusters, and of the clusters that those
+        // replace. `stored` has the ids of the clusters of which they have data.
         let family = |answer: &Answer| [answer.replaced_clusters(), &[answer.cluster()]].concat();
         let listed = || self.answers().filter(|answer| !join_digest.is_empty() && answer.report.join_digest == join_digest);
         let familiar: Vec<u64> = listed().flat_map(family).collect();
@@ -129,8 +131,8 @@ impl Admin {
     pub(super) async fn survey_sources(&self, urls: Vec<String>, silent: &BTreeSet<String>) -> Census {
         let first = self.survey(urls, silent, &Scope::Sources { damaged: Vec::new() }).await;
 
-        // The nodes are asked again if their answers have aged during the wait for the silent ones. They are also asked again if any source
-        // is damaged. Otherwise each node that shares the store would have to fail on the same backup first.
+        // Ask the nodes again if their answers have aged during the wait for the silent ones. Also ask again if any source is damaged, and
+        // name that source, so that the nodes which share the store need not each fail on the same backup.
         let damaged: Vec<String> = first.answers().flat_map(|answer| &answer.survey).flat_map(|survey| survey.damaged.clone()).collect();
         if damaged.is_empty() && first.last_answer.is_none_or(|at| at.elapsed() < ANSWER_AGE_MAX) {
             return first;

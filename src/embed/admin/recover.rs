@@ -1,4 +1,7 @@
 //! The operator's side of a [recovery](crate::embed::recovery): the plan, and the transport through which the [driver] reaches the nodes.
+//!
+//! A *side* is one history of the data: there are several if clusters have diverged. The *builder* is the node that is chosen to build a
+//! new cluster from its data.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -48,8 +51,9 @@ pub struct Rebuild {
 /// The result of [`Admin::plan_recovery`], to be shown to the operator.
 #[derive(Clone, Debug)]
 pub struct RecoveryPlan {
-    /// `None` if the recovery has already begun.
+    /// The plan, and the watch for signs in the backup store that the old cluster still runs. `None` if the recovery has already begun.
     planned: Option<(NodePlan, Watch)>,
+    /// The name of the side that the operator has chosen, if any.
     keep: Option<String>,
     outline: Outline,
     subject: Subject,
@@ -92,21 +96,31 @@ impl Subject {
         None
     }
 
-    /// The error of a builder that has given up, or was restarted during its work.
+    /// The error of a builder that has given up, or was restarted during its work. `None` while it works, after it has succeeded, and if it
+    /// does not answer.
     fn failure(&self, census: &Census) -> Option<Error> {
         let builder = self.builder?;
+        // Look the builder up by its URL, because it gets a new id when it installs the new cluster.
         let (url, NodeInfo { name, .. }) = self.nodes.iter().find(|(_, node)| node.node == builder)?;
         let (_, node) = census.answers.values().find(|(at, _)| at == url)?;
         let survey = node.survey.as_ref()?;
+        if survey.is_rebuilding {
+            return None;
+        }
 
-        // A builder that has installed the new cluster never answers under its old id again.
-        let failure = match node.report.profile.as_ref().filter(|profile| !profile.abandoned.is_empty()) {
-            _ if survey.is_rebuilding => return None,
-            Some(profile) if self.has_joined(node) => &profile.abandoned,
-            _ if census.answers().any(|other| self.has_joined(other)) => return None,
-            _ if node.who.node != builder => "the former cluster has returned, and the node has joined it again",
-            _ if survey.failure.is_empty() => "it was restarted during the recovery, and has changed nothing",
-            _ => &survey.failure,
+        let abandoned = node.report.profile.as_ref().map_or("", |profile| profile.abandoned.as_str());
+        let failure = if !abandoned.is_empty() && self.has_joined(node) {
+            // The new cluster was installed, but will never serve.
+            abandoned
+        } else if census.answers().any(|other| self.has_joined(other)) {
+            return None;
+        } else if node.who.node != builder {
+            // The builder has a new id, and yet is not in the new cluster.
+            "the former cluster has returned, and the node has joined it again"
+        } else if survey.failure.is_empty() {
+            "it was restarted during the recovery, and has changed nothing"
+        } else {
+            survey.failure.as_str()
         };
         Some(driver::failed_at(&format!("node {name}"), failure))
     }
@@ -277,6 +291,7 @@ impl Nodes<'_> {
                 }
             }
 
+            // Keep waiting for the nodes that are unbound now, and for the silent nodes that were unbound earlier.
             unbound.extend(census.unbound.iter().cloned());
             awaited = census.unbound.into_iter().chain(census.failures.into_keys()).filter(|url| unbound.contains(url)).collect();
         }
@@ -284,7 +299,7 @@ impl Nodes<'_> {
 }
 
 impl Transport for Nodes<'_> {
-    // Longer than a node's promise, so that the command can wait for a promise to another node to expire.
+    // Longer than a node's promise to support one builder, so that the command can wait for a promise to another builder to expire.
     const STALL_TIMEOUT: Duration = Duration::from_secs(90);
 
     /// The survey, and the number of servers that the cluster had.
@@ -314,6 +329,7 @@ impl Transport for Nodes<'_> {
     }
 
     async fn order(&mut self, choice: &Choice, (census, servers): (Census, u32)) -> Result<()> {
+        // The head is the newest copy of the side's data, and the holder is the node that has that copy.
         let head = &choice.side.head;
         let chosen = NodeId(head.holder.expect("a side without a holder cannot be chosen"));
         let (chosen_url, _) = &census.answers[&chosen];

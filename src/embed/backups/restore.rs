@@ -99,6 +99,7 @@ pub fn restore_with(file: impl AsRef<Path>, config: &EmbedConfig, options: &Rest
     config.peer_url()?;
     let data_dir = &config.data_dir;
 
+    // If root runs the restore, `owner` hands the new files to the user who owns the directory, so that the service can use them.
     let is_new = !data_dir.exists();
     let owner = Owner::of(data_dir);
     let _node_lock = lock_dir(data_dir)?;
@@ -111,7 +112,7 @@ pub fn restore_with(file: impl AsRef<Path>, config: &EmbedConfig, options: &Rest
 
     let build_and_swap = || -> Result<RestoredNode> {
         let working = begin_staging(data_dir)?;
-        // The server's files and its log get the owner of this directory.
+        // Do this before staging too, because the server's files and its log take their owner from this directory.
         owner.give(&working);
         // A client has no server files, so it keeps its cluster's forks in its record.
         let recorded_forks = if_usable(record_file::read(data_dir))?.flatten().unwrap_or_default().forks;
@@ -178,15 +179,17 @@ pub(in crate::embed) fn stage(
 
     let server = restore_as(file, &options, Destination { data_dir, is_embedded: true }, takeover)?;
 
-    // Nodes of the clusters that the inherited one has replaced may still return.
+    // `adopts` lists the clusters whose nodes are to join the new cluster. The inherited list is kept, because nodes of those clusters may
+    // still return.
     let record = inherited.record.get_or_insert_default();
     let mut adopts = record.origin.take().map(|origin| origin.adopts).unwrap_or_default();
     if options.rejoin {
-        // The source's cluster comes last, where release 0.1.4 looks for it.
         let forks = staged_server(data_dir).verdicts()?.and_then(|file| file.timeline).unwrap_or_default().forks;
-        // Release 0.1.5 recorded a copy's fork from its parent as if it were a claim. So only a manual restore adopts every claimed
-        // cluster; any other adopts those that a recovery has decided on.
+        // A fork claims a cluster if the new timeline replaces that cluster. Release 0.1.5 recorded a copy's fork from its parent as if it
+        // were a claim. So only a manual restore adopts every claimed cluster; any other restore adopts those that a recovery has decided
+        // on, whose `decision` is not 0.
         let claimed = forks.iter().rev().filter(|fork| fork.is_claim() && (takeover.is_manual() || fork.decision > 0));
+        // The lost clusters come last, because release 0.1.4 expects the backup's cluster at the end of the list.
         for cluster_id in claimed.map(|fork| fork.cluster_id).chain(lost_clusters(data_dir, &server)?) {
             adopts.retain(|id| *id != cluster_id);
             adopts.push(cluster_id);
@@ -238,7 +241,7 @@ pub(in crate::embed) fn candidate(data_dir: &Path) -> Result<Option<Candidate>> 
 }
 
 /// Completes a restore that was interrupted between its first and its last move, and discards one that had moved nothing. A [`Candidate`]
-/// is installed if it was chosen, and kept as long as it may be.
+/// is installed if the bootstrap has chosen it, and is kept as long as the bootstrap may still choose it.
 ///
 /// # Errors
 /// `Locked`; otherwise as [`install_staged`].

@@ -92,6 +92,7 @@ pub(crate) fn former_servers(dir: &Path, logs: Option<&Path>, node: NodeId) -> R
         let wal_dir = logs.map(|logs| logs.join(&name).join(owner.to_string()));
 
         let server = ServerDir { name, path: copy.join(NODE_SERVER), wal_dir };
+        // A copy without a state file is from a server that a quorum has replaced. A server that has yielded has left for a successor.
         if state.is_none() || server.verdicts()?.is_some_and(|file| file.has_yielded) {
             servers.push(server);
         }

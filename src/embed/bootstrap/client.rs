@@ -103,10 +103,11 @@ pub(crate) struct NodeClient {
     url: String,
     dialer: Dialer,
     channel: PeerChannel,
-    /// The identity from the last TLS handshake, and whether it applies to the current connection.
+    /// The other node's identity, which each TLS handshake stores here.
     seen: Arc<Mutex<Option<NodeIdentity>>>,
+    /// Whether the current connection uses TLS with the cluster's own CA, so that `seen` applies to it.
     is_identified: bool,
-    /// The index of the older token that seals the requests, unless the current token does.
+    /// The index of the older token that seals the requests; `None` while the current token seals them.
     older_token: Option<usize>,
 }
 

@@ -5,7 +5,8 @@
 //! be used. The exception is a change that the cluster has already made to its servers or to this node's role: it takes effect even if
 //! saving it fails.
 //!
-//! The driver keeps running once the node is bound, to respond to nodes that are searching for the cluster.
+//! A node that has no cluster is *unbound*, and *greets* the entries of `JOIN`: it sends them `Hello`, to learn which nodes are there. The
+//! driver keeps running once the node is bound, to respond to nodes that are searching for the cluster.
 
 use std::collections::BTreeSet;
 use std::sync::Mutex;
@@ -135,6 +136,7 @@ impl Driver {
 
         let restore = watch::Sender::<LocalRestore>::default();
         let (task_sender, restore_task) = watch::channel(RestoreTask::Idle);
+        // Neither propose nor support a cluster until the backup store has been checked.
         if restores && !paxos.is_forbidden() {
             restore.send_replace(LocalRestore::checking());
             paxos.set_mandate(Mandate::None);
@@ -292,8 +294,9 @@ struct JoinEntry {
     pending: usize,
     /// The error of the last request, if it failed.
     error: Option<String>,
+    /// The outcome of the last request, and the time of the next `Hello`.
     greeting: Greeting,
-    /// Whether this node greets the entry at all.
+    /// Whether this node greets the entry at all. In a large pool most nodes greet only a few entries.
     is_greeted: bool,
     /// The node's view of its backup store, in its last response.
     restore: Option<RestoreReport>,
@@ -325,11 +328,13 @@ struct Core {
     promoted: watch::Sender<bool>,
     /// The entries of the list in effect, in its order.
     entries: Vec<JoinEntry>,
+    /// Computes the addresses of `entries` from `JOIN` and its DNS records.
     join: JoinEntries,
     records: watch::Receiver<Records>,
     seen: watch::Sender<SeenRecords>,
     restore: watch::Receiver<LocalRestore>,
     restore_task: watch::Sender<RestoreTask>,
+    /// Whether the cluster starts empty, is restored, or has to wait, given the nodes' backup stores.
     verdict: InitialState,
     /// Whether a `Hello` has arrived. Only listed nodes receive a `Hello`, and in a large pool a node may have no other way to learn that
     /// it is listed.
@@ -463,6 +468,7 @@ impl Core {
         self.verdict = InitialState::of(&participants);
         self.paxos.set_mandate(self.verdict.mandate(&me, local.staged.as_ref()));
 
+        // A node that is not known to be listed, or that cannot bootstrap, does not access the store.
         let task = match &self.verdict {
             _ if !self.was_greeted || !self.paxos.expects_bootstrap() => RestoreTask::Idle,
             InitialState::Restore { builder, .. } if builder.node == me.node && self.paxos.has_enough_nodes() => {
@@ -490,7 +496,8 @@ impl Core {
         // A conflict ends only when the conflicting entries respond differently, so all entries are greeted while it lasts.
         let has_conflict = self.paxos.clusters().len() > 1 || self.paxos.read_only_cluster().is_some();
         for (entry, is_selected) in self.entries.iter_mut().zip(greetings::select(&outcomes, self.session)) {
-            // Records that this node learned from an entry are dropped only after another request to that entry.
+            // Keep greeting an entry that has reported other records than this node sees: only another request to that entry can remove
+            // them from the list.
             entry.is_greeted = is_selected || has_conflict || self.join.has_other_records(&entry.address, &self.seen.borrow());
         }
     }
@@ -529,7 +536,7 @@ impl Core {
 
     async fn handle_response(&mut self, (address, client, response): EntryResponse) -> Result<()> {
         let Some(entry) = self.entries.iter_mut().find(|entry| entry.address == address) else { return Ok(()) };
-        // The request used a clone of the client, which may have opened a connection since.
+        // Keep the clone of the client that the request used, because it may have opened a connection.
         entry.client = client;
         entry.pending = entry.pending.saturating_sub(1);
 
@@ -576,6 +583,7 @@ impl Core {
         let Some(at) = self.entries.iter().position(|entry| entry.address == address) else { return Ok(()) };
         self.paxos.set_placement(at, extension.report.as_ref().map(Into::into).unwrap_or_default());
         if let (NodeResponse::Bound { known, .. }, Some(report)) = (&response, &extension.report) {
+            // A cluster refuses writes once it has met an older cluster. This node must wait for the older cluster instead of joining.
             let is_read_only = !report.older_clusters.is_empty() || !report.claims.is_empty();
             self.paxos.set_read_only(at, known.decision.cluster, is_read_only);
         }
@@ -590,6 +598,7 @@ impl Core {
             match effect {
                 Effect::Save(state) => {
                     tracing::debug!(?state, "bootstrap: saving the node's state");
+                    // A shortage of descriptors or threads is temporary, so `outlast` repeats the save instead of stopping the driver.
                     let (saver, saved) = (&self.saver, state.clone());
                     let save = move |dir: &super::node_dir::NodeDir| dir.save(&saved);
                     crate::util::shortage::outlast(|| saver.run(save.clone())).await?;

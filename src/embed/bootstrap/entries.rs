@@ -1,7 +1,7 @@
 //! Derives the acceptors of a bootstrap from `JOIN`, its [records](super::records), and the records that other nodes see. Pure logic.
 //!
-//! The configured list applies as it is, unless it has a pool or fewer entries than servers. It is then *open*: its entries are all records
-//! that this node, or any node at those records, can see. See [`OpenList`].
+//! The configured list applies as it is, unless it has a pool (a name for several machines) or fewer entries than servers. The list is then
+//! *open*: its entries are all records that this node, or any node at those records, can see. See [`OpenList`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -18,8 +18,9 @@ pub(crate) struct JoinEntries {
     is_open: bool,
     /// The entries that have ever answered, each with the records in its last answer.
     answered: BTreeMap<String, SeenRecords>,
-    /// The most recently computed entries of an open list. `aliases` has the optional ones among them.
+    /// The most recently computed entries of an open list.
     entries: Vec<String>,
+    /// Those of `entries` that need not answer, because they are further addresses of a machine that is already listed.
     aliases: BTreeSet<String>,
     /// Whether [`current`](Self::current) may differ from its last result.
     pub has_changed: bool,
@@ -38,7 +39,7 @@ impl JoinEntries {
         }
     }
 
-    /// Records an answer from an entry, or the failure of a request to it.
+    /// Records the DNS records in an entry's answer. `answer` is `None` if the request has failed.
     pub fn note(&mut self, entry: &str, answer: Option<SeenRecords>) {
         match answer {
             Some(seen) if self.answered.get(entry) == Some(&seen) => {}
@@ -47,6 +48,7 @@ impl JoinEntries {
                     addresses.retain(|address| address.parse::<SocketAddr>().is_ok());
                     addresses.truncate(JOIN_MAX);
                 }
+                // Only a node with an open list reports records.
                 self.is_open |= !seen.addresses.is_empty();
 
                 // The first answer of most nodes only confirms the current entries, which then need not be computed again.

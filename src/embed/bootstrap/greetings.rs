@@ -1,4 +1,4 @@
-//! Decides which entries of a long list a waiting node greets, and how often. Pure logic.
+//! Decides which entries of a long list a waiting node greets (sends `Hello` to), and how often. Pure logic.
 //!
 //! If all nodes greeted each other, the cost of waiting would grow with the square of the fleet. But only a proposer has to hear from all
 //! entries, and an open list needs all of them anyway. So in a large pool the nodes greet the first few entries that answer, and only the
@@ -32,8 +32,11 @@ pub(super) enum Outcome {
     #[default]
     Unknown,
     Failed,
+    /// This node itself has answered.
     Own,
+    /// A node without a cluster has answered.
     Unbound,
+    /// A node of a cluster has answered.
     Bound,
 }
 
@@ -61,7 +64,8 @@ impl Greeting {
 
 /// Whether a node greets each entry of a large pool. `seed` differs between nodes.
 pub(super) fn select(outcomes: &[Outcome], seed: u64) -> Vec<bool> {
-    // The leading entries end with the last proposer. Failed entries do not count as proposers, and are still greeted.
+    // The proposers are the nodes at the first entries that have not failed. All nodes greet the `leading` entries, which end with the last
+    // proposer, and include the failed entries before it.
     let mut working = outcomes.iter().enumerate().filter(|(_, outcome)| **outcome != Outcome::Failed);
     let leading = working.nth(PROPOSERS - 1).map_or(outcomes.len(), |(at, _)| at + 1);
     let is_proposer = outcomes[..leading].contains(&Outcome::Own);

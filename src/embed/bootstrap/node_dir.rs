@@ -193,6 +193,8 @@ fn create(dir: &LockedDir, record: &RecordFile, options: &DirOptions) -> Result<
 fn resume(dir: &LockedDir, node: NodeId, state: NodeState, options: &DirOptions) -> Result<(NodeId, NodeState)> {
     let path = dir.path();
     let file = record_file::read(path)?.unwrap_or_default();
+    // A node that has to leave only records that in the file, and its data is moved here. It leaves if another cluster has replaced its
+    // own, or if the directory is a copy of another node's.
     let is_superseded = state.known().zip(from_id(&file.successor)).is_some_and(|(known, next)| known.decision.cluster != next);
     let is_copy = from_id(&file.copy_of) == Some(node.0);
 
@@ -206,7 +208,7 @@ fn resume(dir: &LockedDir, node: NodeId, state: NodeState, options: &DirOptions)
         NodeState::Removed { .. } => return start_over(dir, node, &state, file, options),
         _ if is_superseded || is_copy => return start_over(dir, node, &state, file, options),
         NodeState::Bound { role: Role::Client, .. } => path.join(SERVER).exists(),
-        // Data of another member is left from an earlier time as a server.
+        // A promoted node may still have the data of another member, from an earlier time as a server.
         NodeState::Enlisted { grant, .. } => {
             matches!(identity_in(&path.join(SERVER).join("member")), Ok(Some(found)) if found.member_id != grant.member)
         }
@@ -218,6 +220,7 @@ fn resume(dir: &LockedDir, node: NodeId, state: NodeState, options: &DirOptions)
         // ever deleting it.
         let stored = identity_in(&path.join(SERVER).join("member"));
         if matches!(stored, Ok(Some(found)) if found.member_id == file.outdated_member) {
+            // With no entries, this only moves the log and creates the staging directory.
             stage(dir, node, &[], options)?;
             state_file::write(&path.join(STAGING), node, &state)?;
         }

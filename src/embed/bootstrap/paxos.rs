@@ -105,7 +105,9 @@ pub struct PaxosNode {
     own: Option<usize>,
     /// The further entries from which this node's own response came. Unless the list is open, the node must not propose if there are any.
     own_again: BTreeSet<usize>,
+    /// Set if the entries are DNS records, which change over time; see `open_list`.
     open: Option<OpenList>,
+    /// The last response of each entry without a cluster, by its index in the list.
     entries: BTreeMap<usize, EntryAnswer>,
     clusters: KnownClusters,
     policy: BootstrapPolicy,
@@ -205,7 +207,8 @@ impl PaxosNode {
         (0..self.list.entries.len()).map(status).collect()
     }
 
-    /// How many nodes must be ready before any node proposes.
+    /// How many nodes must be ready before any node proposes: a quorum, or for an open list all entries that are not optional. It is never
+    /// less than the number of servers.
     pub fn needed(&self) -> usize {
         let required = || (0..self.list.entries.len()).filter(|at| !self.is_optional(*at)).count();
         self.open.as_ref().map_or(self.list.quorum, |_| required()).max(self.list.servers)
@@ -258,7 +261,8 @@ impl PaxosNode {
                 self.own_again.insert(at);
             }
             self.entries.remove(&at);
-            self.clusters.answered(at, self.now, false);
+            let has_cluster = false;
+            self.clusters.answered(at, self.now, has_cluster);
             return Vec::new();
         }
 

@@ -49,6 +49,7 @@ pub(super) struct Participant<'a> {
     pub report: &'a RestoreReport,
 }
 
+/// The verdict on how the cluster starts. `Wait` has the reason, and the `builder` is the node that restores.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) enum InitialState {
     #[default]

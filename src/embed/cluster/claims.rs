@@ -33,8 +33,8 @@ impl Claims {
         self.extend(now, cluster, LIFETIME);
     }
 
-    /// Assumes that the clusters which made claims earlier are still running, until their next poll is due. Such a claim is too short to be
-    /// passed on.
+    /// Assumes that the clusters which made claims earlier are still running, until their next poll is due. Such a claim does not spread,
+    /// because [`merge`](Self::merge) subtracts its whole duration.
     pub fn presume(&self, now: Instant, claimants: &[bytes::Bytes]) {
         for cluster in claimants.iter().filter_map(|cluster| wire::from_id(cluster)) {
             self.extend(now, cluster, REQUEST_TIMEOUT);

@@ -1,4 +1,7 @@
 //! The state that a node's tasks share, created anew each time the node starts in a role.
+//!
+//! In a node's [`Report`], a `member` id of 0 means that the node is a client. Only a server has an *arbiter*, which decides what the
+//! server does when it meets another cluster; see [`recovery`](crate::recovery).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::pending;
@@ -73,9 +76,11 @@ pub(in crate::embed) struct NodeContext {
     pub is_drained: Arc<AtomicBool>,
     /// Whether this node is a client whose disk has no room for a server.
     pub is_disk_full: AtomicBool,
+    /// Set when the node has to leave its role. The lifecycle watches it, and ends the role.
     pub departure: watch::Sender<Option<Departure>>,
-    /// Limits the log lines about refused nodes, and about other failures that recur with every poll.
+    /// Limits the log lines about refused nodes.
     pub refusals: LogLimiter,
+    /// Limits the log lines about other failures that recur with every poll.
     failures: LogLimiter,
     /// The parts of this node's report that never change.
     static_report: Report,
@@ -234,17 +239,17 @@ impl NodeContext {
         let members = self.member_nodes();
         let all = self.roster.select(|_| true);
 
-        let is_superseded =
+        let is_address_reused =
             |contact: &Contact| all.iter().any(|other| other.who.peer_url == contact.who.peer_url && other.last > contact.last);
-        let is_listed = |contact: &&Contact| {
+        let is_non_member = |contact: &&Contact| {
             let is_member = members.values().any(|node| *node == contact.who.node);
             if is_member || self.is_removed(contact.who.node) {
                 return false;
             }
             let is_client = contact.report.member == 0;
-            is_client || (contact.is_recent() && !is_superseded(contact))
+            is_client || (contact.is_recent() && !is_address_reused(contact))
         };
-        all.iter().filter(is_listed).cloned().collect()
+        all.iter().filter(is_non_member).cloned().collect()
     }
 
     pub fn is_removed(&self, node: NodeId) -> bool {
@@ -279,7 +284,7 @@ impl NodeContext {
         self.record.get(|record| claims.retain(|claim| !record.dismissed_clusters.contains(&claim.cluster)));
         let digest = self.record.digest();
 
-        // Releases up to 0.1.4 would join an abandoned cluster if its origin were reported.
+        // An abandoned cluster is a restored one that will never serve. Hide its origin, or nodes of releases up to 0.1.4 would join it.
         let profile = self.profile();
         if !profile.abandoned.is_empty() {
             origin = None;
@@ -324,7 +329,7 @@ impl NodeContext {
 
         let servers = self.roster.select(|contact| contact.report.member != 0 && contact.report.profile.is_some());
         match servers.into_iter().max_by_key(|server| (server.is_recent(), server.report.has_quorum, server.last)) {
-            // The server's quorum may be gone by now.
+            // Relay only the lasting facts, and never a quorum, which the server may have lost by now.
             Some(server) => {
                 let ServerProfile { cluster_id, name, log_summary, rivals, abandoned, .. } = server.report.profile.unwrap_or_default();
                 let log_summary = log_summary.map(|log_summary| LogSummary { has_majority: false, ..log_summary });
@@ -342,9 +347,11 @@ impl NodeContext {
         matches!(*self.departure.borrow(), Some(Departure::Superseded(_)))
     }
 
-    /// Checks a [`Departure::Superseded`] against the final log of this node's server, which must be closed. Returns whether it stands.
+    /// Checks a [`Departure::Superseded`] against the final log of this node's server, which must be closed. The server may have accepted
+    /// writes since the departure was recorded. Returns whether the node still has to leave; if not, the departure is cleared.
     pub async fn confirm_superseded(&self) -> bool {
         let Some(arbiter) = self.recovery.arbiter() else { return true };
+        // After a meeting only the log is left to check, so the future for the peers' answers is never awaited.
         let leaves = matches!(arbiter.decide(Facts::after_meeting(lifecycle::Subject::Node), pending()).await, Step::SetAside(_));
         if !leaves {
             self.departure.send_if_modified(|current| current.take_if(|it| matches!(it, Departure::Superseded(_))).is_some());

@@ -32,7 +32,7 @@ impl Record {
     /// The credentials that are accepted until they expire, with their ids.
     pub(in crate::embed) fn unrevoked_credentials(&self, authority_time: SystemTime) -> impl Iterator<Item = (&String, &Credentials)> {
         let oldest = self.trusted_authorities(authority_time).first().map_or(0, |authority| authority.generation);
-        // An earlier release records a revocation only among the removed nodes.
+        // Check the removed nodes too, because an earlier release records a revocation only there.
         let issued = self.ledger.iter().flat_map(Ledger::issued);
         issued.filter(move |(id, entry)| !entry.is_revoked && !self.removed_nodes.contains_key(*id) && entry.generation >= oldest)
     }
@@ -42,6 +42,7 @@ impl Record {
         let mut issued: Vec<_> = self.unrevoked_credentials(now).collect();
         issued.retain(|(_, entry)| Duration::from_millis(entry.expires_ms.saturating_sub(entry.created_ms)) > TEMPORARY_LIFETIME);
         issued.sort_by_key(|(_, entry)| entry.expires_ms);
+        // For each name, the credentials that expire last.
         let last_by_name: BTreeMap<_, _> = issued.iter().map(|(id, entry)| (&entry.name, (*id, entry.created_ms))).collect();
 
         issued.iter().find_map(|(id, entry)| {
@@ -76,6 +77,8 @@ impl Ledger {
             return;
         }
 
+        // A revocation and the later expiry always survive. The other fields come from the entry with the higher rank, which is an
+        // arbitrary order that gives all nodes the same result.
         let own = self.entries.entry(id).or_default();
         let is_revoked = own.is_revoked || new.is_revoked;
         let expires_ms = own.expires_ms.max(new.expires_ms);
@@ -108,7 +111,7 @@ impl Ledger {
         Err(Error::Failed(format!("the cluster has {limit} unexpired credentials and revocations, which is the limit")))
     }
 
-    /// The entries of credentials, without the revocations of nodes.
+    /// The entries of credentials. The revocations of nodes, which have no creation time, are left out.
     pub(in crate::embed) fn issued(&self) -> impl Iterator<Item = (&String, &Credentials)> {
         self.entries.iter().filter(|(_, entry)| entry.created_ms != 0)
     }

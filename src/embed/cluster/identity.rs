@@ -1,8 +1,9 @@
 //! The rules that keep a node's id with one process, even if its directory is copied. Pure logic, which
 //! [`exchange`](crate::embed::exchange) applies.
 //!
-//! Each run of a node has a random session. A node that appears with another session has restarted, moved or been copied. Only a response
-//! from its last known URL tells these cases apart. The URL may be the same, because a copy advertises the DNS name of its original:
+//! Each run of a node has a random session. Two runs of one node at the same time are *twins*, and the twin that keeps the id is the
+//! *holder*. A node that appears with another session has restarted, moved or been copied. Only a response from its last known URL tells
+//! these cases apart. The URL may be the same, because a copy advertises the DNS name of its original:
 //!
 //! ```text
 //! n2' to n1: "I am n2, at .9"    n1 asks .2, where it knows n2      another run of n2: n1 ignores n2', and names the holder
@@ -44,7 +45,8 @@ fn has_moved(view: &ClusterView, who: &NodeInfo) -> bool {
     previous_url(None, view, who).is_some()
 }
 
-/// The URL at which the sender of a message was last known, if that is not its address now. `contact` is the node's last message.
+/// The URL at which the node `who` was last known, if that is not its address now. The URL comes from `contact`, the node's last message,
+/// or else from the servers in `view`.
 pub(in crate::embed) fn previous_url<'a>(contact: Option<&'a NodeInfo>, view: &'a ClusterView, who: &NodeInfo) -> Option<&'a str> {
     let known = contact.or_else(|| view.servers.iter().find(|server| server.node == who.node))?;
     let is_elsewhere = host_port(&known.peer_url) != host_port(&who.peer_url);
@@ -71,7 +73,8 @@ impl<'a> Run<'a> {
     }
 }
 
-/// Whether a process gives way to another process of the same node. Only a process that has not served yet gives way.
+/// Whether a process gives up its id to a twin. Only a process that is still checking whether it is a copy does so, because it has not
+/// served yet. If both are checking, the lower session keeps the id.
 pub(in crate::embed) fn yields_to(own: &Report, twin: &Report) -> bool {
     own.is_checking && (!twin.is_checking || twin.session < own.session)
 }

@@ -92,7 +92,8 @@ impl LocalServer {
         lock(&self.0).desired_servers = Some(servers);
     }
 
-    /// Whether the member has just failed because the node's directory is too old for it.
+    /// Whether the member has just failed because the node's directory is too old for it. Unlike [`Failure::Outdated`], this is set only
+    /// while a supervised node waits to hear that the other servers have a leader, which lets it set its data aside.
     pub fn is_outdated(&self) -> bool {
         lock(&self.0).is_outdated
     }

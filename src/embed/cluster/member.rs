@@ -104,6 +104,8 @@ pub(in crate::embed) fn server_config(
     // If the only founder has lost its data, it would bootstrap the cluster again, although the other servers have the data.
     let needs_data = known.decision.founders.len() == 1 && !others.is_empty() && promotion.is_none();
 
+    // `stored` is `Ok(None)` if the server has no data. `joined_as` is the member's name, if the data shows that it joined a running
+    // cluster.
     let stored = identity_in(&dir.server().join("member"));
     let joined_as = stored.as_ref().ok().and_then(Option::as_ref).filter(|found| found.joined).map(|found| found.name.clone());
     match (stored, raft_cluster_id(&known.decision)) {

@@ -5,6 +5,9 @@
 //! Every node stores a copy in `cluster-record`, and [merges](Record::merge) a server's copy into its own when their digests
 //! differ.
 //!
+//! A node's id is usually derived from its key. For a node that was created without TLS, the record instead has a *pin*: the first key that
+//! the node has presented, which is the only key accepted for its id from then on.
+//!
 //! # Invariants
 //! - Among servers, merging is commutative and idempotent, so their copies converge whatever the order of messages.
 //! - A node reports the digest of the copy on its disk. A change counts as stored once a majority of the servers reports it.
@@ -57,9 +60,11 @@ pub(super) const CLUSTERS_MAX: usize = 64;
 impl Record {
     /// Merges a server's record into this record. `role` is the role of this node.
     pub(in crate::embed) fn merge(&mut self, other: &Record, role: Role) {
+        // The earlier origin wins, except that any real creation time beats the placeholder.
         let origins = [self.origin.take(), other.origin.clone()].into_iter().flatten();
         self.origin = origins.min_by_key(|origin| (origin.created_ms == CREATED_BEFORE_RECORDS, origin.created_ms));
 
+        // A client copies the server's CAs without their keys, unless its own are newer.
         match role {
             Role::Server => self.merge_authorities(&other.authorities),
             Role::Client if other.generation() >= self.generation() => self.authorities = other.public().authorities,
@@ -140,9 +145,9 @@ impl Record {
 
     /// The CAs that are trusted at this time: two during a rotation.
     pub(in crate::embed) fn trusted_authorities(&self, now: SystemTime) -> &[Authority] {
-        let is_settled = |newest: &Authority| unix_ms(now).saturating_sub(newest.active_ms) >= RETIREMENT_DELAY.as_millis() as u64;
+        let is_rotation_over = |newest: &Authority| unix_ms(now).saturating_sub(newest.active_ms) >= RETIREMENT_DELAY.as_millis() as u64;
         match &self.authorities[..] {
-            [.., newest] if is_settled(newest) => std::slice::from_ref(newest),
+            [.., newest] if is_rotation_over(newest) => std::slice::from_ref(newest),
             all => all,
         }
     }
@@ -231,6 +236,7 @@ impl RecordDigest {
 
 /// A running node's copy of the record.
 pub(in crate::embed) struct RecordStore {
+    /// The record in effect, which may be ahead of the disk.
     current: Mutex<RecordFile>,
     /// The content of the file. The lock is held during a write.
     stored: tokio::sync::Mutex<RecordFile>,

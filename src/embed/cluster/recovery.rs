@@ -1,4 +1,7 @@
 //! A node's part in a [recovery](crate::embed::recovery): its promise, its sources and orders, and the verdicts of its server.
+//!
+//! A *source* is data from which the node could rebuild the cluster, and an *order* is an operator's request to do so. The [`Arbiter`]
+//! decides what the node's server does when it meets another cluster, and stores those verdicts.
 
 use std::sync::atomic::AtomicU32;
 use std::sync::{Arc, Mutex, OnceLock};

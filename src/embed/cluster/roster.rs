@@ -23,7 +23,7 @@ const RECENT: Duration = Duration::from_secs(25);
 /// A client that has been silent for this long is no longer listed. It can still be removed by its name.
 const DEPARTED: Duration = Duration::from_secs(24 * 3600);
 
-/// The last message of a node.
+/// The last message of a node. `report.member` is the member id of a server, and 0 for a client.
 #[derive(Clone, Debug)]
 pub(in crate::embed) struct Contact {
     pub who: NodeInfo,

@@ -22,10 +22,11 @@ pub(in crate::embed) struct Succession {
 }
 
 impl Succession {
-    /// The succession that is due for a supervised node which has just joined its cluster.
+    /// The succession that is due for a supervised node which has just joined its cluster. `None` if the node may not become a server,
+    /// already is a full server, or matches no server by id, or by name.
     pub fn due(node: &NodeContext, config: &EmbedConfig) -> Option<Succession> {
-        let is_established = node.role() == Role::Server && node.driver.promotion.is_none();
-        if !config.eligible || is_established {
+        let is_full_server = node.role() == Role::Server && node.driver.promotion.is_none();
+        if !config.eligible || is_full_server {
             return None;
         }
 
@@ -34,6 +35,8 @@ impl Succession {
         let namesakes = servers.iter().filter(|server| server.name == me.name).count();
         servers.into_iter().find_map(|server| {
             let has_name = server.name == me.name;
+            // `delay` is how long the leader waits before it replaces the server. A node with the server's id, or with its name and
+            // address, is promoted at once.
             let delay = if server.node == me.node || (has_name && host_port(&server.peer_url) == host_port(&me.peer_url)) {
                 Duration::ZERO
             } else if has_name && namesakes == 1 {
@@ -51,12 +54,14 @@ impl Succession {
         let is_in_time = self.began.elapsed() < self.timeout;
         let Some(node) = node else { return is_in_time };
 
+        // Once the member runs, wait until it votes, has the data, and the member that it replaces is gone.
         if let Some(member) = node.member() {
             let members = member.membership.members().1;
             let Some(own) = members.get(&node.server.id()) else { return true };
             return !own.votes || !own.published || own.member.replaces.iter().any(|replaced| members.contains_key(replaced));
         }
 
+        // Until then the node must have been promoted, or its predecessor must still be a dead server.
         let predecessor = self.predecessor.node;
         let is_listed = node.known().is_none_or(|known| known.servers.iter().any(|server| server.node == predecessor));
         let is_alive = node.roster.get(predecessor).is_some_and(|contact| contact.is_recent());

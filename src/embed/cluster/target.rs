@@ -17,6 +17,7 @@ const SERVERS_MAX: usize = 5;
 pub(in crate::embed) struct ServerSetting(pub Option<usize>);
 
 impl ServerSetting {
+    /// The setting as a target stores it: 0 for `auto`.
     fn encoded(self) -> u32 {
         self.0.unwrap_or(0) as u32
     }
@@ -27,6 +28,8 @@ impl ServerSetting {
 
     /// The desired number of servers. `auto` is the number that `KV_SERVERS=auto` stands for.
     pub fn desired(self, stored: Option<ServerTarget>, auto: usize) -> usize {
+        // A target applies only under the setting that it was stored with. Use the larger of the target and an explicit setting, or `auto`
+        // if there is neither.
         let stored = stored.filter(|target| target.setting == self.encoded()).map(|target| target.servers as usize);
         stored.max(self.0).unwrap_or(auto).min(SERVERS_MAX)
     }
@@ -41,9 +44,12 @@ impl ServerSetting {
         voters: usize,
         as_of: u64,
     ) -> Option<ServerTarget> {
+        // `before` is the size that the cluster was last known to have. An even number of voters is temporary, and never counts as growth.
         let before = stored.map_or(founders, |target| target.servers as usize);
         let desired = self.desired(stored, auto);
         let has_grown = voters % 2 == 1 && voters > before.max(desired);
+
+        // A recovered cluster needs a new target even if the number is unchanged, to clear `is_recovering`.
         let is_recovering = stored.is_some_and(|target| target.is_recovering);
         let has_reached_desired = voters == desired && (voters != before || is_recovering);
         (has_grown || has_reached_desired).then(|| self.target(voters, as_of))

@@ -84,7 +84,7 @@ fn tls_warning(node: &NodeContext) -> Option<String> {
     Some(format!("the move to TLS is not finished, so plain text is still accepted by {names}"))
 }
 
-/// Describes an older cluster whose claim has expired.
+/// Describes an older cluster that has stopped this cluster's writes before, and whose [claim](super::claims) has expired.
 fn claimant_warning(node: &NodeContext) -> Option<String> {
     if node.read_only_reason().is_some() {
         return None;
@@ -102,7 +102,8 @@ pub(in crate::embed) fn clients(node: &NodeContext) -> Clients {
     summarize(known)
 }
 
-/// Counts the clients that have not departed, and names the troubled ones, full disks first.
+/// Counts the clients that were heard from in the last day, and names the troubled ones: first those with a full disk, then the silent
+/// ones.
 pub(super) fn summarize(mut known: Vec<Contact>) -> Clients {
     known.retain(|client| !client.has_departed());
     known.sort_by_cached_key(|client| !client.is_recent());
@@ -111,6 +112,7 @@ pub(super) fn summarize(mut known: Vec<Contact>) -> Clients {
     let troubled = troubled.map(|client| TroubledClient {
         name: client.who.name.clone(),
         address: host_port(&client.who.peer_url).into(),
+        // A client that answers is in this list only because its disk is full. A silent client's last report is out of date.
         is_disk_full: client.is_recent(),
     });
     Clients { known: known.len(), answering: known.iter().filter(|client| client.is_recent()).count(), troubled: troubled.collect() }

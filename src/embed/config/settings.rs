@@ -267,6 +267,7 @@ impl EmbedConfig {
         check_tokens(vars.iter().map(|(name, _)| name.as_str()))?;
         for (name, value) in &vars {
             if let Some(setting) = find(name) {
+                // YAML's conversions never applied to a variable, so earlier releases read it as it was typed.
                 config.set(setting, name, value, value)?;
             } else if !OTHER_VARIABLES.contains(&name.as_str()) {
                 config.unknown.extend(unknown::warning(name, value, names().chain(OTHER_VARIABLES)));
@@ -330,8 +331,10 @@ impl EmbedConfig {
         check_tokens(given.into_iter())
     }
 
-    /// Applies one setting. `spelled` is its name as the operator wrote it, and `former` is the value as earlier releases read it.
+    /// Applies one setting. `spelled` is its name and `typed` its value, as the operator wrote them. `former` is the value as earlier
+    /// releases read it.
     fn set(&mut self, setting: &Setting, spelled: &str, typed: &str, former: &str) -> Result<()> {
+        // `meant` is this release's reading. There is a warning exactly if the former reading has to be used instead.
         let meant = if matches!(setting.former, Former::Verbatim) { typed } else { unquoted(typed) };
         let warning = setting.former.warning(spelled, former, meant);
         let value = if warning.is_some() { former } else { meant };

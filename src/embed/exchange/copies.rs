@@ -21,6 +21,7 @@ pub(super) async fn consider_accusation(node: &NodeContext, from: &NodeInfo, the
 
     let has_leader = node.server.has_leader();
     let accused = Accused { who: node.me(), role: node.role(), has_leader, view: &view };
+    // The accuser must have a leader, and must not be a copy itself.
     if extension.has_leader
         && accused.believes(from, their_view)
         && other_process_of(node, Run::new(from, extension.report.as_ref()), &view).await.is_none()
@@ -56,7 +57,7 @@ pub(super) async fn other_process_of(node: &NodeContext, sender: Run<'_>, view: 
     let contact = node.roster.get(sender.who.node);
     let is_new_run = match &contact {
         Some(contact) => contact.report.session != sender.session,
-        // A server that has restarted may hear from a copy first.
+        // The roster is empty after this node's restart, and the first message with a server's id may come from a copy.
         None => node.role() == Role::Server && node.is_server(sender.who.node),
     };
 

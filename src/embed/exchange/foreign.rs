@@ -1,4 +1,6 @@
 //! Handles the messages of other clusters' nodes.
+//!
+//! In a report, a `member` id of 0 means that the sender is a client. The verdict `Apart` means that neither cluster affects the other.
 
 use futures_util::future::join_all;
 use tokio::time::Instant;
@@ -13,9 +15,10 @@ use crate::proto::node::Report;
 use crate::proto::recovery::{LogSummary, ServerProfile};
 use crate::recovery::rule::{self, Meeting, Verdict};
 
-/// Applies the [rule](crate::recovery::rule) to a node of the cluster `cluster`, and records a departure if this node is to join that.
+/// Applies the [rule](crate::recovery::rule) to a node of the cluster `cluster`, and records a departure if this node is to join that
+/// cluster.
 pub(super) async fn apply_rule(node: &NodeContext, ours: &ClusterView, cluster: u128, theirs: &ServerProfile, report: &Report) -> Verdict {
-    // A client relays a log summary that may be outdated. It counts only as the news of a successor.
+    // A client only relays its server's log summary, which may be outdated. So a client counts only if its cluster replaces this one.
     let own = node.profile();
     let is_successor = theirs.log_summary.iter().flat_map(LogSummary::family).any(|id| id == own.cluster_id);
     if report.member == 0 && !is_successor {
@@ -27,6 +30,7 @@ pub(super) async fn apply_rule(node: &NodeContext, ours: &ClusterView, cluster: 
         return Verdict::Apart;
     }
 
+    // A server's arbiter decides. A client has no arbiter, and applies the rule as a server without data would.
     let (verdict, leaves) = match node.recovery.arbiter() {
         Some(arbiter) => {
             let verdict = arbiter.meet(theirs, are_listed).await;
@@ -44,8 +48,8 @@ pub(super) async fn apply_rule(node: &NodeContext, ours: &ClusterView, cluster: 
     verdict
 }
 
-/// Whether two nodes count as listing each other: they have the same JOIN list, and the younger cluster was restored. One that has started
-/// empty gives way instead, see [`meet_foreign`].
+/// Whether two nodes count as listing each other: they have the same JOIN list, and the younger cluster was restored. A younger cluster
+/// that has started empty becomes read-only instead; see [`meet_foreign`].
 fn are_listed_together(own: &Report, theirs: &Report) -> bool {
     let younger = own.origin.iter().chain(&theirs.origin).max_by_key(|origin| (origin.created_ms, origin.is_restored));
     own.join_digest == theirs.join_digest && younger.is_some_and(|origin| origin.is_restored)
@@ -55,8 +59,8 @@ fn verdict_of(own: Option<&LogSummary>, theirs: &ServerProfile) -> Verdict {
     own.zip(theirs.log_summary.as_ref()).map_or(Verdict::Apart, |(own, other)| rule::meet(own, other, Meeting::default()))
 }
 
-/// Whether a server of this client answers, and would not join the successor. The host must not see older data before an operator has
-/// chosen it.
+/// Whether one of this client's servers answers, and would not join the successor. The client then stays too, because the successor may
+/// lack writes, and the host must not see older data before an operator has chosen it.
 async fn has_staying_server(node: &NodeContext, ours: &ClusterView, successor: &ServerProfile) -> bool {
     let asked: Vec<_> = ours.servers.iter().map(|server| identify(node, &server.peer_url)).collect();
     let mut found = join_all(asked).await.into_iter().flatten();
@@ -69,8 +73,14 @@ async fn has_staying_server(node: &NodeContext, ours: &ClusterView, successor: &
 
 /// Adopts the verdicts that another server of this cluster has reported.
 pub(super) async fn adopt_verdicts(node: &NodeContext, report: &Report) {
-    if let (Some(arbiter), Some(profile), 1..) = (node.recovery.arbiter(), &report.profile, report.member) {
-        arbiter.meet(profile, false).await;
+    let is_from_server = report.member != 0;
+    if is_from_server
+        && let Some(arbiter) = node.recovery.arbiter()
+        && let Some(profile) = &report.profile
+    {
+        // This flag matters only between two clusters.
+        let are_listed_together = false;
+        arbiter.meet(profile, are_listed_together).await;
     }
 }
 
@@ -93,6 +103,7 @@ pub(super) async fn meet_foreign(
         return;
     }
 
+    // The rule does not apply. But if this cluster started empty, and the other is older, this one may be a mistake.
     let own = node.report();
     let Some(origin) = &theirs.origin else { return };
     let is_older = own.origin.is_some_and(|own| !own.is_restored && origin.created_ms < own.created_ms);

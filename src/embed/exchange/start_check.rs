@@ -50,6 +50,7 @@ pub(in crate::embed) async fn run(node: &NodeContext, config: &EmbedConfig, is_r
 
     let Some(known) = node.known() else { return };
     let is_sole = is_restart && node.role() == Role::Server && known.servers.iter().all(|server| server.node == own.who.node);
+    // `wait` is how long addresses that do not answer are retried. It is zero unless this server may be a copy, or is the sole server.
     let mut wait = if node.report().is_checking { CHECK_TIMEOUT } else { Duration::ZERO };
     if is_sole && !config.is_on_loopback() {
         // `JOIN` may list no other server, so this is also the time for their polls to arrive.
@@ -57,6 +58,7 @@ pub(in crate::embed) async fn run(node: &NodeContext, config: &EmbedConfig, is_r
     }
 
     let is_server = node.role() == Role::Server;
+    // `peers` asks the other nodes. On a server that restarts, the arbiter awaits it as one of the lifecycle's checks.
     let peers = async {
         if !is_sole && wait.is_zero() {
             return if is_restart && is_server { meet_others(node, &known).await } else { Peers::default() };
@@ -69,12 +71,14 @@ pub(in crate::embed) async fn run(node: &NodeContext, config: &EmbedConfig, is_r
             _ = departure.wait_for(Option::is_some) => {}
             _ = join(ask_all(node, &known, wait), listen) => {}
         }
-        // The driver handles its inputs in order, so a newer view is in effect once it has responded.
+        // The answers may have sent a newer view to the driver. It handles its inputs in order, so that view is in effect once the driver
+        // has responded to this request.
         let _ = node.driver.request(NodeRequest::Hello).await;
         Peers { is_removed: node.departure.borrow().is_some() && !node.is_superseded(), ..Peers::default() }
     };
 
-    // The node acts on the step through its departure, and through the failure of an abandoned server.
+    // `confirm_successor` has already checked the predecessor. The resulting step is dropped, because the node learns of it in other ways:
+    // a departure is recorded, or the server of an abandoned cluster fails to start.
     match node.recovery.arbiter().filter(|_| is_restart && is_server) {
         Some(arbiter) => drop(arbiter.decide(Facts { predecessor: Some(Activity::Stopped), ..Facts::new(Subject::Node) }, peers).await),
         None => drop(peers.await),
@@ -119,9 +123,10 @@ async fn meet_others(node: &NodeContext, known: &ClusterView) -> Peers {
         }
         false
     };
-    // The timeout does not cover the verdicts, for which a long log may have to be read.
+    // The timeout covers only the answers, because the verdicts below may have to read a long log.
     let has_quorum = timeout(SUCCESSOR_TIMEOUT, collect).await.unwrap_or(false);
 
+    // Adopt this cluster's verdicts before judging other clusters.
     answers.sort_by_key(|found| !is_ours(found));
     for found in &answers {
         let (Some(report), Some(profile)) = (&found.report, found.profile()) else { continue };
@@ -137,11 +142,11 @@ async fn meet_others(node: &NodeContext, known: &ClusterView) -> Peers {
 /// Holds back a restored cluster that has never served, until neither the backup store nor a node shows that its predecessor runs. If one
 /// does, the cluster is abandoned. `show` gets the reason for a wait.
 ///
-/// Call this before the peer port opens, because any answer there ends a predecessor of release 0.1.4 or earlier.
+/// Call this before the peer port opens, because nodes of release 0.1.4 or earlier leave the predecessor at any answer from that port.
 pub(in crate::embed) async fn confirm_successor(node: &NodeContext, show: impl Fn(String)) {
     let (Some(arbiter), Some(known)) = (node.recovery.arbiter(), node.known()) else { return };
     while node.departure.borrow().is_none() && arbiter.is_unconfirmed().await {
-        // The check after the join looks for a successor in the store.
+        // Skip the search for a successor in the store, which `run` does after the join.
         let facts = Facts { has_read_store: true, ..Facts::new(Subject::Node) };
         let peers = async {
             if arbiter.profile().log_summary.is_some_and(|own| own.forks.iter().any(|fork| fork.kind() == ForkKind::Rollback)) {
@@ -182,9 +187,10 @@ pub(in crate::embed) async fn other_successor(node: &NodeContext) -> u128 {
 
         // A cluster with another list that replaces none is a stranger at a reused address.
         let join_digest = node.report().join_digest;
-        let claims = |report: &Report| report.origin.as_ref().is_some_and(|origin| !origin.adopts.is_empty());
-        found.retain(|it| it.report.as_ref().is_none_or(|report| report.join_digest == join_digest || claims(report)));
+        let replaces_another = |report: &Report| report.origin.as_ref().is_some_and(|origin| !origin.adopts.is_empty());
+        found.retain(|it| it.report.as_ref().is_none_or(|report| report.join_digest == join_digest || replaces_another(report)));
 
+        // Keep waiting if the awaited successor answers. Otherwise prefer a cluster with a quorum.
         let best =
             found.iter().max_by_key(|it| (it.view.decision.cluster == awaited, it.report.as_ref().and_then(|report| report.has_quorum)));
         if let Some(other) = best.map(|it| it.view.decision.cluster).filter(|cluster| *cluster != awaited) {

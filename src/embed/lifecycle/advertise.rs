@@ -106,6 +106,7 @@ fn replacement(detected: IpAddr, has_moved: bool, node: &NodeContext) -> Option<
         return None;
     }
 
+    // Collect the source addresses of the routes to the other nodes. The node stays as it is if any route still uses `detected`.
     let servers = node.known().into_iter().flat_map(|known| known.servers).map(|server| host_port(&server.peer_url).to_owned());
     let others: Vec<String> = servers.chain(node.driver.records.borrow().expand(&node.join)).collect();
     let others = others.iter().filter_map(|address| address.parse::<SocketAddr>().ok()).filter(|address| address.ip() != detected);

@@ -1,4 +1,7 @@
 //! The state that a node shares with its host: one client, and the watch channels. This state outlives every change of role.
+//!
+//! The client's *router* sends each call to this node's server or to the other servers. Its *gate* fails calls at once while the probes
+//! show that they cannot succeed.
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
@@ -69,16 +72,19 @@ pub(super) struct Outputs {
     others: watch::Sender<Vec<String>>,
     /// `others`, parsed.
     other_urls: watch::Sender<Vec<Url>>,
-    /// This node's URL, followed by `other_urls`.
+    /// This node's URL, followed by `other_urls`. It is for the calls at the local endpoint that have no in-process form.
     own_first_urls: watch::Sender<Vec<Url>>,
     router: OnceLock<Arc<Router>>,
+    /// Shared by all remote clients, so that sessions and watches end when the store is replaced.
     epochs: Epochs,
     /// The node and the cluster for which the router's remote client was created.
     connected_as: Mutex<Option<(Option<KeyUse>, Option<u64>)>>,
+    /// The servers to probe; `None` before the client is connected, and after the node has stopped.
     targets: watch::Sender<Option<ProbeTargets>>,
     /// The metrics while no server runs.
     client_metrics: Arc<Metrics>,
     mirror_saver: Mutex<Option<MirrorSaver>>,
+    /// Tells the clients that the node's runtime is about to shut down.
     runtime_end: RuntimeShutdown,
 }
 
@@ -159,7 +165,8 @@ impl Outputs {
         });
 
         let endpoints = self.others.subscribe();
-        // The first probe waits for the start of the server, unless the host is already using the client.
+        // The first probe waits for the start of the server, unless the host is already using the client. The role has receivers only once
+        // the host has got its `RunningNode`.
         let is_paused = self.role.receiver_count() == 0;
         self.targets.send_replace(Some(ProbeTargets { local: None, node: node.cloned(), endpoints, router, is_paused }));
         Ok(())
@@ -171,6 +178,7 @@ impl Outputs {
     /// # Errors
     /// `Io` or `Locked` for the mirror's directory.
     pub async fn open_mirror(&self, config: &EmbedConfig) -> Result<()> {
+        // Identifies the store that the saved keys belong to: by its cluster id, or for an external etcd by its endpoints and user.
         let store = match self.report.facts().cluster {
             Some(cluster) => format!("{cluster:032x}"),
             None => format!("{:?} {}", config.addr.iter().map(Url::to_string).collect::<BTreeSet<_>>(), config.username),
@@ -271,8 +279,10 @@ impl Outputs {
     /// Stops using the server, which is about to be closed. Does nothing on an unsupervised node, which keeps reporting that server's
     /// state.
     pub fn withdraw_server(&self) {
+        // `status` is set only while a server is published.
         if self.is_supervised && self.report.facts().status.is_some() {
-            self.set_server(None, false);
+            let is_first_start = false;
+            self.set_server(None, is_first_start);
         }
     }
 
@@ -283,10 +293,11 @@ impl Outputs {
         let metrics = self.metrics_of(server);
         let is_used = is_first_start && self.report.facts().node.upgrade().is_some_and(|node| node.driver.promotion.is_none());
         if let Some(router) = self.router.get() {
-            // A simulation has no prober.
+            // A simulation has no prober that could switch to the server later, so it uses the server at once.
             router.set_member(local.as_ref(), is_used || environment::is_simulated());
         }
 
+        // Each server has metrics of its own, so the node's figures are carried over to the metrics that are current from now on.
         metrics.counters.node.set_bootstrapping(false);
         self.report.export_warnings(&metrics);
         if server.is_some() {
@@ -386,9 +397,15 @@ impl Outputs {
     pub fn fail(&self, err: &Error) {
         tracing::error!(error = %err, "this node has stopped");
         self.targets.send_replace(None);
-        // The gate stays open, so that the client's calls fail with `Stopped`, which ends the host's retries.
         self.runtime_end.announce();
-        self.publisher.set(Access::ReadOnly, &err.to_string(), false, false, false, false);
+
+        let can_read = false;
+        let can_write = false;
+        // The gate stays open, so that the client's calls fail with `Stopped`, which ends the host's retries.
+        let blocks_writes = false;
+        let blocks_reads = false;
+        self.publisher.set(Access::ReadOnly, &err.to_string(), can_read, can_write, blocks_writes, blocks_reads);
+
         self.peers.send_replace(Vec::new());
         self.report.set(|facts| facts.node = Weak::new());
         self.failed.send_replace(Some(err.clone()));

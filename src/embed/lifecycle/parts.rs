@@ -43,7 +43,7 @@ use crate::embed::peer_port;
 use crate::embed::probe::nodes::NodeProber;
 use crate::embed::reconcile::{ReplacementStatus, ServerCluster};
 use crate::embed::recovery::rebuild;
-use crate::embed::security::{KeyUse, Security, check_transport, keep_finished_move};
+use crate::embed::security::{KeyUse, Security, check_transport, ignore_stale_tls_mode};
 use crate::error::{Error, Result};
 use crate::net::tls::{self, Acceptor};
 use crate::proto::node::Origin as ClusterOrigin;
@@ -68,6 +68,7 @@ const UNKNOWN_MEMBER: u64 = u64::MAX;
 pub(super) struct NodeParts {
     pub node: Arc<NodeContext>,
     pub server: Option<Server>,
+    /// The peer port, while no server has it.
     bootstrap_port: Option<Serving>,
     acceptor: Option<Acceptor>,
     backups: Option<Arc<NodeBackups>>,
@@ -80,7 +81,8 @@ pub(super) struct NodeParts {
 }
 
 impl NodeParts {
-    /// Reads the state on disk, and starts searching for the other nodes.
+    /// Reads the state on disk, and starts searching for the other nodes. Stops waiting for the directory's lock, and for DNS, when `late`
+    /// is cancelled.
     pub async fn open(
         config: &mut EmbedConfig,
         security: &mut Security,
@@ -93,7 +95,7 @@ impl NodeParts {
         when_unlocked_unless(given_up, || backups::restore::finish_interrupted(&config.data_dir)).await?;
         let (dir, state) = when_unlocked_unless(given_up, || NodeDir::open(&config.data_dir, &options)).await?;
         check_transport(config, &state, dir.has_key())?;
-        keep_finished_move(config, security, state.known());
+        ignore_stale_tls_mode(config, security, state.known());
 
         advertise::detect(config, &state, dir.node(), late).await?;
         advertise::check_local(config)?;
@@ -107,6 +109,7 @@ impl NodeParts {
         let list = JoinList::new(config.join.clone(), config.founders());
         warn_of_changed_list(&state, &list);
         let file = record_file::read(dir.path())?;
+        // Releases without cluster records did not derive ids from keys, so a node with a derived id has merely lost its file.
         let lacks_record = file.is_none() && state.known().is_some() && !tls::is_derived(dir.node().0);
         let has_joined = state.known().is_some();
         let is_server = matches!(state, NodeState::Bound { role: Role::Server, .. } | NodeState::Enlisted { .. });
@@ -120,7 +123,8 @@ impl NodeParts {
         // An unsupervised start fails after its timeout, so half of that time is kept for the bootstrap itself.
         let delay = if is_supervised { config.bootstrap_delay } else { config.bootstrap_delay.min(config.start_timeout / 2) };
         paxos.listen_for(delay.div_duration_f64(TICK).ceil() as u64);
-        // A self-restore refuses an empty cluster by itself.
+        // With `KV_RESTORE=auto` the bootstrap stays allowed despite `KV_BOOTSTRAP=false`, because the self-restore then refuses an empty
+        // cluster by itself. A node that has left a cluster never bootstraps, and joins only the successor if it knows one.
         if !(config.bootstrap || config.auto_restore) || file.has_joined {
             paxos.forbid_bootstrap(from_id(&file.successor));
         }
@@ -205,6 +209,8 @@ impl NodeParts {
                 node.recovery.open_arbiter(RecoveryState::read_verdicts(config, raft_cluster_id(&known.decision).unwrap_or(0))?);
             }
         }
+
+        // The time of a founder's first start counts as the creation time of the cluster.
         let is_founder = known.decision.founders.iter().any(|founder| founder.node == node.me().node);
         let created_ms = if is_founder && !self.lacks_record { unix_ms(environment::now()) } else { CREATED_BEFORE_RECORDS };
 
@@ -216,6 +222,7 @@ impl NodeParts {
                 if promotion.is_none() {
                     record.origin.get_or_insert(ClusterOrigin { created_ms, ..ClusterOrigin::default() });
                 }
+                // If the node's id is not derived from its key, the record has to tie the two together.
                 if let Some(tls) = &node.dialer.tls
                     && !tls::is_derived(node.me().node.0)
                 {
@@ -283,12 +290,14 @@ impl NodeParts {
             return Err(Error::Failed(reason));
         }
 
-        // A grant with another cluster's ID did not come from a server of this cluster.
+        // A grant with another cluster's ID did not come from a server of this cluster. A server whose data is gone, and that is no longer
+        // listed, was replaced. In both cases the node is not a member.
         let is_foreign = grant.is_some_and(|grant| raft_cluster_id(&known.decision) != Some(grant.cluster));
         if is_foreign || (node.server.id() == UNKNOWN_MEMBER && !node.is_server(node.me().node)) {
             return Err(Error::Removed);
         }
 
+        // `started` is 0 if no member has run here. A new promotion has a new member id, so an earlier member's run does not count.
         let started = node.record.started_member();
         let has_run = started != 0 && grant.is_none_or(|grant| grant.member == started);
         let member =
@@ -354,6 +363,7 @@ impl NodeParts {
         if config.leader_priority == 0 {
             server.member().controls().avoid_leading();
         }
+        // An older cluster that has blocked this cluster's writes before may still run, so block them until it has had time to poll.
         self.node.claims.presume(tokio::time::Instant::now(), &self.node.record.claimants());
         self.node.server.set_member(server.member());
         if let Some(arbiter) = self.node.recovery.arbiter() {
@@ -449,21 +459,22 @@ impl NodeParts {
         }
     }
 
-    /// Closes everything in order, even if a step fails.
+    /// Closes everything in order, even if a step fails. The driver stops before the saver, through which it writes.
     pub async fn close(mut self, limit: &mut ShutdownLimit) -> Result<()> {
-        // Continuous backups are closed after the server, so that they can ship its last writes.
+        // Continuous backups are closed after the server, so that they can ship its last writes, unless the node is leaving its role. Any
+        // other backups close concurrently with the server. So one of the two calls of `close_backups` gets `None`.
         let has_departed = self.node.departure.borrow().is_some();
         let ships_last = match self.backups.as_ref().filter(|_| !has_departed) {
-            Some(backups) => tokio::time::timeout(limit.left(Duration::MAX) / 2, backups.prepare_stop()).await == Ok(true),
+            Some(backups) => tokio::time::timeout(limit.remaining(Duration::MAX) / 2, backups.prepare_stop()).await == Ok(true),
             None => false,
         };
-        let backups = close_backups(self.backups.take_if(|_| !ships_last), limit.left(backups::CANCEL_TIMEOUT));
+        let backups = close_backups(self.backups.take_if(|_| !ships_last), limit.remaining(backups::CANCEL_TIMEOUT));
         let server = async {
             let Some(server) = self.server else { return Ok(()) };
             stop_server(server, limit).await
         };
         let (in_time, result) = tokio::join!(backups, server);
-        if !(in_time && close_backups(self.backups, limit.left(backups::CANCEL_TIMEOUT)).await) {
+        if !(in_time && close_backups(self.backups, limit.remaining(backups::CANCEL_TIMEOUT)).await) {
             limit.cut("a backup");
         }
 
@@ -471,7 +482,7 @@ impl NodeParts {
         #[cfg(feature = "simulation")]
         simulated::attach(None);
         if let Some(port) = self.bootstrap_port {
-            port.stop(limit.left(DRAIN)).await;
+            port.stop(limit.remaining(DRAIN)).await;
         }
         self.node.driver.stop().await;
         self.saver.stop().await;

@@ -22,7 +22,7 @@ pub(super) struct ShutdownLimit {
 
 impl ShutdownLimit {
     /// The remaining time, capped at `most`.
-    pub fn left(&self, most: Duration) -> Duration {
+    pub fn remaining(&self, most: Duration) -> Duration {
         self.deadline.map_or(most, |deadline| deadline.saturating_duration_since(Instant::now()).min(most))
     }
 
@@ -63,13 +63,13 @@ async fn transfer_leadership(server: &Server, limit: &mut ShutdownLimit) {
 
     let others = server.client().last_members().into_iter().filter(|member| !member.is_learner && member.id != server.member_id());
     for member in others {
-        if limit.left(TRANSFER_TIMEOUT).is_zero() {
+        if limit.remaining(TRANSFER_TIMEOUT).is_zero() {
             return limit.cut("the transfer of leadership");
         }
-        match tokio::time::timeout(limit.left(TRANSFER_TIMEOUT), local.transfer.move_leader(member.id)).await {
+        match tokio::time::timeout(limit.remaining(TRANSFER_TIMEOUT), local.transfer.move_leader(member.id)).await {
             Ok(Ok(())) => return,
             Ok(Err(err)) => tracing::debug!(to = %member.name, error = %err, "failed to transfer leadership"),
-            Err(_) if limit.left(TRANSFER_TIMEOUT).is_zero() => return limit.cut("the transfer of leadership"),
+            Err(_) if limit.remaining(TRANSFER_TIMEOUT).is_zero() => return limit.cut("the transfer of leadership"),
             Err(_) => tracing::debug!(to = %member.name, "leadership transfer timed out"),
         }
     }

@@ -38,7 +38,8 @@ pub(in crate::embed) async fn execute(node: &NodeContext, command: &Command, ide
             return Err(ineligible(reason::NOT_READY, "this node runs no server"));
         }
 
-        // A ticket is valid once, so a command that redeems it cannot be replayed. The others may be.
+        // A ticket is valid once, so a command that redeems one cannot be replayed. A replay is harmless for reads, and for certificates
+        // for the key of the sender's own connection.
         let reads = matches!(kind, Kind::Status(_) | Kind::Survey(_) | Kind::List(_) | Kind::ListCredentials(_));
         if !reads && !matches!(kind, Kind::Credentials(_) | Kind::ReaderCertificate(_)) {
             node.admin.redeem(wire::from_id(&command.ticket).unwrap_or_default())?;
@@ -95,7 +96,8 @@ fn list(node: &NodeContext) -> Vec<ListedNode> {
         // A member that was added by hand has no node.
         let node_id = ids.get(&id).copied().unwrap_or(NodeId(id.into()));
         let contact = if node_id == own.who.node { Some(own.clone()) } else { node.roster.get(node_id) };
-        // A node that was rolled back runs another member, or none. It says nothing about this voter.
+        // A node that was rolled back runs another member, or none, so its report says nothing about this voter. A learner's node may still
+        // be a client, and releases without a version report no member id.
         let contact = contact.filter(|contact| contact.report.member == id || !info.votes || contact.report.version.is_empty());
 
         let silent = || {
@@ -118,15 +120,16 @@ fn list(node: &NodeContext) -> Vec<ListedNode> {
 /// The errors of any membership change. On error the node's previous eligibility is restored.
 pub(in crate::embed) async fn drain(node: &NodeContext) -> Result<()> {
     let was_drained = node.is_drained.swap(true, Ordering::Relaxed);
-    // An interrupted drain goes on by itself.
+    // If an earlier drain has already promoted a replacement, the leader completes that change, and no second one is needed.
     let members = node.member().map(|member| member.membership.members().1).unwrap_or_default();
-    let is_under_way = was_drained && members.values().any(|listed| listed.member.replaces.contains(&node.server.id()));
+    let is_in_progress = was_drained && members.values().any(|listed| listed.member.replaces.contains(&node.server.id()));
 
-    let handed_over = if node.role() == Role::Server && !is_under_way { hand_over_vote(node).await } else { Ok(()) };
+    let handed_over = if node.role() == Role::Server && !is_in_progress { hand_over_vote(node).await } else { Ok(()) };
     handed_over.inspect_err(|_| node.is_drained.store(was_drained, Ordering::Relaxed))
 }
 
-/// Whether the other voters that are up are as many as desired, and at least three.
+/// Whether this server can leave without a replacement: the other voters that are up are as many as desired, and at least three, and no
+/// change is in progress.
 fn is_surplus(node: &NodeContext) -> bool {
     let Some(member) = node.member() else { return false };
     let Some(desired) = node.server.desired_servers() else { return false };
@@ -184,6 +187,7 @@ async fn rotate_ca(node: &NodeContext) -> Result<()> {
     let barrier = node.member().ok_or(Error::Stopped)?.reads.barrier().await;
     barrier.map_err(|err| ineligible(reason::NOT_READY, format!("this server reaches no quorum: {err}")))?;
 
+    // Two CAs are trusted during a rotation.
     match node.trust().authorities.len() {
         1 if node.certificates.is_some() => certificates::add_authority(&node.record, ACTIVATION_DELAY).await?,
         2.. => return Err(ineligible(reason::BUSY, "the previous rotation of the CA is not complete; try again in a minute")),

@@ -25,8 +25,8 @@ const NAME_BYTES_MAX: usize = 128;
 /// The lifetime of a command's certificate. Connections end with their certificates, so it must outlast a slow backup.
 const READER_LIFETIME: Duration = Duration::from_secs(12 * 3600);
 
-/// Issues a read-only certificate for the key of the sender's connection. The key ends with the sender's process, so nothing is recorded,
-/// and no quorum is needed.
+/// Issues a read-only certificate for the key of the sender's connection. The sender keeps the private key only in memory, so the
+/// certificate is useless once its process exits. It therefore needs no entry in the ledger, and no quorum.
 pub(super) fn issue_to_reader(node: &NodeContext, identity: Option<&NodeIdentity>) -> Result<Outcome> {
     let identity = identity.filter(|identity| tls::is_derived(identity.node) && node.certificates.is_some()).ok_or_else(no_own_ca)?;
     let subject = Subject { node: identity.node, key: identity.key.clone(), server: None, is_read_only: true };
@@ -56,7 +56,8 @@ pub(super) async fn issue(node: &NodeContext, request: &CredentialsRequest) -> R
     check_room(node, ISSUED_MAX)?;
 
     let id = NodeId(tls::derived_id(&key));
-    // Read before the certificate is issued, so that a rotation in between cannot make the entry outlive its CA.
+    // Read the CA's generation before the certificate is issued. After a rotation in between, the entry would otherwise name a newer CA
+    // than the certificate, and stay listed when the certificate is no longer trusted.
     let authority_time = node.record.authority_time();
     let generation = node.record.get(|record| record.signing_authority(authority_time).map_or(0, |authority| authority.generation));
     let subject = Subject { node: id.0, key: key.to_vec(), server: None, is_read_only };
@@ -73,7 +74,8 @@ pub(super) async fn issue(node: &NodeContext, request: &CredentialsRequest) -> R
         ledger.insert(id.to_string(), entry);
     };
     match change_record(node, add).await {
-        // Credentials are also needed while the other servers are down. The entry keeps spreading.
+        // Succeed even without a majority, because credentials are also needed while the other servers are down. The entry reaches those
+        // servers later.
         Ok(()) | Err(Error::OutcomeUnknown(_)) => {}
         Err(err) => return Err(err),
     }
@@ -95,7 +97,8 @@ pub(super) fn list(node: &NodeContext) -> Outcome {
 
 /// Revokes the unexpired credentials with a name, or those with an id. Returns them.
 pub(super) async fn revoke(node: &NodeContext, Revocation { name, force }: &Revocation) -> Result<Outcome> {
-    // Another server's clock may be behind.
+    // Credentials that expired before `expired_ms` need no revocation. The margin is for servers whose clocks are behind, and still accept
+    // them. If this server's own clock is wrong, none count as expired.
     let expired_ms = if has_wrong_clock(node) { 0 } else { unix_ms(SystemTime::now()).saturating_sub(CLOCK_OFFSET_MAX.as_millis() as u64) };
     let issued = node.record.get(|record| {
         let issued = record.ledger.iter().flat_map(|ledger| ledger.issued());
@@ -135,6 +138,7 @@ fn check_room(node: &NodeContext, limit: usize) -> Result<()> {
 
 /// Refuses these nodes or credentials from now on, and ends their connections.
 pub(super) async fn ban(node: &NodeContext, ids: &[NodeId]) -> Result<()> {
+    // Only an id without an entry makes the ledger grow.
     if node.record.get(|record| ids.iter().any(|id| record.ledger_entry(*id).is_none())) {
         check_room(node, ENTRIES_MAX)?;
     }

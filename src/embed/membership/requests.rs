@@ -49,7 +49,10 @@ async fn carry_out(server: &Server, node: &NodeContext, port: u16, change: &Memb
 
     tracing::info!(?change, "changing the servers");
     let done = match change {
-        MembershipChange::Grow { nodes } => promote_nodes(server, node, port, nodes, Vec::new(), false).await,
+        MembershipChange::Grow { nodes } => {
+            let even_alive = false;
+            promote_nodes(server, node, port, nodes, Vec::new(), even_alive).await
+        }
         MembershipChange::Replace { server: replaced, by, even_alive } => {
             let replaced = find(server, node, port, replaced)?;
             promote_nodes(server, node, port, std::slice::from_ref(by), vec![replaced], *even_alive).await
@@ -114,7 +117,7 @@ async fn remove(server: &Server, node: &NodeContext, port: u16, name: &str) -> R
         Err(Error::Apply(ApplyError::UnhealthyCluster | ApplyError::NotEnoughStarted)) => {
             return Err(ineligible(reason::QUORUM_AT_RISK, format!("without {name} too few live servers are left")));
         }
-        // The node has just been drained or replaced, and this server had not applied that yet.
+        // The node has just been drained or replaced, and this server had not applied that yet. The node is still banned below.
         Err(Error::Apply(ApplyError::MemberNotFound)) if removed.is_some() => {}
         Err(Error::Apply(ApplyError::MemberNotFound)) => {
             return Err(ineligible(reason::NOT_A_SERVER, format!("{name:?} is no longer a server")));
@@ -137,8 +140,8 @@ async fn remove(server: &Server, node: &NodeContext, port: u16, name: &str) -> R
     }
 }
 
-/// Removes a member, and waits until this server has applied that. The removal of the leader often succeeds without a response, and its
-/// consequences must still be recorded.
+/// Removes a member, and waits until this server has applied that. The removal of the leader often succeeds without a response. So an
+/// unknown outcome counts as success once the member is gone, and the caller can go on to ban the node.
 async fn remove_member(server: &Server, id: u64) -> Result<()> {
     let membership = &server.member().membership;
     let outcome = membership.remove(id).await;
@@ -168,6 +171,7 @@ fn find_other(node: &NodeContext, port: u16, name: &str) -> Result<Option<NodeId
     let address = address(name, port).unwrap_or_default();
     let mut clients = node.non_members();
     clients.retain(|Contact { who, .. }| who.name == name || host_port(&who.peer_url) == address);
+    // Clients that have been silent for a day count only if no other client matches.
     if !clients.iter().all(Contact::has_departed) {
         clients.retain(|client| !client.has_departed());
     }
@@ -180,6 +184,7 @@ fn find_other(node: &NodeContext, port: u16, name: &str) -> Result<Option<NodeId
     }
 }
 
+/// Promotes the clients at the addresses `nodes`, in the place of the members in `replaces`. `even_alive` allows replacing a live member.
 async fn promote_nodes(
     server: &Server,
     node: &NodeContext,
@@ -201,11 +206,11 @@ async fn promote_nodes(
     for (id, stalled) in stalled_promotions(server, node).await {
         tracing::warn!(member = %format_args!("{id:x}"), "cancelling a stalled promotion, because an operator has ordered another");
         match remove_member(server, id).await {
-            // The leader has removed the rest of the group.
+            // Nodes that were promoted together are removed together, so the leader may have removed this member already.
             Ok(()) | Err(Error::Apply(ApplyError::MemberNotFound)) => {}
             Err(err) => return Err(err),
         }
-        // To replace a node that does not vote yet is to take the place that it was meant for.
+        // If the order replaces the stalled member itself, the new node instead replaces the server that this member was meant to replace.
         if replaces == [id] {
             replaces = stalled.member.replaces;
             even_alive = true;
@@ -218,7 +223,8 @@ async fn promote_nodes(
     Ok(())
 }
 
-/// The members that are being promoted, if one of them stays down or unfit. A node that waits for its host to restart it does not count.
+/// All members that are being promoted, if any of them stays down or unfit for [`STALL_TIME`]; otherwise none. A node that waits for its
+/// host to restart it does not count as down.
 async fn stalled_promotions(server: &Server, node: &NodeContext) -> BTreeMap<u64, MemberInfo> {
     let member = server.member();
     let is_stalled = |id: &u64| {

@@ -19,6 +19,7 @@ pub(in crate::embed) async fn run(server: &Server, driver: &Driver) -> Error {
     let client = server.client();
     let own_url = &driver.me.peer_url;
     let mut ticks = tokio::time::interval(INTERVAL);
+    // Only a promoted node starts without a vote. The driver has to be told once when it gets the vote.
     let mut votes = driver.promotion.is_none();
     let mut progress = driver.progress();
     loop {
@@ -42,9 +43,11 @@ pub(in crate::embed) async fn run(server: &Server, driver: &Driver) -> Error {
             tracing::info!("this node votes now: its promotion to server is complete");
         }
 
-        // The membership of a server that has yet to catch up may be older than the view.
+        // Update the view if the voters differ from it. Wait until this server has caught up with the view, because until then its
+        // membership may be the older of the two.
         let servers = voting_servers(&known, &members, &listed);
         if !servers.is_empty() && applied >= known.as_of && addresses(&servers) != addresses(&known.servers) {
+            // The driver accepts only a view with a higher index.
             let as_of = applied.max(known.as_of.saturating_add(1));
             driver.learn(ClusterView { decision: known.decision.clone(), servers, as_of }).await;
         }

@@ -67,7 +67,7 @@ pub(in crate::embed) type PeerAnswer = Result<NodeResponse, String>;
 struct ProbeSchedule {
     /// The server that this node follows, if it is a client.
     followed: Option<String>,
-    /// Whether this node knows no leader. Always true for a client.
+    /// Whether this node knows no leader. Always true for a client, which therefore polls all addresses often unless it follows a server.
     is_leaderless: bool,
     /// On a server: the entries of JOIN, and the other servers. On a client that has just started: the servers that it has not reached.
     frequent: BTreeSet<String>,
@@ -92,8 +92,8 @@ impl ProbeSchedule {
     }
 }
 
-/// The backoff of a client that no server has admitted yet. All clients of a new pool wait at once, and their polls must leave the servers
-/// time to start.
+/// The backoff of a client that no server has admitted yet, by answering its poll and issuing any certificate that it needs. All clients of
+/// a new pool wait at once, and their polls must leave the servers time to start.
 fn search_backoff(records: usize, waited: Duration) -> Duration {
     const RECORDS_PER_INTERVAL: usize = 12;
     (waited / 2).min(SEARCH_INTERVAL * (records / RECORDS_PER_INTERVAL) as u32)
@@ -108,8 +108,9 @@ struct PeerEntry {
     /// When the address was last polled, and whether that request is still in flight.
     asked: Option<Instant>,
     is_pending: bool,
+    /// The slowdown that this node reported in its last poll of the address.
     announced: Slowdown,
-    /// The number of nodes that a server has reported.
+    /// The number of nodes that the server at this address knows; 0 if the node there has reported none.
     nodes: u32,
     answer: Option<PeerAnswer>,
     is_token_refused: bool,
@@ -185,7 +186,8 @@ impl PeerTable {
 
     /// The addresses to poll.
     fn addresses(&self, join: &[String], known: &ClusterView, own: &NodeInfo, frequent: &BTreeSet<String>) -> BTreeSet<String> {
-        // A listed node that answers is not polled again at its own URL, unless it is a server.
+        // `named` has the servers that the answering nodes know of. An answering node's own URL is added only if it is a server: a client
+        // is already polled at its entry of JOIN.
         let named = self.of_cluster(known.decision.cluster, own.node).flat_map(|one| {
             let nodes = one.is_server.then_some(one.who).into_iter().chain(&one.known.servers);
             nodes.map(|server| &server.peer_url).chain(one.servers)

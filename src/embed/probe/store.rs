@@ -72,8 +72,8 @@ pub(in crate::embed) struct AvailabilityPublisher {
 }
 
 impl AvailabilityPublisher {
-    /// Publishes the state. While `is_lost` is set, the client's writes fail at once. While `is_unreadable` is set, its linearizable reads
-    /// fail at once.
+    /// Publishes the state. `kv` and `kv_write` say whether the last probe could read, and could have written. While `is_lost` is set, the
+    /// client's writes fail at once. While `is_unreadable` is set, its linearizable reads fail at once.
     pub fn set(&self, access: Access, reason: &str, kv: bool, kv_write: bool, is_lost: bool, is_unreadable: bool) {
         let counters = lock(&self.counters).clone();
         counters.node.set_access(kv, kv_write);
@@ -127,6 +127,7 @@ pub(in crate::embed) struct ProbeTargets {
 pub(in crate::embed) struct ProbeState {
     began: Instant,
     tracker: Tracker,
+    /// Whether the last probe could read, and whether a write would have succeeded.
     kv: bool,
     kv_write: bool,
 }
@@ -141,9 +142,10 @@ impl Default for ProbeState {
 pub(in crate::embed) struct StoreProber {
     targets: ProbeTargets,
     connections: Vec<Arc<ServerProbe>>,
+    /// The number of probes of the other servers so far, which decides when the alarms are checked.
     probes: u32,
     /// The number of consecutive probes that found the server in this process healthy.
-    well_for: u32,
+    healthy_probes: u32,
     /// The endpoint that has answered the last probe.
     last: Option<String>,
     /// The refusal caused by the most recently seen alarms, if they block writes.
@@ -152,8 +154,8 @@ pub(in crate::embed) struct StoreProber {
 
 impl StoreProber {
     pub fn new(targets: ProbeTargets) -> StoreProber {
-        let well_for = u32::from(targets.router.uses_member());
-        StoreProber { targets, connections: Vec::new(), probes: 0, well_for, last: None, alarms: None }
+        let healthy_probes = u32::from(targets.router.uses_member());
+        StoreProber { targets, connections: Vec::new(), probes: 0, healthy_probes, last: None, alarms: None }
     }
 
     /// Probes until the future is dropped.
@@ -175,12 +177,15 @@ impl StoreProber {
         };
         let mut probes = interval(PROBE_INTERVAL);
         let mut measurements = interval(MEASURE_INTERVAL);
+
+        // A probe checks the availability, and a measurement the latencies. Each future counts as terminated while none is in flight.
         let mut probe = pin!(Fuse::terminated());
         let mut measurement = pin!(Fuse::terminated());
         let mut probed_at = Instant::now();
         let mut measured_at = None::<Instant>;
 
         loop {
+            // Set only on a client of a large cluster, while the store is healthy. The timers keep their rate, and ticks are skipped.
             let slowdown = if tracker.access == Access::ReadWrite { self.slowdown() } else { None };
             tokio::select! {
                 // Handle a pending response before accounting for elapsed time, which may be long if this process was suspended.
@@ -200,7 +205,9 @@ impl StoreProber {
                     if let Some(slowdown) = slowdown {
                         slowdown.align(&mut measurements);
                     }
-                    if slowdown.zip(measured_at).is_none_or(|(slowdown, at)| tick - at >= slowdown.stretch(SPARSE_MEASURE_INTERVAL)) {
+                    let is_due =
+                        slowdown.zip(measured_at).is_none_or(|(slowdown, at)| tick - at >= slowdown.stretch(SPARSE_MEASURE_INTERVAL));
+                    if is_due {
                         measured_at = Some(tick);
                         measurement.set(self.measure().fuse());
                     }
@@ -217,7 +224,8 @@ impl StoreProber {
                     continue;
                 }
                 answer = &mut probe => {
-                    // A host that waits until the node is read-write then finds its mirror confirmed.
+                    // A successful read of the local server confirms that the mirror is current. Record that before publishing, so that a
+                    // host which waits until the node is read-write finds its mirror confirmed.
                     if let ((Some(ProbeOutcome { found: Ok(_), .. }), _), Some(mirror)) = (&answer, publisher.gate.mirror()) {
                         mirror.confirm_member(SystemTime::now() - probed_at.elapsed());
                     }
@@ -311,9 +319,10 @@ impl StoreProber {
         }
 
         let local = self.targets.local.clone().map(|client| in_time(probe_local(client)));
-        let needs_others = local.is_none() || self.well_for == 0 || !self.targets.router.uses_member();
+        let needs_others = local.is_none() || self.healthy_probes == 0 || !self.targets.router.uses_member();
         let remote = needs_others.then(|| {
             self.probes = self.probes.wrapping_add(1);
+            // An external etcd, and the servers of a large cluster, are asked for their alarms only now and then.
             let with_alarms = match (&self.targets.node, slowdown) {
                 (None, _) => self.probes % ALARMS_EVERY == 1,
                 (Some(_), slowdown) => slowdown.is_none() || self.probes % SPARSE_ALARMS_EVERY == 1,
@@ -345,14 +354,17 @@ impl StoreProber {
             Ok(_) => member.and_then(|member| reason_to_avoid(&member)),
             Err(_) => Some("it does not reach a quorum".into()),
         };
-        self.well_for = if fault.is_none() { self.well_for.saturating_add(1) } else { 0 };
+        self.healthy_probes = if fault.is_none() { self.healthy_probes.saturating_add(1) } else { 0 };
 
         let router = &self.targets.router;
-        let is_healed = fault.is_none() && (router.uses_member() || self.well_for >= RECOVERED);
+        // A healthy local server stays in use. After a fault it needs several good probes in a row.
+        let is_healed = fault.is_none() && (router.uses_member() || self.healthy_probes >= RECOVERED);
         // If no server has a quorum, the local member is preferred, because it still serves serializable reads. A learner may
         // have no data yet.
         let is_usable = |remote: &ProbeOutcome| is_learner || remote.found.is_ok() || (remote.can_read && !local.can_read);
         let remote = if is_healed { None } else { remote.filter(is_usable) };
+
+        // From here on, `remote` is set exactly if the client is to use the other servers.
         if router.uses_member() != remote.is_none() {
             router.use_member(remote.is_none());
             match remote {

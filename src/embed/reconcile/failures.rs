@@ -20,12 +20,12 @@ const FAILED_MAX: usize = 64;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct FailureRecord {
     pub times: u32,
-    pub left: Duration,
+    pub remaining: Duration,
 }
 
 #[derive(Default)]
 pub(super) struct FailedPromotions {
-    /// The nodes that are promoted and are not established yet, by member id.
+    /// The promoted nodes that do not vote yet or still lack the data, by member id.
     waiting: BTreeMap<u64, NodeId>,
     /// The nodes that were promoted since the last observation.
     expected: Vec<NodeId>,
@@ -55,11 +55,12 @@ impl FailedPromotions {
         self.waiting = waiting.filter_map(|server| Some((server.member, server.node?))).collect();
     }
 
-    /// Records that a node was promoted, because its member may come and go between two observations.
+    /// Records that a node was promoted, so that a failure is noticed even if its member comes and goes between two observations.
     pub fn expect(&mut self, node: NodeId) {
         self.expected.push(node);
     }
 
+    /// Counts a failure. The backoff is `unit`, doubled for each failure; a `unit` of zero means no backoff.
     pub fn record_failure(&mut self, now: Instant, unit: Duration, node: NodeId) {
         let times = self.failed.get(&node).map_or(0, |(times, _)| *times).saturating_add(1);
         self.failed.insert(node, (times, now + backoff(times, unit)));
@@ -71,7 +72,7 @@ impl FailedPromotions {
     }
 
     pub fn get(&self, now: Instant, node: NodeId) -> FailureRecord {
-        let record = |(times, until): &(u32, Instant)| FailureRecord { times: *times, left: until.saturating_duration_since(now) };
+        let record = |(times, until): &(u32, Instant)| FailureRecord { times: *times, remaining: until.saturating_duration_since(now) };
         self.failed.get(&node).map(record).unwrap_or_default()
     }
 }
@@ -97,16 +98,16 @@ mod tests {
             let now = start + Duration::from_secs(at);
             let servers: Vec<_> = members.iter().map(|&(id, stage)| ObservedServer { stage, ..server(id) }).collect();
             failures.update(now, UNIT, &servers);
-            let FailureRecord { times, left } = failures.get(now, NodeId(4));
-            (times, left.as_secs())
+            let FailureRecord { times, remaining } = failures.get(now, NodeId(4));
+            (times, remaining.as_secs())
         };
         assert_eq!(update(0, &[(4, Promoted)]), (0, 0));
         assert_eq!(update(300, &[]), (1, 360));
         assert_eq!(update(659, &[(5, Promoted)]), (1, 1));
         assert_eq!(update(660, &[(5, Voter)]), (1, 0));
-        for (at, times, left) in [(1000, 2, 720), (2000, 3, 1440), (4000, 4, 2880), (8000, 5, 3600), (12_000, 6, 3600)] {
+        for (at, times, remaining) in [(1000, 2, 720), (2000, 3, 1440), (4000, 4, 2880), (8000, 5, 3600), (12_000, 6, 3600)] {
             assert_eq!(update(at, &[(4, Promoted), (5, Voter)]).0, times - 1);
-            assert_eq!(update(at, &[(5, Voter)]), (times, left), "{at}");
+            assert_eq!(update(at, &[(5, Voter)]), (times, remaining), "{at}");
         }
         // The client finally starts. Its failures are forgotten, even if it is removed later.
         update(16_000, &[(4, Promoted)]);

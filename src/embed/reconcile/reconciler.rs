@@ -14,7 +14,7 @@
 //! | servers have been missing for `replace_after`, or since a recovery | promote the best clients, up to the next odd number |
 //! | a new server votes, and has stalled before it had the data | promote the best client in its place, if `replace_after` is set |
 //! | a server is silent or unfit | none |
-//! | a client gives a better [spread](crate::embed::placement), or a server is not eligible | move that server, once all have settled |
+//! | a client gives a better [spread](crate::embed::placement), or a server is not eligible | move that server, after `SETTLE_TIME` |
 //!
 //! If that yields no step, the leadership goes to a fit server with a higher priority.
 //!
@@ -92,6 +92,7 @@ struct Tenure {
     short_since: Option<Instant>,
     /// Since when each server with a higher priority has been fit to lead.
     fit_since: BTreeMap<u64, Instant>,
+    /// The promoted members whose nodes have stored their promotion.
     informed: BTreeSet<u64>,
 }
 
@@ -168,8 +169,10 @@ impl Reconciler {
     /// Advances the timers.
     fn update(&mut self, now: Instant, desired: &Desired, observed: &Observed) {
         self.failures.update(now, backoff_unit(desired), &observed.servers);
+        // A client stays in `gone` only while it is observed, and has not been heard from since.
         self.gone.retain(|node, (at, _)| observed.clients.iter().any(|client| client.who.node == *node && client.last_heard <= *at));
 
+        // `term` is `None` unless this server leads a quorum. Only then is there a tenure, and only a tenure yields steps.
         let term = if observed.has_quorum() { observed.term } else { None };
         self.tenure.take_if(|tenure| Some(tenure.term) != term || now - tenure.last_observed >= GAP_MAX);
         let Some(term) = term else { return };
@@ -226,6 +229,7 @@ impl<'a> Planner<'a> {
         let voters = observed.voters().count();
         let is_short = voters < self.desired.servers;
 
+        // The rest follows the table in the module docs.
         if let Some(mut plan) = self.continue_change() {
             plan.assessment.is_at_risk = is_short || silent.is_some();
             return plan;
@@ -279,7 +283,7 @@ impl<'a> Planner<'a> {
         }
 
         let replacements = self.observed.clients.iter().filter(|client| server.is_succeeded_by(client));
-        // A copy with the server's settings claims its address too, but does not answer there.
+        // A copy with the server's settings also advertises the server's address. It does not answer there, so it ends up in `gone`.
         let replacements = replacements.filter(|client| !self.reconciler.gone.contains_key(&client.who.node));
         // A client last heard before the silence may be the server's own earlier record, so it does not count.
         replacements.filter(|client| self.now - client.last_heard < silence).max_by_key(|client| client.last_heard)
@@ -338,7 +342,8 @@ impl<'a> Planner<'a> {
         let replacement = self.replacement_on_machine(silent);
         let cause = if replacement.is_some() { "has lost its data" } else { "does not answer" };
 
-        // A replacement that has failed before yields to an untried client, once the server is due for replacement anyway.
+        // Prefer the node on the server's machine. But if its promotion has failed before, and the server is due for replacement anyway, a
+        // client that has not been tried comes first.
         let has_failed = |client: &ObservedClient| self.reconciler.failures.get(self.now, client.who.node).times > 0;
         let is_overdue = self.desired.replace_after.is_some_and(|after| self.silence(silent) >= after);
         let has_untried = is_overdue && self.best_clients(1).iter().any(|client| !has_failed(client));
@@ -350,6 +355,7 @@ impl<'a> Planner<'a> {
             return Plan { step: self.promote(&[replacement], Purpose::Succeed(silent.member)), ..plan };
         }
 
+        // Otherwise the best client replaces the server. If a node on the server's machine shows that its data is lost, that need not wait.
         let Some(after) = self.desired.replace_after else {
             return at_risk(format!("server {server} {cause}: start it, or run `quorate node replace {:x} CLIENT_HOST`", silent.member));
         };
@@ -387,7 +393,7 @@ impl<'a> Planner<'a> {
 
     fn grow(&self, voters: usize) -> Plan {
         let shortage = format!("the cluster has {voters} of {} servers", self.desired.servers);
-        // A change must leave an odd number of voters.
+        // A change must leave an odd number of voters: add one to an even number, and two to an odd number.
         let needed = 1 + voters % 2;
         let delay = if self.desired.is_recovering { Some(RECOVERY_DELAY) } else { self.desired.replace_after };
         let Some(after) = delay else {
@@ -409,6 +415,7 @@ impl<'a> Planner<'a> {
         let mut servers: Vec<&ObservedServer> = self.observed.voters().collect();
         servers.sort_by_key(|server| server.member == self.observed.own);
         let placements: Vec<Placement> = servers.iter().map(|server| server.placement.clone()).collect();
+        // The best pair of a server and a client to take its place, among the clients that have been up for `uptime`.
         let best_move = |uptime: Duration| {
             let is_ready = |client: &&ObservedClient| client.is_supervised && self.now - client.up_since >= uptime;
             let mut clients: Vec<_> =
@@ -418,7 +425,7 @@ impl<'a> Planner<'a> {
             next_move(&placements, &candidates, |server| servers[server].is_supervised).map(|(from, to)| (servers[from], clients[to]))
         };
 
-        // A move is reported as soon as it is possible, and made only once the servers and the client have settled.
+        // A move is reported as soon as it is possible, and made only once all servers and the client have been up for `settle`.
         let (server, client) = best_move(Duration::ZERO)?;
         let plan = in_progress(format!("server {} is due to move to {}", server.label(), client.who.name));
         let settle = backoff_unit(self.desired).min(SETTLE_TIME);
@@ -452,7 +459,7 @@ impl<'a> Planner<'a> {
     /// The reason that a client cannot be promoted now.
     fn obstacle(&self, client: &ObservedClient) -> Option<String> {
         let address = host_port(&client.who.peer_url);
-        let backoff = self.reconciler.failures.get(self.now, client.who.node).left;
+        let backoff = self.reconciler.failures.get(self.now, client.who.node).remaining;
         let is_willing = client.accepts_promotion || (client.is_listed && self.desired.replace_after.is_some());
 
         if !client.placement.is_eligible {

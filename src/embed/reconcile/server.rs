@@ -54,15 +54,18 @@ fn describe(err: Error) -> String {
 }
 
 impl ServerCluster<'_> {
+    /// Observes the cluster. On the leader, this also stores a new target if the number of voters has changed.
     pub(super) async fn observe(&self) -> (Desired, Observed) {
         let member = self.server.member();
         let (as_of, members) = member.membership.members();
+        // `None` unless this server leads.
         let leading = member.membership.voter_contact();
         let nodes = self.node.member_nodes();
         let reports = self.node.server_reports();
         let names = self.server.client().last_members();
         let own = self.server.member_id();
 
+        // A promoted member (`enlisted` is not 0) may vote before it has the data. It publishes itself once it has caught up.
         let is_lagging = |listed: &MemberInfo| listed.votes && listed.member.enlisted != 0 && !listed.published;
         let lagging: Vec<u64> = members.iter().filter(|(_, listed)| is_lagging(listed)).map(|(id, _)| *id).collect();
         let stalled = member.membership.stalled_voters(&lagging);
@@ -115,6 +118,9 @@ impl ServerCluster<'_> {
 
         // During a replacement the old and the new member both vote. They count as one server.
         let voters = observed.voters().count() - replacing;
+
+        // The desired number of servers follows from `KV_SERVERS` and a stored target; see `cluster::target`. All servers compute the
+        // `changed` target, but only the leader stores it.
         let setting = self.node.server_setting;
         let founders = self.node.known().map_or(1, |known| known.decision.founders.len());
         let auto = self.auto_servers().max(founders);
@@ -126,7 +132,7 @@ impl ServerCluster<'_> {
 
         let target = target::newer(stored, changed);
         let servers = setting.desired(target, auto);
-        // The way down to one server passes through two, of which neither may fail. Only an operator takes it.
+        // Shrinking to one server passes through two, of which neither may fail. Only an operator may do that, so keep at least three.
         let servers = if voters > 1 { servers.max(3) } else { servers };
         self.node.server.set_desired_servers(servers);
         let is_recovering = target.is_some_and(|target| target.is_recovering);
@@ -207,7 +213,8 @@ impl ServerCluster<'_> {
     }
 
     async fn promote(&self, Promotion { clients, purpose, term }: &Promotion) -> Outcome {
-        // The observation may be old, so ask each client again before the membership is changed.
+        // The observation may be old, so ask each client again before the membership is changed. A peer URL has a port, so the default port
+        // of 0 is unused.
         let found = join_all(clients.iter().map(|client| find_client(self.node, 0, host_port(&client.peer_url)))).await;
         for (client, found) in clients.iter().zip(found) {
             match found {
@@ -217,6 +224,7 @@ impl ServerCluster<'_> {
             }
         }
 
+        // The last argument allows replacing a member that is alive.
         let change = match *purpose {
             Purpose::Grow => promotion(clients.clone(), Vec::new(), false),
             Purpose::Replace(member) | Purpose::Succeed(member) => promotion(clients.clone(), vec![member], false),
@@ -224,6 +232,7 @@ impl ServerCluster<'_> {
         };
 
         let nodes: Vec<&str> = clients.iter().map(|client| client.name.as_str()).collect();
+        // `Ok(false)` means that this server no longer leads in `term`, and has changed nothing.
         match (self.server.member().membership.change_in_term(Change::Enlist(change), *term).await, purpose) {
             (Ok(false), _) => return Outcome::Postponed("another server leads".into()),
             (Err(Error::Ineligible { reason, what }), _) => {

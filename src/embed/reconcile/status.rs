@@ -8,7 +8,7 @@ use crate::embed::bootstrap::paxos::NodeId;
 use crate::telemetry::metrics::node::ReplacementFigures;
 use crate::util::sync::lock;
 
-/// Outlives a change of role.
+/// Counts the replacements that this node has begun as leader. It outlives a change of role.
 #[derive(Debug, Default)]
 pub(in crate::embed) struct ReplacementStatus {
     after: Option<Duration>,
@@ -58,7 +58,9 @@ impl ReplacementStatus {
             let own = servers.iter().filter(|server| server.node == Some(client) && member.is_none_or(|member| member == server.member));
             let found = own.min_by_key(|server| server.is_established());
             match (member, found) {
+                // The membership does not show the promotion yet.
                 (None, None) => {}
+                // The member was seen, and has disappeared before it was established.
                 (Some(_), None) => {
                     tracing::warn!(
                         "failed to replace a dead server: the promoted client has not started, has not caught up, or was removed"
@@ -66,6 +68,7 @@ impl ReplacementStatus {
                     counts.failed += 1;
                     counts.last = None;
                 }
+                // Count the promotion when it is first seen, and follow it until the member votes and has the data.
                 (_, Some(server)) => {
                     counts.begun += u64::from(member.is_none());
                     counts.last = (!server.is_established()).then_some((client, Some(server.member)));

@@ -1,4 +1,6 @@
 //! Turns the nodes' answers into a [plan](crate::recovery::plan), and tells when a recovery is complete. All of it is pure.
+//!
+//! A *source* is data from which a node could rebuild the cluster, and a *side* is one history of that data.
 
 use crate::embed::bootstrap::paxos::{ClusterView, NodeId, NodeInfo};
 use crate::embed::cluster::member::raft_cluster_id;
@@ -56,7 +58,13 @@ impl Answer {
 
     fn participant(&self, has_majority: bool) -> Participant {
         let profile = self.report.profile.clone().unwrap_or_default();
-        let merits = [self.report.is_supervised, !self.lacks_ca_key(), self.report.profile.is_some(), !self.report.is_ineligible];
+
+        // Releases up to 0.1.4 send no profile, and cannot choose a side.
+        let can_choose_side = self.report.profile.is_some();
+        // The merits are the bits of the suitability, the most important first. So each merit outweighs all that follow it.
+        let merits = [self.report.is_supervised, !self.lacks_ca_key(), can_choose_side, !self.report.is_ineligible];
+        let suitability = merits.into_iter().fold(0, |bits, merit| 2 * bits + u8::from(merit));
+
         Participant {
             id: self.who.node.0,
             name: self.who.name.clone(),
@@ -64,7 +72,7 @@ impl Answer {
             former_clusters: self.replaced_clusters().to_vec(),
             has_never_served: !profile.abandoned.is_empty(),
             is_in_majority: has_majority && self.is_up(),
-            suitability: merits.into_iter().fold(0, |rank, merit| 2 * rank + u8::from(merit)),
+            suitability,
             sources: self.sources().cloned().collect(),
             // A client only repeats the rivals of its servers.
             rivals: if self.is_server { profile.rivals } else { Vec::new() },
@@ -131,7 +139,7 @@ pub(in crate::embed) fn decide(answers: &[Answer], keep: Option<&str>) -> Result
         return Ok(Decision::Building(builder.who.node));
     }
     let groups = groups(answers)?;
-    let has_quorum = || {
+    let nothing_to_recover = || {
         ineligible(
             HAS_QUORUM,
             "a majority of the servers answers, or did a moment ago, so there is nothing to recover; see `quorate status`",
@@ -145,15 +153,15 @@ pub(in crate::embed) fn decide(answers: &[Answer], keep: Option<&str>) -> Result
     for group in &groups {
         let has_majority = group.has_majority();
         let is_surveyed = group.nodes.iter().any(|node| node.is_up() && node.sources().any(|source| source.kind() == Kind::Server));
-        match group.nodes.iter().find(|node| node.is_server && node.survey.is_none()) {
-            _ if is_replaced(group) => {}
-            _ if has_majority && !is_surveyed => return Err(has_quorum()),
-            Some(old) if !has_majority => {
+        if !is_replaced(group) {
+            if has_majority && !is_surveyed {
+                return Err(nothing_to_recover());
+            }
+            if !has_majority && let Some(old) = group.nodes.iter().find(|node| node.is_server && node.survey.is_none()) {
                 let problem =
                     format!("server {} runs release 0.1.3 or earlier, which cannot take part: upgrade it, or {BY_HAND}", old.who.name);
                 return Err(ineligible(reason::NOT_READY, problem));
             }
-            _ => {}
         }
         participants.extend(group.nodes.iter().map(|node| node.participant(has_majority)));
     }
@@ -171,12 +179,14 @@ pub(in crate::embed) fn decide(answers: &[Answer], keep: Option<&str>) -> Result
     });
 
     let planned = match chosen {
+        // No side has all writes, so the operator has to choose.
         None => NodePlan { plan, node: None, servers, missing: Vec::new(), keeps_credentials: true },
+        // The chosen side already serves. Either an earlier recovery is not complete yet, or none is needed.
         Some((Action::None, group, node)) => {
             // Use the newest target of any node, because the leader gets a new target before the others do.
             let target = group.nodes.iter().map(|node| node.report.server_target).fold(None, target::newer);
             let is_refilling = target.is_some_and(|target| target.is_recovering);
-            return if is_refilling || groups.len() > 1 { Ok(Decision::Completing(node.cluster())) } else { Err(has_quorum()) };
+            return if is_refilling || groups.len() > 1 { Ok(Decision::Completing(node.cluster())) } else { Err(nothing_to_recover()) };
         }
         Some((action, _, node)) if node.report.profile.is_none() && (action == Action::Keep || plan.sides.len() > 1) => {
             let problem = format!("node {} runs release 0.1.4, which cannot choose a side: upgrade it", node.who.name);
@@ -226,6 +236,7 @@ fn groups(answers: &[Answer]) -> Result<Vec<Group<'_>>> {
     Err(ineligible(AMBIGUOUS, format!("several clusters answer: {}. Stop the nodes of all but one", listed.join("; "))))
 }
 
+/// Whether the nodes of one cluster that are up form a majority of its voters.
 fn has_majority(nodes: &[&Answer], view: &ClusterView) -> bool {
     if nodes.iter().any(|node| node.report.has_quorum == Some(true)) {
         return true;
@@ -250,16 +261,22 @@ fn former_size(nodes: &[&Answer], view: &ClusterView) -> u32 {
         let asked = nodes.iter().filter(|node| node.is_server == is_server);
         asked.filter_map(|node| Some(node.survey.as_ref()?.desired_servers)).max().unwrap_or(0)
     };
-    match (desired_by(true), view.servers.len()) {
+    let by_servers = desired_by(true);
+    let by_clients = desired_by(false);
+
+    // Prefer the number that a server reports, which is 0 if none knows it. Otherwise use the clients' estimate, but no less than the view
+    // implies.
+    match (by_servers, view.servers.len()) {
         (desired @ 1.., _) => desired,
-        (0, 0..=1) => desired_by(false).max(1),
+        (0, 0..=1) => by_clients.max(1),
         // Two or four servers indicate a cluster of three in the middle of a membership change.
-        (0, 2..=4) => desired_by(false).max(3),
+        (0, 2..=4) => by_clients.max(3),
         (0, _) => 5,
     }
 }
 
-/// Assesses the new cluster, given its nodes and the names of the nodes that have not joined it yet. `None` until it has a quorum.
+/// Assesses the new cluster, given its nodes and the names of the nodes that have not joined it yet. `is_kept` means that an existing
+/// cluster was kept, instead of a new one built. `None` until the cluster has a quorum.
 pub(in crate::embed) fn assess(joined: &[&Answer], waiting: &[&str], is_kept: bool) -> Option<Progress> {
     let with_quorum = joined.iter().filter(|node| node.report.has_quorum == Some(true));
     let servers: Vec<(&Report, &Survey)> = with_quorum.filter_map(|node| Some((&node.report, node.survey.as_ref()?))).collect();
@@ -268,13 +285,14 @@ pub(in crate::embed) fn assess(joined: &[&Answer], waiting: &[&str], is_kept: bo
     let assessments = servers.iter().filter_map(|(report, _)| report.assessment.as_ref());
     let pending = assessments.filter(|assessment| assessment.is_at_risk).map(|assessment| assessment.pending.clone()).next();
 
-    // Servers are added in pairs, so one spare node changes nothing.
+    // Servers are added in pairs, so the cluster can grow only if at least two more nodes can serve than vote now.
     let can_serve = |node: &Answer| node.is_server || (node.report.accepts_promotion && !node.report.is_ineligible);
     let candidates = joined.iter().filter(|node| can_serve(node)).count();
     let desired = servers.iter().map(|(_, survey)| survey.desired_servers as usize).max().unwrap_or(0);
     let lacks_nodes = voters < desired && candidates < voters + 2;
     // A cluster that was kept in place replaces its missing servers as its settings say, which may be never.
     let is_refilling = servers.iter().any(|(report, _)| report.server_target.is_some_and(|target| target.is_recovering));
+    // Waiting is pointless if the cluster cannot grow, is not going to, or is complete.
     let is_final = lacks_nodes || (is_kept && !is_refilling) || (voters >= desired && pending.is_none());
 
     let refusal = |node: &&Answer| Some((node.who.name.clone(), node.survey.as_ref()?.write_refusal.clone()?));

@@ -10,6 +10,9 @@
 //! The restore runs before the bootstrap's decision, so no node is bound to a cluster during the slow part. If the builder dies, another
 //! takes over. If a node of the old cluster returns, all join that cluster, and the work is discarded.
 //!
+//! A node *offers* its staged cluster by passing it to the bootstrap's driver, which then proposes it. A node that reports a *doubt*, a
+//! reason to wait, holds up the bootstrap on all nodes.
+//!
 //! # Invariants
 //! - Only a chosen cluster is moved into place, so the [guarantees of the bootstrap](crate::embed::bootstrap) hold unchanged.
 //! - The founder's id exists only in the staged directory, beside the data. So no node of any release can start the cluster empty.
@@ -48,7 +51,7 @@ const LONG_WAIT: Duration = Duration::from_secs(120);
 /// The pause after a failed restore, during which all nodes show the failure.
 const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_secs(5), Duration::from_secs(300));
 
-/// Maximum characters of a *doubt*, a node's reason for delaying the bootstrap, which is sent with every response. The rest is cut off.
+/// Maximum characters of a doubt, which is sent with every response. The rest is cut off.
 const DOUBT_CHARS_MAX: usize = 2000;
 
 /// A node's part in a self-restore, while it belongs to no cluster.
@@ -85,11 +88,13 @@ impl<'a> SelfRestore<'a> {
         let mut backoff = RETRY_BACKOFF;
         let began = Instant::now();
         self.staged = restore::candidate(self.dir.path())?;
+        // A staged cluster survives the opening of the directory only if this node may have proposed it.
         let was_proposed = self.staged.is_some();
 
         loop {
             tasks.wait_for(|task| *task != RestoreTask::Idle).await.map_err(|_| Error::Stopped)?;
             let finding = survey.poll().await;
+            // Remember a cluster that was seen running in the store, so that a restart does not take it for lost.
             let stored = self.node.record.update_file(|file| file.seen_running = survey.seen_running).await;
             self.node.log_failure("store the cluster record", stored);
             let task = *tasks.borrow_and_update();
@@ -112,6 +117,7 @@ impl<'a> SelfRestore<'a> {
                     }
                 }
                 (Finding::Restore(point), Some(staged)) if staged.source == source_of(&point) => self.report(Some(&point), true),
+                // The store no longer matches the staged cluster. A proposed cluster may have been chosen, so it cannot be discarded.
                 (_, Some(_)) if was_proposed => self.report_doubt(
                     "it has proposed to restore a state that is no longer the store's latest. If no cluster runs, stop the listed nodes, \
                      move their data directories away, and start them",
@@ -182,7 +188,8 @@ impl<'a> SelfRestore<'a> {
         self.staged.is_some()
     }
 
-    /// Reports the store's latest state, and offers the staged cluster, which must have that state.
+    /// Reports the store's latest state, or `None` for an empty store. Also offers the staged cluster, which must have that state.
+    /// `is_building` says that this node is restoring the state, or has done so.
     fn report(&self, latest: Option<&RestorePoint>, is_building: bool) {
         let may_build = *self.node.driver.restore_task.borrow() != RestoreTask::Survey { may_build: false };
         let report = RestoreReport { source: latest.map(source_of), is_building, may_build, failures: self.failures, doubt: String::new() };

@@ -28,10 +28,12 @@ pub(in crate::embed) async fn answer(node: &NodeContext, request: &SurveyRequest
         survey.voter_sets = voter_sets.into_iter().map(|voters| VoterSet { members: voters.into_iter().collect() }).collect();
     }
     // A client estimates the desired number of servers from its settings. It cannot count the servers that it knows, because the cluster
-    // may not have regrown since a recovery or a restore.
+    // may not have regrown since a recovery or a restore. A server whose reconciler has not run reports 0, for unknown.
     let estimate = || node.server_setting.desired(node.record.server_target(), node.recovery.config.servers_for(node.join.len()));
     survey.desired_servers =
         node.server.desired_servers().unwrap_or_else(|| if node.role() == Role::Client { estimate() } else { 0 }) as u32;
+
+    // The operator's command extends its survey to these nodes.
     survey.nodes = known_nodes(node);
     survey.nodes.extend(node.recovery.rebuilder.sources.successor_urls(node.profile().cluster_id));
 

@@ -107,6 +107,7 @@ impl PaxosNode {
 
     /// Saves the conflicting clusters, or the resolution of the conflict, unless the disk is already up to date.
     pub(super) fn save_clusters(&mut self) -> Option<Effect> {
+        // With fewer than two clusters there is no conflict, and nothing is kept on disk.
         if self.clusters().len() < 2 {
             self.clusters.stored.clear();
         }

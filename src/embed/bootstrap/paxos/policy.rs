@@ -11,8 +11,10 @@ use crate::embed::placement::Placement;
 /// The proposals that a node may make and support, given the backups that the nodes see.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(crate) enum Mandate {
+    /// No backup restricts the bootstrap.
     #[default]
     Any,
+    /// The node waits: for a backup store, or for its own restore.
     None,
     /// Only the proposals of this other node, which restores the cluster.
     Support(NodeId),
