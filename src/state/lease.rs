@@ -13,8 +13,9 @@
 //! are never replicated, so a new leader gives every lease its full TTL again (or the remaining time of its checkpoint): a lease may
 //! outlive its TTL, but never expires early.
 //!
-//! A change of leader must not take time for each of millions of leases. So a promotion starts their clocks in steps, or when a lease is
-//! first used, and an outage sets back the one clock by which all of them age.
+//! There may be millions of leases, so no single call updates them all. A *promotion* to primary computes each lease's deadlines (its
+//! *clock*) in steps, or earlier if the lease is used. After an outage, [`postpone`](Lessor::postpone) delays all deadlines at once,
+//! through one offset that is subtracted from `now`.
 //!
 //! # Lease lifecycle on the primary
 //!
@@ -84,7 +85,8 @@ pub const MAX_CHECKPOINTS: usize = 1000;
 /// The number of leases that one step visits, in work that covers all of them. A step takes about a millisecond.
 pub(crate) const STEP_LEASES: usize = 4096;
 
-/// The TTL of a long lease is divided into this many checkpoint intervals, up to the maximum. A change of leader may extend the lease by one.
+/// A long lease is checkpointed about this many times per TTL, but at least every `INTERVAL_MAX`. A new leader counts from the last
+/// checkpoint, so a change of leader may extend the lease by one such interval.
 const INTERVALS_PER_TTL: u32 = 8;
 const INTERVAL_MAX: Duration = Duration::from_secs(6 * 3600);
 
@@ -205,8 +207,9 @@ struct Clock {
 struct Entry {
     ttl: i64,
     remaining_ttl: i64,
-    /// Valid only on the primary, and only if `epoch` is that of the lessor.
+    /// Valid only on the primary, and only if `epoch` is that of the lessor. Otherwise it is left over from an earlier promotion.
     clock: Option<Clock>,
+    /// The [`Lessor::epoch`] in which `clock` was set.
     epoch: u32,
     /// Whether a checkpoint may be in the log but not yet applied: `checkpoints_due` has returned a checkpoint for this lease since the
     /// promotion, and no checkpoint has been applied since then.
@@ -237,7 +240,8 @@ struct Promotion {
 
 impl Promotion {
     fn clock_of(&self, entry: &Entry, options: &LessorOptions) -> Clock {
-        // The first checkpoint comes early, or a long lease would never expire under frequent changes of leader.
+        // Pass a TTL of 0 to get the first checkpoint after the shortest interval. Otherwise, under frequent changes of leader, a long
+        // lease would never be checkpointed, and would never expire.
         new_clock(options.checkpoint_interval, 0, self.at, self.at.saturating_add(seconds(entry.full())).saturating_add(self.extend))
     }
 }
@@ -288,10 +292,11 @@ pub struct Lessor {
     /// The number of attached keys, and their total length.
     attached: (usize, usize),
     queues: Queues,
-    /// Counts the promotions.
+    /// Counts the promotions. Incrementing it invalidates the clocks of all entries without visiting them.
     epoch: u32,
+    /// Set until the last promotion has started all clocks.
     promotion: Option<Promotion>,
-    /// The sum of the outages since the promotion. All deadlines are on a clock that lags by this much.
+    /// The total length of the outages since the promotion. It is subtracted from `now` before any comparison with a deadline.
     postponed: Duration,
 }
 
@@ -410,6 +415,7 @@ impl Lessor {
     /// change. Values are clamped to between 0 and the TTL. Returns the lease to store, or `None` if the lease no longer exists, which is
     /// not an error.
     pub fn set_checkpoint(&mut self, id: i64, remaining_ttl: i64) -> Option<Lease> {
+        // The promotion derives the expiry from `remaining_ttl`, so start the clock before changing that.
         self.start_clock(id);
         let entry = self.leases.get_mut(&id)?;
         entry.remaining_ttl = remaining_ttl.clamp(0, entry.ttl);
@@ -739,7 +745,7 @@ impl Lessor {
 /// often than the interval is never checkpointed, and needs no log entries at all.
 fn new_clock(interval: Option<Duration>, ttl: i64, now: Duration, expiry: Duration) -> Clock {
     let checkpoint = interval.map(|interval| match INTERVAL_MAX.min(seconds(ttl) / INTERVALS_PER_TTL) {
-        // Long leases share one batch in each of the shortest intervals.
+        // A long lease uses a longer interval. Align its checkpoint to a multiple of `interval`, so that many leases share a log entry.
         longer if longer > 2 * interval => round_up(now.saturating_add(longer - interval), interval.as_secs().max(1)),
         _ => now.saturating_add(interval),
     });

@@ -92,11 +92,11 @@ pub(crate) const STEP_KEYS: usize = if cfg!(any(test, fuzzing)) { 3 } else { 102
 /// The maximum number of operations in short requests, which take a few milliseconds. They also stay within the inline limits of a Range.
 pub(crate) const INLINE_OPS: usize = 4 * STEP_KEYS;
 
-/// The number of revisions (16 MiB) that a compaction collects before marking them as dead; fewer under a memory limit. The limit may be
-/// exceeded by the revisions of one step or of one key.
+/// The number of revisions (16 MiB) that a compaction removes from the index before it marks their records as dead in the history; fewer
+/// under a memory limit. The limit may be exceeded by the revisions of one step or of one key.
 const DYING_MAX: usize = if cfg!(any(test, fuzzing)) { 20 } else { 1 << 20 };
 
-/// A [sparing](Writer::sparing) writer keeps no more events than this, and no more bytes of deleted keys in them.
+/// A [sparing](Writer::sparing) writer drops all its events once their number, or the bytes of its deleted keys, exceeds these limits.
 const KEPT_EVENTS_MAX: usize = 2 * INLINE_OPS;
 const KEPT_KEY_BYTES_MAX: usize = 2 << 20;
 
@@ -205,7 +205,7 @@ pub(crate) struct Committed {
     pub revision: i64,
     /// The request's writes, in order; none if `has_dropped_events` is set.
     pub events: Vec<Event>,
-    /// Whether they were too many to [keep](Writer::sparing).
+    /// Whether the writer has [dropped](Writer::sparing) the events to save memory. They must then be read from the history.
     pub has_dropped_events: bool,
     /// Keys whose lease changed, in order: the key, its old lease and its new lease. 0 means no lease.
     pub leases: Vec<(Bytes, i64, i64)>,
@@ -219,7 +219,7 @@ struct StoreState {
     /// The revision of the last requested compaction; reads below it are refused. It is -1 before the first compaction, as in etcd.
     compacted: i64,
     deletion: DeletionCost,
-    /// The keys that the last completed compaction has kept, because they were deleted exactly at its revision.
+    /// The number of deleted keys that the last completed compaction has kept, because they were deleted exactly at its revision.
     compacted_deletions: usize,
     page_counts: PageCounts,
 }
@@ -235,7 +235,7 @@ struct DeletionCost {
 struct Compaction {
     /// The revision of the last completed compaction; -1 before the first compaction.
     done: i64,
-    /// The revision of the last compaction that was hashed, or is being hashed.
+    /// The revision of the last compaction that was [hashed](hash), or is being hashed.
     hashed: i64,
     pass: Option<Pass>,
 }
@@ -255,9 +255,10 @@ struct Pass {
     /// loses some marks, the next pass finds those revisions again. Each key's history stays consistent after the restart, because its
     /// revisions are marked in ascending order, so the unmarked revisions form a suffix of that history.
     dying: Vec<Revision>,
-    /// Whether `dying` is sorted for marking: in descending order, so that each step takes its revisions off the end.
-    is_sorted: bool,
-    /// The visited keys that were deleted exactly at `upto`.
+    /// Whether the pass is marking `dying` as dead, rather than collecting more revisions. While it is, `dying` is in descending order, so
+    /// that each step takes its revisions off the end.
+    is_marking: bool,
+    /// The number of visited keys that were deleted exactly at `upto`.
     kept_deletions: usize,
 }
 
@@ -392,14 +393,14 @@ impl Store {
 
     /// An estimate of the memory that grows with the store: the index, and the description of each block.
     pub fn index_bytes(&self) -> usize {
-        // An older revision, and the list of a key that has any. Both include the slack that their growth leaves.
+        // The cost of one superseded revision, and of a key's list of such revisions. Both include unused capacity.
         const OLDER_REVISION_BYTES: usize = 32;
         const LIST_BYTES: usize = 32;
         const BLOCK_BYTES: usize = 256;
 
         let history = self.history.stats();
         let state = read(&self.state);
-        // The entry of a deleted key has room for one older revision.
+        // Count the records that are in such lists. Each entry holds one revision inline, and the entry of a deleted key holds two.
         let deleted_keys = state.index.len() - state.index.live();
         let listed = (history.live_records as usize).saturating_sub(state.index.len() + deleted_keys);
         let lists = listed * OLDER_REVISION_BYTES + listed.min(state.index.len()) * LIST_BYTES;
@@ -427,7 +428,8 @@ impl Store {
         })
     }
 
-    /// The events of the revision that was just finished, before its entry is committed.
+    /// Reads back the events of the revision that was just written. Call it before [`History::commit`], while all the revision's records
+    /// are still in the tail.
     fn uncommitted_events(&self, main: i64) -> impl Iterator<Item = Event> {
         let mut next = Revision { main, sub: 0 };
         let steps = std::iter::from_fn(move || {
@@ -574,7 +576,8 @@ impl Store {
     }
 
     /// Takes one bounded step of the next requested compaction. Returns how many records it removed, or `None` when there is nothing to do
-    /// now: the compaction is complete, or a [`Pin`] blocks the remaining work.
+    /// now: the compaction is complete, or a [`Pin`] blocks the remaining work. During a [long write](long_write) it does nothing, and
+    /// returns `Some(0)`.
     ///
     /// # Errors
     /// Fails if a record cannot be read.
@@ -582,12 +585,13 @@ impl Store {
         if self.revisions().1 <= self.compaction_done() {
             return Ok(None);
         }
-        let Some(_turn) = self.long_writes.exclude() else { return Ok(Some(0)) };
+        let Some(_no_long_write) = self.long_writes.exclude() else { return Ok(Some(0)) };
 
         let mut compaction = lock(&self.compaction);
         let mut pass = match compaction.pass.take() {
             Some(pass) => pass,
             None => {
+                // `wanted` is the oldest request that is not done yet. The pass goes only as far towards it as the pins allow: to `upto`.
                 let newest = self.state().compacted;
                 let wanted = lock(&self.requested).iter().copied().find(|at| *at > compaction.done).map_or(newest, |at| at.min(newest));
                 let pinned = self.pins.oldest();
@@ -595,13 +599,14 @@ impl Store {
                 if upto <= compaction.done {
                     return Ok(None);
                 }
+
                 // Hash up to the requested revision even if a pin stops the pass earlier, because pins are local and other members compare
                 // this hash with their own. A compaction that was restored at startup is not hashed: part of the history below the mark may
                 // be missing, and the cached hashes are lost.
-                let is_hashed = wanted <= compaction.hashed.max(self.restored).max(0);
-                let hash = (!is_hashed).then(|| HashScan::of_compaction(wanted, compaction.done.max(self.restored)));
+                let needs_hash = wanted > compaction.hashed.max(self.restored).max(0);
+                let hash = needs_hash.then(|| HashScan::of_compaction(wanted, compaction.done.max(self.restored)));
                 compaction.hashed = wanted;
-                Pass { upto, hash, from: Some(Vec::new()), dying: Vec::new(), is_sorted: false, kept_deletions: 0 }
+                Pass { upto, hash, from: Some(Vec::new()), dying: Vec::new(), is_marking: false, kept_deletions: 0 }
             }
         };
 
@@ -628,7 +633,7 @@ impl Store {
         }
 
         // Collect the dead revisions up to a limit. They are sorted in descending order, so that the oldest can be split off the end.
-        if !pass.is_sorted {
+        if !pass.is_marking {
             if let Some(from) = pass.from.take() {
                 pass.from = self.drop_superseded(&from, pass);
             }
@@ -637,7 +642,7 @@ impl Store {
                 return Ok(0);
             }
             sort_yielding(&mut pass.dying, |a, b| b.cmp(a));
-            pass.is_sorted = true;
+            pass.is_marking = true;
         }
 
         // Mark the oldest of them as dead. Once all are marked, the walk over the keys continues.
@@ -645,7 +650,7 @@ impl Store {
         let mut dying = pass.dying.split_off(rest);
         dying.reverse();
         self.history.mark_dead(&dying);
-        pass.is_sorted = !pass.dying.is_empty();
+        pass.is_marking = !pass.dying.is_empty();
         Ok(dying.len())
     }
 
@@ -693,7 +698,7 @@ fn leased_keys(index: &Tree<KeyIndex>) -> impl Iterator<Item = (Bytes, i64)> {
     live.filter(|(_, lease)| *lease != 0).map(|(key, lease)| (key.to_vec().into(), lease))
 }
 
-/// Adds a write to the index, and updates the cost of deleting all live keys.
+/// Adds a write to the index, and updates the cost of deleting all live keys. `meta` is `None` for a deletion.
 fn write_key(index: &mut Tree<KeyIndex>, deletion: &mut DeletionCost, key: &[u8], revision: Revision, meta: Option<Meta>) {
     let was_live = index.update(key, |entry| {
         let was_live = entry.as_ref().is_some_and(|entry| entry.current().is_some());
@@ -754,6 +759,7 @@ impl Deref for LockedState<'_> {
 pub(crate) struct Writer<'a> {
     store: &'a Store,
     state: LockedState<'a>,
+    /// The revision that this request creates, and the number of its writes so far.
     main: i64,
     sub: u32,
     events: Vec<Event>,
@@ -769,8 +775,8 @@ pub(crate) struct Writer<'a> {
 }
 
 impl Writer<'_> {
-    /// Drops the events if there are many, because they would take several times the memory of their records. Such a commit has to be
-    /// [published in steps](watch::WatchHub::publish_in_steps).
+    /// Makes the writer drop its events if there are many, because they would take several times the memory of their records. Such a commit
+    /// has to be [published in steps](watch::WatchHub::publish_in_steps), which reads the events back from the history.
     pub fn sparing(self) -> Self {
         Writer { is_sparing: true, ..self }
     }
@@ -805,11 +811,11 @@ impl Writer<'_> {
     pub fn put(&mut self, key: &Bytes, value: &Bytes, lease: i64) {
         let revision = Revision { main: self.main, sub: self.sub };
         let before = self.current(key).and_then(|found| found.meta);
-        let (created, version, left) = before.map_or((self.main, 1, 0), |meta| (meta.created, meta.version + 1, meta.lease));
+        let (created, version, old_lease) = before.map_or((self.main, 1, 0), |meta| (meta.created, meta.version + 1, meta.lease));
         let kv = KeyValue { key: key.clone(), create_revision: created, mod_revision: self.main, version, value: value.clone(), lease };
         let kv = EncodedKv::encode(&kv);
-        if left != lease {
-            self.leases.push((key.clone(), left, lease));
+        if old_lease != lease {
+            self.leases.push((key.clone(), old_lease, lease));
         }
         self.record(key, revision, Some(Meta { created, version, lease }), Record { bytes: kv.to_bytes(), tombstone: false });
         self.keep_event(|| Event { key: key.clone(), revision, delete: false, kv });
@@ -838,6 +844,8 @@ impl Writer<'_> {
         if self.has_dropped_events() { self.events = Vec::new() } else { self.events.push(event()) }
     }
 
+    /// Adds one write to the history and the index. A [long write](long_write) takes the exclusive lock first, and may release it
+    /// afterwards.
     fn record(&mut self, key: &Bytes, revision: Revision, meta: Option<Meta>, record: Record) {
         self.exclude_readers();
         let bytes = record.bytes.len();

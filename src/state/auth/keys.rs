@@ -40,6 +40,7 @@ impl KeySpan {
         self.start.is_empty() || self.end.as_ref().is_some_and(|end| *end <= self.start)
     }
 
+    /// Whether the span ends after `key`.
     fn reaches(&self, key: &[u8]) -> bool {
         self.end.as_ref().is_none_or(|end| key < end.as_ref())
     }
@@ -85,7 +86,8 @@ struct AscendingLookup<'a, I> {
     /// The sets that no key has needed yet. Most checks end at the first set that contains their key.
     unseen: I,
     sets: Vec<&'a KeySet>,
-    /// The positions in `sets`, each with the lowest key that the set may still contain.
+    /// A min-heap of positions in `sets`, each with the lowest key that the set may still contain. A set is due for another search once the
+    /// lookups reach that key.
     due: BinaryHeap<Reverse<(&'a [u8], usize)>>,
 }
 
@@ -127,7 +129,8 @@ impl<'a, I: Iterator<Item = &'a KeySet> + Clone> Union<I> {
             return self.0.clone().any(|set| set.containing(key).is_some());
         }
 
-        // An empty range needs only the first range: etcd accepts most of them if their start key is permitted.
+        // Follow the granted ranges from `key` until one reaches `range_end`. An empty request range therefore passes if its start key is
+        // granted, as it does in etcd in most cases.
         let reaches_end = |end: &[u8]| range_end != [0] && range_end <= end;
         let mut lookup = AscendingLookup::new(self.0.clone());
         let mut from = key;

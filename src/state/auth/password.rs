@@ -140,7 +140,8 @@ impl PasswordPool {
         };
         let is_right = *self.shared_result(digest).get_or_try_init(own_check).await?;
 
-        // A wrong password is checked for each of them. That paces their retries, and the warnings in the log.
+        // Only success is shared. If the password is wrong, each caller runs its own slow check, which limits the rate of retries and of
+        // warnings in the log.
         if is_right || is_own_check { Ok(is_right) } else { self.check(password, hash, digest).await }
     }
 
@@ -161,7 +162,7 @@ impl PasswordPool {
 
     async fn check(&self, password: &[u8], hash: &[u8], digest: Digest) -> Result<bool> {
         let thread = self.thread().await?;
-        // The check of a caller that has given up may have finished meanwhile.
+        // A cancelled caller's check keeps running, and may have cached this password while we waited for the thread.
         if self.is_verified(&digest) {
             return Ok(true);
         }

@@ -526,7 +526,8 @@ impl AuthStore {
         self.check_admin(caller).or_else(|refused| if self.has_role(&caller.user, role) { Ok(()) } else { Err(refused) })
     }
 
-    /// Checks that the caller's credentials are still current. Used after a read whose permission was checked beforehand.
+    /// Checks that the caller's credentials are still current. Used after a read whose permission was checked beforehand. A caller with
+    /// revision 0, such as the host, has no credentials that could be outdated.
     ///
     /// # Errors
     /// `InvalidAuthToken` (for a Txn without operations, no other check detects an invalid token); `AuthOldRevision`.
@@ -557,7 +558,8 @@ impl AuthStore {
             return Ok(None);
         }
         caller.check_token()?;
-        // This also covers a token that another program signed with revision 0, since auth revisions start at 1.
+        // Auth revisions start at 1, so 0 means that the caller has no credentials. A token that another program signed with revision 0 is
+        // treated the same way.
         if caller.revision == 0 {
             return Err(ApplyError::UserEmpty);
         }

@@ -39,7 +39,9 @@ pub(crate) type TokenHash = [u8; 32];
 
 struct KnownToken {
     user: String,
+    /// The log index of the login.
     index: u64,
+    /// When the token was last used.
     used: Duration,
 }
 
@@ -122,6 +124,8 @@ impl SimpleTokens {
     pub fn user(&self, token: &ParsedToken<'_>, now: Duration, ttl: Duration) -> Option<String> {
         let fingerprint = self.keys.each_ref().map(|key| key.hash_one(token.letters));
         let KnownTokens { by_hash: tokens, fingerprints, .. } = &mut *lock(&self.tokens);
+
+        // Compute the SHA-256 only on a token's first use, and cache it only if the token is known.
         let hash = fingerprints.get(&fingerprint).copied().unwrap_or_else(|| {
             let hash = token.hash();
             if fingerprints.len() >= TOKENS_MAX {
@@ -132,6 +136,7 @@ impl SimpleTokens {
             }
             hash
         });
+
         let known = tokens.get_mut(&hash).filter(|known| known.index == token.index)?;
         if now.saturating_sub(known.used) > ttl {
             tokens.remove(&hash);

@@ -1,7 +1,11 @@
 //! The work that a long read may do before it has to give way to other reads, or to stop because its caller has gone.
 //!
-//! A read [charges](Allowance::charge) its work as it goes, and passes the error on. It is called again for its next step, and then either
-//! continues where it was, or [starts over](Allowance::lift_in_turn). `member/long_reads.rs` schedules the steps.
+//! A long read runs in *steps*, which `member/long_reads.rs` schedules. The first step starts at once. Each later step waits for a *turn*:
+//! one of a few permits that all long reads share.
+//!
+//! A read [charges](Allowance::charge) its work as it goes. When the step's allowance is used up, the charge fails, and the read returns
+//! that error. The scheduler then calls the read again in a turn, and the read continues where it stopped. A read that cannot resume starts
+//! over instead, and [lifts the limit](Allowance::lift_in_turn) so that it finishes within that turn.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -30,7 +34,9 @@ pub(crate) struct Allowance(Option<Arc<Limit>>);
 
 #[derive(Debug)]
 struct Limit {
+    /// The work that the current step may still do.
     left: AtomicUsize,
+    /// False during the first step, and true in all later ones.
     has_turn: AtomicBool,
     is_canceled: AtomicBool,
 }
@@ -66,14 +72,16 @@ impl Allowance {
         self.0.as_ref().is_some_and(|limit| limit.left.load(Relaxed) == 0 && !limit.is_canceled.load(Relaxed))
     }
 
-    /// Precedes work that would have to start over after an interruption. In a turn, only a cancellation interrupts it.
+    /// Removes the limit if the read has a turn, so that only a cancellation interrupts it. Does nothing in a first step. Call this before
+    /// work that would have to start over after an interruption.
     pub fn lift_in_turn(&self) {
         if let Some(limit) = self.0.as_ref().filter(|limit| limit.has_turn.load(Relaxed)) {
             limit.left.store(usize::MAX, Relaxed);
         }
     }
 
-    /// Precedes long work that cannot be interrupted at all.
+    /// Ends a first step, so that the read is called again in a turn. In a turn, removes the limit. Call this before long work that cannot
+    /// be interrupted at all.
     ///
     /// # Errors
     /// As [`charge`](Self::charge), in a first step.
@@ -85,10 +93,11 @@ impl Allowance {
     /// Records work that has been done.
     ///
     /// # Errors
-    /// `Stopped` if the step is over, or the read was canceled. No caller gets that error.
+    /// `Stopped` if the step is over, or the read was canceled. The error never reaches a client: either the scheduler runs another step,
+    /// or the client has gone.
     pub fn charge(&self, work: usize) -> Result<()> {
         let Some(limit) = &self.0 else { return Ok(()) };
-        // Only one thread runs a read at a time.
+        // A separate load and store are enough, because only one thread runs a read at a time.
         let left = limit.left.load(Relaxed).saturating_sub(work);
         limit.left.store(left, Relaxed);
         if left == 0 || limit.is_canceled.load(Relaxed) { Err(Error::Stopped) } else { Ok(()) }

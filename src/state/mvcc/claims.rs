@@ -1,7 +1,9 @@
 //! Responses that a member computes when it applies a command, kept for the commands that it has forwarded to the leader.
 //!
-//! Every member can compute the same response. So the proposing member claims one that may be large by the command's id, and apply leaves a
-//! copy here. The other members then need no memory for it, and the leader does not send it: it reports the outcome as unknown.
+//! Every member computes the same response, so a large one need not cross the network. Before it proposes a command whose response may be
+//! large, a member *claims* that response: it registers the command's id here, and its own apply then stores the response under that id.
+//! The other members discard such a response if it is large. The leader then reports the outcome as unknown, and the proposer takes the
+//! response from its claim instead.
 //!
 //! # Invariants
 //! - A response is kept only while its [`Claim`] exists, so memory use is bounded by the number of requests in flight.

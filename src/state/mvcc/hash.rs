@@ -12,7 +12,9 @@
 //! counted                 4      5+          2 and 3 are compacted, and would not be kept at 5
 //! ```
 //!
-//! A hash is of one state, or fails. Compactions that are requested meanwhile wait for it, unless space runs out and the hash is aborted.
+//! A hash is computed in steps, and [pins](Pin) the history so that all steps see the same records. A compaction that is requested
+//! meanwhile waits for the hash. If space runs out, the pin is revoked instead, and the hash fails with `Compacted` rather than return a
+//! wrong value.
 //!
 //! # Cached hashes
 //! A compaction at *C* hashes the history up to *C* before it removes any record, and caches that hash along with the previous compaction's
@@ -20,8 +22,9 @@
 //! cached hash.
 //!
 //! # Cost
-//! No hash reads a large record. It contributes its stored checksum, with the same result, and a walk over the index tells
-//! [which records are kept](kept) without their keys. Finding damage on the disk is left to the scrubber.
+//! A hash never reads a large record from the disk. It extends the CRC by the record's stored checksum, which gives the same result as
+//! hashing the bytes. Nor does it need the record's key, because it [lists the included revisions](kept) from the index. A hash therefore
+//! does not detect damage on the disk; the scrubber does.
 //!
 //! # Source
 //! etcd's `server/storage/mvcc/hash.go`; `tests/api/differential.rs` compares the results with those of a running etcd.
@@ -69,9 +72,9 @@ enum Keep {
     /// The last record of each key up to the hashed revision, unless it is a tombstone.
     Live,
     /// Like `Live`, plus tombstones at the hashed revision itself.
-    LiveAndLast,
-    /// All records that the compaction has kept; used when there is no live key.
-    Left,
+    LiveAndJustDeleted,
+    /// All records that remain after the compaction. Used if no key is live at the hashed revision, as in etcd.
+    AllRemaining,
 }
 
 impl Keep {
@@ -79,8 +82,8 @@ impl Keep {
     fn revision(self, entry: &KeyIndex, upto: i64, compacted: i64) -> Option<Revision> {
         match self {
             Keep::Live => entry.at(upto).map(|found| found.revision),
-            Keep::LiveAndLast => entry.kept_at(upto),
-            Keep::Left => entry.kept_at(compacted),
+            Keep::LiveAndJustDeleted => entry.kept_at(upto),
+            Keep::AllRemaining => entry.kept_at(compacted),
         }
     }
 }
@@ -93,12 +96,17 @@ fn after(main: i64) -> Revision {
 /// An unfinished hash, computed in steps.
 #[derive(Debug)]
 pub(super) struct HashScan {
+    /// The last main revision to hash.
     upto: i64,
+    /// The compaction at or below which `keep` selects the records.
     compacted: i64,
     keep: Keep,
     /// The records before this revision are compacted, and are hashed only if they are in `kept`.
     compacted_end: Revision,
+    /// The compacted revisions that `keep` selects. To bound its memory, the list covers only a window of the history, and is rebuilt when
+    /// the scan reaches the end of that window.
     kept: KeptRevisions,
+    /// The revision at which the next step continues.
     next: Revision,
     crc: u32,
 }
@@ -112,7 +120,7 @@ impl HashScan {
 
     /// The hash that a compaction at `upto` caches; `compacted` is the previous compaction.
     pub fn of_compaction(upto: i64, compacted: i64) -> Self {
-        HashScan::new(upto, compacted, Keep::LiveAndLast)
+        HashScan::new(upto, compacted, Keep::LiveAndJustDeleted)
     }
 
     /// Visits about `max` keys and records, or fewer once their cost reaches `max_bytes`. Returns whether more remain. After an error the
@@ -122,6 +130,7 @@ impl HashScan {
         let mut bytes = 0;
         let from = self.next;
 
+        // First list the kept revisions from the index, in a new window if the scan has left the old one. This may take several steps.
         if from < self.compacted_end && !self.kept.covers(from) {
             self.kept = KeptRevisions::new(from..self.compacted_end);
         }
@@ -136,12 +145,15 @@ impl HashScan {
             yield_if_throttled();
         }
 
-        let mut more = None;
+        // Then hash the records, until the step is full or the window ends. `self` changes only afterwards, so a failed scan can be
+        // repeated.
+        let mut resume_at = None;
         let mut crc = self.crc;
         store.history.scan_lazy(from, after(upto), &mut |revision, lazy| {
             let is_compacted = revision < self.compacted_end;
-            if visited >= max || bytes >= max_bytes || (is_compacted && !self.kept.covers(revision)) {
-                more = Some(revision);
+            let is_past_window = is_compacted && !self.kept.covers(revision);
+            if visited >= max || bytes >= max_bytes || is_past_window {
+                resume_at = Some(revision);
                 return Ok(false);
             }
             yield_if_throttled();
@@ -158,6 +170,8 @@ impl HashScan {
             key[9..17].copy_from_slice(&i64::from(revision.sub).to_be_bytes());
             key[17] = b't';
             let with_key = crc32c_append(crc, &key[..if lazy.tombstone { 18 } else { 17 }]);
+
+            // Hash the record's bytes. Only a large record has a stored checksum to use in their place.
             if let Some(extended) = lazy.append_to_crc(with_key) {
                 crc = extended;
             } else if let Some(record) = lazy.read()? {
@@ -168,8 +182,8 @@ impl HashScan {
         })?;
 
         self.crc = crc;
-        self.next = more.unwrap_or(from);
-        Ok(more.is_some())
+        self.next = resume_at.unwrap_or(from);
+        Ok(resume_at.is_some())
     }
 
     fn finish(self, revision: i64) -> KvHash {
@@ -235,13 +249,14 @@ impl Store {
         if at > 0 && at < compacted {
             return Err(ApplyError::Compacted.into());
         }
+        // An injected bug, for tests: this pin does not protect the older records that the hash also reads.
         if has_fault(Fault::UnpinnedHashes) {
             pin = self.pin(at)?;
         }
 
         // As in etcd, only 0 means the newest revision; for a negative revision there is nothing to hash.
         let upto = if at == 0 { newest } else { at };
-        let keep = if upto < 0 || self.any_live(upto) { Keep::Live } else { Keep::Left };
+        let keep = if upto < 0 || self.any_live(upto) { Keep::Live } else { Keep::AllRemaining };
         Ok(Hashing { pin, newest, scan: HashScan::new(upto, compacted, keep) })
     }
 
@@ -255,6 +270,7 @@ impl Store {
         let mut from = Vec::new();
         loop {
             let state = self.state();
+            // The index knows its number of live keys at one revision. For any other, search the keys in steps.
             if at == self.counted_revision(&state) {
                 return state.index.live() > 0;
             }
@@ -267,6 +283,7 @@ impl Store {
         }
     }
 
+    /// Caches the finished hash of a compaction. [`known_hash`](Self::known_hash) fills in its `revision`.
     pub(super) fn remember(&self, scan: HashScan) {
         let hash = scan.finish(0);
         let mut hashes = lock(&self.hashes);

@@ -47,7 +47,8 @@ const _: () = assert!(size_of::<KeyIndex>() <= 48);
 enum LastWrite {
     /// The fields of [`Meta`].
     Put { created: NonZeroI64, version: i64, lease: i64 },
-    /// A deletion leaves room for one earlier write, which then takes the place of the list. So deleting many keys allocates nothing.
+    /// A deletion has no [`Meta`], which leaves room for one earlier write inline. If `only_older` is set, the entry has no `older` list.
+    /// Deleting a key that was written once thus allocates nothing.
     Delete { only_older: Option<Past> },
 }
 
@@ -89,7 +90,7 @@ impl Weighted for KeyIndex {
 }
 
 impl KeyIndex {
-    /// An entry for a key's first known write: a creation, or a record read at startup.
+    /// An entry for a key's first known write: a creation, or a record read at startup. `meta` is `None` for a tombstone.
     pub fn first(revision: Revision, meta: Option<Meta>) -> Self {
         let put =
             meta.and_then(|Meta { created, version, lease }| Some(LastWrite::Put { created: NonZeroI64::new(created)?, version, lease }));

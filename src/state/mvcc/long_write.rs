@@ -2,7 +2,7 @@
 //!
 //! A [`WriteEstimate`] tells whether requests are short. A long one gets a [`Writer`] that works [in steps](Store::begin_in_steps). It
 //! reads under the shared lock, and takes the exclusive lock for at most [`STEP_KEYS`] writes at a time. Its code and its results are those
-//! of any other writer, so members may differ in which requests they take for long.
+//! of any other writer, so members need not agree on which requests are long.
 //!
 //! ```text
 //! delete a..z as revision 8    find | tombstones a..h | pause | tombstones i..z | the store's revision becomes 8
@@ -12,7 +12,7 @@
 //! # Invariants
 //! - The index may hold writes beyond the store's revision. A reader therefore asks for a key's state at a revision, never for its current
 //!   state, and uses the index's counts only at the [counted revision](Store::counted_revision).
-//! - No compaction step runs during a long write. It would wait for the exclusive lock, and all readers would wait behind it.
+//! - No compaction step runs during a long write. The step would wait for the exclusive lock, and all readers would queue behind it.
 //! - A writer holds no lock while it pauses.
 
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
@@ -29,8 +29,8 @@ use crate::proto::etcdserverpb::request_op::Request;
 use crate::proto::etcdserverpb::{DeleteRangeRequest, PutRequest, TxnRequest};
 use crate::util::sync::{lock, read, write};
 
-/// How often, and how many times, a compaction step checks whether a long write has ended. It then lets the background writer do other
-/// work.
+/// How often, and how many times, a compaction step checks whether a long write has ended. After the last poll the step gives up, so that
+/// the background writer can do other work.
 const COMPACTION_POLL_INTERVAL: Duration = Duration::from_micros(500);
 const COMPACTION_POLLS_MAX: usize = 10;
 
@@ -45,7 +45,7 @@ pub(super) struct LongWrites {
 }
 
 impl LongWrites {
-    /// Keeps long writes from beginning. Returns `None` if one is running, and does not end soon.
+    /// Returns a guard that keeps long writes from beginning, or `None` if a long write is running and does not end soon.
     pub fn exclude(&self) -> Option<MutexGuard<'_, ()>> {
         let turn = lock(&self.turn);
         for _ in 0..COMPACTION_POLLS_MAX {
@@ -73,8 +73,8 @@ impl Drop for Steps<'_> {
 }
 
 impl Store {
-    /// As [`begin`](Self::begin), for a long request on a thread that may block. The writer calls `pause` between its steps. That must give
-    /// waiting readers the time to take the lock, because the lock itself is not fair.
+    /// As [`begin`](Self::begin), for a long request on a thread that may block. The writer calls `pause` between its steps. The pause must
+    /// give waiting readers the time to take the lock, because the lock itself is not fair.
     pub fn begin_in_steps<'a>(&'a self, pause: &'a dyn Fn()) -> Writer<'a> {
         let shared = &self.long_writes;
         let turn = lock(&shared.turn);
@@ -91,12 +91,14 @@ impl Store {
         self.long_writes.revision.load(Ordering::Relaxed)
     }
 
-    /// The revision at which the index's counts of live keys hold. During a long write, no reader can read at it.
+    /// The revision that the index's counts of live keys describe. This is normally the store's revision. During a long write it is the
+    /// unfinished revision, at which no reader reads, so readers must count keys by visiting them.
     pub(super) fn counted_revision(&self, state: &StoreState) -> i64 {
         state.revision.max(self.last_long_write())
     }
 
-    /// The number of operations of the requests that `add` adds to an estimate; `None` if it returns false, because they are long.
+    /// Calls `add`, which adds requests to an estimate and returns whether they are short. Returns their number of operations if they are,
+    /// and otherwise `None`.
     pub fn estimate(&self, add: impl FnOnce(&mut WriteEstimate<'_>) -> bool) -> Option<usize> {
         let state = self.state();
         let mut estimate = WriteEstimate { reads: InlineBudget::new(self, &state), revision: state.revision, ops: 0, puts: 0 };
@@ -105,16 +107,16 @@ impl Store {
 }
 
 impl Writer<'_> {
-    /// Makes readers wait, if this is a long write. Any other writer does so from its beginning.
+    /// Upgrades a long write to the exclusive lock. Any other writer holds that lock from its beginning.
     pub fn exclude_readers(&mut self) {
         if self.steps.is_some() && matches!(self.state, LockedState::Shared(_)) {
-            // Nothing changes in between, because there is no other writer.
+            // Release the shared lock first. The state cannot change in between, because there is no other writer.
             self.state = LockedState::Released;
             self.state = LockedState::Exclusive(write(&self.store.state));
         }
     }
 
-    /// Lets readers in, if this is a long write. Call it before any work that may be long.
+    /// Downgrades a long write to the shared lock, and pauses if its step is full. Call it before any work that may be long.
     pub(super) fn admit_readers(&mut self) {
         let Some(steps) = &mut self.steps else { return };
         if matches!(self.state, LockedState::Exclusive(_)) {
@@ -138,7 +140,8 @@ impl Writer<'_> {
     }
 }
 
-/// An upper bound of the work of consecutive requests. Each method returns whether they are still short, and is itself short.
+/// An upper bound of the work of consecutive requests. Each method returns whether the requests so far are still short in total. The
+/// methods stop at that limit, so estimating is always cheap.
 pub(crate) struct WriteEstimate<'a> {
     reads: InlineBudget<'a>,
     revision: i64,

@@ -38,7 +38,8 @@ struct Counted {
 /// The state of one page's count.
 #[derive(Debug, Default)]
 pub(super) struct PageCount {
-    /// A key, and the known number of keys from there on, until the walk gets to that key.
+    /// A count from an earlier page: a key, and the number of keys from there to the end of the range. It is taken when the walk reaches
+    /// that key, which yields `total`.
     rest: Option<(Vec<u8>, i64)>,
     total: Option<i64>,
     /// The first key of the next page, and the number of keys before it.
@@ -60,11 +61,12 @@ impl PageCount {
 }
 
 impl PageCounts {
-    /// Begins the count of a range, with the longest end of it that was counted before.
+    /// Begins the count of a range, using the longest suffix of the range that an earlier page has counted.
     pub fn find(&self, at: i64, range: &KeyRange) -> PageCount {
         let counts = lock(&self.0);
-        let ends = counts.iter().filter(|known| known.at == at && known.range.end() == range.end() && known.range.start() >= range.start());
-        let longest = ends.min_by_key(|known| known.range.start());
+        let suffixes =
+            counts.iter().filter(|known| known.at == at && known.range.end() == range.end() && known.range.start() >= range.start());
+        let longest = suffixes.min_by_key(|known| known.range.start());
         PageCount { rest: longest.map(|known| (known.range.start().to_vec(), known.count)), ..PageCount::default() }
     }
 

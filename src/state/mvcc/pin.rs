@@ -21,11 +21,11 @@ struct PinKey {
     is_revocable: bool,
 }
 
-/// The pins that have one key.
+/// The pins that share a [`PinKey`].
 #[derive(Default)]
 struct Holders {
     count: usize,
-    /// The number of the last step that one of them has validated; 0 if there was none.
+    /// The value of [`Pins::steps`] when one of these pins last validated a step; 0 if none has.
     last_step: u64,
 }
 
@@ -35,7 +35,7 @@ pub(super) struct Pins {
     counts: Mutex<BTreeMap<PinKey, Holders>>,
     /// Revocable pins below this revision are revoked, and not in `counts`. It changes only while `counts` is locked.
     revoked_below: AtomicI64,
-    /// Numbers the validated steps of all reads.
+    /// Counts the validated steps of all reads, so that a waiting compaction can tell a slow read from a stalled one.
     steps: AtomicU64,
 }
 
@@ -103,7 +103,8 @@ impl Pin {
         Pin::new(&self.store, PinKey { is_revocable: true, ..self.key })
     }
 
-    /// Passes on the outcome of a read, unless the pin has been revoked, so that the read may have missed records.
+    /// Returns the outcome of a read's step, unless the pin has been revoked: a compaction may then have removed records that the step
+    /// needed. Also records that the read is making progress.
     ///
     /// # Errors
     /// `Compacted`, or the read's own error.

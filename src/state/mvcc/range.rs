@@ -40,7 +40,7 @@ pub(crate) const HOLD_BYTES: usize = 8 << 20;
 /// The maximum total size of the parts of values that a sort by value holds in memory, in bytes.
 const SORT_HOLD_BYTES: usize = 64 << 20;
 
-/// The hits of this many keys take a few megabytes.
+/// The maximum number of keys that a scan should collect; their hits take a few megabytes. See [`RangeScan::needs_walk`] for larger ranges.
 const SCANNED_KEYS_MAX: usize = 64 * STEP_KEYS;
 
 /// The maximum number of keys that [`RangeScan::start`] visits on the calling thread; see [`STEP_KEYS`].
@@ -129,8 +129,8 @@ pub(crate) struct Hit {
     pub kv: Option<EncodedKv>,
     /// Size of the pair in bytes, once it has been fetched.
     pub len: usize,
-    /// Whether [`fetch`](Self::fetch) caches a large record. A list caches only as many as fit, because its later values would evict the
-    /// earlier ones before the next list needs them.
+    /// Whether [`fetch`](Self::fetch) adds a large record to the cache. A Range caches only as many records as fit. Otherwise its later
+    /// values would evict its earlier ones, and repeating the Range would find none of them cached.
     fills_cache: bool,
 }
 
@@ -181,7 +181,9 @@ pub(crate) struct RangeScan {
     at: i64,
     /// Whether the request is for the newest revision.
     is_newest: bool,
+    /// The maximum number of keys to return; 0 means no limit.
     limit: usize,
+    /// The sort target, and whether the order is descending. `None` keeps the index's order.
     sort: Option<(SortTarget, bool)>,
     /// Whether to apply the limit before the sort. etcd does so if a request has a sort target without an order.
     limit_before_sort: bool,
@@ -196,12 +198,14 @@ pub(crate) struct RangeScan {
     page: PageCount,
     /// Whether the walk is still in progress.
     walking: bool,
-    /// Whether `choose` is complete, and whether the limit removed any keys.
+    /// Whether `choose` is complete.
     chosen: bool,
+    /// Whether the limit removed any keys.
     more: bool,
-    /// How many of the hits have been fetched, and the size of their pairs in bytes.
+    /// How many of the hits have been fetched.
     fetched: usize,
-    held: usize,
+    /// The total size of their pairs. Only the pairs within the first `hold_bytes` stay in memory.
+    fetched_bytes: usize,
     allowance: Allowance,
 }
 
@@ -278,7 +282,7 @@ impl RangeScan {
             chosen: false,
             more: false,
             fetched: 0,
-            held: 0,
+            fetched_bytes: 0,
             allowance: Allowance::default(),
         }
     }
@@ -303,14 +307,16 @@ impl RangeScan {
         RangeScan { allowance: allowance.clone(), ..self }
     }
 
-    /// Whether the Range must visit the whole range before it can choose the first key.
+    /// Whether a sort or a filter selects the keys, so that the walk must visit the whole range regardless of the limit.
     pub(super) fn selects(&self) -> bool {
         (self.sort.is_some() && !self.limit_before_sort) || self.filter != Filter::default()
     }
 
-    /// Whether the Range returns more keys than a scan should hold, and a [`RangeWalk`](super::range_walk::RangeWalk) can serve it.
+    /// Whether the Range returns more keys than a scan should hold, and a streaming [`RangeWalk`](super::range_walk::RangeWalk) can serve
+    /// it instead.
     pub fn needs_walk(&self, store: &Store) -> bool {
         let may_walk = self.sort.is_none() && !self.selects() && self.wanted() > SCANNED_KEYS_MAX;
+        // `keys_in` counts the keys that are live now. At an older revision, keys that were deleted since may be live too.
         may_walk
             && (store.keys_in(&self.range) > SCANNED_KEYS_MAX || (!self.is_newest && store.has_more_entries(&self.range, SCANNED_KEYS_MAX)))
     }
@@ -333,8 +339,8 @@ impl RangeScan {
         budget.visit(&self.range, self.at, self.wanted(), |found| needs_values || found.meta.is_none())
     }
 
-    /// Visits at most `max` keys. `newest` is the store's newest revision; only at that revision can the index count keys without visiting
-    /// them. Returns whether more keys remain.
+    /// Visits at most `max` keys. `newest` is the [only revision](Store::counted_revision) at which the index can count keys without
+    /// visiting them. Returns whether more keys remain.
     fn walk(&mut self, state: &StoreState, newest: i64, max: usize) -> bool {
         let Some((start, end)) = self.range.span() else {
             let key = self.range.start();
@@ -349,12 +355,14 @@ impl RangeScan {
 
         let wanted = self.wanted();
         let from = self.cursor.take();
+        // A page at an older revision cannot use the index's counts, but an earlier page may have counted the rest of the range.
         let is_old_page = self.at < newest && wanted != usize::MAX;
         if is_old_page && from.is_none() {
             self.page = state.page_counts.find(self.at, &self.range);
         }
 
         for (visited, (key, entry)) in state.index.range(from.as_deref().unwrap_or(start), end).enumerate() {
+            // With enough hits, stop as soon as the total count is known: from the index, or from an earlier page.
             if self.hits.len() >= wanted && self.at == newest {
                 self.count = i64::try_from(state.index.count_live(start, end)).unwrap_or(i64::MAX);
                 return false;
@@ -365,6 +373,7 @@ impl RangeScan {
                 self.count = total;
                 break;
             }
+
             if visited == max {
                 self.cursor = Some(key.to_vec());
                 return true;
@@ -374,6 +383,7 @@ impl RangeScan {
                 if self.hits.len() < wanted {
                     let name = if self.keys_only { key.to_vec().into() } else { Bytes::new() };
                     self.hits.push(hit(name, found, self.keys_only));
+                    // The last hit is the extra one beyond the limit, and so the first key of the next page.
                     if is_old_page && self.hits.len() == wanted {
                         self.page.set_next_page(key, self.count - 1);
                     }
@@ -447,13 +457,13 @@ impl RangeScan {
         let mut cache_bytes = None;
         while let Some(hit) = self.hits.get_mut(self.fetched) {
             // A pair that will not be held is read when it is sent. Until then its size is enough.
-            if self.held >= self.hold_bytes
+            if self.fetched_bytes >= self.hold_bytes
                 && !self.keys_only
                 && let Some(len) = reader.cached_size(hit.revision)
             {
                 hit.len = len;
-                self.held += len;
-                hit.fills_cache = self.held <= *cache_bytes.get_or_insert_with(|| store.history().large_cache_bytes());
+                self.fetched_bytes += len;
+                hit.fills_cache = self.fetched_bytes <= *cache_bytes.get_or_insert_with(|| store.history().large_cache_bytes());
                 self.fetched += 1;
                 self.allowance.charge(1)?;
                 continue;
@@ -475,10 +485,11 @@ impl RangeScan {
             };
 
             hit.len = kv.encoded_len();
+            // Inline, `reads` accumulates towards `INLINE_READS`. Otherwise each disk read is charged to the allowance, once.
             let work = record_work(hit.len) + if inline { 0 } else { DISK_WORK * std::mem::take(&mut reads) };
             bytes += hit.len;
-            self.held += hit.len;
-            if self.held <= self.hold_bytes {
+            self.fetched_bytes += hit.len;
+            if self.fetched_bytes <= self.hold_bytes {
                 hit.kv = Some(kv);
             }
             self.fetched += 1;
@@ -492,7 +503,7 @@ impl RangeScan {
 
     fn result(&mut self) -> RangeResult {
         let hits = std::mem::take(&mut self.hits);
-        RangeResult { at: self.at, held: self.held <= self.hold_bytes, hits, more: self.more, count: self.count }
+        RangeResult { at: self.at, held: self.fetched_bytes <= self.hold_bytes, hits, more: self.more, count: self.count }
     }
 
     fn finish(&mut self, store: &Store) -> Result<RangeResult> {
@@ -602,6 +613,7 @@ impl RangeScan {
             allowance.charge(WALK_WORK)?;
         }
 
+        // An interrupted sort would have to start over, so let it finish within one turn.
         if !self.chosen && (self.sort.is_some() || self.selects()) {
             allowance.lift_in_turn();
         }

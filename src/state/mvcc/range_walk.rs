@@ -22,6 +22,7 @@ pub(crate) struct RangeWalk {
     left: usize,
     /// The key at which the next step begins; `None` after the last step.
     from: Option<Vec<u8>>,
+    /// The hits of the current step that have not been returned yet.
     step: std::vec::IntoIter<Hit>,
     uncharged_work: usize,
 }
@@ -45,7 +46,7 @@ impl RangeWalk {
     /// # Errors
     /// A record cannot be read, or `allowance` has ended. In the second case the call may be repeated.
     pub fn next_size(&mut self, pin: &Pin, allowance: &Allowance) -> Result<Option<usize>> {
-        // The work is charged afterwards, so that even the smallest allowance makes progress.
+        // Charge the work of the previous call. A charge that failed after the walk has advanced would lose that pair's size.
         allowance.charge(std::mem::take(&mut self.uncharged_work))?;
 
         let Some(hit) = self.next() else { return Ok(None) };

@@ -37,9 +37,10 @@ pub(crate) enum Started {
 /// Evaluates a [read-only](txn::is_read_only) Txn if it is short, and otherwise pins the revisions that it may read.
 pub(crate) fn start(store: &Arc<Store>, request: &TxnRequest) -> Started {
     let mut reader = store.begin_reading();
-    // Apply's code reads the current state of each key, which may be part of a long write.
-    let is_settled = store.counted_revision(&reader.state) == reader.state.revision;
-    if is_settled && is_short(store, &reader.state, request) {
+    // Apply's code reads the current state of each key, and so would see the unfinished writes of a long write. A `LongTxn` does not.
+    let is_long_write_running = store.counted_revision(&reader.state) != reader.state.revision;
+    if !is_long_write_running && is_short(store, &reader.state, request) {
+        // A read-only Txn has no puts, so it never asks whether a lease exists.
         let response = txn::txn(&mut reader, request, &|_| false);
         reader.tally.end_txn();
         return Started::Done((response, reader.tally));
@@ -68,6 +69,7 @@ fn all_ranges(request: &TxnRequest) -> impl Iterator<Item = &RangeRequest> {
     ranges(&request.success).chain(ranges(&request.failure))
 }
 
+/// A scan for a Range of a Txn. It holds no values.
 pub(super) fn scan(range: &RangeRequest, newest: i64) -> RangeScan {
     RangeScan::new(range, if range.revision <= 0 { newest } else { range.revision }, 0)
 }
@@ -89,15 +91,16 @@ impl LongTxn {
         LongTxn { request: request.clone(), revision: state.revision, compacted: state.compacted, pin }
     }
 
-    /// Evaluates the Txn. This may take seconds.
+    /// Evaluates the Txn. This may take seconds. `ticket` reserves the memory for the response as it grows. If that memory is denied, the
+    /// ticket [is short](Ticket::is_short) afterwards: the caller must discard the result, wait for the memory, and call this again.
     ///
     /// # Errors
-    /// `allowance` has ended. Another call starts over, as it must if `ticket` is short afterwards.
+    /// `allowance` has ended. Another call starts over.
     pub fn run(&self, allowance: &Allowance, ticket: &mut Ticket) -> Result<Evaluated> {
         allowance.lift_in_turn();
         let mut tally = Tally::default();
         let response = self.evaluate(&mut tally, allowance, ticket);
-        // An interruption is not the Txn's outcome.
+        // If the allowance has ended, `response` holds that interruption. Return it as the outer error, not as the Txn's outcome.
         allowance.charge(0)?;
         tally.end_txn();
         Ok((response, tally))
@@ -105,6 +108,7 @@ impl LongTxn {
 
     fn evaluate(&self, tally: &mut Tally, allowance: &Allowance, ticket: &mut Ticket) -> Result<TxnResponse> {
         let store = self.pin.store();
+        // Only `check_walks` limits the work of ranges at old revisions. That check is slow, and cannot be interrupted.
         if !txn::has_short_walks(&self.request, store) {
             allowance.require_turn()?;
             txn::check_walks(&self.request, store)?;
@@ -157,6 +161,9 @@ impl LongTxn {
         while let Some(key) = from {
             let keys;
             (keys, from) = self.step(&range, &key);
+
+            // `allowance` only paces the read, whereas `budget` decides whether the Txn is refused. As in apply, visiting a single key
+            // costs no budget.
             allowance.charge(WALK_WORK * usize::from(from.is_some()))?;
             for found in keys {
                 is_empty = false;

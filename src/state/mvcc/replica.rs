@@ -43,7 +43,7 @@ const KEY_OVERHEAD_BYTES: usize = 160;
 /// The number of bytes of history blocks that one step of [`Replica::tidy`] rewrites.
 const COLLECT_BYTES: usize = 4 << 20;
 
-/// The size of a pair, for [`Replica::bytes`]. The key is both in the index and in the history, and allocators waste up to an eighth.
+/// The memory of a pair, for [`Replica::bytes`]. The key is both in the index and in the history, and allocators waste up to an eighth.
 pub(crate) fn size_of_pair(kv: &KeyValue) -> usize {
     (2 * kv.key.len() + kv.value.len() + KEY_OVERHEAD_BYTES) * 9 / 8
 }
@@ -64,6 +64,7 @@ struct Sizes {
     limit: usize,
     /// The revisions since the last compaction, each with the size of the pairs that it has superseded.
     history: VecDeque<(i64, usize)>,
+    /// The sum of the sizes in `history`.
     superseded: usize,
 }
 
@@ -104,17 +105,22 @@ impl Replica {
     /// Fails only if the in-memory history has a bug.
     pub fn apply(&self, changes: &[KeyValue]) -> Result<()> {
         let Some(revision) = changes.first().map(|kv| kv.mod_revision).filter(|at| *at > self.store.revision()) else { return Ok(()) };
+
+        // Everything that was live or is added now, but is not live afterwards, becomes history.
         let live = self.bytes_after(changes)?;
         let mut sizes = lock(&self.sizes);
         let superseded = (sizes.live + changes.iter().map(size_of_pair).sum::<usize>()).saturating_sub(live);
         sizes.live = live;
         let spare = sizes.spare_share();
         drop(sizes);
+
+        // Hold the table's lock until the store has the revision too, so that `get_quickly` returns a pair and a revision that match.
         let mut current = write(&self.current);
         current.set_limit(spare);
         changes.iter().for_each(|change| current.apply(change));
         let events = self.store.replay(changes);
         drop(current);
+
         self.hub.publish(&Committed { revision, events, has_dropped_events: false, leases: Vec::new() });
         let mut sizes = lock(&self.sizes);
         sizes.superseded += superseded;
@@ -149,7 +155,7 @@ impl Replica {
 }
 
 impl Sizes {
-    /// The bytes that the history, and likewise the hash table, may use.
+    /// Half of the room that the live pairs leave below the limit. The history and the hash table may each use this much.
     fn spare_share(&self) -> usize {
         self.limit.saturating_sub(self.live) / 2
     }
@@ -159,6 +165,7 @@ impl Sizes {
         let bytes_max = self.spare_share().clamp(HISTORY_BYTES_MIN, HISTORY_BYTES_MAX);
         let exceeds =
             |sizes: &Sizes, divisor| sizes.history.len() > HISTORY_REVISIONS_MAX / divisor || sizes.superseded > bytes_max / divisor;
+        // Trimming starts above the limits, and then continues down to half of them.
         let mut compacted = None;
         while exceeds(self, if compacted.is_some() { 2 } else { 1 }) {
             let (revision, bytes) = self.history.pop_front()?;

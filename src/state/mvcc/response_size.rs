@@ -11,7 +11,7 @@ use crate::error::Result;
 use crate::proto::etcdserverpb::request_op::Request;
 use crate::proto::etcdserverpb::{DeleteRangeRequest, RangeRequest, RequestOp, TxnRequest};
 
-/// This many single keys are not measured, so that an ordinary compare-and-swap never waits.
+/// A response with at most this many pairs is not measured, so that an ordinary compare-and-swap never waits for memory.
 pub(crate) const FEW_PAIRS: usize = 4;
 
 /// The read whose pairs an operation returns, if any.
@@ -52,13 +52,13 @@ pub(crate) fn may_return_many(txn: &TxnRequest) -> bool {
     txn_pairs(txn) > FEW_PAIRS
 }
 
-/// The memory of the pairs that the costlier branch would return now, up to the limit of a response. A limit is taken to select the first
-/// keys, whatever the order.
+/// The memory of the pairs that the costlier branch would return now, up to [`ANSWER_BYTES_MAX`]. For a Range with a `limit`, this measures
+/// the first keys, even if a sort would select others.
 ///
 /// # Errors
 /// A record cannot be read, or `allowance` has ended. Another call starts over.
 pub(crate) fn result_bytes(txn: &TxnRequest, store: &Arc<Store>, allowance: &Allowance) -> Result<usize> {
-    // Enough for two full branches, however many are nested.
+    // Bound the work: stop after measuring two maximal responses in total, however many branches are nested.
     measure(txn, store, allowance, &mut (2 * ANSWER_BYTES_MAX))
 }
 

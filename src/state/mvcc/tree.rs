@@ -211,10 +211,10 @@ impl<V: Weighted> Tree<V> {
         let found = place.ok().and_then(|i| self.leaves.at_mut(leaf).values.get_mut(i));
         let (edit, result) = edit(found);
         match (place, edit) {
-            (Ok(i), Edit::Keep) => self.settle(leaf, i),
+            (Ok(i), Edit::Keep) => self.refresh_live(leaf, i),
             (Ok(i), Edit::Set(value)) => {
                 self.leaves.at_mut(leaf).values[i] = value;
-                self.settle(leaf, i);
+                self.refresh_live(leaf, i);
             }
             (Ok(i), Edit::Remove) => drop(self.remove_at(leaf, i)),
             (Err(i), Edit::Set(value)) => self.insert_at(leaf, i, key, value),
@@ -302,7 +302,7 @@ impl<V: Weighted> Tree<V> {
     }
 
     /// Updates the counts after a possible change of entry `i`. `path` leads to `leaf`.
-    fn settle(&mut self, leaf: u32, i: usize) {
+    fn refresh_live(&mut self, leaf: u32, i: usize) {
         let leaf = self.leaves.at_mut(leaf);
         let was = leaf.live >> i & 1 == 1;
         let is = leaf.values[i].live();
@@ -312,7 +312,7 @@ impl<V: Weighted> Tree<V> {
         }
     }
 
-    /// Increments or decrements the live counts along `path`.
+    /// Increments the live counts along `path` if `more` is true, and otherwise decrements them.
     fn count(&mut self, more: bool) {
         let by = |n: usize| if more { n + 1 } else { n - 1 };
         self.live = by(self.live);

@@ -138,6 +138,8 @@ pub(crate) fn has_many_ops<'a>(txns: impl IntoIterator<Item = &'a TxnRequest>) -
     txns.into_iter().try_fold(INLINE_OPS, subtract_ops).is_none()
 }
 
+/// Checks the number of operations, the nesting, and each operation. As in etcd, a nested Txn may have only as many operations as its
+/// parent leaves of `max_ops`.
 fn check_ops(txn: &TxnRequest, max_ops: usize, depth: usize) -> Result<(), ApplyError> {
     let ops = txn.compare.len().max(txn.success.len()).max(txn.failure.len());
     let Some(left) = max_ops.checked_sub(ops) else { return Err(ApplyError::TooManyOps) };
@@ -165,6 +167,7 @@ pub(super) struct KeySet<'a> {
 }
 
 impl<'a> KeySet<'a> {
+    /// Adds a span, and merges it with all spans that it overlaps or touches.
     pub(super) fn add_span(&mut self, mut start: &'a [u8], mut end: Option<&'a [u8]>) {
         if end.is_some_and(|end| end <= start) {
             return;
@@ -258,7 +261,7 @@ pub(crate) fn has_short_walks(txn: &TxnRequest, store: &Store) -> bool {
     subtract_walks(txn, store, INLINE_KEYS).is_some()
 }
 
-/// Whether a Txn has multi-key ranges at old revisions.
+/// Whether a Txn has *walks*: multi-key ranges at old revisions.
 pub(crate) fn has_walks(txn: &TxnRequest) -> bool {
     txn.success.iter().chain(&txn.failure).any(|op| match &op.request {
         Some(Request::RequestRange(range)) => is_walk(range),
@@ -366,6 +369,7 @@ fn do_delete_range(writer: &mut Writer<'_>, request: &DeleteRangeRequest) -> Res
     let mut from = range.start().clone();
     loop {
         let mut bytes = 0;
+        // The key that crosses the limit is still taken, so that every step deletes at least one.
         let has_room = |key: &Bytes| {
             bytes += key.len();
             bytes - key.len() < STEP_BYTES
@@ -389,7 +393,9 @@ fn range_in(writer: &mut Writer<'_>, request: &RangeRequest) -> Result<RangeResp
     let newest = writer.at();
     // A revision below 0 means the newest. A revision below the compaction was refused before the first write.
     let at = if request.revision <= 0 { newest } else { request.revision };
-    let result = RangeScan::new(request, at, writer.pair_bytes_max.saturating_sub(writer.tally.pair_bytes)).run_in(writer)?;
+    // Pairs beyond `Writer::limit_pairs` are counted, but not held, and so are left out of the response.
+    let hold_bytes = writer.pair_bytes_max.saturating_sub(writer.tally.pair_bytes);
+    let result = RangeScan::new(request, at, hold_bytes).run_in(writer)?;
     writer.tally.pair_bytes += result.hits.iter().map(|hit| hit.len).sum::<usize>();
     let kvs = result.hits.into_iter().filter_map(|hit| hit.kv).collect();
     Ok(RangeResponse { header: header(newest), kvs, more: result.more, count: result.count })
@@ -504,6 +510,7 @@ fn compare_one(writer: &Writer<'_>, compare: &Compare, budget: &mut Budget) -> R
         return check(found);
     }
 
+    // The key is missing, or the compare is for a range. A missing key gets an empty span, so that the loop visits nothing.
     let (start, end) = range.span().unwrap_or((b"", Bound::Before(b"")));
     let mut visited = 0;
     let mut all_hold = true;
@@ -657,6 +664,7 @@ fn measure_now(writer: &Writer<'_>, key: &Bytes, range_end: &Bytes, budget: &mut
     RangeScan::new(&request, writer.at(), 0).measure_in(writer, budget)
 }
 
+/// Executes the branches taken. `path` yields the [outcomes](TakenBranches::outcomes) of the compares, one for each Txn.
 fn execute(writer: &mut Writer<'_>, txn: &TxnRequest, path: &mut std::slice::Iter<'_, bool>) -> Result<TxnResponse> {
     let succeeded = path.next().copied().unwrap_or(false);
     let ops = branch(txn, succeeded);

@@ -7,7 +7,8 @@
 //! # Invariants
 //! - Time is linear in the number of records, and memory is bounded.
 //! - Every reported figure is exact, and counts bytes as the quota does. Only the choice of rows can be approximate.
-//! - The figures are of one state. Compacted records do not count, even if they are still being removed, and later compactions wait.
+//! - The figures describe the store as it was when the scan began. Compacted records do not count, even if they are still being removed,
+//!   and the scan's pin makes later compactions wait.
 
 use std::cmp::Reverse;
 use std::sync::Arc;
@@ -36,7 +37,8 @@ const STEP_BYTES: u64 = 1 << 20;
 
 type SpaceTable = HeavyHitters<Vec<u8>, Row>;
 
-/// The sums for a key or a prefix. Tables hold shortened names, so the whole name is read again from one of its records.
+/// The sums for a key or a prefix. Tables hold shortened names, so the whole name is read again for the response: it is the first
+/// `name_len` bytes of the key of the record at `revision`.
 #[derive(Clone, Copy, Default)]
 struct Row {
     space: Space,
@@ -68,6 +70,7 @@ pub(crate) struct UsageScan {
     is_second_pass: bool,
     pass: Pass,
     prefixes: SpaceTable,
+    /// The space of each key's history, without its current record.
     rewritten: SpaceTable,
 }
 
@@ -113,6 +116,7 @@ impl UsageScan {
             return Ok(None);
         }
 
+        // The pass is complete. If a table has evicted rows, its remaining rows may have missed records, so count those rows again.
         let overlooked_bytes_max = self.prefixes.evicted_weight().max(self.rewritten.evicted_weight());
         if overlooked_bytes_max > 0 && !self.is_second_pass {
             self.is_second_pass = true;

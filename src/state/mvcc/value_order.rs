@@ -1,13 +1,14 @@
 //! Sorts values that may not fit in memory together.
 //!
-//! Each value gets an equal share of the memory. Values whose parts are equal are read again, and sorted by their next parts. So no
-//! comparison reads a value, and the first failed or cancelled read ends the sort.
+//! The sort works in rounds. Each round holds a *part* of each value, as many bytes as an equal share of the memory allows, and sorts by
+//! those parts. Values whose parts are equal are read again in a later round, and sorted by their next parts. So no comparison reads a
+//! value, and the first failed or cancelled read ends the sort.
 
 use bytes::Bytes;
 
 use crate::error::Result;
 
-/// The least that is held of each value, even if that exceeds the memory.
+/// The minimum size of a part, even if the parts together then exceed the memory limit.
 const PART_BYTES_MIN: usize = 64;
 
 /// Returns the positions of `count` values in the order of those values, holding about `hold_bytes` of them. Equal values keep their order.
@@ -39,6 +40,7 @@ pub(super) fn order_by_value(
         }
         parts.sort_by(|a, b| if descending { b.0.cmp(&a.0) } else { a.0.cmp(&b.0) });
 
+        // Equal parts need another round, unless they are shorter than `width`: then the values have ended, and are equal.
         let mut start = span.start;
         for equal in parts.chunk_by(|a, b| a.0 == b.0) {
             if equal.len() > 1 && equal[0].0.len() == width {

@@ -44,9 +44,10 @@
 //! A stream that watches few of the written keys does not visit the other records at all: it [looks up](lookup) its own in the index. A
 //! thousand streams that resume together therefore cost about as much as their events, not a thousand scans.
 //!
-//! A step also visits each of its watches. So with more than 512 of them, as when a proxy resumes, its limits grow in proportion, and the
-//! last short step runs on the polling thread, where no commit can overtake it, unless it has to read a long write. More than
-//! 2048 watches take turns.
+//! A step also spends time on each of its watches. With more than 512 watches, as when a proxy resumes, the step's limits therefore grow in
+//! proportion. Under steady writes, a new commit would always arrive before the result of such a step, and the watches would never become
+//! synced. So the last, short step runs directly on the polling thread, unless it has to read a long write. One step serves at most 2048
+//! watches; any others are served by later steps, in rotation.
 //!
 //! While a step is in flight, its watches stay in the *behind* state, and only the step's result advances them; the next step reads the
 //! events published in the meantime. A watch that is canceled during the step receives none of the step's events. Serial numbers
@@ -54,9 +55,9 @@
 //!
 //! # Memory
 //! A published batch and its encoding count once, however many streams send them. A client's step counts as a
-//! [read](crate::budget::memory::Ticket) until its events are sent. If it outgrows the free memory, it is dropped, and repeated in its turn.
-//! Synced watches do not wait for those. They fall behind if there is no memory for their events. A [`LargeRevision`] is never
-//! in memory as a whole.
+//! [read](crate::budget::memory::Ticket) until its events are sent. A step that outgrows the free memory drops its events, waits for enough
+//! memory, and starts over. Synced watches never wait for memory: they fall behind if there is none for their events. A [`LargeRevision`]
+//! is never in memory as a whole.
 //!
 //! # Invariants
 //! A watch receives each matching event exactly once, in revision order. The events of one revision arrive in one response, unless the

@@ -1,11 +1,13 @@
 //! The compacted revisions that a hash includes, collected from the index.
 //!
-//! Only a record's key tells whether it is kept, and reading the key of a large record costs a disk read. The index has the same answer by
-//! key. It is therefore walked once, and its revisions are sorted into the order of the history.
+//! To ask the index whether a record is kept, the hash would need the record's key, which costs a disk read for a large record. Instead,
+//! one walk over the index lists the kept revision of each key, and the hash looks each record's revision up in that list.
+//!
+//! The list has a maximum size, so it covers only a range of revisions: its *window*.
 //!
 //! # Invariants
 //! - A complete list has every kept revision of its window. If there are too many, the window shrinks, and the hash collects another list
-//!   when it gets to the end of this one.
+//!   when it reaches the end of the window.
 //! - Writes during the walk do not matter, because their revisions lie after the window.
 
 use std::ops::Range;
@@ -52,6 +54,7 @@ impl KeptRevisions {
     /// Adds the revision that `kept` returns for each of the next [`STEP_KEYS`] keys. Returns the number of keys visited.
     pub fn collect_step(&mut self, store: &Store, kept: impl Fn(&KeyIndex) -> Option<Revision>) -> usize {
         let Some(from) = self.cursor.take() else { return 0 };
+        // If this step could overfill the list, keep only the earlier half, and end the window there.
         if self.revisions.len() + STEP_KEYS > KEPT_MAX {
             let (_, middle, _) = self.revisions.select_nth_unstable(KEPT_MAX / 2);
             self.window.end = *middle;

@@ -41,7 +41,7 @@ impl ReplicaLoader {
         // The cache shares its blocks with the backend, so it need not be limited.
         let options = HistoryOptions { cache_bytes: usize::MAX / 2, ..HistoryOptions::default() };
         let (mut store, _) = Store::open(Arc::new(Mem::new()), options, &mut |_, _| ())?;
-        // No other member compares hashes with this store, so compactions skip hashing.
+        // Compactions up to `restored` are not hashed. Skip them all, because no member compares hashes with this store.
         store.restored = i64::MAX;
         let sizes = Sizes { limit: bytes_max, ..Sizes::default() };
         Ok(ReplicaLoader { pairs: Vec::new(), is_sorted: false, store, current: CurrentPairs::default(), sizes })
@@ -56,7 +56,8 @@ impl ReplicaLoader {
         if self.sizes.live > self.sizes.limit {
             return Err(Error::MirrorTooLarge { limit: self.sizes.limit });
         }
-        // Neighbours in memory are then freed one after another, and merge into space for the history's blocks.
+        // Allocate the pairs in the order in which the steps will free them, so that the freed memory merges into space for the history's
+        // blocks.
         page.sort_unstable_by_key(|kv| kv.mod_revision);
         self.pairs.extend(page.iter().map(|kv| (kv.mod_revision, kv.encode_to_vec().into())));
         Ok(())
@@ -100,6 +101,8 @@ impl ReplicaLoader {
     pub fn finish(mut self, revision: i64) -> Result<Replica> {
         while self.step()? {}
         let ReplicaLoader { store, current, sizes, .. } = self;
+
+        // The replica has no history before the listing, so it counts as fully compacted there.
         let mut state = write(&store.state);
         state.revision = revision;
         state.compacted = revision;

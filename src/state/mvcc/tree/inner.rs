@@ -115,6 +115,7 @@ impl Inner {
     #[inline]
     fn strip_prefix<'k>(&self, key: &'k [u8]) -> Option<&'k [u8]> {
         let (prefix, rest) = key.split_at_checked(self.prefix_len)?;
+        // Compare the inline bytes first. Read a separator only if the prefix is longer than those.
         let inline = self.front.get(..self.prefix_len).unwrap_or(&self.front);
         if prefix[..inline.len()] != *inline || inline.len() < prefix.len() && prefix != self.prefix() {
             return None;
@@ -158,6 +159,8 @@ impl Inner {
         self.live.copy_within(i + 1..len, i + 2);
         self.children[i + 1] = child;
         self.live[i + 1] = live;
+
+        // If the shared prefix still holds, only the new separator's group changes. Otherwise all search fields do.
         if len > 1 && separator.starts_with(self.prefix()) {
             self.heads.copy_within(i..len - 1, i + 1);
             self.deeper.copy_within(i..len - 1, i + 1);

@@ -80,8 +80,10 @@ impl<V: Weighted> Leaf<V> {
         // A key at either end of the tree starts a new leaf and leaves the full leaf intact, because further keys will probably arrive in
         // the same order. A key without the leaf's prefix also gets a leaf of its own, because it would shorten the shared prefix and undo
         // the memory savings.
-        let at_end = i == self.len() && self.next == NONE || i == 0 && self.prev == NONE || self.keys.is_outside(key);
-        if !at_end && let Some(cut) = self.keys.cut_for(i, key) {
+        let is_last_in_tree = i == self.len() && self.next == NONE;
+        let is_first_in_tree = i == 0 && self.prev == NONE;
+        let gets_own_leaf = is_last_in_tree || is_first_in_tree || self.keys.is_outside(key);
+        if !gets_own_leaf && let Some(cut) = self.keys.cut_for(i, key) {
             let mut right = self.split_off(cut);
             let (side, i) = if i <= cut { (self, i) } else { (&mut right, i - cut) };
             let fits = side.keys.try_insert(i, key);

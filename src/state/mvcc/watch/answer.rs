@@ -30,7 +30,7 @@ pub(crate) struct WatchAnswer {
     pub prev_kv: bool,
     /// Whether the watch requested fragments.
     pub allows_fragments: bool,
-    /// The keys and the filter of the watch, if one of the batches may be [large](Batch::is_large).
+    /// The keys and the filter of the watch, for reading its events from the history. Set only if a batch may be [large](Batch::is_large).
     pub(super) selection: Option<Arc<(KeyRange, EventFilter)>>,
     /// Part of the encoded events, if this is one of several fragments.
     pub(super) part: Option<Vec<Bytes>>,
@@ -45,7 +45,8 @@ impl WatchAnswer {
     /// The events, if they have to be read while they are sent. They replace the [bodies](Self::bodies).
     pub fn large_revision(&self, store: &Arc<Store>) -> Option<LargeRevision> {
         let (range, filter) = self.selection.as_deref()?;
-        // Another stream may make a batch large at any time. If it already shares a response with others, it is cheap to encode.
+        // Only a batch with a response of its own is read this way. Another stream may mark a shared batch as large at any time, but
+        // `split_off_excess` has already found the batches of a combined response cheap to encode.
         let [batch] = &self.batches[..] else { return None };
         batch.is_large(self.prev_kv).then(|| LargeRevision::new(store, batch.revision, range.clone(), *filter, self.prev_kv))
     }

@@ -71,13 +71,16 @@ impl BehindWatches {
 pub(super) struct CatchUpStep {
     pub(super) store: Arc<Store>,
     pub(super) limits: WatchLimits,
+    /// The ids and serial numbers of the watches.
     pub(super) watches: Vec<(i64, u64)>,
-    /// The ranges of the watches; empty if `watches_behind` already has them.
+    /// The range, the filter and `prev_kv` of each watch; empty if `watches_behind` already has them.
     pub(super) ranges: Vec<(KeyRange, EventFilter, bool)>,
+    /// The index that the previous step built, if it served the same watches.
     pub(super) watches_behind: Option<Arc<BehindWatches>>,
     /// The revision that each watch reads next, and the lowest of these revisions.
     pub(super) nexts: Vec<i64>,
     pub(super) from: i64,
+    /// The last revision to read.
     pub(super) upto: i64,
     pub(super) credit: Credit,
     /// Whether the session can send a [`LargeRevision`](super::LargeRevision), so that its events need not be collected.
@@ -96,9 +99,10 @@ pub(super) struct CatchUpResult {
     pub(super) events: usize,
     /// Their memory.
     pub(super) bytes: usize,
-    /// The revision up to which the history was read, and whether that was the newest revision.
+    /// The revision up to which the history was read.
     pub(super) position: i64,
-    pub(super) whole: bool,
+    /// Whether `position` was the newest revision when the step began.
+    pub(super) reached_newest: bool,
     /// The credit for the next step.
     pub(super) credit: Credit,
 }
@@ -121,8 +125,11 @@ impl GroupHistory<(i64, Vec<Event>)> {
 }
 
 impl CatchUpStep {
+    /// Reads the matching events, and encodes them. `ticket` reserves their memory as they are collected.
+    ///
     /// # Errors
-    /// The history cannot be read, or `ticket` is short.
+    /// The history cannot be read, or `ticket` was denied memory. In the second case the session waits for the memory, and repeats the
+    /// step.
     pub(super) fn read(self, ticket: &mut Ticket) -> Result<CatchUpResult> {
         let CatchUpStep { store, limits, watches, ranges, watches_behind, nexts, from, upto, mut credit, omits_large_revisions, allowance } =
             self;
@@ -137,29 +144,33 @@ impl CatchUpStep {
             }
         }
 
+        // List the matching records through the index if the credit allows it. Otherwise `listed` is `None`, and all records are scanned.
         let starts = watches_behind.ranges.iter().zip(histories.iter().map(|history| history.from));
         let listed = credit.look_up(&store, starts, upto, &limits);
 
         let history = store.history();
         let mut matching = Vec::new();
+        // The records visited, those of them that no watch covers, and the bytes read.
         let mut records = 0;
         let mut unwatched = 0;
-        let mut read = 0;
-        let mut matched = 0;
+        let mut read_bytes = 0;
+        // The size and the number of the events that are collected, for all groups together.
+        let mut event_bytes = 0;
         let mut events = 0;
+        // The main revision that is being visited, and whether a limit has ended the step after it.
         let mut last = from - 1;
         let mut is_cut = false;
         // The groups that have events of the current revision. The first gets all of it, however large, so that each step makes progress.
         let mut served: Vec<usize> = Vec::new();
-        // The revision whose events were omitted for a group, and their number.
+        // By group: a revision that is too large to collect, and the number of its events. The session sends it as a `LargeRevision`.
         let mut omitted: BTreeMap<usize, (i64, usize)> = BTreeMap::new();
         let mut visit = |revision: Revision, lazy: &LazyRecord<'_>| -> Result<bool> {
             let main = revision.main;
             if main != last {
                 // Stop only between two revisions, and never before the first revision.
                 let enough = records >= limits.catch_up_records
-                    || read >= limits.catch_up_bytes
-                    || matched >= limits.response_bytes
+                    || read_bytes >= limits.catch_up_bytes
+                    || event_bytes >= limits.response_bytes
                     || events >= limits.catch_up_events;
                 if enough && records > 0 {
                     is_cut = true;
@@ -172,7 +183,7 @@ impl CatchUpStep {
             allowance.charge(1)?;
             let Some(head) = lazy.head()? else { return Ok(true) };
             records += 1;
-            read += head.len();
+            read_bytes += head.len();
             let key = match leading_key(&head) {
                 Some(key) => key,
                 // The key has 16 KiB or more, so it is longer than the part of the record that has been read so far.
@@ -190,18 +201,21 @@ impl CatchUpStep {
                 if main < *from || !watches_behind.options[group].0.passes(lazy.tombstone) {
                     continue;
                 }
+                // The group collects nothing more in this step. Only keep counting the events of its omitted revision, if it has one.
                 if cut.is_some() {
                     omitted.entry(group).and_modify(|(large, count)| *count += usize::from(*large == main));
                     continue;
                 }
 
-                // A revision is never delivered in part, so a full step defers it for further groups, and makes room by deferring it for
-                // half of those that it serves. Keeping only one would take a step for each group.
+                // A group gets all of a revision or none of it. So once the step is full, a group that has not begun this revision defers
+                // it to the next step. If the group has begun it, the later half of the served groups defer it, which frees room for the
+                // rest. Deferring all but one would take a step for each group.
                 let is_served = batches.last().is_some_and(|(begun, _)| *begun == main);
-                if (events >= limits.catch_up_events || matched >= limits.queue_bytes) && !served.is_empty() {
+                let is_full = events >= limits.catch_up_events || event_bytes >= limits.queue_bytes;
+                if is_full && !served.is_empty() {
                     let deferred = if is_served { served.split_off(served.len().div_ceil(2)) } else { vec![group] };
                     for dropped in deferred.into_iter().flat_map(|group| histories[group].defer(main)) {
-                        matched -= dropped.kv.encoded_len();
+                        event_bytes -= dropped.kv.encoded_len();
                         events -= 1;
                     }
                 }
@@ -210,6 +224,7 @@ impl CatchUpStep {
                     continue;
                 }
 
+                // Read the whole record only for the first group that needs it.
                 let event = match &event {
                     Some(event) => event,
                     None => {
@@ -217,16 +232,16 @@ impl CatchUpStep {
                             deleted(&key, main)
                         } else {
                             let Some(record) = lazy.read()? else { return Ok(true) };
-                            read += record.bytes.len() - head.len();
+                            read_bytes += record.bytes.len() - head.len();
                             EncodedKv::from_encoded(record.bytes)
                         };
                         event.insert(Event { key: key.clone(), revision, delete: lazy.tombstone, kv })
                     }
                 };
 
-                matched += event.kv.encoded_len();
+                event_bytes += event.kv.encoded_len();
                 events += 1;
-                ticket.grow_to(matched + events * EVENT_BYTES)?;
+                ticket.grow_to(event_bytes + events * EVENT_BYTES)?;
                 match group_history.batches.last_mut() {
                     Some((begun, events)) if *begun == main => events.push(event.clone()),
                     _ => {
@@ -235,10 +250,11 @@ impl CatchUpStep {
                     }
                 }
 
-                // The revision fills the step for this group alone, so its events are read again while they are sent.
-                if omits_large_revisions && served == [group] && matched + events * EVENT_BYTES > limits.queue_bytes {
+                // If the revision fills the step for this group alone, drop its events: they are read again while they are sent. The
+                // group's next step begins after this revision.
+                if omits_large_revisions && served == [group] && event_bytes + events * EVENT_BYTES > limits.queue_bytes {
                     let dropped = group_history.defer(main);
-                    matched -= dropped.iter().map(|event| event.kv.encoded_len()).sum::<usize>();
+                    event_bytes -= dropped.iter().map(|event| event.kv.encoded_len()).sum::<usize>();
                     events -= dropped.len();
                     group_history.cut = Some(main + 1);
                     omitted.insert(group, (main, dropped.len()));
@@ -253,8 +269,8 @@ impl CatchUpStep {
         }
 
         let position = if is_cut { last } else { listed.as_ref().map_or(upto, |listed| listed.upto) };
-        let whole = position == upto;
-        if whole {
+        let reached_newest = position == upto;
+        if reached_newest {
             credit = Credit::default();
         } else if listed.is_some() {
             // The next lookup will probably save as many records as this one, unless fewer are left.
@@ -266,6 +282,7 @@ impl CatchUpStep {
 
         // Encode here, not on the sending thread, because that thread serves other requests, and previous key-values need random disk reads.
         let mut done = Vec::with_capacity(histories.len());
+        // `bytes` is the memory of the whole result. `step_bytes` counts only the encodings with previous pairs, to limit those.
         let mut step_bytes = 0;
         let mut bytes = 0;
         for (group, GroupHistory { from, batches, cut }) in histories.into_iter().enumerate() {
@@ -281,7 +298,8 @@ impl CatchUpStep {
                 let batch = Batch::new(main, events);
                 bytes += batch.memory_bytes();
                 let body_bytes = if prev_kv { batch.measure(&store, &allowance)? } else { batch.cost };
-                // Any other session copies the previous pairs, however large they are.
+                // An encoding that is too large is never built, and takes no memory, if the session can send a `LargeRevision` instead. Any
+                // other session copies the previous pairs, however large they are.
                 let is_held = !omits_large_revisions || !prev_kv || body_bytes <= ENCODED_BYTES_MAX;
                 bytes += if is_held { body_bytes } else { 0 };
                 ticket.grow_to(bytes)?;
@@ -294,6 +312,7 @@ impl CatchUpStep {
                 group_bytes += body_bytes;
                 encoded.batches.push(batch);
             }
+            // The omitted revision is the group's last. Leave it to the next step if the loop above has deferred an earlier one.
             if let Some(&(large, count)) = omitted.get(&group).filter(|_| encoded.cut == cut) {
                 encoded.batches.push(Batch::omitting(large, count));
             }
@@ -303,7 +322,7 @@ impl CatchUpStep {
             }
             done.push(encoded);
         }
-        Ok(CatchUpResult { watches_behind, nexts, histories: done, events, bytes, position, whole, credit })
+        Ok(CatchUpResult { watches_behind, nexts, histories: done, events, bytes, position, reached_newest, credit })
     }
 }
 

@@ -24,7 +24,8 @@ pub(super) const BATCH_OVERHEAD: usize = 64;
 /// thread, and so are those whose previous pairs exceed the inline limits of a Range.
 const PREV_INLINE: usize = 256;
 
-/// Streams read the previous pairs of this many events each for itself, instead of waiting for each other.
+/// If a batch has at most this many events, a stream reads their previous pairs itself rather than wait for another stream that is already
+/// reading them.
 const UNSHARED_EVENTS_MAX: usize = 4;
 
 /// A stream gets events with more bytes than this, including their previous pairs, as a [`LargeRevision`](super::LargeRevision).
@@ -51,16 +52,18 @@ pub(crate) struct Batch {
     pub events: Vec<Event>,
     /// The bytes that the batch counts in a queue.
     pub(super) cost: usize,
+    /// The cached encodings, without and with previous pairs.
     plain: OnceLock<EncodedEvents>,
     with_prev: OnceLock<EncodedEvents>,
-    /// Counts a published batch once, however many queues hold it.
+    /// The memory charge of a published batch. It is taken once, however many queues hold the batch.
     pub(super) charge: OnceLock<Charge>,
     /// The number of events that were too many to hold. `events` is then empty.
     pub(super) omitted: usize,
-    /// The size of the encoding with previous pairs, and whether there is no memory for it.
+    /// The size of the encoding with previous pairs.
     measured: OnceLock<usize>,
+    /// Set if that encoding is not built, because it is too large or memory is short.
     is_prev_omitted: AtomicBool,
-    /// Held while they are read, so that several streams do not each make a copy.
+    /// Held while the previous pairs are read, so that several streams do not each make a copy.
     preparing: Mutex<()>,
 }
 
@@ -109,7 +112,7 @@ impl Batch {
         Ok(*self.measured.get_or_init(|| bytes))
     }
 
-    /// The size of the [previous pair](Self::prev). A large pair is usually not read for that.
+    /// The size of the [previous pair](Self::prev). Reads the pair only if the history does not know its size without I/O.
     pub(super) fn prev_size(event: &Event, store: &Store) -> Result<Option<usize>> {
         let before = event.revision.main - 1;
         let found = {
@@ -150,7 +153,7 @@ impl Batch {
         let _only_one = match self.preparing.try_lock() {
             Ok(guard) => Some(guard),
             Err(_) if self.events.len() <= UNSHARED_EVENTS_MAX => None,
-            // A first step must not keep its thread for long.
+            // Wait for the other stream only in a turn (see `Allowance`), because a read's first step must not block its thread for long.
             Err(_) => Some(allowance.require_turn().map(|()| lock(&self.preparing))?),
         };
         if self.with_prev.get().is_some() || self.is_large(true) {
@@ -159,8 +162,8 @@ impl Batch {
 
         allowance.lift_in_turn();
         let bytes = self.measure(store, allowance)?;
-        let is_short = |charge: &Charge| bytes > SMALL_BYTES && charge.pool().is_full(Buffer::Events);
-        if bytes > ENCODED_BYTES_MAX || self.charge.get().is_some_and(is_short) {
+        let lacks_memory = |charge: &Charge| bytes > SMALL_BYTES && charge.pool().is_full(Buffer::Events);
+        if bytes > ENCODED_BYTES_MAX || self.charge.get().is_some_and(lacks_memory) {
             self.is_prev_omitted.store(true, Ordering::Relaxed);
         } else {
             let body = self.encode(true, store, allowance)?;

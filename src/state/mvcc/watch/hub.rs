@@ -66,7 +66,7 @@ pub(crate) struct WatchHub {
     has_error: AtomicBool,
     pub(super) limits: WatchLimits,
     pub(super) counters: Arc<Counters>,
-    /// Counts the watches and the queued events, if the hub is a member's.
+    /// The memory pool that watches and queued events are charged to. Only a member's hub has one.
     pub(super) memory: OnceLock<Arc<ClientMemory>>,
 }
 
@@ -92,7 +92,8 @@ pub(super) struct Registry {
     /// The newest store, once the original store has been replaced.
     store: Option<Arc<Store>>,
     error: Option<Error>,
-    /// The bytes of events that remained when queues were last dropped, because they had already left their queues.
+    /// The memory for events that was still in use after the last [`WatchHub::drop_queues`]. Those events had already left their queues, so
+    /// dropping queues cannot free them.
     undroppable_bytes: usize,
 }
 
@@ -213,11 +214,12 @@ impl WatchHub {
         let mut woken = Vec::new();
         let mut registry = lock(&self.registry);
         let half = memory.limit(Buffer::Events) / 2;
-        // Otherwise each commit would visit all sessions, without freeing anything.
+        // Go on only if there is enough to free. Otherwise each commit would visit all sessions in vain.
         if memory.used(Buffer::Events) < registry.undroppable_bytes + half {
             return woken;
         }
 
+        // Drop the long queues first, and all others only if that frees too little.
         for least_bytes in [half / 8, 0] {
             for queue in registry.sessions.values() {
                 let mut state = lock(&queue.state);
@@ -243,6 +245,7 @@ impl WatchHub {
         if registry.watches == 0 {
             return woken;
         }
+        // Lower the estimate as those events are sent and freed.
         if let Some(memory) = self.memory.get() {
             registry.undroppable_bytes = registry.undroppable_bytes.min(memory.used(Buffer::Events));
         }
@@ -324,6 +327,7 @@ impl WatchHub {
         (self.stores.load(Ordering::Acquire), registry.store.clone())
     }
 
+    /// Registers a watch. Returns false if the server already has [`WATCHES_MAX`].
     pub(super) fn add(&self, range: &KeyRange, filters: EventFilter, queue: &Arc<EventQueue>, id: i64) -> bool {
         let mut registry = lock(&self.registry);
         if registry.watches >= WATCHES_MAX {
@@ -342,29 +346,29 @@ impl WatchHub {
     pub(super) fn remove(&self, range: &KeyRange, filters: EventFilter, queue: &EventQueue, id: i64) {
         let mut registry = lock(&self.registry);
         let leave = |groups: &mut GroupsByFilter| {
-            let left = groups.get_mut(&filters).and_then(|group| group.members.remove(&(queue.session, id))).is_some();
+            let was_removed = groups.get_mut(&filters).and_then(|group| group.members.remove(&(queue.session, id))).is_some();
             groups.retain(|_, group| !group.members.is_empty());
-            (left, groups.is_empty())
+            (was_removed, groups.is_empty())
         };
 
-        let left = match range {
+        let was_removed = match range {
             KeyRange::Key(key) => {
-                let (left, empty) = registry.keys.get_mut(key).map_or((false, false), leave);
+                let (was_removed, empty) = registry.keys.get_mut(key).map_or((false, false), leave);
                 if empty {
                     registry.keys.remove(key);
                 }
-                left
+                was_removed
             }
             KeyRange::Span(..) | KeyRange::From(_) => {
                 let end = if let KeyRange::Span(_, end) = range { Some(end) } else { None };
-                let (left, empty) = registry.spans.get_mut(range.start(), end).map_or((false, false), leave);
+                let (was_removed, empty) = registry.spans.get_mut(range.start(), end).map_or((false, false), leave);
                 if empty {
                     registry.spans.remove(range.start(), end);
                 }
-                left
+                was_removed
             }
         };
-        registry.watches -= usize::from(left);
+        registry.watches -= usize::from(was_removed);
     }
 
     /// Marks the given watches as synced if their next revision has not been published yet, which means that they have caught up. Returns

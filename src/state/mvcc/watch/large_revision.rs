@@ -84,6 +84,7 @@ impl LargeRevision {
             Ok(goes_on)
         })?;
 
+        // Check afterwards that no compaction has removed records during the scan. Previous pairs are read at the revision before.
         let oldest_needed = main - i64::from(self.prev_kv);
         if store.revisions().1 > oldest_needed { Err(LargeRevision::interrupted()) } else { Ok(()) }
     }

@@ -36,9 +36,10 @@ const SHARED_REVISIONS_MAX: usize = 4096;
 /// The amount of work that a stream may spend on its next lookup.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Credit {
-    /// Records that were scanned in vain since the last lookup, or that it has saved.
+    /// The credit, in records: those that the last lookup saved the stream from scanning, plus those scanned in vain since.
     records: usize,
-    /// The credit that the next attempt needs. It doubles after each failure, so that all failures together cost at most twice the last.
+    /// The credit that is needed before the next lookup is tried. After a lookup has run out of credit, the next one needs twice as much,
+    /// so all failed lookups together cost at most twice as much as the last.
     required: usize,
 }
 
@@ -57,7 +58,8 @@ impl Credit {
         self.records = self.records.saturating_add(records);
     }
 
-    /// Finds the first writes of each range, from the revision that comes with it up to `upto`. Returns `None` if the credit is too small.
+    /// Finds the earliest writes up to `upto` in `ranges`, each of which has its own start revision. Returns `None` if the credit is too
+    /// small.
     pub fn look_up<'a>(
         &mut self,
         store: &Store,
@@ -68,6 +70,7 @@ impl Credit {
         if self.records < self.required {
             return None;
         }
+        // Assume failure. After a success, the caller replaces the whole credit.
         self.required = self.records.saturating_mul(2);
 
         let mut budget = self.records.saturating_mul(ENTRIES_PER_RECORD).min(limits.lookup_entries);
@@ -102,7 +105,8 @@ impl Writes {
         Writes { revisions: Vec::new(), upto, limit: limit.max(1), trimmed: 0 }
     }
 
-    /// Adds ascending revisions, as far as they can be among the earliest.
+    /// Adds ascending revisions up to `upto`. If these alone exceed `limit`, lowers `upto`, because later ones cannot be among the
+    /// earliest.
     fn extend(&mut self, ascending: impl Iterator<Item = Revision>) {
         for (before, revision) in ascending.enumerate() {
             if revision.main > self.upto {
@@ -147,7 +151,7 @@ fn walk(store: &Store, range: &KeyRange, from: i64, mut writes: Writes, budget: 
         }
         return Some(writes);
     };
-    // This leaves out deleted keys, so the walk may still run out.
+    // Give up early if the live keys alone exceed the budget. The walk also visits deleted keys, so it may still run out.
     if store.state().index.count_live(start, end) > *budget {
         return None;
     }
@@ -170,6 +174,7 @@ fn walk(store: &Store, range: &KeyRange, from: i64, mut writes: Writes, budget: 
     }
 
     writes.trim();
+    // Share the result only if the walk cost more than a stream's initial credit covers.
     if initial_budget - *budget + ENTRIES_PER_RECORD > INITIAL_CREDIT * ENTRIES_PER_RECORD {
         store.lookups.share(range, from, &writes);
     }

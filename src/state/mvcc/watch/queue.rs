@@ -30,7 +30,7 @@ pub(super) struct SessionQueueState {
     /// Watches that are behind, each with the revision that it reads next.
     pub behind: BTreeMap<i64, i64>,
     pub queued: QueuedSize,
-    /// The session's client, for samples.
+    /// The session's client, for `quorate top`.
     pub client: ClientId,
 }
 
@@ -63,6 +63,7 @@ pub(super) struct QueuedSize {
 }
 
 impl QueuedSize {
+    /// Subtracts batches that leave the queue.
     pub fn take(&mut self, batches: &[Arc<Batch>]) {
         self.bytes -= batches.iter().map(|batch| batch.cost).sum::<usize>();
         self.events -= batches.iter().map(|batch| batch.events.len()).sum::<usize>();
@@ -133,7 +134,7 @@ impl SessionQueueState {
 /// The events queued for one watch of the session.
 #[derive(Default)]
 pub(super) struct WatchQueue {
-    /// The first watched key, for samples.
+    /// The first watched key, for `quorate top`.
     pub key: Bytes,
     /// The watch gets no events before this revision.
     pub next: i64,

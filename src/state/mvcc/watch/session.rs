@@ -34,7 +34,7 @@ use crate::util::sync::lock;
 /// for the next step.
 const DELIVERED_MAX: usize = if cfg!(test) { 3 } else { 256 << 10 };
 
-/// A step costs time for each of its watches, so its limits are multiplied by their number divided by this.
+/// A catch-up step spends time on each of its watches. To amortize that, its limits apply once for every this many watches.
 const STEP_WATCHES: usize = 512;
 
 struct OpenWatch {
@@ -52,6 +52,7 @@ struct OpenWatch {
     /// Whether the watch was canceled because its next revision was compacted. As in etcd, the id stays in use until the client also
     /// cancels the watch.
     compacted: bool,
+    /// The memory reserved for the watch, until it is dropped.
     _charge: Option<[Charge; 2]>,
 }
 
@@ -80,8 +81,9 @@ pub(crate) struct Session {
     last_step_revisions: Option<i64>,
     /// The revision that the last step has read up to, if that was the newest one, and a commit has since kept its watches from syncing.
     missed_sync_at: Option<i64>,
-    /// The id at which the watches of the next step begin, if not all fit into one step, and whether those are the last step's watches.
+    /// If more watches are behind than fit into one step, they are served in rotation. This is the id at which the next step begins.
     first_in_step: i64,
+    /// Whether the rotation is paused for one step, to give the last step's watches another chance to become synced.
     is_turn_extended: bool,
     /// The work that the next step may spend on finding its records through the index.
     credit: Credit,
@@ -95,8 +97,8 @@ pub(crate) struct Session {
     progress: Option<i64>,
     /// The id at which an unfinished round of [periodic progress responses](Self::notify_progress) continues.
     next_to_notify: Option<i64>,
-    /// Alternates between queued events and catching up; flips with each poll.
-    turn: bool,
+    /// Whether this poll catches up before it takes queued events. It flips with each poll.
+    prefers_catch_up: bool,
     /// See [`counted`](Self::counted).
     account: Option<Account>,
     /// See [`copying`](Self::copying).
@@ -105,8 +107,9 @@ pub(crate) struct Session {
     refusal: Option<Error>,
     /// The wait for the memory of the next step, which is expected to need as much as the last. The lock only keeps the session `Sync`.
     admission: Option<Mutex<BoxFuture<'static, Result<Ticket>>>>,
+    /// The memory of the last step's result; 0 if that step reached the newest revision.
     step_bytes: usize,
-    /// Counts the events of the last step or copy until they are sent.
+    /// The memory charge for the events of the last step, or for the owner's last [copy](Self::copying). It is held until they are sent.
     step_charge: Option<Charge>,
     sampler: Option<Arc<Sampler>>,
     /// When the last catch-up step and the last long encoding began, if a sample was running then.
@@ -130,6 +133,7 @@ impl Drop for Session {
         self.answers.clear();
         self.free_delivered();
 
+        // Leave the hub: here if there are few watches, and otherwise in a task that yields between steps.
         let Some(spawn) = self.closer.as_ref().filter(|_| self.watchers.len() > STEP_KEYS) else {
             for (id, watcher) in &self.watchers {
                 self.hub.remove(&watcher.range, watcher.filters, &self.queue, *id);
@@ -196,7 +200,7 @@ impl Session {
             answers: VecDeque::new(),
             progress: None,
             next_to_notify: None,
-            turn: false,
+            prefers_catch_up: false,
             sampler: None,
             step_began: None,
             encoding_began: None,
@@ -264,14 +268,14 @@ impl Session {
         self.answers.len()
     }
 
-    /// Frees the events of the last step. Many are freed on another thread, once no response refers to them.
+    /// Frees the events of the last step. If there are many, this waits until no response refers to them, and frees them on another thread.
     fn free_delivered(&mut self) {
         match self.closer.as_ref().filter(|_| self.delivered_count > INLINE_OPS && !self.delivered_events.is_empty()) {
             None => self.delivered_events.clear(),
             Some(_) if !self.answers.is_empty() => {}
             Some(spawn) => {
                 let events = std::mem::take(&mut self.delivered_events);
-                // They count until they are freed, because that may queue behind the steps of many other streams.
+                // Keep the memory charged until the events are freed, because this task may queue behind the steps of many other streams.
                 let charge = self.step_charge.take();
                 spawn(Box::pin(async { drop(environment::blocking(move || drop((events, charge))).await) }));
             }
@@ -297,7 +301,8 @@ impl Session {
         let load = || Load { requests: 1, received_bytes: request.encoded_len() as u64, ..Load::default() };
         sampling::record(self.sampler.as_deref(), &self.queue, &request.key, load);
 
-        // Clients take a canceled watch as final, but create all their watches again if the stream fails.
+        // If there is no memory for the watch, fail the whole stream at the next poll. Clients take a canceled watch as final, but create
+        // all their watches again if the stream fails.
         let key_bytes = request.key.len() + request.range_end.len();
         let charge = match self.account.as_ref().map(|account| account.memory.try_charge_watch(key_bytes)).transpose() {
             Ok(charge) => charge,
@@ -309,7 +314,8 @@ impl Session {
 
         match self.add(request, charge) {
             Ok((watch_id, revision)) => {
-                // A pending progress response now follows this confirmation, so it must not lie before the new watch's start.
+                // A pending progress response will follow this confirmation, so its revision must not precede the new watch's start. Raise
+                // it to the current revision, or drop it if the watch starts even later.
                 self.progress = if request.start_revision > revision + 1 { None } else { self.progress.and(Some(revision)) };
                 self.answers.push_back(WatchAnswer { revision, watch_id, created: true, ..WatchAnswer::default() });
                 self.queue.waker.wake();
@@ -438,6 +444,7 @@ impl Session {
         });
     }
 
+    /// Removes a watch from the session's queue.
     fn forget(&self, id: i64) {
         lock(&self.queue.state).remove(id);
     }
@@ -491,6 +498,8 @@ impl Session {
             self.free_delivered();
             self.step_charge = None;
         }
+
+        // Start the step that was waiting for memory, once that is granted.
         if let Some(Poll::Ready(ticket)) = self.admission.as_ref().map(|admission| lock(admission).as_mut().poll(cx)) {
             self.admission = None;
             self.start_step(ticket?)?;
@@ -498,25 +507,28 @@ impl Session {
             return Poll::Pending;
         }
 
-        // Watches that are behind take turns with synced watches, so that neither kind starves the other.
-        let behind = match &self.step {
+        // There is catch-up work if the step in flight has a result, or if a new step can start.
+        let can_catch_up = match &self.step {
             Some(step) => lock(step).is_some(),
             None => self.admission.is_none() && !lock(&self.queue.state).behind.is_empty(),
         };
-        if !behind {
+        if !can_catch_up {
             // No further step will free these events.
             self.free_delivered();
         }
-        self.turn = !self.turn;
-        let queued = if behind && self.turn { None } else { self.queue.pop() };
+
+        // Watches that are behind take turns with synced watches, so that neither kind starves the other.
+        self.prefers_catch_up = !self.prefers_catch_up;
+        let queued = if can_catch_up && self.prefers_catch_up { None } else { self.queue.pop() };
         if let Some((id, batches)) = queued {
             if !self.copies_events || self.reserve_copy(id, &batches)? {
                 self.answer(id, batches, 0);
             } else if let Some(first) = batches.first() {
+                // There is no memory for the copy. The watch falls behind, and reads these events in a step, which can wait for memory.
                 lock(&self.queue.state).rewind(id, first.revision);
                 cx.waker().wake_by_ref();
             }
-        } else if behind {
+        } else if can_catch_up {
             self.catch_up()?;
             // There may be more to read; yield to other tasks first.
             cx.waker().wake_by_ref();
@@ -524,6 +536,7 @@ impl Session {
             self.notify_progress();
         }
 
+        // Answer a pending progress request once everything else has been sent.
         if self.answers.is_empty()
             && let Some(newest) = self.progress
             && let Some(revision) = self.hub.synced_revision(&self.queue)
@@ -622,8 +635,9 @@ impl Session {
         });
     }
 
-    /// Marks those of the next `count` watches that have nothing left to read as synced, and returns whether that was all of them. Does
-    /// nothing while a step is in flight, because the step's events would be delivered twice.
+    /// Checks the next `count` watches that are behind: cancels those whose next revision was compacted, and marks those with nothing left
+    /// to read as synced. Returns whether none of them is still behind. Does nothing while a step is in flight, because the step's events
+    /// would be delivered twice.
     fn sync_caught_up(&mut self, count: usize) -> bool {
         if self.step.is_some() {
             return false;
@@ -654,7 +668,8 @@ impl Session {
             return self.finish_step(found, ticket);
         }
 
-        // While there is memory, a step takes it only as it reads, so a queued step costs nothing.
+        // Normally a step reserves memory only as it reads, so a queued step costs nothing. If memory is scarce, first reserve as much as
+        // the last step needed, and wait if that is denied.
         let mut ticket = Ticket::for_step(self.account.as_ref());
         let is_scarce = self.account.as_ref().is_some_and(|account| account.memory.is_full(Queued::of_read(self.step_bytes)));
         if is_scarce && !ticket.cover(self.step_bytes) {
@@ -672,7 +687,7 @@ impl Session {
         }
 
         let found = found?;
-        self.step_bytes = if found.whole { 0 } else { found.bytes };
+        self.step_bytes = if found.reached_newest { 0 } else { found.bytes };
         self.step_charge = ticket.settle(found.bytes);
         self.deliver(found);
         Ok(())
@@ -684,8 +699,10 @@ impl Session {
             return Ok(());
         }
         let Some(step) = self.next_step() else { return Ok(()) };
-        // Under steady writes, a step of many watches on another thread is always overtaken. The few new records are in memory,
-        // unless they are those of a long write.
+
+        // Under steady writes, a new commit always arrives before the result of a step with many watches, so they would never become
+        // synced. If only such commits are left to read, run the step on this thread. Their records are few and in memory, unless one of
+        // the commits is a long write.
         let is_final = step.watches.len() > STEP_WATCHES && missed_sync_at.is_some_and(|revision| step.from > revision);
         let executor = if is_final && self.store.last_long_write() < step.from { None } else { self.executor.as_ref() };
         self.step_began = sampling::start_timer(self.sampler.as_deref());
@@ -750,8 +767,9 @@ impl Session {
 
     /// Delivers the result of a step.
     fn deliver(&mut self, found: CatchUpResult) {
-        let CatchUpResult { watches_behind, nexts, histories, events, position, whole, credit, .. } = found;
+        let CatchUpResult { watches_behind, nexts, histories, events, position, reached_newest, credit, .. } = found;
         self.credit = credit;
+
         // A compaction may have run during the step, in which case the result may lack events.
         let compacted = self.store.revisions().1;
         let mut done = Vec::new();
@@ -771,6 +789,7 @@ impl Session {
             self.sample_time(*id, began, 0);
         }
 
+        // Queue each watch's events, and note the revision that it reads next.
         let mut positions = Vec::new();
         let mut delivered = 0;
         for (id, next, history) in done {
@@ -782,7 +801,7 @@ impl Session {
             let unsent: Vec<_> = history.batches.iter().filter(|batch| batch.revision >= next).cloned().collect();
             delivered += unsent.len();
             for batches in unsent.chunks(self.hub.limits.response_revisions) {
-                self.answer(id, batches.to_vec(), if whole && history.cut.is_none() { upto } else { 0 });
+                self.answer(id, batches.to_vec(), if reached_newest && history.cut.is_none() { upto } else { 0 });
             }
             positions.push((id, next.max(upto + 1)));
         }
@@ -798,16 +817,16 @@ impl Session {
 
         let last_served = positions.last().map(|(id, _)| *id);
         let is_synced = self.hub.mark_synced(&self.queue, positions);
-        self.missed_sync_at = (whole && !is_synced).then_some(position);
+        self.missed_sync_at = (reached_newest && !is_synced).then_some(position);
 
-        // The watches take turns, but those that a commit has just overtaken get one more step first.
+        // Rotate to the next watches. If only a new commit has kept these from syncing, give them one more step first.
         self.is_turn_extended = self.missed_sync_at.is_some() && !self.is_turn_extended;
         if let Some(last) = last_served.filter(|_| !self.is_turn_extended) {
             self.first_in_step = last.wrapping_add(1);
         }
 
         self.watches_behind = Some(watches_behind);
-        self.last_step_revisions = if whole { None } else { nexts.iter().min().map(|from| position + 1 - from) };
+        self.last_step_revisions = if reached_newest { None } else { nexts.iter().min().map(|from| position + 1 - from) };
         self.delivered_events = histories;
         self.delivered_count = events;
     }

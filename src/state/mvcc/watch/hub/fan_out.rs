@@ -10,11 +10,12 @@ use crate::util::sync::lock;
 /// The maximum number of deliveries to watches that are made at once, which takes a few milliseconds.
 const INLINE_DELIVERIES: usize = 8 * STEP_KEYS;
 
-/// The deliveries that a watched range counts for if the keys are unknown. It is a compromise: a short delete may match the range
-/// with each of its up to [`STEP_KEYS`] keys, but most match few ranges.
+/// The number of deliveries to assume for each watched range if a commit's keys are unknown. It is a compromise: a short delete may match a
+/// range with each of its up to [`STEP_KEYS`] keys, but most deletes match few ranges.
 const DELIVERIES_PER_RANGE: usize = if cfg!(test) { 4 } else { 64 };
 
-/// An estimate of the deliveries of consecutive commits. Each method returns whether they are still few, and is itself short.
+/// An estimate of the deliveries of consecutive commits. Each method returns whether the total is still within [`INLINE_DELIVERIES`]. The
+/// methods stop at that limit, so estimating is always cheap.
 pub(crate) struct FanOut<'a> {
     registry: MutexGuard<'a, Registry>,
     pub deliveries: usize,

@@ -14,11 +14,13 @@ use crate::state::mvcc::watch::events::{BATCH_OVERHEAD, EVENT_BYTES};
 use crate::state::mvcc::{Committed, Event, STEP_KEYS, Store};
 use crate::util::sync::lock;
 
-/// The work of a step, in visits of a known group. An event, or the first visit of a group, costs many such visits.
+/// Work is measured in visits of a group that the commit has already matched. Each event, and the first visit of each group, costs
+/// `VISITS_PER_KEY` of them. A step ends after `STEP_VISITS`.
 const VISITS_PER_KEY: usize = 32;
 const STEP_VISITS: usize = STEP_KEYS * VISITS_PER_KEY;
 
-/// The maximum number of events in a queued batch, which the sending thread encodes and frees. A catch-up does both elsewhere.
+/// The maximum number of events in a queued batch, because the sending thread has to encode and free it. With more events the watches fall
+/// behind, and a catch-up step does that work on another thread.
 const BATCH_EVENTS_MAX: usize = 64 * STEP_KEYS;
 
 /// The events of all steps so far that match a group.
@@ -71,14 +73,16 @@ impl Collector {
 
 impl WatchHub {
     /// As [`publish`](Self::publish), on a thread that may block. Calls `pause` between its steps, without holding a lock.
-    /// Dropped events are read from `store`, so the commit's entry must not have ended.
+    /// If the commit has dropped its events, they are read from the tail of `store`, so call this before the log entry is committed to the
+    /// history.
     pub fn publish_in_steps(&self, committed: &Committed, store: &Store, pause: &dyn Fn()) {
         let events = &committed.events;
-        let reach_few = |mut fan_out: FanOut<'_>| events.len() <= STEP_KEYS && events.iter().all(|event| fan_out.add_key(&event.key));
-        if !committed.has_dropped_events && self.fan_out().is_none_or(reach_few) {
+        let is_small = |mut fan_out: FanOut<'_>| events.len() <= STEP_KEYS && events.iter().all(|event| fan_out.add_key(&event.key));
+        if !committed.has_dropped_events && self.fan_out().is_none_or(is_small) {
             return self.publish(committed);
         }
 
+        // `awaits_commit` keeps the sessions from reporting progress up to this revision before its events are queued.
         let mut registry = lock(&self.registry);
         registry.published = committed.revision;
         let queues: Vec<_> = registry.sessions.values().cloned().collect();
@@ -100,7 +104,8 @@ impl WatchHub {
 
     fn collect(&self, committed: &Committed, store: &Store, pause: &dyn Fn()) -> Vec<Collected> {
         let group_bytes = self.limits.queue_bytes;
-        // The other half of the memory for events is for their encoding. A single event is shared by all groups.
+        // Use at most half of the memory for events, and leave the rest for their encoding. A commit with a single event needs no total
+        // limit, because all groups share that event.
         let of_pool = self.memory.get().map_or(usize::MAX, |memory| memory.limit(Buffer::Events) / 2);
         let bytes_left = if committed.events.len() == 1 { usize::MAX } else { group_bytes.saturating_mul(COMMIT_QUEUES).min(of_pool) };
         let mut collector = Collector { revision: committed.revision, groups: Vec::new(), group_bytes, bytes_left, work: 0 };
@@ -115,6 +120,7 @@ impl WatchHub {
                 collector.add(event, groups);
             }
 
+            // Even one event may match too many ranges for a step, so the search stops when the step is full, and resumes at `position`.
             let mut position = None;
             loop {
                 position = registry.spans.stab_while(&event.key, position.as_ref(), |groups| collector.add(event, groups));
