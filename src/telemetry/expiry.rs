@@ -2,8 +2,8 @@
 
 use std::time::{Duration, SystemTime};
 
-/// A certificate is reported in the last fifteenth of its lifetime, and for 30 days at most. Tools renew it earlier, some only 7 days before
-/// the end of 90.
+/// A warning begins in the last fifteenth of a certificate's lifetime, but at most 30 days before its expiry. That is after automatic
+/// renewal is due: some tools renew a 90-day certificate only 7 days before it expires.
 const LIFETIME_DIVISOR: u32 = 15;
 const NOTICE_MAX: Duration = Duration::from_secs(30 * 24 * 3600);
 
@@ -16,7 +16,7 @@ pub(crate) struct Expiry {
 }
 
 impl Expiry {
-    /// How long before its expiry the certificate is reported.
+    /// How long before the expiry the warning begins.
     pub fn notice(&self) -> Duration {
         (self.valid_until.duration_since(self.valid_from).unwrap_or_default() / LIFETIME_DIVISOR).min(NOTICE_MAX)
     }

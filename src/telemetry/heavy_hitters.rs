@@ -1,7 +1,7 @@
 //! A table of bounded size that finds the heaviest of any number of keys: a weighted form of the Misra-Gries summary.
 //!
-//! When the table is full, its lighter half is evicted. A new row may have been evicted before, so it starts with the highest weight that
-//! was evicted so far. A heavy key therefore gets its row even if it comes last, or in many small parts.
+//! When the table is full, its lighter half is evicted. The key of a new row may have been evicted before, so the row starts with the
+//! highest weight that was evicted so far. A heavy key therefore gets its row even if it comes last, or in many small parts.
 //!
 //! # Invariants
 //! - A key without a row has a total weight of at most [`HeavyHitters::evicted_weight`].

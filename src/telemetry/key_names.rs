@@ -1,4 +1,10 @@
 //! Keys in reports and logs. A key is any sequence of bytes that a user has chosen, so it is shortened and escaped.
+//!
+//! | form | length | content | use |
+//! |---|---|---|---|
+//! | [`shown`] | limited | printable ASCII | logs and tables |
+//! | [`escaped`] | whole key | printable ASCII | output that must identify the key |
+//! | [`bounded`] | limited | raw bytes | the key of a row in memory |
 
 use std::borrow::Cow;
 
@@ -14,13 +20,14 @@ const SEPARATOR: u8 = b'/';
 /// The bytes that end the first word of a key without segments.
 const WORD_SEPARATORS: &[u8] = b":.-_|#@=,; ";
 
-/// The key in printable ASCII.
+/// The key in printable ASCII, cut after [`SHOWN_BYTES_MAX`] bytes.
 pub(crate) fn shown(key: &[u8]) -> String {
     let (head, rest) = key.split_at(key.len().min(SHOWN_BYTES_MAX));
     format!("{}{}", head.escape_ascii(), if rest.is_empty() { "" } else { ELLIPSIS })
 }
 
-/// The key in printable ASCII, however long it is. `bounded` stands in for it if `whole` is empty.
+/// The key in printable ASCII, however long it is. If `whole` is empty, the sender has supplied only the key's [`bounded`] form, which is
+/// shown instead.
 pub(crate) fn escaped(whole: &[u8], bounded: &[u8]) -> String {
     if whole.is_empty() { shown(bounded) } else { whole.escape_ascii().to_string() }
 }
@@ -39,7 +46,7 @@ pub(crate) fn parse_prefix(text: &str) -> Vec<u8> {
     prefix
 }
 
-/// A backslash that begins no escape stands for itself.
+/// Reverses `escape_ascii`. A backslash that begins no escape stands for itself.
 fn unescaped(text: &str) -> Vec<u8> {
     let digit = |byte: &u8| char::from(*byte).to_digit(16);
     let mut key = Vec::new();

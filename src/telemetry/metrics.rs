@@ -76,7 +76,7 @@ type GaugeSource = Arc<dyn Fn() -> Gauges + Send + Sync>;
 /// Reads the [`WriteGauges`] on a scrape.
 type WriteGaugeSource = Arc<dyn Fn() -> WriteGauges + Send + Sync>;
 
-/// Returns the metrics that a scrape reports instead of its own, if there are any.
+/// Returns other metrics for a scrape to report instead. An embedded node uses this to keep one handle while its role changes.
 type Delegate = Arc<dyn Fn() -> Option<Arc<Metrics>> + Send + Sync>;
 
 /// The metrics of one server, or of one node.
@@ -205,6 +205,7 @@ impl Metrics {
     }
 }
 
+/// The collector that [`Metrics::register`] adds to a registry.
 struct Shared {
     catalogue: Arc<Catalogue>,
     delegate: Option<Delegate>,

@@ -176,7 +176,8 @@ pub(crate) struct LoadTables {
     began: Instant,
     total: Load,
     clients: HeavyHitters<ClientId, Load>,
-    /// The same without ports. It keeps the load of a client that reconnects for each request, whose rows above are evicted.
+    /// Like `clients`, but without ports. A client that reconnects for each request has many light rows in `clients`, which get evicted.
+    /// This table still has their sum.
     sources: HeavyHitters<ClientId, Load>,
     /// Each row also has the whole prefix, if its name is shortened.
     methods: HeavyHitters<(&'static str, Vec<u8>), (Load, Bytes)>,
@@ -197,9 +198,9 @@ impl LoadTables {
     }
 
     pub fn record(&mut self, client: &ClientId, method: &'static str, key: &[u8], load: &Load) {
-        // A call may have waited for a lock since long before the sample.
+        // Count only the time within the sample, because a call may have waited for a lock since long before.
         let load = &Load { time_us: load.time_us.min(self.began.elapsed().as_micros() as u64), ..*load };
-        // A row stays for its volume or for its time, because the report ranks by both.
+        // The report ranks rows by volume and by time, so either must be able to keep a row from being evicted.
         let weight = load.weight().saturating_add(load.time_us);
         self.total.include(load);
         self.clients.add(client, weight, |sum| sum.include(load));
@@ -219,6 +220,9 @@ impl LoadTables {
 
     pub fn to_response(&self) -> SampleResponse {
         let mut response = SampleResponse { total: Some(self.total), ..SampleResponse::default() };
+
+        // The load of each source, minus that of its remaining client rows, is the load of its evicted rows. It is reported as one more
+        // row.
         let mut evicted: BTreeMap<ClientId, Load> = self.sources.rows().map(|(source, load)| (source.clone(), *load)).collect();
         for (client, load) in self.clients.rows() {
             evicted.entry(client.without_port()).and_modify(|rest| rest.combine(load, u64::saturating_sub));

@@ -22,7 +22,8 @@ const SHIPPING_GRACE: Duration = Duration::from_secs(10);
 #[derive(Clone, Debug)]
 pub(crate) struct Shipping {
     pub interval: Duration,
-    /// The store has all writes up to this revision; 0 while that is not known, or other servers could not restore them.
+    /// The backup store has all writes up to this revision. It is 0 while the revision is unknown, or while other servers could not restore
+    /// from the store.
     pub saved_revision: i64,
     /// When the oldest unsaved entry was committed, or when this member took over, if that is later.
     pub unsaved_since: Option<Instant>,
@@ -69,7 +70,7 @@ pub(crate) struct BackupState {
     /// The error of this process's last attempt, unless a backup has been made since.
     pub failure: Option<String>,
     pub shipping: Option<Shipping>,
-    /// The description of stranded backups.
+    /// The description of [`StoreProblem::Stranded`], if that problem exists.
     pub stranded: Option<String>,
     /// The most serious other [`StoreProblem`].
     pub store_problem: Option<String>,
@@ -136,7 +137,8 @@ impl Backups {
         *self.setup() = Some(BackupSetup::default());
     }
 
-    /// The description of stranded backups, which may stand for long, and that of the most serious other problem.
+    /// The descriptions of [`StoreProblem::Stranded`] and of the most serious other problem. The first is separate because it may last
+    /// long, and must not hide the others.
     pub(crate) fn store_problems(&self) -> [Option<String>; 2] {
         let [stranded, lost, disagreement, other] = lock(&self.problems).clone();
         // Stranded backups also leave the store without a latest state, which needs no remedy of its own.
@@ -167,6 +169,7 @@ impl Backups {
         let since = time(self.since.load(Ordering::Relaxed))?;
         let newest = time(self.newest());
         let missed = lock(&self.expected).as_ref().and_then(|(schedule, delay)| {
+            // A backup counts as missed after `GRACE`, or once the following one is due, whichever comes first.
             let due = schedule.next(newest.unwrap_or(since))?;
             let late = schedule.next(due).map_or(due + GRACE, |next| next.min(due + GRACE));
             (now > late + *delay).then_some(due)

@@ -74,7 +74,9 @@ impl CloseReason {
 pub(crate) struct ClosedConnections {
     /// For each reason, a counter and the limiter of its log line.
     reasons: [(Counter, LogLimiter); CloseReason::ALL.len()],
+    /// Where full ports and failed accepts are recorded, for the member's health.
     shortage: Arc<RecentShortage>,
+    /// See [`include`](Self::include).
     included: OnceLock<Arc<ClosedConnections>>,
 }
 
@@ -83,7 +85,8 @@ impl ClosedConnections {
         ClosedConnections { shortage, ..ClosedConnections::default() }
     }
 
-    /// Adds the counts of a node's own ports, which outlive its servers, to the exported ones.
+    /// Makes each scrape add the counts of `others` to these. An embedded node counts its own ports separately, because they outlive its
+    /// server.
     pub fn include(&self, others: Arc<ClosedConnections>) {
         let _ = self.included.set(others);
     }

@@ -92,6 +92,7 @@ impl<T> fmt::Debug for Computed<T> {
 /// The metrics of an embedded node.
 #[derive(Debug, Default)]
 pub struct NodeFigures {
+    /// Whether the node can read, and whether it can write. Until it is set, the series of access, replacements and endpoints are omitted.
     access: Mutex<Option<(bool, bool)>>,
     write_access: Mutex<Option<WriteAccess>>,
     is_bootstrapping: Mutex<Option<bool>>,
@@ -140,7 +141,7 @@ impl NodeFigures {
         self.mirror_age.set(age);
     }
 
-    /// `expiries` returns those of the certificate files in use.
+    /// `expiries` returns the expiry of each certificate file in use.
     pub(crate) fn set_expiries(&self, expiries: impl Fn() -> Vec<Expiry> + Send + Sync + 'static) {
         self.expiries.set(expiries);
     }
@@ -220,6 +221,7 @@ fn encode_expiries(page: &mut Page<'_>, expiries: &[Expiry]) -> fmt::Result {
     })
 }
 
+/// Writes a gauge with one series for each endpoint for which `of` returns a value.
 fn family<V: EncodeGaugeValue>(
     page: &mut Page<'_>,
     name: &str,

@@ -134,7 +134,7 @@ impl PeerMetrics {
 
     /// Records that the member has acknowledged a snapshot's chunk, or is installing a snapshot.
     pub fn record_snapshot_step(&self) {
-        /// Each transfer starts from the first chunk, so the steps of a member that keeps failing lead nowhere.
+        /// After this many failed transfers, steps no longer count as progress, because each new transfer starts from the first chunk.
         const FAILURES_MAX: u64 = 3;
         if self.sent_snapshots.failures.get() < FAILURES_MAX {
             self.snapshot_steps.inc();

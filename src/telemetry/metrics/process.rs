@@ -10,8 +10,8 @@ use super::Counter;
 use super::text::Page;
 use crate::system;
 
-/// Counts the lines that the binary's log has dropped. The binary makes this a layer of its subscriber, in which a scrape finds it. A
-/// host's metrics therefore lack the series.
+/// Counts the lines that the binary's log has dropped. The binary adds this counter to its `tracing` subscriber as a layer that does
+/// nothing, so that a scrape can find it by downcasting. A host program has its own subscriber, so its metrics lack the series.
 #[derive(Clone, Debug, Default)]
 pub struct DroppedLogLines(Arc<Counter>);
 

@@ -98,7 +98,8 @@ counters! {
 }
 
 impl Counters {
-    /// The last descriptor or thread that the process was refused. It is no field, because released programs name all fields.
+    /// The process's last failure to get a file descriptor or a thread. It is stored in `node`, because a new field here would break
+    /// programs that construct `Counters` field by field.
     pub(crate) fn shortage(&self) -> &std::sync::Arc<crate::util::shortage::RecentShortage> {
         &self.node.shortage
     }
@@ -196,7 +197,7 @@ pub(crate) struct WriteGauges {
     /// The Unix time of the last complete scrub, and the bytes that all scrubs have read.
     pub scrubbed_at: u64,
     pub scrubbed_bytes: u64,
-    /// The kind, size and limit of each debt of the background writer.
+    /// The kind, size and limit of each debt: work that writes have left for the background writer.
     pub debts: Vec<(&'static str, u64, u64)>,
     /// The bytes a second that writes are limited to, if any.
     pub write_rate: Option<f64>,

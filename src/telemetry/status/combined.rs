@@ -15,18 +15,20 @@ pub(crate) struct Published {
     pub name: String,
     /// The reason why writes fail, if they do.
     pub refusal: Option<String>,
-    /// The whole document, with the keys that no conclusion depends on.
+    /// The whole document, including the keys that are not parsed into the other fields.
     pub document: Value,
+    /// Whether the node is the leader.
     pub leads: bool,
     verdict: String,
     problems: Vec<Problem>,
     cluster_id: Option<String>,
     is_server: bool,
+    /// The number of servers that answer this node.
     answering: usize,
 }
 
 impl Published {
-    /// Returns `None` if the document is no status.
+    /// Returns `None` if the document is not a status.
     pub fn parse(document: Value) -> Option<Published> {
         let optional = |value: &Value| value.as_str().map(str::to_owned);
         let text = |value: &Value| optional(value).unwrap_or_default();
@@ -60,12 +62,13 @@ impl Published {
         self.problems.iter().any(|problem| problem.id == id)
     }
 
-    /// Orders statuses by how much their nodes know of the cluster. Only the leader knows why a scheduled backup has failed.
+    /// Orders statuses by how much their nodes know of the cluster. The leader ranks above other servers, because only it knows why a
+    /// scheduled backup has failed.
     fn rank(&self) -> impl Ord + use<> {
         (!self.has_problem("leaving"), self.refusal.is_none(), self.is_server, self.leads, self.answering)
     }
 
-    /// The problem that this status and `basis` are of different clusters, which no member can see by itself.
+    /// Returns a problem if this status and `basis` come from different clusters. No member can detect that by itself.
     fn other_cluster(&self, basis: &Published) -> Option<Problem> {
         let (theirs, ours) = self.cluster_id.as_ref().zip(basis.cluster_id.as_ref()).filter(|(theirs, ours)| theirs != ours)?;
         Some(critical(
@@ -98,18 +101,19 @@ impl Combined {
         let mut problems: Vec<_> = basis.problems.iter().map(|problem| (problem.clone(), None)).collect();
         let misses_server = basis.problems.iter().any(Problem::is_about_server);
         for other in others {
-            // The remedies of another cluster are left out: a former member would advise forcing yet another one. An abandoned restore is
-            // such a cluster, but knows its own remedy.
+            // For a node of another cluster, report only the mismatch. Its own remedies could do harm: a former member would advise forcing
+            // yet another cluster. The exception is an abandoned restore, whose own remedy is right.
             if let Some(problem) = other.other_cluster(&basis).filter(|_| !other.has_problem("restore-abandoned")) {
-                // The remedy for a divergence needs the servers of both sides.
+                // Omit the mismatch too if the basis reports a divergence, whose remedy needs the servers of both sides.
                 problems.extend((!basis.has_problem("diverged")).then_some((problem, None)));
                 continue;
             }
 
-            // A node that is cut off sees the other side of a problem that the basis already has.
+            // If the basis misses a server, and only one of the two nodes can write, assume a partition between them. The other node's
+            // problems then describe the same outage from its side, and are left out unless they are local to that node.
             let is_cut_off = other.refusal.is_some() != basis.refusal.is_some() && misses_server;
             for mut problem in other.problems {
-                // A new node that has yet to find the cluster stops none of its writes.
+                // A new node that has yet to find the cluster is not critical while the cluster accepts writes.
                 if problem.id == "starting" && basis.refusal.is_none() {
                     problem.severity = Severity::Warning;
                 }
@@ -123,6 +127,7 @@ impl Combined {
             }
         }
 
+        // Report causes instead of their effects.
         let causes = problems.clone();
         problems.retain(|(found, _)| !causes.iter().any(|(cause, _)| found.is_effect_of(cause)));
         problems.sort_by_key(|(problem, _)| problem.severity);

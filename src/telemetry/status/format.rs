@@ -50,8 +50,8 @@ pub(crate) fn percent(part: u64, whole: u64) -> u64 {
     part.saturating_mul(100).checked_div(whole).unwrap_or(0)
 }
 
-/// A name or a URL as an argument of a printed command. It comes from another machine, so `placeholder` stands in for one that a shell
-/// would interpret, or that would be taken for a flag.
+/// A name or a URL as an argument of a printed command. The text comes from another machine, so this returns `placeholder` instead if a
+/// shell would interpret the text, or if it would be taken for a flag.
 pub(super) fn argument<'a>(text: &'a str, placeholder: &'a str) -> &'a str {
     let is_plain = text.chars().all(|char| char.is_ascii_alphanumeric() || "-_.:/[]".contains(char));
     if is_plain && !text.is_empty() && !text.starts_with('-') { text } else { placeholder }

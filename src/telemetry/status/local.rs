@@ -49,17 +49,19 @@ pub(crate) struct LocalHealth {
     pub is_short_of_memory: bool,
     pub is_damaged: bool,
     pub is_disk_full: bool,
-    /// Whether the connected voters are a quorum only with one whose disk is full.
+    /// Whether the connected voters form a quorum only if a voter with a full disk is counted.
     pub is_quorum_full: bool,
+    /// Whether the member has fallen behind, and turns its clients away so that they use another member.
     pub is_shedding: bool,
 }
 
-/// The index of keys and the leases leave too little of `memory-limit` for clients, or are near their bound. This fails no check.
+/// The index of keys and the leases leave too little of `memory-limit` for clients, or are near the bound at which writes stop. That bound
+/// is derived from `memory-ceiling`. This fails no check.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct LowMemory {
     pub state_bytes: u64,
     pub limit: u64,
-    /// `memory-ceiling`, and the percentage of the bound that is used.
+    /// `memory-ceiling`, and the percentage of the bound that is used; `None` without a ceiling.
     pub ceiling: Option<(u64, u64)>,
 }
 
@@ -80,7 +82,7 @@ pub(crate) enum Leader {
 pub(crate) struct Shortage {
     /// The error of the refused call.
     pub cause: String,
-    /// Whether writes are waiting for its end.
+    /// Whether writes are blocked until the shortage ends.
     pub blocks_writes: bool,
 }
 
@@ -121,9 +123,10 @@ impl Obstacle<'_> {
         use Check::{Health, Ready, Routing, Serving, Writes};
 
         let failed: &[Check] = match self {
-            // `/health` also performs a read, and reports the error of that as etcd does.
+            // `Health` is not listed: `/health` also performs a read, and reports that read's error, as etcd does.
             Obstacle::Stopped | Obstacle::Shedding => &[Ready, Serving, Writes],
-            // The member counts as ready, because its alarm is disarmed only after it has been restarted.
+            // `Ready` is not listed: the alarm is disarmed only after the member has been restarted, so that restart must be able to
+            // complete.
             Obstacle::Quarantined => &[Serving, Writes],
             Obstacle::Inconsistent | Obstacle::QuorumFull => &[Writes],
             Obstacle::Alarm(alarm) if alarm == AlarmType::Nospace as i32 => &[Health, Writes],
@@ -206,7 +209,7 @@ impl LocalHealth {
         let after_alarms = [
             self.shortage.as_ref().filter(|shortage| shortage.blocks_writes).map(|shortage| Obstacle::Shortage(&shortage.cause)),
             self.unfit.map(Obstacle::Unfit),
-            // A more serious cause hides a full disk, which still refuses writes.
+            // `unfit` holds only the most serious cause. Add a full disk separately, because it also refuses writes.
             (self.is_disk_full && self.unfit != Some(Cause::DiskFull)).then_some(Obstacle::Unfit(Cause::DiskFull)),
             self.startup_delay.as_deref().map(Obstacle::Waiting),
             no_leader,

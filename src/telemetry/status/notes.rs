@@ -33,7 +33,7 @@ pub(crate) struct NodeNotes {
     /// Whether the members are standalone, and replace a lost one by themselves.
     pub is_auto: bool,
     pub has_backup_store: bool,
-    /// The clients that a server has heard from in the last day. Only a [`Status`] has them.
+    /// The clients that a server has heard from in the last day. They are filled in only when a whole [`Status`] is collected.
     pub clients: Option<Clients>,
 }
 
@@ -41,7 +41,7 @@ pub(crate) struct NodeNotes {
 pub(crate) struct Clients {
     pub known: usize,
     pub answering: usize,
-    /// Some of those that do not answer, or have a full disk.
+    /// Some of the clients that do not answer, or that have a full disk.
     pub troubled: Vec<TroubledClient>,
 }
 
@@ -49,7 +49,7 @@ pub(crate) struct Clients {
 pub(crate) struct TroubledClient {
     pub name: String,
     pub address: String,
-    /// Otherwise it does not answer.
+    /// If false, the client's trouble is that it does not answer.
     pub is_disk_full: bool,
 }
 
@@ -78,7 +78,7 @@ pub(crate) enum NodeWarning {
     MemoryPressure(String),
     MirrorFailed(String),
     MirrorStale(String),
-    /// A setting keeps the reading of an earlier release.
+    /// A setting is still interpreted as an earlier release did, which differs from its current meaning.
     SettingMisread(String),
     /// The cluster started empty, and its backup store has the backups of an earlier one.
     StrandedBackups(String),

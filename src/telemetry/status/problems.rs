@@ -19,7 +19,7 @@ pub(super) const SPACE_WARNING_PERCENT: u64 = 80;
 /// under load there is always some lag.
 const LAG_MAX: u64 = 1000;
 
-/// An election among a majority that answers is only a warning for this long. Every restart of a leader causes one.
+/// For this long, a missing leader is only a warning, provided that a majority answers. Every restart of a leader causes an election.
 const ELECTION_GRACE: Duration = Duration::from_secs(5);
 
 /// The severity of a problem. The variants are ordered from worst to mildest.
@@ -48,7 +48,7 @@ pub(crate) struct Problem {
     pub action: String,
     /// The name of the server that the problem is about, if it is about one.
     pub server: Option<String>,
-    /// Whether the problem lies with the reporting node itself. Any other may be an effect of that node's being cut off.
+    /// Whether the problem lies with the reporting node itself. Other problems may appear only because that node is cut off.
     pub is_local: bool,
 }
 
@@ -62,7 +62,8 @@ pub(super) fn critical(id: &'static str, title: impl Into<String>, detail: impl 
 }
 
 impl Problem {
-    /// Whether this only shows from outside that a server is down or foreign, and `cause` is that server's own account.
+    /// Whether this problem is only a symptom of `cause`. For example, other nodes see that a server does not answer, while the server's
+    /// own node reports why.
     pub(super) fn is_effect_of(&self, cause: &Problem) -> bool {
         let is_same_server = self.server.is_some() && self.server == cause.server;
         match (self.id.as_str(), cause.id.as_str()) {
@@ -235,7 +236,7 @@ fn describe(node: &str, role: NodeRole, found: &NodeWarning) -> Problem {
 impl Status {
     /// Returns the current problems, worst first.
     pub(super) fn problems(&self) -> Vec<Problem> {
-        // The others no longer answer a server that was removed, which says nothing about them.
+        // Report nothing else for a removed server. The others no longer answer it, so they would wrongly appear to be down.
         if self.health.is_leaving {
             return vec![warning(
                 "leaving",
@@ -245,6 +246,8 @@ impl Status {
             )];
         }
 
+        // A problem of the whole cluster replaces those of single servers. While the operator has to choose between two clusters, missing
+        // servers are not reported at all.
         let mut problems = match self.no_cluster() {
             Some(_) if self.awaits_choice() => Vec::new(),
             Some(problem) => vec![problem],
@@ -256,10 +259,13 @@ impl Status {
         };
         problems.retain(|found| found.id != "server-away" || !self.awaits_choice());
         let has_server_problem = !problems.is_empty() || self.awaits_choice();
+
         problems.extend([self.corruption(), self.space_problem(), self.backup_problem(), self.foreign_cluster()].into_iter().flatten());
         problems.extend([self.shipping_problem(), self.stranded_problem(), self.store_problem()].into_iter().flatten());
         problems.extend(self.memory_problem());
         problems.extend(self.pressure_problem());
+
+        // Add the node's warnings, except those that another problem explains.
         let is_effect = |found: &NodeWarning| match found {
             NodeWarning::NotRedundant(_) => has_server_problem,
             // The server of an abandoned restore must never start.
@@ -283,7 +289,8 @@ impl Status {
         problems
     }
 
-    /// Whether a verdict about two clusters explains missing servers and foreign nodes, whose usual remedies would then do harm.
+    /// Whether the operator has to choose between two clusters. That explains missing servers and foreign nodes, and their usual remedies
+    /// would do harm.
     fn awaits_choice(&self) -> bool {
         self.notes.warnings.iter().any(|found| matches!(found, NodeWarning::Diverged(_) | NodeWarning::RestoreAbandoned(_)))
     }
@@ -376,8 +383,10 @@ impl Status {
         (voters().filter(|server| server.answer.is_ok()).count(), voters().count())
     }
 
+    /// The problem of a node that has no working cluster: it still waits for one, or the quorum is lost.
     fn no_cluster(&self) -> Option<Problem> {
         let reason = self.access.refusal.as_ref()?;
+        // With `notes.is_starting`, the node already belongs to a cluster, and `failing_writes` reports it.
         if self.role == NodeRole::Starting && !self.notes.is_starting {
             let action = if self.notes.awaits_restore {
                 "Wait a minute while the nodes check the backup store and restore. If this lasts, start all nodes of `JOIN`, and run \
@@ -400,6 +409,7 @@ impl Status {
             let waiting = critical("starting", format!("Member {} is waiting", self.name), format!("Reason: {reason}."), action);
             return Some(Problem { server: Some(self.name.clone()), ..waiting });
         }
+
         let (up, all) = self.voters();
         if up > all / 2 || all == 0 || self.leader().is_some() {
             return None;
@@ -466,7 +476,7 @@ impl Status {
             let action = "After a restart it catches up automatically. If the lag grows, check its disk and network.";
             return Some(warning("server-lags", format!("Server {name} is lagging"), detail, action));
         }
-        // A promoted node restarts as a server, and the promotion is reported by itself.
+        // A promoted node does not answer while it restarts as a server. The warning about the change already covers that.
         if server.member.is_learner && self.notes.warnings.iter().any(|found| matches!(found, NodeWarning::ServersChanging(_))) {
             return None;
         }
@@ -626,13 +636,13 @@ impl Status {
         Some(warning("backup-lags", "Recent writes are not backed up", detail, action))
     }
 
-    /// An embedded node reports this among its own warnings.
+    /// A problem with a standalone member's backup store. An embedded node reports this among its own warnings instead.
     fn store_problem(&self) -> Option<Problem> {
         let reason = self.backups.as_ref()?.store_problem.clone().filter(|_| self.role == NodeRole::Member)?;
         Some(node_problem(&self.name, self.role, &NodeWarning::BackupStore(reason)))
     }
 
-    /// The problem of a standalone member, under the id that members have always used for it.
+    /// Like [`store_problem`](Self::store_problem), for stranded backups. It keeps the id that standalone members have always used.
     fn stranded_problem(&self) -> Option<Problem> {
         let reason = self.backups.as_ref()?.stranded.clone().filter(|_| self.role == NodeRole::Member)?;
         Some(Problem { id: "backup-store".into(), ..node_problem(&self.name, self.role, &NodeWarning::StrandedBackups(reason)) })
