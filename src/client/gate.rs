@@ -74,5 +74,5 @@ impl Gate {
 async fn refuse<T>(reason: String) -> Result<T> {
     // A caller that retries in a loop must not starve other tasks.
     tokio::task::yield_now().await;
-    Err(Error::read_only(reason))
+    Err(Error::read_only(&reason))
 }
