@@ -296,7 +296,7 @@ impl Error {
         }
     }
 
-    /// The error of a member that sheds its clients.
+    /// The error with which a member that has fallen behind sends its clients to other members.
     pub(crate) fn behind() -> Self {
         Error::Unavailable(BEHIND.into())
     }
@@ -348,7 +348,7 @@ impl Error {
         self.is_out_of_descriptors() || matches!(self, Error::Io { source, .. } if source.kind() == io::ErrorKind::WouldBlock)
     }
 
-    /// Replaces an I/O error by one that blames the configuration. A shortage stays as it is, because it passes.
+    /// Replaces an I/O error by one that blames the configuration. A [shortage](Self::is_shortage) is temporary, and is kept as it is.
     pub(crate) fn unless_shortage(self, blame: impl FnOnce(&io::Error) -> Error) -> Self {
         match &self {
             Error::Io { source, .. } if !self.is_shortage() => blame(source),

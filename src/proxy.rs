@@ -59,10 +59,12 @@ pub(crate) struct Proxy {
     metrics: Arc<Metrics>,
     /// Whether all callers are in this process. Calls without a token then use the credentials of `client`.
     is_for_host: bool,
+    /// Whether forwarded serializable reads are made linearizable, so that they never go back in time.
     orders_reads: bool,
-    /// The revision of the last change through this proxy. A mirror or a server that is behind it does not answer reads.
+    /// The revision of the last change through this proxy, or 0 if reads need not wait for any. A mirror or a server that is behind this
+    /// revision does not answer reads.
     written: AtomicI64,
-    /// The highest revision of a serializable read of mirrored keys.
+    /// The highest revision that a serializable read of mirrored keys has returned. Later such reads must not return a lower one.
     shown: AtomicI64,
     /// The pages of the node whose endpoint this proxy is.
     node_pages: Option<(ExtraPaths, Arc<dyn StatusSource>)>,
@@ -72,9 +74,11 @@ pub(crate) struct Proxy {
 
 /// The answer to MemberList. Clients may replace their endpoints by the client URLs in it.
 enum MemberList {
+    /// The store's answer, unchanged.
     Members,
     /// The members, and this further client URL.
     MembersWith(String),
+    /// The registered proxies, in place of the members.
     Proxies(Box<Proxies>),
 }
 
@@ -200,6 +204,7 @@ impl Checks for Proxy {
             if serializable {
                 return Ok(());
             }
+            // The read is anonymous, so a store with users denies it. That still shows that the store responds.
             match self.client.on_behalf_of(None).range(RangeRequest::key("health").with_count_only(true)).await {
                 Err(err) if err.kind() != ErrorKind::PermissionDenied => Err(err),
                 _ => Ok(()),

@@ -63,6 +63,8 @@ macro_rules! calls {
                     ClientBackend::Remote(remote) => span.in_scope(|| call_remote(remote, $($arg),*)).await,
                     ClientBackend::Routed(router) => loop {
                         let route = router.route();
+                        // Try the member in this process, and then the other servers. `None` means that the route was replaced before
+                        // the call was sent, so the loop starts over.
                         let call = async {
                             if let Some(local) = route.local() {
                                 let outcome = match local.upgrade() {
@@ -181,7 +183,8 @@ impl ClientBackend {
         }
     }
 
-    /// Converts an error of the member in this process. `Stopped` is final, so it must not reach the host of a node that goes on.
+    /// Converts an error of the member in this process. A host takes `Stopped` as final, so it gets `Unavailable` instead if only
+    /// the member has stopped, and its node keeps running.
     pub fn member_error(&self, err: Error) -> Error {
         match (self, err) {
             (ClientBackend::Routed(router), Error::Stopped) if router.timers.check().is_ok() => {

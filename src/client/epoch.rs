@@ -45,10 +45,12 @@ struct State {
     ended: CancellationToken,
     /// The cluster of the node that owns the client. Responses of other clusters are then ignored.
     own_cluster: Option<u64>,
+    /// See [`Epochs::is_in_doubt`].
     is_in_doubt: bool,
 }
 
-/// The facts that quorums have confirmed within an epoch; 0 stands for unknown. Every later call must find them again.
+/// The cluster ID and the highest revision that quorums have confirmed within an epoch; 0 stands for unknown. A later response of a quorum
+/// with another ID or a lower revision proves that the store was replaced.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Baseline {
     epoch: Epoch,
@@ -66,6 +68,7 @@ impl Baseline {
         self.cluster != 0 && ![0, self.cluster].contains(&header.cluster_id)
     }
 
+    /// Whether the header has a lower revision than this baseline. A header with revision 0 says nothing.
     pub fn is_ahead_of(&self, header: &ResponseHeader) -> bool {
         (1..self.revision).contains(&header.revision)
     }
@@ -130,13 +133,15 @@ impl Epochs {
         state.baseline.epoch != before.epoch
     }
 
-    /// As [`confirm`](Self::confirm), for a renewal. A leader has confirmed its cluster, but its revision is that of any member.
+    /// As [`confirm`](Self::confirm), for a lease renewal. Only its cluster ID counts as proof. Its revision may be that of a lagging
+    /// member, so a lower one merely raises [doubt](Self::is_in_doubt).
     pub(super) fn confirm_renewal(&self, before: Baseline, header: &ResponseHeader) {
         self.confirm(before, &ResponseHeader { revision: 0, ..*header });
         lock(&self.0).is_in_doubt = before.is_ahead_of(header);
     }
 
-    /// Raises the baseline to a response with events, which are committed. `before` preceded its stream.
+    /// Raises the baseline's revision to that of a watch response with events, because events are always committed. `before` is the
+    /// baseline from before the watch stream was opened.
     pub(super) fn note_events(&self, before: Baseline, header: &ResponseHeader) {
         let baseline = &mut lock(&self.0).baseline;
         if baseline.epoch == before.epoch && !baseline.is_other_cluster(header) {

@@ -1,7 +1,7 @@
 //! The in-process backend: calls go to the same methods as those from the network, which check the permissions.
 //!
 //! Most calls run in the caller's future, because they only wait for a reply. Those that hold one of the member's locks, or pin a revision,
-//! run in a [task](super::runtime), as do those that need tokio's timers.
+//! run in a [task](super::runtime), as do those that need tokio's timers. [`HostCall`] only counts a call for `quorate top`.
 
 use std::future::poll_fn;
 use std::sync::Arc;
@@ -74,7 +74,7 @@ impl InProcess {
         }
     }
 
-    /// Checks that the caller may delete a key, by this member's current users and roles.
+    /// Checks that the caller may delete a key, by this member's current users and roles. Retries if they change during the check.
     pub fn check_delete(&self, key: &[u8]) -> Result<()> {
         let request = DeleteRangeRequest::key(key);
         loop {
@@ -114,7 +114,7 @@ impl InProcess {
 
     /// The size is not limited, because nothing is transferred.
     pub async fn range(&self, request: RangeRequest, _bytes_max: usize) -> Result<RangeResponse> {
-        // A single key is read in one step, and the member's own services always poll their calls.
+        // These reads need no task: a single key is read in one step, and the member's own services never stop polling a call.
         if request.range_end.is_empty() || matches!(self.identity, Identity::Client(_)) {
             return self.read(request).await;
         }
@@ -215,9 +215,11 @@ impl InProcess {
 
     /// Starts a backup, and returns its chunks.
     pub async fn backup(&self) -> Result<BoxStream<'static, Result<Bytes>>> {
-        let backup = self.in_task(|local| async move { local.api().backup(&local.caller(), true).await }).await?;
+        let is_linearizable = true;
+        let backup = self.in_task(|local| async move { local.api().backup(&local.caller(), is_linearizable).await }).await?;
         let chunks = stream::try_unfold(backup, |mut backup| async move { Ok(backup.next().await?.map(|chunk| (chunk, backup))) });
 
+        // The member owns the stream, so that a backup which the host keeps does not hold the member's files open after a shutdown.
         let chunks: Kept<BoxStream<'static, Result<Bytes>>> = Kept::new(&self.anchored, chunks.boxed());
         Ok(stream::poll_fn(move |cx| chunks.with(|_, chunks| chunks.poll_next_unpin(cx))?).boxed())
     }

@@ -8,6 +8,9 @@
 //! While the client uses a member in this process, the mirror reads that member's store instead of a replica, and copies the
 //! keys only when that member [stops](handover).
 //!
+//! The mirror is *confirmed* as of some time once it is known to contain every write that was acknowledged before that time. Its *public*
+//! revision is the newest one that a proxy may [show to any caller](access).
+//!
 //! # Invariants
 //! - Every read returns the store's content at the revision that it reports. Behind etcd's proxy there is [one exception](idle).
 //! - The revision decreases only if the store's own revision has decreased, that is, after a restore from a backup. The copy on disk lags
@@ -99,7 +102,7 @@ struct Shared {
     bytes_max: usize,
     created: Instant,
     source: RwLock<MirrorSource>,
-    /// Each open [`MirrorView`] holds a clone.
+    /// Counts the open [`MirrorView`]s: each holds a clone of the `Arc`. A member that stops [waits](handover) for them.
     views: Mutex<Arc<()>>,
     /// The highest revision that was read from a member. Kept here because the member's store may be gone by the time the next source is
     /// compared with it.
@@ -112,6 +115,7 @@ struct Shared {
     updated: watch::Sender<()>,
     /// The revision of the last change to the keys, sent once the change is readable.
     changes: watch::Sender<i64>,
+    /// Passes `changes` on to the host, whose receivers could otherwise block the follower.
     host_changes: Relay<i64>,
     /// Asks the follower to request progress notifications.
     refresh: Notify,
@@ -119,6 +123,7 @@ struct Shared {
     error: Mutex<Option<Error>>,
     /// Whether a proxy serves the mirror, and the store may have users.
     checks_access: bool,
+    /// Asks the follower for an [access] check, on behalf of a call that waits for its result.
     check_requested: Notify,
 }
 
@@ -128,6 +133,22 @@ enum MirrorSource {
     Copy(Arc<LocalCopy>),
     Member(LocalBackend),
     TooLarge,
+}
+
+/// The condition under which reads switch to another source.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Switch {
+    /// Only if the new source has reached the revision of the current one.
+    IfCaughtUp,
+    /// Even if the mirror's revision falls, as after a restore.
+    Forced,
+}
+
+/// The errors of the follower that end a wait for the mirror.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum FailOn {
+    AnyError,
+    PermanentError,
 }
 
 /// A replica, and the signals for its watches.
@@ -167,11 +188,12 @@ impl Client {
     /// # Errors
     /// As [`mirror`](Self::mirror); `Config` without a prefix.
     pub async fn mirror_with(&self, prefixes: impl IntoIterator<Item = impl AsRef<[u8]>>, bytes_max: usize) -> Result<Mirror> {
-        let mirror = Mirror::new(self, prefixes.into_iter().map(copied).collect(), bytes_max, false)?;
+        let checks_access = false;
+        let mirror = Mirror::new(self, prefixes.into_iter().map(copied).collect(), bytes_max, checks_access)?;
         self.linearizable(async {
             mirror.start();
             let has_tried = || mirror.shared.confirmed().is_some() || mirror.shared.error().is_some();
-            mirror.until(|| mirror.revision().is_ok() && has_tried(), true).await
+            mirror.until(|| mirror.revision().is_ok() && has_tried(), FailOn::AnyError).await
         })
         .await?;
         Ok(mirror)
@@ -218,7 +240,7 @@ impl Mirror {
     pub(crate) fn start(&self) {
         // Install an in-process member right away, so that the first read succeeds immediately.
         if let Some(member) = self.shared.own_member() {
-            self.shared.install(MirrorSource::Member(member), false);
+            self.shared.install(MirrorSource::Member(member), Switch::IfCaughtUp);
         }
         lock(&self.follower).get_or_insert_with(|| self.shared.client.backend.spawn(follower::run(self.shared.clone())));
     }
@@ -239,7 +261,7 @@ impl Mirror {
         let key = key.as_ref();
         let confirmed = self.shared.confirmed();
 
-        // The copy's hash table has only some of the pairs, so a miss says nothing.
+        // Try the copy's hash table first. It has only some of the pairs, so after a miss the key is read from the copy's store.
         if let MirrorSource::Copy(copy) = &*read(&self.shared.source)
             && let Some((kv, revision)) = copy.replica.get_quickly(self.prefixed(key).as_deref().unwrap_or(key))
         {
@@ -292,7 +314,7 @@ impl Mirror {
     /// `MirrorTooLarge`; `PermissionDenied` if a missing permission prevents updates; `Stopped` if the client has stopped.
     pub async fn wait_for(&self, revision: i64) -> Result<()> {
         tokio::task::coop::consume_budget().await;
-        self.until(|| self.revision().is_ok_and(|current| current >= revision), false).await
+        self.until(|| self.revision().is_ok_and(|current| current >= revision), FailOn::PermanentError).await
     }
 
     /// Subscribes to the revision of the last change to the mirrored keys. The receiver is notified once a change is readable; changes in
@@ -301,8 +323,8 @@ impl Mirror {
         self.shared.host_changes.subscribe()
     }
 
-    /// Waits for a condition. A permanent error ends the wait; if `fails_early` is set, any error does.
-    async fn until(&self, is_done: impl Fn() -> bool, fails_early: bool) -> Result<()> {
+    /// Waits for a condition, which is checked after each update of the mirror.
+    async fn until(&self, is_done: impl Fn() -> bool, fail_on: FailOn) -> Result<()> {
         if is_done() {
             return Ok(());
         }
@@ -313,7 +335,7 @@ impl Mirror {
             while !is_done() {
                 // A listing that failed because of a compaction is retried.
                 let error = shared.error().filter(|err| err.kind() != ErrorKind::Compacted);
-                if let Some(err) = error.filter(|err| fails_early || !err.is_transient()) {
+                if let Some(err) = error.filter(|err| fail_on == FailOn::AnyError || !err.is_transient()) {
                     return Err(err);
                 }
                 let _ = updated.changed().await;
@@ -509,7 +531,7 @@ fn is_lasting(err: &Error) -> bool {
     !err.is_transient() && !matches!(err, Error::Stopped)
 }
 
-/// A time that is far in the future is as doubtful as one far in the past: the clock was set back.
+/// The age of a confirmation. If the clock was set back, the confirmation lies in the future, and that distance counts as its age.
 fn age_of(confirmed: SystemTime) -> Duration {
     confirmed.elapsed().unwrap_or_else(|ahead| ahead.duration())
 }

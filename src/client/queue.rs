@@ -13,7 +13,8 @@
 //!
 //! Every key under `n/` counts. One without a lease would be first for ever, so a session that finds it ahead fails with `QueueBlocked`.
 //!
-//! A member's Lock and Election [services] enter the queues on behalf of clients written in other languages.
+//! A member's Lock and Election [services] enter the queues on behalf of clients written in other languages. Those clients renew their own
+//! leases, which are called *foreign* here.
 //!
 //! # Invariants
 //! - Entering is a single idempotent transaction, so it may be retried if its response is lost. If the first attempt arrives after
@@ -59,7 +60,8 @@ pub(super) struct SessionQueue {
     prefix: Bytes,
     /// The session's key.
     key: Bytes,
-    /// For a foreign lease: the mod revision at which an existing key need not be [rewritten](services), or 0.
+    /// For a foreign lease: the mod revision with which this member has already granted the key, or 0. An existing key with any other mod
+    /// revision is [rewritten](services).
     granted: i64,
 }
 
@@ -169,14 +171,18 @@ impl SessionQueue {
     async fn put_key(self, guard: KeyGuard, value: Bytes) -> Result<(QueueEntry, bool)> {
         let SessionQueue { session, prefix, key, granted } = self;
         let put = PutRequest { key: key.clone(), value, lease: session.lease(), ..PutRequest::default() };
+
+        // If the key is missing: put it, and read the head of the queue. Otherwise: read the key, and the head.
         let mut txn = TxnRequest::new().when(Compare::create_revision_is(key.clone(), 0)).then(put.clone());
         if session.is_foreign() {
+            // Give an existing key a new mod revision first, so that the late cleanup of an abandoned call cannot delete it.
             let is_granted = Compare::mod_revision_is(key.clone(), granted);
             let rewrite = PutRequest { value: Bytes::new(), ignore_value: true, ..put.clone() };
             txn = txn.otherwise(TxnRequest::new().when(is_granted).otherwise(rewrite));
         }
         let txn = txn.then(first_in(&prefix)).otherwise(RangeRequest::key(&key)).otherwise(first_in(&prefix));
 
+        // A request with an unknown outcome may create the key much later. The session's audit then has to delete it.
         let note_failure = |err: &Error| {
             if err.kind() == ErrorKind::OutcomeUnknown {
                 session.audit().note_unsettled(&key);
@@ -184,7 +190,7 @@ impl SessionQueue {
         };
         let response = session.retry(|| session.client().txn(txn.clone()).inspect_err(note_failure)).await;
 
-        // etcd applies the write that exceeds its quota.
+        // etcd applies the write that exceeds its quota, so the key may exist despite the error. Delete it, or it would block the queue.
         if response.as_ref().is_err_and(|err| err.kind() == ErrorKind::NoSpace)
             && !session.is_foreign()
             && let (Some(applied), _) = read_first(&session, &RangeRequest::key(&key)).await?
@@ -203,15 +209,16 @@ impl SessionQueue {
             let own = own.ok_or_else(|| Error::Failed("queue key is missing despite a non-zero create revision".into()))?;
             (own.create_revision, own.mod_revision, own.value)
         };
+        // `None` if this session's key is the first.
         let head = first_of(&response, last)?.filter(|head| head.create_revision < revision);
         let lost = session.audit().note_entry(&key, revision);
 
         // If a foreign lease already held the lock, an earlier call owns the key: do not delete it on cancellation.
-        let is_new = response.succeeded || head.is_some() || !session.is_foreign();
+        let owns_key = response.succeeded || head.is_some() || !session.is_foreign();
         let own = QueueKey { session, key, revision };
-        let entry = QueueEntry { own, prefix, value, modified, entered_at, first_at: entered_at, lost, guard: is_new.then_some(guard) };
+        let entry = QueueEntry { own, prefix, value, modified, entered_at, first_at: entered_at, lost, guard: owns_key.then_some(guard) };
         match &head {
-            // This very response may have revealed a restore.
+            // `note_entry`, or the header of this response, may just have revealed a restore.
             _ if entry.own.session.is_lost() => return Err(Error::SessionLost),
             Some(head) => entry.check_predecessor(head)?,
             None => {}
@@ -231,6 +238,7 @@ impl QueueKey {
     /// # Errors
     /// `SessionLost` if the key does not exist any more; else as [`Client::txn`].
     pub async fn put(&self, value: Bytes) -> Result<i64> {
+        // A session retries its requests, so it needs `put_if` to keep a late attempt from overwriting a newer value.
         if !self.session.is_foreign() {
             let is_held = |stored: Option<&KeyValue>| stored.is_some_and(|kv| kv.create_revision == self.revision);
             return self.session.put_if(&self.key, value, is_held).await?.ok_or(Error::SessionLost);
@@ -263,6 +271,7 @@ impl QueueKey {
             outcome
         };
 
+        // Tell the audit first, so that it does not take the missing key for a lost lock.
         let audit = self.session.audit();
         audit.note_leaving(&self.key);
         let _permit = self.session.release_permit().await;
@@ -298,7 +307,8 @@ impl QueueEntry {
             let (own, own_at) = read_first(session, &own).await?;
             let own = own.filter(|own| own.create_revision == *revision && !session.is_lost()).ok_or(Error::SessionLost)?;
             let Some(previous) = previous else {
-                // Another call with this lease has rewritten the key, and would delete that version if it were cancelled.
+                // If another call with this lease has rewritten the key, it would delete that version when it is cancelled. Write the key
+                // once more, so that such a deletion no longer matches.
                 let is_shared = session.is_foreign() && own.mod_revision != self.modified;
                 return if is_shared { self.own.put(own.value).await } else { Ok(own_at) };
             };

@@ -97,7 +97,8 @@ pub(super) struct RemoteBackend {
     pub timers: Timers,
     /// Set if the calls are made for a proxy's caller.
     forwarded: Option<Forwarded>,
-    /// Whether the server's errors are passed on to another etcd client.
+    /// Whether the server's errors are passed on to another etcd client. Always true if `forwarded` is set, but also for the calls that a
+    /// proxy makes with the host's own login.
     is_relaying: bool,
 }
 
@@ -265,7 +266,8 @@ impl RemoteBackend {
         }
     }
 
-    /// Notes a response. If it is from a quorum, `before` is the baseline that preceded its request.
+    /// Records the header of a response. `before` is the [`Baseline`] from before the request if a quorum has confirmed the response, and
+    /// `None` otherwise. If the comparison reveals a restore, the header replaces the last one, even though its revision may be lower.
     fn note_response(&self, before: Option<Baseline>, header: &Option<ResponseHeader>) {
         match (before, header) {
             (Some(before), Some(header)) if self.epochs().confirm(before, header) => *lock(&self.shared.header) = *header,
@@ -289,6 +291,7 @@ impl RemoteBackend {
         let deadline = Instant::now() + options.request_timeout;
         let mut backoff = RETRY_BACKOFF;
         let mut failures = 0;
+        // The destinations that have refused the call as a stranger would.
         let mut refusing = Vec::new();
         // If there is no time for another connection, the error of the last attempt is more informative than the timeout.
         let mut last_error = None;
@@ -350,6 +353,7 @@ impl RemoteBackend {
         F: Future<Output = Result<Response<T>, Status>>,
     {
         let mut token_retries = 0;
+        // The loop repeats only for a new token. It ends with the error, and with whether another member may be tried.
         let (err, may_retry) = loop {
             let left = deadline.saturating_duration_since(Instant::now());
             let token_version = match self.authenticate(connection, left).await? {
@@ -371,11 +375,12 @@ impl RemoteBackend {
             let outcome = tokio::select! {
                 biased;
                 outcome = activity.timeout(&self.timers, limit, self.shared.options.request_timeout / 2, response) => outcome,
-                // A defragmentation, for example, makes its own member silent.
+                // A call without a timeout is never abandoned: a defragmentation, for example, makes its own member silent.
                 err = self.until_abandoned(kind, connection, &activity), if !kind.is_unlimited => Err(err),
             };
             match outcome {
                 Ok(Ok(response)) => {
+                    // The answer shows that the server on this socket is not a stranger.
                     connection.channel.server.note_member(socket);
                     return Ok(Ok(response.into_inner()));
                 }
@@ -397,7 +402,8 @@ impl RemoteBackend {
         };
 
         tracing::debug!(endpoint = %connection.destination, error = %err, may_retry, "call failed");
-        // Discarding the connection moves the client to the next member. A pinned client has no other, and keeps one that may still work.
+        // Discarding the connection moves the client to the next member. A pinned client has no other member, so it keeps a connection
+        // that may still work.
         let keeps_connection = self.shared.is_pinned && matches!(err, Error::Apply(_) | Error::Timeout);
         if !keeps_connection {
             self.shared.connections.discard(connection);
@@ -405,7 +411,8 @@ impl RemoteBackend {
         if may_retry { Ok(Err(err)) } else { Err(err) }
     }
 
-    /// Returns when a call stops waiting for a silent member. It keeps waiting for a response that is arriving.
+    /// Returns once the member has been found silent and the call should give up: at once if the call is idempotent, and otherwise after
+    /// the keepalive timeout. A response that is still arriving extends the wait.
     async fn until_abandoned(&self, kind: CallKind, connection: &MemberConnection, activity: &Activity) -> Error {
         connection.silent.cancelled().await;
         let silence = self.shared.options.keep_alive_timeout;
@@ -466,7 +473,8 @@ impl RemoteBackend {
         let highest = self.revision();
         let mut response = self.call(kind, request.clone(), send).await?;
 
-        // etcd's leasing proxy answers a get from its cache, with an old header. It forwards every range.
+        // An old header would look like a restore, but etcd's leasing proxy also sends one when it answers a get from its cache. That
+        // proxy forwards every range, so read the key again as a range.
         let header = response.header.unwrap_or_default();
         if request.range_end.is_empty() && before.is_some_and(|before| header.revision < highest || before.is_ahead_of(&header)) {
             response = self.call(kind, RangeRequest { range_end: key_after(&request.key), ..request }, send).await?;
@@ -479,7 +487,7 @@ impl RemoteBackend {
         let before = self.epochs().baseline();
         let response: TxnResponse = self.request(methods::TXN.with_kind(CallKind::of_txn(&request)), request).await?;
 
-        // Only a write is proof. etcd may answer any other Txn from one member's state, and its proxy from a cache.
+        // Only a write proves the store's revision. etcd may answer any other Txn from one member's state, and its proxy from a cache.
         let is_write = |op: &ResponseOp| matches!(op.response, Some(OpResponse::ResponsePut(_) | OpResponse::ResponseDeleteRange(_)));
         self.note_response(response.responses.iter().any(is_write).then_some(before), &response.header);
         Ok(response)

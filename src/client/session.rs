@@ -146,7 +146,8 @@ impl Client {
     pub async fn session_of(&self, lease: i64) -> Result<Session> {
         let sent = now_on(self.backend.runtime());
         let ttl = self.lease_keep_alive(lease).await?;
-        // If the store was restored, the client should notice before the session joins an epoch.
+        // The renewal had a lower revision than expected. If the cause is a restore, a linearizable read of any key ends the epoch now,
+        // rather than just after the new session has joined it.
         if self.backend.epochs().is_in_doubt() {
             let _ = self.get("health").await;
         }
@@ -222,7 +223,7 @@ impl Session {
         matches!(self.0.owner, LeaseOwner::Foreign { .. })
     }
 
-    /// Waits for the turn of a release.
+    /// Waits until fewer than [`RELEASES_MAX`] releases are in flight.
     pub(super) async fn release_permit(&self) -> Option<SemaphorePermit<'_>> {
         self.0.releases.acquire().await.ok()
     }
@@ -284,8 +285,8 @@ impl Session {
         self.unless_lost(trying).await?
     }
 
-    /// Puts a key with the session's lease if the stored pair satisfies a condition, and returns the revision. Each attempt names the
-    /// version that it replaces, so that one which arrives late cannot overwrite a later value.
+    /// Puts a key with the session's lease if the stored pair satisfies a condition, and returns the revision. Each attempt is
+    /// conditional on the version that it replaces, so that a delayed attempt cannot overwrite a later value.
     ///
     /// # Errors
     /// As [`retry`](Self::retry).
@@ -298,7 +299,7 @@ impl Session {
                 return Ok(None);
             }
 
-            // A restore without a bump repeats revisions, so the mod revision alone does not identify the pair.
+            // A restore without a revision bump repeats revisions, so the mod revision alone does not identify the pair.
             let stored = stored.unwrap_or_default();
             let txn = TxnRequest::new()
                 .when(Compare::mod_revision_is(key.clone(), stored.mod_revision))

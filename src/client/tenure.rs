@@ -142,6 +142,7 @@ keeper_methods!(
     elected
 );
 
+/// The thing that a [`Keeper`] acquires again and again.
 #[derive(Clone)]
 enum Claim {
     Key { key: Bytes, value: watch::Receiver<Bytes> },
@@ -180,6 +181,7 @@ impl Keeper {
     }
 
     async fn tenure(&self) -> Result<Tenure> {
+        // Wait for a permanent error, or for a tenure that is not lost.
         let is_final = |state: &State| state.as_ref().is_some_and(|outcome| !outcome.as_ref().is_ok_and(Tenure::is_lost));
         let outcome = self.state.clone().wait_for(is_final).await.ok().and_then(|state| state.clone());
         // A caller that retries in a loop must not starve the background task.
@@ -210,6 +212,7 @@ impl KeeperTask {
                 Err(Error::SessionLost) => self.session = None,
                 Err(err) if err.is_transient() => tracing::debug!(error = %err, "failed to register or campaign; retrying"),
                 Err(err) => {
+                    // Report the error to the host, and log only the first of a series.
                     if !matches!(self.state.send_replace(Some(Err(err.clone()))), Some(Err(_))) {
                         tracing::warn!(error = %err, "failed to register or campaign; retrying");
                     }
@@ -224,7 +227,8 @@ impl KeeperTask {
     /// Begins a tenure, and returns when it has ended.
     async fn attempt(&mut self) -> Result<()> {
         let mut claim = self.claim.clone();
-        // A registration's condition compares the lease. With the same lease, the condition of an ended tenure would hold again.
+        // Reuse the session if possible. A registration needs a new one after each tenure: its condition compares the lease, so with the
+        // same lease the condition of the ended tenure would hold again.
         let is_spent = |session: &Session| matches!(claim, Claim::Key { .. }) && self.held_with == Some(session.lease());
         let session = match self.session.clone().filter(|session| !session.is_lost() && !is_spent(session)) {
             Some(session) => session,
@@ -235,7 +239,7 @@ impl KeeperTask {
         let (_leadership, revision, began_at, held_condition) = match &mut claim {
             Claim::Key { key, value } => {
                 if let Some(held_with) = self.held_with {
-                    // Do not take the key back from another session, or the two would keep overwriting each other.
+                    // Do not take the key back from another session, or the two would keep overwriting each other. Lease 0 is no lease.
                     let is_taken = |kv: &KeyValue| ![0, held_with, session.lease()].contains(&kv.lease);
                     session.wait_while(key, is_taken).await?;
                 }
@@ -244,7 +248,7 @@ impl KeeperTask {
                 (None, revision, revision, Compare::lease_is(key, session.lease()))
             }
             Claim::Leadership { election, value } => {
-                // Each campaign writes twice, so a blocked one is repeated only when its obstacle is gone.
+                // A blocked campaign costs two writes, to enter and to leave the queue. So wait until the key without a lease is gone.
                 let last = self.state.borrow().clone();
                 if let Some(Err(Error::QueueBlocked { key })) = last {
                     session.wait_while(&key, |kv| kv.lease == 0).await?;
@@ -265,6 +269,7 @@ impl KeeperTask {
         self.held_with = Some(tenure.session.lease());
         self.state.send_replace(Some(Ok(tenure.clone())));
 
+        // The tenure lasts while its key exists with this session's lease.
         let session = &tenure.session;
         let key = &tenure.held_condition.key;
         tokio::select! {

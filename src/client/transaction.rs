@@ -76,7 +76,7 @@ struct Changes {
     conditions: Vec<Compare>,
     /// Whether the revision of the reads was compacted.
     is_compacted: bool,
-    /// The error of a write that could not report it. It fails the commit.
+    /// The error of a buffered write whose method returns no `Result`. The commit fails with it.
     refusal: Option<Error>,
 }
 
@@ -185,7 +185,7 @@ impl Client {
             return Err(err.clone());
         }
 
-        // All reads were at one revision, so they need no validation.
+        // With nothing to write or require, no commit is needed: all reads were at one revision.
         if changes.writes.is_empty() && changes.conditions.is_empty() {
             return Ok(Some(read_at));
         }
@@ -193,7 +193,7 @@ impl Client {
             return self.send_commit(changes, read_at, TxnRequest::new()).await.map_err(before_any_write);
         }
 
-        // If the marker may be the reason for a refusal, commit without it.
+        // Commit with the marker. If the marker may be the reason for a refusal, commit again without it.
         match self.commit_marked(changes, read_at).await {
             Err(Error::Apply(ApplyError::PermissionDenied)) => {}
             // A full store accepts deletions, but not the marker.
@@ -269,7 +269,8 @@ impl Client {
         self.find_marker(id, read_at, fenced_at).await
     }
 
-    /// etcd applies the write that exceeds its quota, and then reports `NoSpace`. That commit is no longer in flight, so it needs no fence.
+    /// Returns the revision of a commit that has failed with `NoSpace` but was applied, as etcd does with the write that exceeds its quota.
+    /// That commit is no longer in flight, so it needs no fence.
     async fn settle_without_space(&self, id: &str, read_at: i64) -> Result<i64> {
         let find = async {
             match self.get(MARKER).await?.filter(|marker| marker.mod_revision > read_at) {

@@ -50,18 +50,30 @@ struct Watch {
     backend: ClientBackend,
     namespace: Option<Namespace>,
     source: WatchSource,
-    /// The route that the source was chosen for.
+    /// For a node's watch, the route that the source was chosen for.
     route: Option<Arc<Route>>,
     /// Messages that precede those of the source.
     backlog: Inbox,
+    /// The first revision, once any source has created the watch.
     start: Option<i64>,
+    /// Whether the caller waits for a progress notification that it has requested.
     wants_progress: bool,
+}
+
+/// Whether a node's watch may be opened at the member in this process.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum OwnMember {
+    Allowed,
+    /// The member has just failed the watch, and is not used again until the route changes.
+    Avoided,
 }
 
 enum WatchSource {
     Local(Box<LocalWatch>),
     Remote(RemoteWatch),
+    /// The client has stopped, so every call fails.
     Stopped,
+    /// The watch has no further messages, except those in the backlog.
     Ended,
 }
 
@@ -104,7 +116,8 @@ impl LocalWatch {
         }
     }
 
-    /// Requests progress. Returns the notification if the store will not send it, because the watch starts right after its revision.
+    /// Requests progress. A store sends none to a watch that starts right after the store's revision, so in that case this returns
+    /// the notification itself.
     fn request_progress(&mut self) -> Option<WatchMessage> {
         let revision = match &mut self.store {
             LocalStore::Member(watch) => watch.request_progress().ok()?,
@@ -123,15 +136,18 @@ impl Watch {
         Watch { backend, namespace, source: WatchSource::Ended, route: None, backlog, start: None, wants_progress: false }
     }
 
-    /// Opens the watch at the backend's current destination. With `avoids_member`, the member in this process has just failed the watch,
-    /// and is not used again until the route changes.
-    fn open(&mut self, mut cursor: Cursor, avoids_member: bool) {
+    /// Opens the watch at the backend's current destination.
+    fn open(&mut self, mut cursor: Cursor, own_member: OwnMember) {
         match self.backend.clone() {
             ClientBackend::InProcess(member) => self.open_locally(&member, cursor),
-            ClientBackend::Remote(remote) => self.source = WatchSource::Remote(remote.watch(cursor, false)),
+            ClientBackend::Remote(remote) => {
+                let is_notified = false;
+                self.source = WatchSource::Remote(remote.watch(cursor, is_notified));
+            }
             ClientBackend::Routed(router) => {
                 let route = router.route();
-                let is_avoided = avoids_member && self.route.as_ref().is_some_and(|last| Arc::ptr_eq(last, &route));
+                let is_avoided = own_member == OwnMember::Avoided && self.route.as_ref().is_some_and(|last| Arc::ptr_eq(last, &route));
+                // Remember which cluster the start revision refers to, in case the node joins another before the watch is created.
                 if cursor.seen.cluster == 0 {
                     cursor.seen.cluster = route.remote.expected_cluster().unwrap_or_default();
                 }
@@ -152,6 +168,7 @@ impl Watch {
         }
     }
 
+    /// Opens the watch at the member in this process. If the store was replaced since the watch began, ends it as compacted instead.
     fn open_locally(&mut self, member: &LocalBackend, mut cursor: Cursor) {
         let header = member.header();
         let epoch = self.backend.epochs().current();
@@ -165,7 +182,7 @@ impl Watch {
         cursor.seen.cluster = header.cluster_id;
         match member.upgrade().and_then(|member| InProcessWatch::new(&member, &cursor.request, cursor.account.clone())) {
             Ok((watch, revision)) => self.set_local(LocalWatch::new(LocalStore::Member(Box::new(watch)), cursor, revision)),
-            Err(err) if self.can_recover_from(&err) => self.open(cursor, true),
+            Err(err) if self.can_recover_from(&err) => self.open(cursor, OwnMember::Avoided),
             Err(Error::Stopped) => self.source = WatchSource::Stopped,
             Err(err) => self.backlog.push(Err(err)),
         }
@@ -177,7 +194,7 @@ impl Watch {
     }
 
     /// Moves the watch from its source to the backend's current destination.
-    fn reopen(&mut self, avoids_member: bool) {
+    fn reopen(&mut self, own_member: OwnMember) {
         let previous = std::mem::replace(&mut self.source, WatchSource::Ended);
         let cursor = match &previous {
             WatchSource::Local(local) => Some(local.cursor.clone()),
@@ -191,14 +208,14 @@ impl Watch {
             WatchSource::Stopped | WatchSource::Ended => None,
         };
         if let Some(cursor) = cursor {
-            self.open(cursor, avoids_member);
+            self.open(cursor, own_member);
         }
     }
 
     /// Whether another server can take over after this error of the member in this process.
     fn can_recover_from(&self, err: &Error) -> bool {
         let (ClientBackend::Routed(router), Some(route)) = (&self.backend, &self.route) else { return false };
-        // A corrupt member is left like one that has stopped.
+        // Treat a corrupt member like one that has stopped.
         router.can_fall_back(route, if matches!(err, Error::Apply(ApplyError::Corrupt)) { &Error::Stopped } else { err })
     }
 
@@ -212,7 +229,7 @@ impl Watch {
                     Some(start) => self.start = Some(start),
                     None => break,
                 },
-                () = replaced(&self.route) => self.reopen(false),
+                () = replaced(&self.route) => self.reopen(OwnMember::Allowed),
             }
         }
         match self.start {
@@ -244,7 +261,7 @@ impl Watch {
             match &mut self.source {
                 WatchSource::Stopped => return Err(Error::Stopped),
                 WatchSource::Ended => return Ok(None),
-                _ if is_replaced => self.reopen(false),
+                _ if is_replaced => self.reopen(OwnMember::Allowed),
                 WatchSource::Remote(watch) => {
                     if self.start.is_none() {
                         self.start = tokio::select! {
@@ -274,8 +291,8 @@ impl Watch {
                                 return Ok(Some(message));
                             }
                         }
-                        Ok(None) => self.reopen(false),
-                        Err(err) if self.can_recover_from(&err) => self.reopen(true),
+                        Ok(None) => self.reopen(OwnMember::Allowed),
+                        Err(err) if self.can_recover_from(&err) => self.reopen(OwnMember::Avoided),
                         Err(err) => return Err(err),
                     }
                 }
@@ -325,7 +342,7 @@ impl Watcher {
     /// Starts a watch whose keys include the namespace.
     pub(super) fn new(backend: ClientBackend, namespace: Option<Namespace>, cursor: Cursor) -> Self {
         let mut watch = Watch::new(backend, namespace);
-        watch.open(cursor, false);
+        watch.open(cursor, OwnMember::Allowed);
         Watcher(Streamed::new(watch))
     }
 

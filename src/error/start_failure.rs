@@ -1,7 +1,8 @@
 //! The causes of a failed start that a supervised node has to tell apart.
 //!
-//! Hosts know these failures as [`Error::Config`], [`Error::Format`] and [`Error::Failed`]. Those variants are released, and have no field
-//! for a cause. So each message includes its cause's phrase through `Display`, and only this module maps a message back to the cause.
+//! Hosts see these failures as [`Error::Config`], [`Error::Format`] and [`Error::Failed`]. Those variants are public API, and have no field
+//! for a cause. So the code that reports a failure formats a [`StartFailure`] into its message, as a fixed phrase. Only this module
+//! searches a message for those phrases.
 
 use std::fmt;
 
@@ -28,7 +29,8 @@ impl StartFailure {
         Self::ALL.into_iter().find(|cause| message.contains(cause.phrase()))
     }
 
-    /// Whether the directory is older than its member, which can therefore never run from it.
+    /// Whether the data directory lacks state that the member once had, so that retrying the start cannot help. A missing log disk, in
+    /// contrast, may yet be mounted.
     pub fn is_outdated(self) -> bool {
         self != Self::LogGone
     }

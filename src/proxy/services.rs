@@ -53,6 +53,7 @@ struct AnyResponse {
     header: Option<ResponseHeader>,
 }
 
+/// Builds the proxy's methods. [`read_within`] and [`write_within`] make a large response wait for memory in the caller's account.
 pub(super) fn router(proxy: &Arc<Proxy>, config: &Config) -> Router {
     let limit = config.max_request_bytes + MESSAGE_OVERHEAD;
     let ending = proxy.clone();
@@ -175,7 +176,8 @@ impl Proxy {
         self.client_for(&call.credentials())
     }
 
-    /// Returns when an Observe or a watch of the health has to end. Renewals are always forwarded, because they may still succeed.
+    /// Returns the error that ends a stream of Observe or of the Health service: when the proxy stops or, if the caller requires a leader,
+    /// when the store is cut off. A stream of renewals does not end with the leader, because its renewals may still succeed.
     async fn stream_end(self: Arc<Self>, requires_leader: bool) -> Error {
         let leaderless = async {
             while !self.client.are_watches_cut_off() {
@@ -241,10 +243,12 @@ impl Proxy {
         self.await_own_writes(&client).await;
         let shown = self.shown.load(Ordering::Relaxed);
         let local = client.range_from(mirror, &request).await.filter(|response| revision(response) >= shown || client.is_store_lost());
+
+        // If the mirror lacks only the last write, forward the read, but keep the mirror's answer as a fallback.
         let response = match local {
             Some(local) if revision(&local) >= written || client.is_store_lost() => local,
             local => match (self.forward_range_from(&client, request, written.max(shown)).await, local) {
-                // The store is lost, so the mirror will not get that write soon. Later reads need not try again.
+                // The store is lost, so the mirror will not get that write soon. Forget the write, so that later reads do not wait for it.
                 (Err(err), Some(local)) if err.is_transient() => {
                     let _ = self.written.compare_exchange(written, 0, Ordering::Relaxed, Ordering::Relaxed);
                     local
@@ -264,7 +268,8 @@ impl Proxy {
             return Ok(response);
         }
 
-        // The server lags. If even a quorum is behind, the store was restored.
+        // The server lags, so repeat the read as a linearizable one. If even that is below `floor`, the store was restored, and the
+        // revisions that this proxy remembers have to be lowered.
         let response = self.forward_range(client, RangeRequest { serializable: false, ..request }).await?;
         if revision(&response) < floor {
             self.written.fetch_min(revision(&response), Ordering::Relaxed);
@@ -288,16 +293,17 @@ impl Proxy {
         let client = self.caller(&call);
         let is_mirrored = request.serializable && self.mirror.as_ref().is_some_and(|mirror| client.is_mirrored(mirror, &request));
         let may_lag = request.serializable && self.written.load(Ordering::Relaxed) > 0;
+        // If the proxy has no reason to inspect or change the read, it passes the store's stream through.
         if !(is_mirrored || may_lag || client.has_namespace() || self.orders_reads || client.is_store_lost()) {
             let method = methods::RANGE_STREAM.with_kind(CallKind::of_range(&request));
             return forward_transfer(&client, &call, method, RawMessage::of(&request), &MetadataMap::new()).await;
         }
 
-        // The proxy has to inspect or change this read, so it serves a Range, and sends that as a stream of one response.
+        // Otherwise it serves a Range, and sends that as a stream of one response.
         kv::check_range_stream(&request)?;
         let (response, ticket) = self.range_within(&call, &request).await?;
         let response = RawMessage::of(&RangeStreamResponse { range_response: Some(response) });
-        // The response may have to wait for its connection, and counts as unread only after that.
+        // Keep the ticket until the connection takes the response. Only from then on is the response's memory charged to the connection.
         let take = async move {
             drop(ticket);
             Ok(response)
@@ -319,12 +325,14 @@ impl Proxy {
         let answering = list.header.unwrap_or_default().member_id;
         let serving = list.members.iter_mut().filter(|member| !member.is_learner && !member.client_urls.is_empty());
         if call.is_from_go_program() {
-            // That client syncs through any URL of its last list. A server's list would make it forget this endpoint for good.
+            // etcd's Go client fetches its next list from any URL in this one. A server's list lacks this proxy, so the client would forget
+            // the proxy for good. List only the proxy's URL.
             serving.for_each(|member| member.client_urls = vec![url.clone()]);
         } else if let Some(member) = serving.min_by_key(|member| member.id != answering)
             && !member.client_urls.contains(url)
         {
-            // Tools such as `etcdctl defrag --cluster` need the servers. They find the status of the answering member at this URL.
+            // Tools such as `etcdctl defrag --cluster` need the servers' URLs, so add the proxy's URL to just one member. Prefer the
+            // member that has answered, because a Status call through the proxy reaches that member.
             member.client_urls.push(url.clone());
         }
         Ok(RawMessage::of(&list))

@@ -65,17 +65,20 @@ impl GrpcProxy {
         let mut acceptors = Tls::open(&config.server)?;
         acceptors.open_generated(&config.server)?;
 
-        // The mirror comes before the ports, because it waits for a proxy that is still stopping.
+        // Open the mirror before the ports. It waits for the lock on its directory, which a proxy that is still stopping releases only
+        // after it has closed the same ports.
         let mut mirror = None;
         let mut saver = None;
         if !config.mirror.is_empty() {
             let prefixes = config.mirror.iter().cloned().map(Into::into).collect();
-            let mirror = mirror.insert(Mirror::new(&client, prefixes, config.mirror_max_bytes, true)?);
+            let checks_access = true;
+            let mirror = mirror.insert(Mirror::new(&client, prefixes, config.mirror_max_bytes, checks_access)?);
             let store = format!("{:?} {}", config.endpoints, config.discovery_srv);
             saver = Some(MirrorSaver::open(mirror, config.server.effective_data_dir().join("mirror"), store).await?);
             mirror.start();
         }
 
+        // The ports are not shared with other processes, and `http` URLs accept no TLS.
         let bind = async |urls, setting| bind_all(urls, &acceptors.client, false, false).await.map_err(|err| err.of_setting(setting));
         let listeners = bind(&config.server.listen_client_urls, "listen-addr").await?;
         let monitoring = bind(&config.server.listen_metrics_urls, "metrics-addr").await?;

@@ -1,4 +1,5 @@
-//! A proxy's Watch service. Each watch on a stream has its own [`Watcher`], which watches either the mirror or the store.
+//! A proxy's Watch service. Each watch on a stream has its own [`Watcher`], which watches either the mirror or the store. A watch that
+//! starts at the mirror is called *local*.
 //!
 //! # Invariants
 //! - Create requests are answered in order, because clients rely on the order to match responses to requests. They are forwarded
@@ -65,6 +66,7 @@ pub(super) fn open(proxy: &Arc<Proxy>, opened: OpenedStream<WatchRequest>) -> Bo
         compacted: BTreeMap::new(),
         next_id: 0,
         responses: VecDeque::new(),
+        // Only this crate's client sends that header, and it accepts a separate progress response for each watch.
         progress: StreamProgress::new(opened.headers.contains_key(REPORT_REWINDS)),
         retry_at: None,
         notify_at: Instant::now() + PROGRESS_INTERVAL,
@@ -78,6 +80,7 @@ struct WatchState {
     watcher: Arc<Mutex<Watcher>>,
     abort: AbortHandle,
     is_local: bool,
+    /// The memory of the watch itself, and that of its keys.
     charge: [Charge; 2],
 }
 
@@ -91,9 +94,10 @@ struct WatchStream {
     requires_leader: bool,
     /// `None` once the caller has closed its side.
     requests: Option<Requests<WatchRequest>>,
-    /// A watch for which there is no memory ends the stream, so that the caller creates its watches again.
+    /// The creations in flight, in request order. The outer error means that there is no memory for a watch. It ends the stream, so that
+    /// the caller creates its watches again.
     creations: FuturesOrdered<BoxFuture<'static, Result<(WatchCreateRequest, [Charge; 2], Created)>>>,
-    /// A request that waits for the creations.
+    /// The request that was read last, until it is handled. Unless it is a create request, it waits for all creations in flight.
     held: Option<RequestUnion>,
     /// The messages of all watches, each with its watch's id.
     messages: SelectAll<BoxStream<'static, (i64, Result<WatchMessage>)>>,
@@ -104,7 +108,7 @@ struct WatchStream {
     /// Responses waiting to be sent. They all result from a single client request or watcher message.
     responses: VecDeque<WatchResponse>,
     progress: StreamProgress,
-    /// When the watches that owe their progress are asked again.
+    /// When to ask again those watches that have not yet answered the caller's progress request.
     retry_at: Option<Instant>,
     /// When the local watches send their next periodic notification.
     notify_at: Instant,
@@ -302,6 +306,7 @@ impl WatchStream {
     }
 }
 
+/// Creates a watch at the mirror if possible, and otherwise at the store.
 async fn create(proxy: &Proxy, client: &Client, request: WatchCreateRequest, account: Account) -> Created {
     if let Some(mirror) = &proxy.mirror {
         proxy.await_own_writes(client).await;
@@ -312,7 +317,7 @@ async fn create(proxy: &Proxy, client: &Client, request: WatchCreateRequest, acc
 
     let is_from_now = request.start_revision == 0;
     let mut watcher = client.forward_watch(request, account);
-    // The host has no other endpoint to try, and its client library may not reopen the stream.
+    // The host's watches have no timeout: it has no other endpoint to try, and its client library may not reopen the stream.
     let limit = if proxy.is_for_host { Duration::MAX } else { CREATE_TIMEOUT };
     let start = unless_silent(limit, watcher.started()).await.ok_or(Error::Timeout)??;
     Ok((watcher, if is_from_now { start - 1 } else { client.revision() }, false))

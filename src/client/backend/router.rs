@@ -29,19 +29,21 @@ pub(crate) struct Router {
     pub(in crate::client) epochs: Epochs,
     /// Whether a member that has stopped will be started again.
     restarts_member: bool,
-    /// The router for the callers of the node's local endpoint. It follows this one, and its remote calls are forwarded ones.
+    /// The router for the callers of the node's local endpoint. It has the same routes, but makes remote calls on behalf of those callers.
     forwarding: Option<Arc<Router>>,
 }
 
 #[derive(Clone)]
 pub(in crate::client) struct Route {
     pub member: Option<LocalBackend>,
+    /// Whether calls go to `member`. False while that member is unhealthy.
     uses_member: bool,
     /// The other servers.
     pub remote: RemoteBackend,
-    /// This node's server over a socket, and then the others: for forwarded calls that have no in-process form. `None` with an external
-    /// etcd.
+    /// A client of all servers, which tries this node's own server first, over a socket. It carries the calls that a proxy forwards still
+    /// encoded, because those have no in-process form. `None` if, and only if, the store is an external etcd.
     own_first: Option<RemoteBackend>,
+    /// Cancelled when the router switches to another route.
     pub replaced: CancellationToken,
 }
 
@@ -59,7 +61,7 @@ impl Route {
         Box::pin(self.replaced.run_until_cancelled(self.remote.wait_for_endpoints(deadline)))
     }
 
-    /// The backend for encoded calls.
+    /// The backend for the calls that a proxy forwards without decoding them.
     pub fn encoded(&self) -> &RemoteBackend {
         match &self.own_first {
             Some(own_first) if self.local().is_some() => own_first,
@@ -110,6 +112,7 @@ impl Router {
         let remote = |client: &Client| if let ClientBackend::Remote(remote) = &client.backend { Some(remote.clone()) } else { None };
         let Some(others) = remote(others) else { return };
         self.replace(|route| {
+            // If the node has moved to another cluster, this ends the epoch, and with it the sessions and watches of the old cluster.
             if let Some(cluster) = others.expected_cluster() {
                 self.epochs.join(cluster);
             }

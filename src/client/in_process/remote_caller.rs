@@ -33,8 +33,9 @@ impl RemoteCaller {
         let is_unchanged = |login: &&Login| auth.user(&login.user).is_some_and(|user| user.password == login.password_hash);
 
         match (presented, self.login.as_ref().filter(is_unchanged)) {
-            // A signed token may be ahead of this member.
+            // The token is still current. Its auth revision may even be higher than this member's, if another member has signed it.
             (Ok(caller), _) if caller.revision >= auth.revision() => caller,
+            // The token has expired or is outdated, but the password is the same.
             (_, Some(login)) => Caller::user(&login.user, auth.revision()),
             (presented, None) => presented.unwrap_or_else(|_| Caller::invalid()),
         }
@@ -42,6 +43,7 @@ impl RemoteCaller {
 }
 
 impl Login {
+    /// The user that the credentials identify now, with that user's password hash.
     fn of(credentials: &Credentials, member: &Member) -> Option<Login> {
         let mut outdated = None;
         loop {
@@ -51,7 +53,8 @@ impl Login {
                 return auth.user(&caller.user).map(|user| Login { password_hash: user.password.clone(), user: caller.user });
             }
 
-            // The users may have changed between the two lookups. If the revision stays, the token itself predates a change.
+            // The users may have changed between the two lookups, so try again. If the caller's auth revision is then the same, the token
+            // itself predates a change.
             if outdated.replace(caller.revision) == Some(caller.revision) {
                 return None;
             }

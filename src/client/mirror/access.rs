@@ -50,7 +50,7 @@ struct LastCheck {
     changed: i64,
     /// The revision up to which any caller may read; 0 if the store has denied the read, or has never responded.
     public: i64,
-    /// The start time of the next check, if it is in flight.
+    /// The start time of the check in flight, if there is one.
     next_began: Option<Instant>,
 }
 
@@ -62,7 +62,9 @@ impl PublicAccess {
     /// Whether a call has to wait for a check that covers the change at this revision.
     fn is_due(&self, changed: i64) -> bool {
         let last = *lock(&self.last);
-        let is_outdated = last.ended.is_none_or(|ended| ended.elapsed() > VALIDITY) || last.public.max(last.changed) < changed;
+        let has_expired = last.ended.is_none_or(|ended| ended.elapsed() > VALIDITY);
+        let covers_change = last.public.max(last.changed) >= changed;
+        let is_outdated = has_expired || !covers_change;
         // A check that has already run for this long is unlikely to be answered, so calls stop waiting for it.
         is_outdated && last.next_began.is_none_or(|began| began.elapsed() < CALL_TIMEOUT)
     }
@@ -112,10 +114,10 @@ pub(super) async fn keep_checked(shared: &Shared) -> Result<Infallible> {
     loop {
         changes.mark_unchanged();
         let mut is_refused = false;
-        let mut is_behind = false;
+        let mut has_unchecked_change = false;
         if let Some(copy) = shared.copy() {
             is_refused = copy.access.check(shared).await;
-            is_behind = copy.public_revision(shared) < copy.access.changed.load(Ordering::SeqCst);
+            has_unchecked_change = copy.public_revision(shared) < copy.access.changed.load(Ordering::SeqCst);
         }
 
         // After the pause, check again as soon as there is an unchecked change. After a refusal, changes do not matter: nothing is shown.
@@ -124,7 +126,7 @@ pub(super) async fn keep_checked(shared: &Shared) -> Result<Infallible> {
             tokio::select! {
                 slept = shared.client.sleep(IDLE_INTERVAL) => slept,
                 _ = changes.changed(), if !is_refused => Ok(()),
-                () = std::future::ready(()), if !is_refused && is_behind => Ok(()),
+                () = std::future::ready(()), if !is_refused && has_unchecked_change => Ok(()),
             }
         };
         tokio::select! {
@@ -159,6 +161,7 @@ impl LocalCopy {
 
         let changed = self.access.changed.load(Ordering::SeqCst);
         let mut updated = shared.updated.subscribe();
+        // Waits for a check if one is due. The result is whether the store refuses a read at `past`.
         let is_refused = async {
             if shared.checks_access && self.access.is_due(changed) {
                 shared.check_requested.notify_one();

@@ -31,7 +31,7 @@ use tokio::time::Instant;
 
 use super::access::keep_checked;
 use super::idle::{self, Finding, IdleCheck, MISMATCHES_MAX, QUIET_PERIOD};
-use super::{LocalCopy, MirrorSource, PROGRESS_BACKOFF, Shared};
+use super::{LocalCopy, MirrorSource, PROGRESS_BACKOFF, Shared, Switch};
 use crate::client::local::LocalBackend;
 use crate::client::resume::Opening;
 use crate::client::resume::SeenHistory;
@@ -84,7 +84,7 @@ async fn keep_following(shared: &Arc<Shared>) {
 
         let is_too_large = matches!(outcome, Err(Error::MirrorTooLarge { .. }));
         if is_too_large {
-            shared.install(MirrorSource::TooLarge, true);
+            shared.install(MirrorSource::TooLarge, Switch::Forced);
         }
         shared.set_error(outcome.err());
 
@@ -104,13 +104,14 @@ async fn follow(shared: &Shared, member: Option<LocalBackend>, is_replaced: &mut
         Some(member) => (MirrorSource::Member(member), vec![Listed::default(); shared.prefixes.len()]),
         None => {
             let (replica, listings) = fetch(shared).await?;
-            // The epochs know nothing of a copy that an earlier process has saved.
+            // A lower revision also reveals a restore. The epochs miss one that happened after an earlier process saved its copy.
             *is_replaced |= replica.store().revision() < before;
+            // No revision is public until the access check has passed.
             let copy = LocalCopy::new(replica, 0);
             if shared.checks_access {
                 copy.access.check(shared).await;
             }
-            // The first read that succeeds is to be confirmed already.
+            // Confirm the first copy before it is installed, so that even the first successful read has a confirmation.
             if matches!(*read(&shared.source), MirrorSource::Loading) {
                 shared.confirm(began);
             }
@@ -118,8 +119,8 @@ async fn follow(shared: &Shared, member: Option<LocalBackend>, is_replaced: &mut
         }
     };
 
-    // The follower installs a source once it has caught up with the previous one, which a restored store may never do.
-    if *is_replaced && shared.install(source.clone(), true) {
+    // Normally a source is installed once it has caught up with the previous one. A restored store may never do so, so switch now.
+    if *is_replaced && shared.install(source.clone(), Switch::Forced) {
         tracing::warn!(before, now = source.store_revision(), "the store was restored: resetting the mirror to its revision");
         *is_replaced = false;
     }
@@ -182,7 +183,7 @@ async fn fetch(shared: &Shared) -> Result<(Replica, Vec<Listed>)> {
         Ok(loader)
     })
     .await?;
-    // The steps run here, so that they reuse the memory of the pages.
+    // Build the replica in this task rather than on a blocking thread, so that the allocator reuses the memory of the pages.
     while loader.step()? {
         tokio::task::yield_now().await;
     }
@@ -239,7 +240,7 @@ struct PrefixWatch {
     idle: IdleState,
     /// The revision that the last progress request was meant to reach.
     requested: i64,
-    /// Whether that request is still unanswered.
+    /// Whether the last progress request is still unanswered.
     has_request: bool,
 }
 
@@ -247,6 +248,7 @@ struct PrefixWatch {
 struct IdleState {
     /// The number of the copy's keys with this prefix.
     keys: i64,
+    /// Identifies the watch at its server, if that server ignores progress requests. It changes when the watch is resumed.
     opening: Option<Opening>,
     /// The time of the last event, or at which the opening was first seen.
     quiet_since: Instant,
@@ -294,7 +296,8 @@ impl Follower<'_> {
         let mut idle_checks = pin!(Fuse::terminated());
         let mut next_idle_check = Instant::now();
 
-        let is_restored = loop {
+        // The loop ends with whether the copy's history differs from the store's: after a restore, or after events that came too late.
+        let is_history_invalid = loop {
             self.apply()?;
 
             // A server may drop a progress request, so it is repeated while any watch is behind.
@@ -325,11 +328,13 @@ impl Follower<'_> {
                 }
                 slept = shared.client.sleep(retry_at.map_or(Duration::ZERO, |at| at - Instant::now())), if retry_at.is_some() => {
                     slept?;
+                    // Forget the unanswered requests, so that the next iteration repeats them.
                     retry_at = None;
                     for watch in &mut self.watches {
                         watch.requested = 0;
                         watch.has_request = false;
                     }
+                    // The server may ignore progress requests altogether, so also start a round of idle checks if one is due.
                     if idle_checks.is_terminated() && Instant::now() >= next_idle_check && let Some(checks) = self.idle_checks() {
                         idle_checks.set(idle::run(&shared.client, checks).fuse());
                     }
@@ -337,19 +342,21 @@ impl Follower<'_> {
                 (findings, pause) = &mut idle_checks => {
                     next_idle_check = Instant::now() + pause;
                     self.record_findings(findings);
+                    // The server has dropped the events of a change. The copy has not advanced past it, so its history is still valid.
                     if self.watches.iter().any(|watch| watch.idle.mismatches >= MISMATCHES_MAX) {
                         break false;
                     }
                 }
                 confirmed = &mut confirming => {
-                    // After an outage the mirror is stale, so it must not wait for a whole interval.
+                    // After an outage the mirror is stale, so it must not wait for a whole interval. Otherwise, align the reads of all
+                    // clients to a poll slot, so that a server can confirm them together.
                     let is_outage = confirmed.as_ref().is_err_and(Error::is_transient);
                     let pause = if is_outage { CONFIRM_RETRY } else { CONFIRM_INTERVAL - POLL_SLOT + until_poll_slot() };
                     match confirmed {
                         Ok(None) => {
                             // The store was restored. A member already has the restored keys.
                             if matches!(source, MirrorSource::Member(_)) {
-                                shared.install(source.clone(), true);
+                                shared.install(source.clone(), Switch::Forced);
                             }
                             break true;
                         }
@@ -363,9 +370,10 @@ impl Follower<'_> {
             }
         };
 
-        // After a mere compaction the copy's history is still valid, and the store may well have the revisions that its watches need next.
+        // Tell a proxy's watches on the copy. They end if its history is invalid. After a mere compaction they move to the store, which may
+        // well have the revisions that they need next.
         match &source {
-            MirrorSource::Copy(copy) if is_restored => copy.invalidated.cancel(),
+            MirrorSource::Copy(copy) if is_history_invalid => copy.invalidated.cancel(),
             MirrorSource::Copy(copy) => copy.retired.cancel(),
             MirrorSource::Member(_) | MirrorSource::Loading | MirrorSource::TooLarge => {}
         }
@@ -383,6 +391,7 @@ impl Follower<'_> {
                     // The replica recognises a deletion by its version 0.
                     let version = if event.kind == EventKind::Delete { 0 } else { event.kv.version };
                     watch.position = event.kv.mod_revision;
+                    // Version 1 creates a key.
                     watch.idle.keys += i64::from(version == 1) - i64::from(version == 0);
                     self.pending_bytes += size_of_pair(&event.kv);
                     self.pending.entry(watch.position).or_default().push(KeyValue { version, ..event.kv });
@@ -427,12 +436,12 @@ impl Follower<'_> {
         }
 
         // Until this source has caught up, reads go to the previous one, so there is nothing to announce.
-        self.is_installed = self.is_installed || shared.install(self.source.clone(), false);
+        self.is_installed = self.is_installed || shared.install(self.source.clone(), Switch::IfCaughtUp);
         if !self.is_installed {
             return Ok(());
         }
 
-        // If the member in this process has fallen behind, the watches may have moved to another server.
+        // The watches can be ahead of the source: if the member in this process has fallen behind, they may have moved to another server.
         let readable = reached.min(self.source.store_revision());
         if let Some((at, _)) = self.confirmation.take_if(|(_, revision)| *revision <= readable) {
             shared.confirm(at);
@@ -541,16 +550,17 @@ impl Shared {
         if matches!(source, MirrorSource::Member(_)) { self.member_revision.load(Ordering::Relaxed) } else { source.store_revision() }
     }
 
-    /// Switches reads to `source`, unless it is behind the current source and `is_forced` is not set. Returns whether it switched.
-    pub(super) fn install(&self, source: MirrorSource, is_forced: bool) -> bool {
-        self.install_if(source, is_forced, |_| true)
+    /// Switches reads to `source`, if `switch` allows that. Returns whether it switched.
+    pub(super) fn install(&self, source: MirrorSource, switch: Switch) -> bool {
+        self.install_if(source, switch, |_| true)
     }
 
     /// As [`install`](Self::install), if the current source satisfies a condition.
-    pub(super) fn install_if(&self, source: MirrorSource, is_forced: bool, condition: impl Fn(&MirrorSource) -> bool) -> bool {
+    pub(super) fn install_if(&self, source: MirrorSource, switch: Switch, condition: impl Fn(&MirrorSource) -> bool) -> bool {
+        let is_forced = switch == Switch::Forced;
         let mut current = write(&self.source);
         let revision = source.store_revision();
-        // A stopped member may be past its handover.
+        // Never switch to a stopped member: it may already have handed its keys over, and be about to close its files.
         let is_stopped =
             matches!(&source, MirrorSource::Member(member) if member.upgrade().and_then(|member| member.check_running()).is_err());
         if is_stopped || !condition(&current) || (!is_forced && revision < self.revision_of(&current)) {

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use super::{LocalCopy, MirrorSource, Shared, scan};
+use super::{LocalCopy, MirrorSource, Shared, Switch, scan};
 use crate::client::key_after;
 use crate::client::local::{LocalBackend, StoreReader};
 use crate::error::{Error, Result};
@@ -24,18 +24,20 @@ const VIEWS_POLL_INTERVAL: Duration = Duration::from_millis(1);
 impl StoreReader for Shared {
     fn release(&self, member: &LocalBackend) {
         let is_member = |source: &MirrorSource| matches!(source, MirrorSource::Member(own) if own.is_same_member(member));
+        // If the client has stopped too, the mirror is no longer readable anyway.
         if self.client.backend.timers().check().is_err() {
             return;
         }
 
         if is_member(&read(&self.source)) {
             match self.copy_from(member) {
-                Ok(replica) => drop(self.install_if(MirrorSource::Copy(LocalCopy::new(replica, 0)), false, is_member)),
-                Err(Error::MirrorTooLarge { .. }) => drop(self.install_if(MirrorSource::TooLarge, true, is_member)),
+                Ok(replica) => drop(self.install_if(MirrorSource::Copy(LocalCopy::new(replica, 0)), Switch::IfCaughtUp, is_member)),
+                Err(Error::MirrorTooLarge { .. }) => drop(self.install_if(MirrorSource::TooLarge, Switch::Forced, is_member)),
                 Err(err) => tracing::warn!(error = %err, "failed to copy the mirror from the stopped server: it has to be fetched first"),
             }
         }
 
+        // Each open view holds a clone of this `Arc`. Later views get a new one, so only those that may read the member are waited for.
         let views = std::mem::take(&mut *lock(&self.views));
         let began = Instant::now();
         while Arc::strong_count(&views) > 1 && began.elapsed() < VIEWS_TIMEOUT {

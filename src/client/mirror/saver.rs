@@ -14,7 +14,7 @@ use tokio::task::JoinHandle;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::file::{self, MirrorFile, Stamp};
-use super::{LocalCopy, Mirror, MirrorSource, Shared};
+use super::{LocalCopy, Mirror, MirrorSource, Shared, Switch};
 use crate::error::{Error, Result};
 use crate::runtime::environment;
 use crate::storage::files::{DirLock, lock_dir, when_unlocked};
@@ -135,7 +135,7 @@ impl Saver {
 
         let copy = LocalCopy::new(replica, stamp.public);
         *lock(&self.saved) = Some(Saved { copy: Arc::downgrade(&copy), stamp, file: None });
-        shared.install(MirrorSource::Copy(copy), true);
+        shared.install(MirrorSource::Copy(copy), Switch::Forced);
         shared.confirmed.store(stamp.confirmed, Ordering::Release);
         tracing::info!(revision = stamp.revision, "loaded the mirror from disk");
         Ok(())
@@ -182,7 +182,8 @@ impl Saver {
             }
         }
 
-        // A proxy serves the public revision, so the file's listing must not be newer than that revision.
+        // After a restart, a proxy has to serve the public revision from this file. If that revision is not the newest, write the listing
+        // at the public revision, and append the later changes.
         let earlier = if (1..stamp.revision).contains(&stamp.public) { copy.replica.store().pin(stamp.public).ok() } else { None };
         let file = match earlier {
             None => MirrorFile::create(&self.dir, self.origin(), &pin, stamp)?,

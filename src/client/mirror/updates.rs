@@ -98,7 +98,7 @@ impl Updates {
                 update => update?,
             };
 
-            // Reading the revision keeps the mirror from switching to a source that is behind this update.
+            // `revision` also records how far a member has been read, so the mirror cannot later switch to a source behind this update.
             let is_readable = self.mirror.revision().is_ok();
             self.followed.take_if(|(source, _)| !is_readable || !is_same(source, &read(&self.mirror.shared.source)));
             // An update from a source that is no longer read is dropped: the next listing replaces it.
@@ -110,10 +110,11 @@ impl Updates {
         }
     }
 
-    /// Lists the mirror's current source, and starts to watch it from the next revision.
+    /// Lists the mirror's current source, and starts to watch it from the next revision. Returns `None` if that source has just gone.
     async fn list(&mut self) -> Result<Option<ListUpdate>> {
         let mirror = &self.mirror;
         mirror.wait_for(0).await?;
+        // Count as an open view, so that a member which stops meanwhile keeps its files open for this listing.
         let _view = lock(&mirror.shared.views).clone();
         let source = read(&mirror.shared.source).clone();
         let (mut session, member) = match &source {
@@ -136,6 +137,7 @@ impl Updates {
 
         let kvs = MirrorView { mirror, pin }.list(&self.prefix)?;
         let watch = match member {
+            // The member owns the watch, so that this stream does not keep the member's store alive.
             Some(member) => SourceWatch::Member(Kept::new(&member.anchored, session)),
             None => SourceWatch::Copy(Box::new(session)),
         };

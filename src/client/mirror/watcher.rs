@@ -33,7 +33,8 @@ struct CopyWatch {
     is_draining: bool,
     /// Whether the copy can provide no further message.
     has_ended: bool,
-    /// A revision up to which all events have been delivered, from the last time that the watch was behind.
+    /// A revision up to which all events have been delivered. It is recorded while the watch is catching up, and becomes its last progress
+    /// notification before it moves to the store.
     delivered: Option<i64>,
 }
 
@@ -51,6 +52,7 @@ impl Mirror {
             return None;
         }
         // A listing contains no deletions, so a watch cannot start at the listing's own revision.
+        // The copy counts as compacted at that revision, or at a later one once its history has been trimmed.
         let has_history = request.start_revision == 0 || request.start_revision > copy.replica.store().revisions().1;
         if !has_history || copy.invalidated.is_cancelled() || copy.retired.is_cancelled() {
             return None;
@@ -58,7 +60,8 @@ impl Mirror {
 
         // The previous values of the first events belong to the revision before them.
         let oldest = (request.start_revision - i64::from(request.prev_kv)).max(0);
-        // Reads see this revision too, so a caller that watches and then lists misses nothing.
+        // A watch of current changes starts after the public revision. Reads see the same revision, so a caller that watches and then
+        // lists misses nothing.
         let public = copy.admit(&self.shared, oldest, client.is_store_lost()).await?;
         let start = if request.start_revision == 0 { public + 1 } else { request.start_revision };
         let cursor = Cursor { account: Some(account.clone()), ..Cursor::new(request.with_start_revision(start), SeenHistory::default()) };
@@ -66,7 +69,7 @@ impl Mirror {
         let mut session = copy.replica.watch();
         session.create(&cursor.request);
         confirm_creation(&mut session).ok()?;
-        // The account comes after the creation, because the proxy has counted the watch itself.
+        // Attach the account only after the creation, or the watch would be charged twice: the proxy has already charged it.
         let session = session.copying(account);
         let watch = Box::new(CopyWatch {
             mirror: self.clone(),
@@ -103,7 +106,8 @@ impl CopyWatch {
             if std::mem::replace(&mut self.is_draining, true) || self.copy.invalidated.is_cancelled() {
                 return Ok(None);
             }
-            // The watch must continue after the copy's last revision. Its own last event may have been compacted long ago.
+            // Ask for a final progress notification, so that the watch continues at the store after the copy's last revision. The store
+            // may long ago have compacted the revision of the watch's last event.
             self.session.progress();
         }
     }
@@ -113,10 +117,12 @@ impl CopyWatch {
         // The message waits in `held`, so that it is not lost if this future is dropped during the access check.
         if self.held.is_none() {
             let Some(answer) = self.next_answer().await?.filter(|answer| !answer.canceled) else { return Ok(None) };
+            // The revision of the first event, if the caller wants previous values.
             let with_previous = answer.batches.first().filter(|_| answer.prev_kv).map(|batch| batch.revision);
             let message = message_of(answer, self.session.store())?;
 
-            // The copy drops the values that a large write has replaced long before the store does.
+            // After large writes, the copy compacts its history much earlier than the store. If the previous values are gone with it,
+            // continue at the store, just before these events.
             if let Some(first) = with_previous.filter(|first| *first <= self.session.store().revisions().1) {
                 self.delivered = Some(first - 1);
                 return Ok(None);

@@ -2,8 +2,9 @@
 //! [foreign](crate::client::session) here.
 //!
 //! # Abandoned keys
-//! The key of a cancelled or failed call must go, even if there is no leader just then. But its caller may meanwhile have called again at
-//! another member, and hold the lock with the same key. So a call that finds its key writes it again, and a deletion names the version:
+//! The key of a cancelled or failed call must be deleted, even if that has to wait for a leader. But its caller may meanwhile have called
+//! again at another member, and hold the lock with the same key. So a call that finds its key writes it again, and each deletion is
+//! conditional on the key's mod revision:
 //!
 //! ```text
 //! member A   Lock with lease 7 puts n/7 at revision 20, and waits. A loses its leader, and the call is cancelled.
@@ -11,7 +12,8 @@
 //! member A   deletes n/7 if its mod revision is still 20: nothing happens.
 //! ```
 //!
-//! No deletion names a version that was granted. A holder that calls the same member again therefore writes nothing, as in etcd.
+//! A key is *granted* when a call returns it as the holder. No cleanup is pending for a granted mod revision, so each member remembers
+//! those that it has granted. A holder that calls the same member again then writes nothing, as in etcd.
 //! Member B cannot skip its write: an abandoned key looks like a granted one, and A would delete it under its new holder.
 
 use std::collections::BTreeSet;
@@ -32,7 +34,7 @@ use crate::proto::KeyValue;
 use crate::proto::etcdserverpb::{Compare, DeleteRangeRequest, TxnRequest};
 use crate::util::sync::lock;
 
-/// Maximum grants that are remembered. The holder of an older one writes its key if it calls again.
+/// Maximum grants that are remembered. If the holder of a forgotten grant calls again, its key is rewritten.
 const GRANTED_MAX: usize = 4096;
 
 /// A key that was observed to be first in its queue.
@@ -80,7 +82,8 @@ impl Client {
     pub(crate) async fn lead_queue(&self, calls: &QueueCalls, name: &[u8], lease: i64, value: Option<Bytes>) -> Result<FirstKey> {
         let session = Session::of_foreign_lease(self.clone(), lease, calls.keys.clone(), &calls.running);
         let lead = async {
-            // Without a quorum this read fails. A write might instead stay in the log, and create the key long after the call.
+            // Read before writing, so that the call fails here if there is no quorum. A write might instead stay in the log, and create
+            // the key long after the call.
             let existing = self.get(queue_key_of(name, lease)).await?.map(|kv| kv.mod_revision);
             let granted = existing.filter(|modified| lock(&calls.granted).contains(modified)).unwrap_or(0);
             SessionQueue { granted, ..SessionQueue::new(&session, name) }.lead(value).await
@@ -91,7 +94,8 @@ impl Client {
             entry = lead => entry?,
         };
 
-        // Waiting needs only the permission to read. Its last read has brought this member's users and roles up to date.
+        // The caller may have lost the permission to write while it waited, because waiting only reads. A local check is enough: the last
+        // read of the wait has brought this member's users and roles up to date.
         if entry.first_at > entry.entered_at
             && let ClientBackend::InProcess(member) = &self.backend
         {
@@ -103,6 +107,7 @@ impl Client {
         if granted.len() > GRANTED_MAX {
             granted.pop_first();
         }
+        // The key now belongs to the caller, so dropping the entry must not delete it.
         entry.guard = None;
         Ok(FirstKey { own: entry.own.clone(), entered_at: entry.entered_at, first_at: entry.first_at })
     }
@@ -142,13 +147,14 @@ pub(super) async fn delete_abandoned(client: &Client, own: &QueueKey, prefix: &B
     let txn = delete_if(Compare::mod_revision_is(own.key.clone(), modified));
     let mut outcome = client.txn(txn.clone().otherwise(first_in(prefix))).await;
 
-    // The key was written meanwhile, but it cannot have been granted while an older one exists.
+    // Another call has rewritten the key. It cannot have been granted while an older key exists, so delete it on that condition instead.
     if let Ok(response) = &outcome
         && !response.succeeded
         && let Some(head) = first_of(response, 0)?.filter(|head| head.create_revision < own.revision)
     {
         return client.txn(delete_if(Compare::create_revision_is(head.key, head.create_revision))).await.map(drop);
     }
+    // The retries may take long, so let the next call with this key proceed. That call rewrites the key, which makes them harmless.
     drop(guard);
 
     let mut backoff = RETRY_BACKOFF;
@@ -163,7 +169,8 @@ pub(super) async fn delete_abandoned(client: &Client, own: &QueueKey, prefix: &B
     outcome.map(drop)
 }
 
-/// A member of a release before 0.1.7 grants an existing key without writing it. The callers of a client node have no other endpoint.
+/// Whether a failed deletion may be retried; `None` if that is not known yet. A retry is unsafe if any member runs a release before 0.1.7,
+/// which grants an existing key without writing it. On a client node it is safe, because the node's callers have no other endpoint.
 fn is_late_deletion_safe(client: &Client) -> Option<bool> {
     let Target::InProcess(local) = client.backend.nearest() else { return Some(true) };
     local.inspect(|api| api.member.do_peers_rewrite_queue_keys(), |_| None)

@@ -10,7 +10,8 @@
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-/// The numbers of round trips after which the values are compared. A hash map of two entries keeps its order in half of them.
+/// How often the value is decoded and encoded again, in successive tries to see its order change. Many round trips may be needed, because
+/// a hash map of two entries keeps its order in half of them.
 const ROUND_TRIPS: [usize; 3] = [2, 8, 32];
 
 /// Maximum nesting, as in serde_json. Deeper values are equal only if their bytes are.
@@ -35,7 +36,8 @@ pub(super) fn is_equal<T: Serialize + DeserializeOwned>(old: &[u8], new: &[u8]) 
     ROUND_TRIPS.into_iter().any(|count| {
         let encodings: Vec<_> = (0..count).filter_map(|_| round_trip()).collect();
         let copies: Vec<_> = encodings.iter().filter_map(|encoded| Tree::parse(encoded)).filter(|copy| copy.sorted() == content).collect();
-        is_equivalent(&old_tree, &new_tree, &copies.iter().collect::<Vec<_>>(), true)
+        let allows_sets = true;
+        is_equivalent(&old_tree, &new_tree, &copies.iter().collect::<Vec<_>>(), allows_sets)
     })
 }
 
@@ -102,6 +104,7 @@ impl<'a> Tree<'a> {
 }
 
 /// Whether `old` and `new` differ only in orders that the round trips of `new`, the `copies`, change too. All have the same content.
+/// With `allows_sets`, an array may turn out to be unordered; without it, only an object may.
 fn is_equivalent<'a>(old: &Tree<'a>, new: &Tree<'a>, copies: &[&Tree<'a>], allows_sets: bool) -> bool {
     if old == new {
         return true;

@@ -4,9 +4,9 @@
 //! client treats each address of such a name as a [`Destination`] of its own, and fails over between them as between endpoints.
 //!
 //! # Invariants
-//! - Each connection looks its name up again. The client makes no other lookup, so it knows a name's addresses from its first connection on.
-//! - A connection leads to its destination's address, or else to the first address if that is gone from the name. Only the addresses of the
-//!   other IP version are a fallback, so that a server that lacks IPv6 is reached as quickly as without destinations.
+//! - Each new connection resolves its name. There is no other lookup, so a name's addresses are unknown until the first connection to it.
+//! - A connection goes to its destination's address or, if the name no longer has that address, to the name's first one. It falls back
+//!   only to the addresses of the other IP version, so that a server without IPv6 is reached without waiting for a failover.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -34,7 +34,7 @@ impl From<Url> for Destination {
 }
 
 impl Destination {
-    /// Looks up the destinations of an endpoint. If that fails, a connection to the only result reports the reason.
+    /// Looks up the destinations of an endpoint. If the lookup fails, the result is the bare URL; connecting to it reports the error.
     #[cfg(feature = "cli")]
     pub async fn all_of(url: &Url) -> Vec<Destination> {
         let book = AddressBook::default();
@@ -77,7 +77,8 @@ impl AddressBook {
         }
     }
 
-    /// The destinations of several endpoints. Each gets its turn before any gets a second, whose address may lead to the same server.
+    /// The destinations of several endpoints. The first address of every endpoint comes before any second address, because the addresses
+    /// of one endpoint may all lead to the same server.
     pub fn interleaved(&self, urls: &[Url]) -> Vec<Destination> {
         let mut ranked: Vec<_> = urls.iter().flat_map(|url| self.destinations(url).into_iter().enumerate()).collect();
         ranked.sort_by_key(|(rank, _)| *rank);
@@ -95,12 +96,13 @@ impl AddressBook {
         lock(&self.0).retain(|url, _| urls.contains(url));
     }
 
-    /// Records the lookups of a connection, and selects the destination's address with its fallbacks.
+    /// Returns the callback that a connection runs after each lookup. The callback records the addresses that were found, and returns those
+    /// to try: the destination's own, and then its fallbacks.
     pub fn order_for(&self, destination: &Destination) -> AddressOrder {
         let book = self.clone();
         let destination = destination.clone();
         Arc::new(move |found| {
-            // A name server may rotate its records, but the turns of the destinations must not change.
+            // A name server may rotate its records, but the order of failover must not change.
             let mut names = lock(&book.0);
             let known = names.entry(destination.url.clone()).or_default();
             known.retain(|ip| found.contains(ip));

@@ -133,7 +133,8 @@ impl User {
             Err(status) => return Err(status),
         };
 
-        // A probe may have logged in at a stranger, whose log says nothing about the store.
+        // A lower log index than at the last login reveals a restore, but only in the same cluster: a probe may have logged in at a
+        // stranger.
         if let (Some((cluster, index)), Some((former_cluster, former_index))) = (index, former_index)
             && cluster == former_cluster
             && index < former_index
@@ -176,6 +177,7 @@ impl AuthChannel {
     /// The error of the `Authenticate` request.
     pub async fn authenticate(&self, runtime: &Handle) -> Result<TokenVersion, Status> {
         let Some(user) = &self.credentials.0 else { return Ok(TokenVersion(0)) };
+        // Only a token with a log index can stall, and it needs one check for each socket: see the module docs.
         if let Some(version) = user.version()
             && (self.server.has_checked_token() || lock(&user.token).index.is_none())
         {
@@ -185,7 +187,7 @@ impl AuthChannel {
         login.unwrap_or_else(|| Err(Status::unavailable("the client's runtime has shut down")))
     }
 
-    /// A handle for the login's task, which must not own itself.
+    /// A clone for the login's task. It lacks `login`, which owns that task: with such a cycle, dropping the channel would not abort it.
     fn detached(&self) -> AuthChannel {
         let mut detached = self.clone();
         detached.login = Arc::default();
@@ -208,6 +210,7 @@ impl AuthChannel {
         }
     }
 
+    /// Whether a read with the token hangs, while an anonymous read that is sent later gets an answer.
     async fn is_token_stalled(&self, socket: u64) -> bool {
         let request = RangeRequest::key("health").with_serializable(true).with_limit(1);
         let mut with_token = KvClient::new(self.clone());
@@ -222,6 +225,7 @@ impl AuthChannel {
         tokio::select! {
             biased;
             answer = with_token.range(request.clone()) => {
+                // Any answer of the server, even a rejection, shows that the token does not stall on this socket.
                 if !matches!(answer.map_err(|status| classify(&status)), Err(CallFailure::NotExecuted(_) | CallFailure::Unknown(_))) {
                     self.server.note_token(socket);
                 }

@@ -50,6 +50,7 @@ pub(super) fn until_trailers<T>(responses: Streaming<T>) -> impl Stream<Item = R
 impl RemoteBackend {
     pub async fn unary(&self, method: Method, request: RawMessage) -> Result<RawMessage> {
         let response: RawMessage = self.request_encoded(method, request).await?;
+        // Remember the TTL of a new lease, because the timeout of its forwarded renewals depends on it.
         if method.path == methods::LEASE_GRANT.path
             && let Ok(lease) = LeaseGrantResponse::decode(response.0.clone())
         {
@@ -71,6 +72,8 @@ impl RemoteBackend {
         Ok(std::mem::take(&mut *lock(&response)))
     }
 
+    /// Makes a unary call. It is not generic, so it returns the response through `decode`.
+    ///
     /// `decode` is part of each attempt, so that a member with an undecodable response counts as failed, and the outcome as unknown.
     #[inline(never)]
     fn exchange<'a>(&'a self, method: Method, request: RawMessage, decode: &'a Decode<'a>) -> BoxFuture<'a, Result<()>> {

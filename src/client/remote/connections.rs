@@ -1,4 +1,7 @@
 //! The connections of a remote client, and the endpoints that it fails over to.
+//!
+//! Calls share the *current* connection. An urgent [lease renewal](super::renew) goes to all members at once, over one *spare* connection
+//! for each destination. A member is *silent* if it has not answered a probe or a renewal that another member has answered.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -19,7 +22,8 @@ use crate::util::sync::lock;
 pub(super) const NO_ENDPOINTS: &str = "no endpoints are known";
 pub(super) const SILENT: &str = "the server does not answer";
 
-/// After a successful renewal, younger spare connections stay open for the other sessions.
+/// A successful lease renewal closes the spare connections that are older than this. Younger ones stay open, because the renewals of other
+/// sessions may be about to use them.
 const SPARE_AGE_MAX: Duration = Duration::from_secs(5);
 
 /// A connection to a member.
@@ -64,13 +68,13 @@ struct ConnectionState {
     /// The endpoints from the member list.
     discovered: Vec<Url>,
     current: Option<MemberConnection>,
-    /// The connections for sending a request to all members at once, each with the time of its creation.
+    /// The spare connections, each with the time of its creation.
     spares: BTreeMap<Destination, (MemberConnection, Instant)>,
     /// The destination that failed last. The one after it in the list is tried next.
     failed: Option<Destination>,
-    /// A destination that has answered since. It is tried first instead.
+    /// A destination that is known to answer. If set, the next connection tries it first, regardless of `failed`.
     preferred: Option<Destination>,
-    /// The signal of each destination's connections, including discarded ones that calls or watches still use.
+    /// The [`MemberConnection::silent`] token of each destination. Discarded connections share it, because calls may still use them.
     silence: BTreeMap<Destination, CancellationToken>,
     last_id: u64,
 }
@@ -206,8 +210,8 @@ impl Connections {
         }
     }
 
-    /// Returns the spare connection to a destination, which its first call establishes. It may hang, so one that is older than `age_max`
-    /// is replaced. Calls in flight keep theirs.
+    /// Returns the spare connection to a destination; it connects at its first call. A connection may hang, so a spare that is older than
+    /// `age_max` is replaced. Calls in flight continue on the old connection.
     ///
     /// # Errors
     /// `Unavailable` if the endpoint cannot be used with the options.
@@ -226,8 +230,8 @@ impl Connections {
         Ok(connection)
     }
 
-    /// Makes a connection that has just worked the current one, if there is none, or in the place of the `earlier` current one.
-    /// Closes old spare connections.
+    /// Takes the connection on which a lease renewal has just succeeded, and closes old spares. The connection becomes the current one,
+    /// unless its member is silent or another call has connected meanwhile. `earlier` was the current connection when the renewal began.
     pub fn keep(&self, connection: MemberConnection, earlier: Option<&MemberConnection>) {
         let mut state = lock(&self.state);
         state.spares.retain(|_, (_, created)| created.elapsed() < SPARE_AGE_MAX);
@@ -254,6 +258,7 @@ impl Connections {
         while let Some(next) = self.destinations_from(first.as_ref()).into_iter().find(|destination| !tried.contains(destination)) {
             let connected = self.connect(&next, timers).await;
             tried.push(next.clone());
+            // The lookup may have changed the name's addresses, so find out which destination was really tried.
             let destination = self.addresses.resolve(next);
             let mut state = lock(&self.state);
             match connected {

@@ -1,4 +1,5 @@
-//! Renewals of leases. Those of a session are urgent:
+//! Renewals of leases. An ordinary renewal fails over like any other call. An *urgent* one tries several members at once. A session's
+//! renewals are always urgent, and those that a proxy forwards become urgent if they take long:
 //!
 //! ```text
 //! current member ── answers within the timeout ─────> done
@@ -11,12 +12,12 @@
 //! After a leader fails, there is no way to know which member will respond first, or how long the others will hang. Trying them in turn
 //! would cost one timeout per unresponsive member. When they are tried concurrently, no member delays another, and the lease is renewed at
 //! most [`RETRY`] after any member is able to renew it. Renewing a lease twice is harmless. So a session survives an election if the
-//! cluster recovers at least [`RETRY`] plus a round trip before the session is lost. While the current member stays silent, the answer of
-//! another is held back for up to one more [`RETRY`].
+//! cluster recovers at least [`RETRY`] plus a round trip before the session is lost. If another member answers before the current
+//! one, its answer is held back for up to one more [`RETRY`], to see whether the current member is really silent.
 //!
 //! # Invariants
 //! - The request to the current member stays in flight while the others are tried, because that member may only be slow.
-//! - All sessions share one spare connection for each destination, and its login. Their number affects neither handshakes nor logins.
+//! - All sessions share one spare connection for each destination, and its login. More sessions cause no more handshakes or logins.
 
 use std::collections::BTreeMap;
 use std::pin::pin;
@@ -42,9 +43,10 @@ use crate::util::sync::lock;
 /// enough not to overload members that have no leader.
 pub(in crate::client) const RETRY: Duration = Duration::from_millis(100);
 
-/// A forwarded renewal becomes urgent after this long, and this is its timeout then. A proxy does not know when the lease expires, so
-/// it also takes no more than this fraction of the lease's TTL.
+/// A forwarded renewal becomes urgent after this long. It is also the timeout of each urgent attempt.
 const FORWARDED_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// For a short lease, that timeout is the TTL divided by this, because a proxy does not know how soon the lease expires.
 const FORWARDED_TIMEOUTS_PER_TTL: u32 = 12;
 
 /// Maximum leases in one generation of [`ShortLeases`].
@@ -66,7 +68,7 @@ enum Target {
 #[derive(Default)]
 pub(super) struct ForwardedTimeouts(Mutex<ShortLeases>);
 
-/// Two generations of timeouts by lease ID. A lease that is no longer renewed is dropped with the older one.
+/// Two generations of timeouts by lease ID. When `recent` is full, it replaces `older`, so leases that are no longer renewed drop out.
 #[derive(Default)]
 struct ShortLeases {
     recent: BTreeMap<i64, Duration>,
@@ -95,13 +97,15 @@ impl ForwardedTimeouts {
 }
 
 impl RemoteBackend {
+    /// Renews a lease with an ordinary call. If a forwarded renewal is slow, urgent attempts run beside that call.
     pub async fn lease_renew(&self, id: i64) -> Result<LeaseKeepAliveResponse> {
         let send = |to, id: Request<i64>| async move { self.keep_alive(to, id.into_inner()).await.map(Response::new) };
         let timeout = self.shared.forwarded_timeouts.get(id);
         let urgent = async {
             loop {
                 self.timers.sleep(timeout).await?;
-                match Box::pin(self.renew_anywhere(id, timeout, false)).await {
+                let is_retry = false;
+                match Box::pin(self.renew_anywhere(id, timeout, is_retry)).await {
                     Err(err) if err.is_transient() => {}
                     outcome => return outcome,
                 }
@@ -129,6 +133,7 @@ impl RemoteBackend {
         Ok(response.ttl.max(0))
     }
 
+    /// Makes one urgent attempt: at the current member first, unless `is_retry` is set, and then at all members.
     async fn renew_anywhere(&self, id: i64, timeout: Duration, is_retry: bool) -> Result<LeaseKeepAliveResponse> {
         self.timers.check()?;
         let connections = &self.shared.connections;
@@ -139,6 +144,7 @@ impl RemoteBackend {
 
         // The current member, until it has answered. Even a refusal shows that it is not silent.
         let unanswered = &Mutex::new(first.as_ref().map(|connection| connection.destination.clone()));
+        // Renews at one member. After an outer error, `renew_urgently` keeps trying; the inner result is final.
         let ask = |target: Target| async move {
             let connection = match target {
                 Target::Current(connection) => connection,
@@ -149,12 +155,13 @@ impl RemoteBackend {
             lock(unanswered).take_if(|destination| *destination == connection.destination);
             let answer = match renewed.map_err(|status| classify(&status)) {
                 Ok(response) => self.check_cluster(&connection, &response.header).map(|()| Ok(response))?,
-                // This member may have forgotten the token, and only the proxy's caller can log in again. An embedded store has no users.
+                // This member may have forgotten the token, and only the proxy's caller can log in again, so the caller gets the error.
+                // That does not apply with an expected cluster: an embedded store has no users, so the refusal is a stranger's.
                 Err(CallFailure::Unauthorized(err)) if self.forwarded.is_some() && self.expected_cluster().is_none() => Err(err),
                 Err(failure) => return Err(failure.into_error()),
             };
 
-            // After an election all members answer at once. The current one is not silent if it is only a moment later.
+            // After an election all members answer at once. Give the current member a moment before marking it as silent.
             if lock(unanswered).is_some() {
                 self.timers.sleep(RETRY.min(timeout / 4)).await?;
             }
@@ -182,7 +189,7 @@ impl RemoteBackend {
 
     /// Renews a lease over a stream that carries a single request.
     async fn keep_alive(&self, connection: MemberConnection, id: i64) -> Result<LeaseKeepAliveResponse, Status> {
-        // etcd's proxy abandons a renewal when its stream is half-closed, so that has to wait for the response.
+        // etcd's proxy abandons a renewal when its stream is half-closed, so keep the request side open until the response arrives.
         let (_open, closed) = oneshot::channel::<()>();
         let requests = stream::iter([LeaseKeepAliveRequest { id }]).chain(stream::pending()).take_until(closed);
         let mut responses = LeaseClient::new(connection.channel).lease_keep_alive(with_leader(requests)).await?.into_inner();

@@ -5,7 +5,8 @@
 //! | a read | the call is abandoned, waits for its turn without any memory, and is repeated |
 //! | a write | the response waits behind flow control, because the write cannot be repeated |
 //!
-//! The scope is the calling task, so that the memory need not pass through all layers of the client.
+//! The caller's [`ResponseMemory`] is a task-local value, so that it need not be passed through all layers of the client. The channel
+//! picks it up, and [gates](ResponseMemory::gate) the response with it.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -38,7 +39,7 @@ pub(super) enum ResponseMemory {
     Write { account: Account, charge: Mutex<Option<Charge>> },
 }
 
-/// Makes a read, whether forwarded or local, until there is memory for its response. The ticket keeps that memory.
+/// Runs a read, whether forwarded or local, and repeats it until there is memory for its response. The returned ticket holds that memory.
 ///
 /// # Errors
 /// Those of the read; a refusal if the response would pass the ceiling, or if there is no room to wait.
@@ -54,6 +55,7 @@ pub(crate) async fn read_within<T: Message, F: Future<Output = Result<T>>>(accou
         };
 
         ticket = std::mem::take(&mut *lock(shared));
+        // A local read has not passed the gate, so check the size of the finished response too.
         if let Some(response) = response.filter(|response| covers(&mut ticket, response.encoded_len())) {
             return Ok((response, ticket));
         }
@@ -66,7 +68,7 @@ pub(crate) async fn write_within<F: Future>(account: &Account, write: F) -> F::O
     CURRENT.scope(Some(Arc::new(ResponseMemory::Write { account: account.clone(), charge: Mutex::default() })), write).await
 }
 
-/// Keeps the memory of this task for a call that runs in a task of its own.
+/// Passes this task's [`ResponseMemory`] on to a call that runs in a task of its own.
 pub(in crate::client) fn with_callers_memory<F: Future>(call: F) -> impl Future<Output = F::Output> {
     CURRENT.scope(ResponseMemory::current(), call)
 }
@@ -83,6 +85,7 @@ impl ResponseMemory {
 
     /// Holds the first message of a body back until it is admitted.
     pub fn gate(self: Arc<Self>, body: Body, activity: Option<Activity>) -> Body {
+        // gRPC's message prefix, which may span frames: one byte of flags, and then the length.
         let mut prefix = Vec::new();
         let frames = BodyStream::new(body).then(move |frame| {
             let data = frame.as_ref().ok().and_then(|frame| frame.data_ref()).filter(|_| prefix.len() < PREFIX);
@@ -106,6 +109,7 @@ impl ResponseMemory {
         match &*self {
             ResponseMemory::Read { ticket, is_short } => {
                 if !covers(&mut lock(ticket), len) {
+                    // This makes `read_within` drop the call, and this future with it.
                     is_short.notify_one();
                     std::future::pending().await
                 }

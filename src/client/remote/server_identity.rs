@@ -1,7 +1,7 @@
-//! Remembers whether the server of a channel has shown that it is a member, and no [stranger](super::strangers), and whether it has
+//! Remembers two facts about the server of a channel: that it is a member rather than a [stranger](super::strangers), and that it has
 //! answered a call with the [token](super::auth).
 //!
-//! A channel reconnects by itself, so its server is unknown again whenever its socket has closed.
+//! A channel reconnects by itself, perhaps to another server. So its sockets are numbered, and each fact holds for only one socket.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -58,7 +58,7 @@ impl ServerIdentity {
         self.token_socket.fetch_max(socket, Ordering::Relaxed);
     }
 
-    /// For a socket that has outlived its server, as behind a proxy.
+    /// Makes the next call check the token again. Behind a proxy, the server may have been replaced while the socket stayed open.
     pub fn doubt_token(&self) {
         self.token_socket.store(0, Ordering::Relaxed);
     }

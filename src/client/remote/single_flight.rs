@@ -37,6 +37,7 @@ impl<T: Clone + Send + Sync + 'static, E: Clone + Send + Sync + 'static> SingleF
             // Forget a finished attempt, because its outcome may keep a connection open.
             lock(&self.0).take_if(|(_, latest)| latest.same_channel(&receiver));
 
+            // A failure counts only if its attempt began after this call: the call has started the attempt, or has joined its second one.
             if outcome.is_ok() || is_new || is_retry {
                 return Some(outcome);
             }

@@ -5,7 +5,7 @@
 //! | when | at |
 //! |---|---|
 //! | it breaks, or the server is silent while a watch is being created | the next member |
-//! | it is refused, unless that happens [`REFUSALS_MAX`] times in a row | the next member |
+//! | it is refused, up to [`REFUSALS_MAX`] times in a row; after that its watches fail | the next member |
 //! | its token is rejected | the same member, with a new token |
 //! | its member is silent, or has fallen behind the store | the member that has answered instead |
 //! | the store was replaced | the current member |
@@ -52,23 +52,24 @@ const CREATE_TIMEOUT: Duration = Duration::from_secs(5);
 const PROBE_INTERVAL: Duration = Duration::from_secs(5);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A linearizable read of at most this age replaces a probe. It exceeds the interval of a mirror's own reads.
+/// A probe is skipped if the connection has served a linearizable read within this time. A mirror reads a little more often than that.
 const CONFIRMATION_AGE_MAX: Duration = Duration::from_secs(6);
 
 /// Retries of a refused stream. A balancer that is being reconfigured may give any error for a moment.
 const REFUSALS_MAX: u32 = 4;
 
-/// After a stream that has lasted this long, the delays between attempts start again.
+/// A stream that has lasted this long resets the backoff, and the count of refusals.
 const STABLE_AFTER: Duration = Duration::from_secs(1);
 
-/// Watches that have been without a stream for this long are cut off. A failover with an election takes less.
+/// Watches that have been without a stream for this long are reported as cut off from the store. A failover with an election takes less.
 const CUT_OFF_AFTER: Duration = Duration::from_secs(5);
 
 /// Maximum requests waiting for the connection, and maximum history checks in flight. Further ones wait in the engine.
 const REQUESTS_MAX: usize = 256;
 const CHECKS_MAX: usize = 16;
 
-/// The streams of a client. The key is `None` for the client's own watches, and else holds the token of a proxy's caller.
+/// The streams of a client. The key is `None` for the client's own watches. For a proxy's callers it is `Some(token)`, where the token is
+/// `None` if they have not logged in.
 #[derive(Default)]
 pub(super) struct WatchStreams(Mutex<BTreeMap<Option<Option<HeaderValue>>, Weak<WatchStream>>>);
 
@@ -175,11 +176,13 @@ impl Drop for RemoteWatch {
 enum StreamEnd {
     /// No watch is left, the client has moved to another member, or the store was replaced.
     Closed,
+    /// The connection or the member has failed; another member may work.
     Broken(Error),
-    /// The token was discarded.
+    /// The server has rejected the token for one watch, so the next stream logs in again.
     NeedsToken,
     /// The server has rejected the user for the whole stream.
     Unauthorized(Error),
+    /// The server has refused the stream, or the login for it.
     Failed(Error),
 }
 
@@ -229,6 +232,7 @@ impl Driver {
                 }
             };
 
+            // Only a failure needs a pause, so this is also where an outage begins.
             if needs_pause {
                 lock(&self.shared.failed_at).get_or_insert_with(Instant::now);
             }
@@ -251,9 +255,11 @@ impl Driver {
             Err(err) => (None, StreamEnd::Failed(err)),
         };
 
-        // The addresses of one name may all lead to the refusing server, so they get only the limited retries of any refusal.
+        // A possible stranger is skipped without limit only if there is another endpoint. The addresses of a single name may all lead to
+        // the refusing server, so their refusals count against `REFUSALS_MAX`.
         let has_other_endpoints = self.remote.shared.connections.endpoints().len() > 1;
-        let has_new_token = |err: &Error| token.is_some_and(|token| connection.channel.invalidate_token(token, err));
+        // Marks the token as rejected, and returns whether a new one may help.
+        let may_succeed_after_login = |err: &Error| token.is_some_and(|token| connection.channel.invalidate_token(token, err));
         match end {
             StreamEnd::Closed => return false,
             StreamEnd::NeedsToken => {}
@@ -264,12 +270,14 @@ impl Driver {
             StreamEnd::Failed(err) if err.is_transient() || (has_other_endpoints && self.remote.may_be_stranger(connection, &err)) => {
                 self.remote.shared.connections.discard(connection);
             }
+            // If one watch has caused the error, it ends, and the others continue on the next stream.
             StreamEnd::Failed(err) if lock(&self.shared.engine).end_culprit(&err) => {}
+            // With a token, the login has succeeded, and it is the stream that was refused.
             StreamEnd::Failed(_) if token.is_some() && *refusals < REFUSALS_MAX => {
                 *refusals += 1;
                 self.remote.shared.connections.discard(connection);
             }
-            StreamEnd::Unauthorized(err) if *token_retries < TOKEN_RETRIES_MAX && has_new_token(&err) => *token_retries += 1,
+            StreamEnd::Unauthorized(err) if *token_retries < TOKEN_RETRIES_MAX && may_succeed_after_login(&err) => *token_retries += 1,
             StreamEnd::Unauthorized(err) | StreamEnd::Failed(err) => {
                 *token_retries = 0;
                 *refusals = 0;
@@ -292,6 +300,8 @@ impl Driver {
         let (_, replaced) = self.remote.epochs().subscribe();
         let baseline = self.remote.epochs().baseline();
         lock(&self.shared.engine).set_baseline(baseline);
+
+        // Completes when the stream has to move, even though it has not failed.
         let mut probing = pin!(async {
             tokio::select! {
                 end = self.until_behind(connection) => end,
@@ -325,6 +335,7 @@ impl Driver {
                 (engine.is_creating(), engine.deadline())
             };
 
+            // Wake up to repeat a progress request, or when the member's confirmation is overdue.
             let is_blocked = requests.capacity() == 0;
             let silent_at = if is_creating { activity.last().map(|last| last + CREATE_TIMEOUT) } else { None };
             // A closed queue means that the call is ending, so there is nothing to retry.
@@ -402,7 +413,7 @@ impl Driver {
 
     fn note_divergence(&self, revision: i64) {
         tracing::warn!(revision, "watches have ended because the store has another history, as after a restore");
-        // The client's revision otherwise only rises.
+        // Overwrite the client's revision. Responses only ever raise it, but a restored store may be at a lower one.
         lock(&self.remote.shared.header).revision = revision;
     }
 
@@ -422,7 +433,8 @@ impl Driver {
                 let send = |to, request| async move { kv(to).range(request).await };
                 match remote.attempt(methods::RANGE.kind, connection, &request, Instant::now() + PROBE_TIMEOUT, send).await {
                     Ok(Ok(response)) => remote.note_revision(&response.header),
-                    // The failed attempt has made the client leave this connection.
+                    // The failed attempt has discarded this connection, so `range` repeats the read at another member. Any definitive
+                    // answer from there shows that this member is at fault.
                     Ok(Err(err)) if !remote.range(request, usize::MAX).await.is_err_and(|err| err.is_transient()) => {
                         tracing::warn!(endpoint = %connection.destination, error = %err, "a member has fallen behind the store; moving its watches");
                         if let Some(answering) = remote.destination().filter(|answering| *answering != connection.destination) {

@@ -8,11 +8,14 @@
 //!                     └────── inbox read ────── Paused <── inbox full
 //! ```
 //!
+//! Besides the progress that callers ask for, the driver requests a *refresh* every few seconds: a progress response that advances all
+//! watches, so that idle ones do not fall behind compaction.
+//!
 //! # Invariants
 //! - Each event is delivered once, and none is skipped. Fragments are joined first, so a failure between two of them loses nothing.
 //! - A watch that has seen some history is created on a new stream only after the store has passed its [check](super::history).
 //! - The stream is always read. A watch whose caller does not read is cancelled at the server, and later created again at its position, so
-//!   it delays no other watch. So is a proxy's watch for whose events there is no [memory].
+//!   it delays no other watch. A proxy's watch is paused in the same way when there is no [memory] for its events.
 //! - No watch prevents progress responses for long. Servers send none while a watch of the stream starts in the future, or has been
 //!   compacted and not cancelled.
 
@@ -50,7 +53,7 @@ use progress::ProgressRequests;
 /// scan of the history.
 const CREATIONS_MAX: usize = 65_536;
 
-/// The first watch ID that is requested. A server that ignores requested IDs does not choose it.
+/// The first watch ID that is requested. It is so high that a server which ignores requested IDs never picks it by chance.
 const FIRST_STREAM_ID: i64 = 1 << 40;
 
 pub(in crate::client) type WatchId = u64;
@@ -61,7 +64,7 @@ pub(in crate::client) enum Reaction {
     Continue,
     /// A watch has ended, because the store's history differs from the one that it has seen. The store has this revision.
     Diverged(i64),
-    /// The server has failed to create a watch for a passing reason. The driver restarts.
+    /// The server has failed to create a watch because of a transient error. The driver restarts.
     Retry(Error),
     /// The server has rejected the stream's user for one watch. The driver [ends](Engine::end) the watch, or restarts with a new token.
     Unauthorized {
@@ -88,11 +91,11 @@ struct Watch {
     inbox: Inbox,
     memory: EventMemory,
     waker: Option<Waker>,
-    /// Whether the caller gets the engine's periodic progress.
+    /// Whether the caller gets a progress notification at each refresh.
     is_notified: bool,
-    /// The serial number of the first progress request that follows the caller's.
+    /// Set while the caller waits for progress: the serial number of the first progress request whose answer will do.
     wants_progress: Option<u64>,
-    /// Consecutive rejections of the user.
+    /// How often in a row the server has refused this watch because of the user or the token.
     rejections: u32,
 }
 
@@ -105,32 +108,50 @@ enum State {
     Ended,
 }
 
-/// A watch that the server has confirmed.
+/// A watch that the server has confirmed. [`responses`] has an example of its revisions.
 struct OpenWatch {
     stream_id: i64,
     /// The server's revision at the creation.
     created_at: i64,
     /// The first revision that the server sends.
-    start: i64,
-    /// The watch's position at the creation. Earlier events are replayed ones.
-    floor: i64,
+    first_sent: i64,
+    /// The watch's position at the creation. Earlier events are only replayed for the detection of a restore, and are not delivered.
+    first_delivered: i64,
     /// See [`ProgressRequests::horizon`].
     progress_horizon: u64,
     fragments: Fragments,
 }
 
-/// One creation of a watch at a server. A resumed watch has another.
+/// Identifies one creation of a watch at a server. The value changes whenever the watch is resumed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::client) struct Opening {
     stream: u64,
     id: i64,
 }
 
+/// The start revision of a watch's next create request.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum StartAt {
+    /// The watch's position, or earlier for a replay.
+    Cursor,
+    /// The server's current revision, because the watch's position is in the future.
+    Now,
+}
+
+/// A progress notification for one watch.
+struct Progress {
+    revision: i64,
+    /// Whether the server has also sent all replayed events.
+    is_synced: bool,
+    /// Whether the caller gets the notification. Otherwise it only moves the cursor.
+    is_delivered: bool,
+}
+
 /// A create request in flight.
 struct Creation {
     watch: WatchId,
     requested_id: i64,
-    /// The first revision that the watch needs, or 0.
+    /// The first revision that the watch needs, including its replay; 0 for a new watch of current changes.
     start: i64,
     /// Whether the request asks for current changes instead, because `start` was in the future.
     is_from_now: bool,
@@ -142,14 +163,16 @@ struct Creation {
 struct StreamState {
     number: u64,
     baseline: Baseline,
-    /// The watches that wait for a check, by origin, epoch and cluster. A watch that cannot share its check has a group of its own.
+    /// The watches that wait for a history check, grouped by origin, epoch and cluster. The last part of the key is 0, or the ID of a watch
+    /// that needs a check of its own.
     unchecked: BTreeMap<(Origin, Option<Epoch>, u64, WatchId), Vec<WatchId>>,
-    /// The watches to create, each with its [`Creation::is_from_now`].
-    unsent: VecDeque<(WatchId, bool)>,
+    /// The watches whose create requests are yet to be sent.
+    unsent: VecDeque<(WatchId, StartAt)>,
     creations: VecDeque<Creation>,
     /// The number of watch IDs that were requested.
     requested_ids: i64,
-    /// Whether the server uses requested IDs. Only such servers are known to confirm creations in order; etcd's proxy does neither.
+    /// Whether several creations may be in flight. Set once the server has used a requested ID, because only such servers are known to
+    /// confirm creations in order; etcd's proxy does neither.
     is_pipelined: bool,
     /// The open watches, by their ID on this stream.
     open: BTreeMap<i64, WatchId>,
@@ -226,7 +249,7 @@ impl Engine {
         if watch.inbox.bytes() == 0 {
             watch.memory.release();
         }
-        // Only a caller that waits may queue for memory, or a stalled one would hold its turn.
+        // Queue for memory only when the caller has run out of messages. A stalled caller would reserve memory, and never use it.
         if message.is_none()
             && let Err(err) = watch.memory.poll_turn(waker)
         {
@@ -238,7 +261,7 @@ impl Engine {
         if matches!(watch.state, State::Paused) && watch.inbox.bytes() == 0 && !watch.memory.is_short() {
             watch.state = State::Waiting;
             if watch.cursor.seen.origin == Origin::Stream(self.stream.number) {
-                self.stream.unsent.push_back((id, false));
+                self.stream.unsent.push_back((id, StartAt::Cursor));
             } else {
                 self.stream.admit(id, &watch.cursor);
             }
@@ -266,7 +289,7 @@ impl Engine {
 
 /// The calls of the driver.
 impl Engine {
-    /// Sets the baseline from before the stream was opened. A stream never outlives its store.
+    /// Sets the client's baseline from before the stream was opened. It holds for the whole stream, which ends if the store is replaced.
     pub fn set_baseline(&mut self, baseline: Baseline) {
         self.stream.baseline = baseline;
     }
@@ -349,7 +372,7 @@ impl Engine {
         let is_shared = ids.len() > 1;
         for id in ids {
             match &divergence {
-                Ok(None) => self.stream.unsent.push_back((id, false)),
+                Ok(None) => self.stream.unsent.push_back((id, StartAt::Cursor)),
                 Ok(Some(revision)) => self.end(id, Ok(WatchMessage::Compacted { revision: *revision })),
                 // The user may have lost the permission for only some of the watches, so check each one on its own.
                 Err(Error::Apply(ApplyError::PermissionDenied)) if is_shared => {
@@ -412,7 +435,7 @@ impl Engine {
         if self.close(id, State::Ended)
             && let Some(watch) = self.watches.get_mut(&id)
         {
-            // Even a compacted start revision is reported only after the creation.
+            // A watch that ends with `Compacted` still counts as started, so that its caller goes on to read that message.
             if last.is_ok() {
                 watch.cursor.start.get_or_insert(watch.cursor.request.start_revision);
             }
@@ -440,9 +463,9 @@ impl Engine {
     /// the start are then dropped like replayed ones.
     fn recreate_future_watches(&mut self) {
         for id in std::mem::take(&mut self.stream.future) {
-            if matches!(self.watches.get(&id), Some(Watch { state: State::Open(open), .. }) if open.start > self.stream.revision) {
+            if matches!(self.watches.get(&id), Some(Watch { state: State::Open(open), .. }) if open.first_sent > self.stream.revision) {
                 self.close(id, State::Waiting);
-                self.stream.unsent.push_back((id, true));
+                self.stream.unsent.push_back((id, StartAt::Now));
             }
         }
     }
@@ -459,7 +482,7 @@ impl Engine {
     pub fn assume_progress(&mut self, id: WatchId, opening: Opening, revision: i64) -> bool {
         let is_same = self.opening_without_progress(id) == Some(opening);
         let Some(watch) = self.watches.get_mut(&id).filter(|watch| is_same && watch.inbox.bytes() == 0) else { return false };
-        watch.advance(revision, false, false);
+        watch.advance(Progress { revision, is_synced: false, is_delivered: false });
         true
     }
 
@@ -468,7 +491,8 @@ impl Engine {
         let stream = &mut self.stream;
         let creations_max = if stream.is_pipelined { CREATIONS_MAX } else { 1 };
         while stream.creations.len() < creations_max {
-            let (id, is_from_now) = stream.unsent.pop_front()?;
+            let (id, start_at) = stream.unsent.pop_front()?;
+            let is_from_now = start_at == StartAt::Now;
             let Some(watch) = self.watches.get_mut(&id).filter(|watch| matches!(watch.state, State::Waiting)) else { continue };
             watch.state = State::Creating;
 
@@ -498,7 +522,7 @@ impl StreamState {
     fn admit(&mut self, id: WatchId, cursor: &Cursor) {
         let seen = &cursor.seen;
         if seen.revision == 0 {
-            return self.unsent.push_back((id, false));
+            return self.unsent.push_back((id, StartAt::Cursor));
         }
 
         let group = (seen.origin, seen.epoch, seen.cluster, if seen.can_share_check() { 0 } else { id });
@@ -522,8 +546,8 @@ impl Watch {
         }
     }
 
-    /// Takes a progress notification. `is_synced` means that the server has also sent all replayed events.
-    fn advance(&mut self, revision: i64, is_synced: bool, is_delivered: bool) {
+    /// Takes a progress notification, unless it is behind the watch's position.
+    fn advance(&mut self, Progress { revision, is_synced, is_delivered }: Progress) {
         let message = WatchMessage::Progress { revision };
         if !self.cursor.advance(&message) {
             return;

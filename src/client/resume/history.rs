@@ -58,10 +58,10 @@ pub(in crate::client) struct SeenHistory {
     pub origin: Origin,
     /// A revision that the store has reached; 0 before the watch is created.
     pub revision: i64,
-    /// The watch has had no event after this revision.
+    /// The watch has had no event after this revision, so a replay can start right after it.
     pub quiet_after: i64,
     /// The revision of the listing that the watch continues from. A listing does not show deletions, so unseen events up to this revision
-    /// are expected.
+    /// are expected in a replay. 0 without a listing, and once the first replay is over.
     pub listed: i64,
     /// Whether the watch continues from a [read](Self::of_read).
     follows_read: bool,
@@ -154,7 +154,7 @@ impl SeenHistory {
         for (last, kind) in [(&mut self.last_put, EventKind::Put), (&mut self.last_deletion, EventKind::Delete)] {
             if let Some(at) = events.iter().rposition(|event| event.kind == kind) {
                 let event = &events[at];
-                // A Txn may put a key and delete all keys from there on. No read shows the first of the two.
+                // One Txn may put a key, and then delete a range with that key. No read shows the put, so a check cannot look for it.
                 let is_hidden =
                     events[at + 1..].iter().any(|it| (it.kv.mod_revision, &it.kv.key) == (event.kv.mod_revision, &event.kv.key));
                 *last = (!is_hidden).then(|| Write::new(&event.kv, kind));
@@ -173,8 +173,8 @@ impl SeenHistory {
         after_last_event.max(next - REPLAY_REVISIONS_MAX).min(next)
     }
 
-    /// Advances past events that a resumed watch has read again, and returns whether the watch knew of them. They are no last writes,
-    /// because the rest of the replay may change their keys again.
+    /// Advances past events that a resumed watch has read again, and returns whether the watch knew of them. They do not become
+    /// `last_put` or `last_deletion`, because the rest of the replay may change their keys again.
     pub fn record_replayed(&mut self, events: &[WatchEvent]) -> bool {
         let last = events.last().map_or(0, |last| last.kv.mod_revision);
         let is_known = last <= self.quiet_after.max(self.listed);
@@ -255,10 +255,12 @@ impl HistoryCheck {
             Ok(Some(header.revision))
         };
         let has_ended = self.epoch.is_some_and(|epoch| epoch != epochs.current());
-        if has_ended || header.revision < self.revision || (self.cluster != 0 && self.cluster != header.cluster_id) {
+        let is_other_cluster = self.cluster != 0 && self.cluster != header.cluster_id;
+        if has_ended || header.revision < self.revision || is_other_cluster {
             return restored();
         }
 
+        // Look for each write at up to three revisions. `None` means that a revision was compacted, so the next one has to decide.
         let mut has_missed_a_change = false;
         for ExpectedWrite { write, read_at, unchanged_at } in self.writes.iter().flatten() {
             match write.is_last_at(&read, *read_at).await? {

@@ -11,8 +11,12 @@
 //! | the deletion of a held lock | another client | lose that lock; the session's other keys are intact |
 //! | neither a held lock nor recent history | a restore with a bump, or a deletion compacted before a watch saw it | lose the session |
 //!
-//! A session that has released a key lists the keys of its lease. Each audit reads the held keys that no audit has seen yet, and the newest
-//! of the keys already seen. That is enough, because a restore that loses an older key also loses the newest.
+//! A restore with a *bump* raises the store's revision, and compacts all history. A key is *unsettled* if a request for it had an unknown
+//! outcome or its deletion has failed, so that it may exist without an owner.
+//!
+//! Each audit reads the held keys that no audit has seen yet, and the newest of the keys already seen. That is enough, because a restore
+//! that loses an older key also loses the newest. If any key was released or is unsettled, the audit also lists the keys of the
+//! lease, to find those that should be gone.
 //!
 //! # Invariants
 //! - A key is deleted only if this session may have created it, and only under its [guard](crate::client::key_locks).
@@ -37,10 +41,10 @@ use crate::util::sync::lock;
 /// Maximum released keys that are remembered. Beyond it, the older half is forgotten.
 const RELEASED_MAX: usize = 16_384;
 
-/// Maximum keys with unsettled requests. Beyond it the session is lost, which settles them all.
+/// Maximum unsettled keys. Beyond it the session is lost, so that they all expire with its lease.
 const UNSETTLED_MAX: usize = 65_536;
 
-/// Without unsettled requests, the listing skips one renewal for each this many keys of the lease.
+/// Limits the cost of listing a large lease: with N times this many keys, the next N audits skip the listing, unless a key is unsettled.
 const LISTED_KEYS_PER_RENEWAL: usize = 1000;
 
 const UNDONE: &str = "it has undone a session's lock or its release";
@@ -146,10 +150,10 @@ impl Audit {
 
     /// Audits after each renewal. Never returns.
     pub(super) async fn run(&self) {
-        let mut skipped_listings = 0;
+        let mut listings_to_skip = 0;
         loop {
             self.renewed.notified().await;
-            while let Err(err) = self.check(&mut skipped_listings).await {
+            while let Err(err) = self.check(&mut listings_to_skip).await {
                 tracing::debug!(error = %err, "failed to check the keys of a session");
                 if !err.is_transient() || self.client.sleep(REQUEST_RETRY).await.is_err() {
                     break;
@@ -158,8 +162,9 @@ impl Audit {
         }
     }
 
-    async fn check(&self, skipped_listings: &mut usize) -> Result<()> {
+    async fn check(&self, listings_to_skip: &mut usize) -> Result<()> {
         let verified_at = lock(&self.keys).verified_at;
+        // Check the held keys that are new, and the newest of the others.
         let (held, has_released, has_unsettled) = {
             let keys = lock(&self.keys);
             let newest_seen = keys.held.iter().filter(|(_, held)| held.seen_at.is_some()).max_by_key(|(_, held)| held.created);
@@ -174,20 +179,21 @@ impl Audit {
             keys.verified_at = keys.held.values().filter_map(|held| held.seen_at).fold(verified_at, i64::max);
         }
 
+        // Look for keys of the lease that should be gone. The epoch is in doubt if the last renewal had a lower revision than expected.
         let is_in_doubt = self.client.backend.epochs().is_in_doubt();
-        if has_unsettled || is_in_doubt || (has_released && *skipped_listings == 0) {
+        if has_unsettled || is_in_doubt || (has_released && *listings_to_skip == 0) {
             let attached = self.client.lease_time_to_live(self.lease).await?.map(|lease| lease.keys).unwrap_or_default();
             for key in &attached {
                 self.check_attached(key).await?;
             }
-            *skipped_listings = attached.len() / LISTED_KEYS_PER_RENEWAL;
+            *listings_to_skip = attached.len() / LISTED_KEYS_PER_RENEWAL;
 
-            // The backend compares the response's revision, so any key that the user may read will do.
+            // A linearizable read resolves the doubt: the backend ends the epoch if its revision is lower too. Any readable key will do.
             if is_in_doubt {
                 self.read(attached.first().map_or(b"health", |key| &key[..]), 0).await?;
             }
         } else {
-            *skipped_listings = skipped_listings.saturating_sub(1);
+            *listings_to_skip = listings_to_skip.saturating_sub(1);
         }
         Ok(())
     }
@@ -210,6 +216,8 @@ impl Audit {
         }
     }
 
+    /// Checks that a held key still exists. If it does not, finds out whether it was deleted, or lost in a restore.
+    ///
     /// `verified_at` must be from an earlier audit, because the other reads of this audit may already have reached a restored store.
     async fn check_held(&self, key: &Bytes, held: HeldKey, verified_at: i64) -> Result<()> {
         let is_same = |now: &HeldKey| now.created == held.created;
@@ -260,6 +268,7 @@ impl Audit {
 
     /// Checks a key of the lease, unless it is in use or was never in a queue of this session.
     async fn check_attached(&self, key: &Bytes) -> Result<()> {
+        // The create revision with which the key was released, if it was, and whether the key is unsettled.
         let record = || {
             let keys = lock(&self.keys);
             (keys.released.get(key).copied(), keys.unsettled.contains(key))
@@ -269,6 +278,7 @@ impl Audit {
         }
         let Some(guard) = self.key_locks.lock_for_release(key) else { return Ok(()) };
 
+        // Another task may have used the key before the guard was taken, so look it up again.
         let (released, is_unsettled) = record();
         let (Some(created), _) = self.read(key, 0).await? else { return Ok(()) };
         if released.is_some_and(|released| created <= released) {

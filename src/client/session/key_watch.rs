@@ -1,6 +1,6 @@
-//! Waits for the end of a key on which a lock, a tenure or a waiting registration depends.
+//! Waits for the deletion or change of a key on which a lock, a tenure or a waiting registration depends.
 //!
-//! Only the key itself ends the wait. After a failed watch the key is read again, so the wait polls for as long as watches fail.
+//! A failed watch does not end the wait. The key is read and watched again, so the wait polls for as long as watches fail.
 
 use std::time::Duration;
 
@@ -36,6 +36,7 @@ impl Session {
                 Ok(response) => {
                     refusals = 0;
                     let Some(kv) = response.key_values()?.pop().filter(&condition) else { return Ok(()) };
+                    // The key is older than a version that was already seen, which suggests a restore.
                     if kv.mod_revision < written {
                         self.audit().check_rollback(key, written).await;
                     }
@@ -45,6 +46,7 @@ impl Session {
                     let has_changed = tokio::select! {
                         biased;
                         has_changed = self.unless_lost(watch) => has_changed?,
+                        // A change that polling has found is confirmed by the next read of this loop.
                         () = self.poll_while(key, &condition) => false,
                     };
                     if has_changed {

@@ -8,6 +8,9 @@
 //! b/ at the store     was created to start at 10      no answer; a/ is asked again until it has reached 9
 //! ```
 //!
+//! For each request of the caller, every watch is asked for its progress, and *owes* it until it has reported. After the last report, the
+//! answer is the lowest position of all watches, if the invariants allow that.
+//!
 //! # Invariants
 //! - Every watch has sent all its events up to the revision of an answer.
 //! - An answer for the whole stream is not below any of its events or earlier reports, nor below the revision before a watch's start.
@@ -73,7 +76,7 @@ impl StreamProgress {
 
     /// Removes a watch. A request no longer waits for it.
     pub fn remove(&mut self, id: i64) -> Option<Answer> {
-        if self.watches.remove(&id)?.part == Part::Owed { self.settle() } else { None }
+        if self.watches.remove(&id)?.part == Part::Owed { self.finish_owed() } else { None }
     }
 
     pub fn is_owed(&self, id: i64) -> bool {
@@ -113,7 +116,7 @@ impl StreamProgress {
         watch.position = watch.position.max(revision);
         if watch.part == Part::Owed {
             watch.part = Part::Reported;
-            return self.settle();
+            return self.finish_owed();
         }
         (is_notified && revision == watch.position).then(|| self.answer_separately(vec![(id, revision)]))
     }
@@ -126,15 +129,15 @@ impl StreamProgress {
         }
     }
 
-    /// Counts a watch that no longer owes its progress, and tries to answer after the last.
-    fn settle(&mut self) -> Option<Answer> {
+    /// Counts a watch that no longer owes its progress. If it was the last, answers the request, or asks the lagging watches again.
+    fn finish_owed(&mut self) -> Option<Answer> {
         self.owing -= 1;
         if self.owing > 0 {
             return None;
         }
 
         let reported = || self.watches.iter().filter(|(_, watch)| watch.part == Part::Reported);
-        // Without any report, the positions may all be starts that the store has not reached.
+        // Give no answer unless some watch has reported. The positions might all be start revisions that the store has not reached.
         reported().next()?;
         // An answer can be no higher than `reached`, and no lower than `floor`: see the invariants.
         let reached = self.watches.values().map(|watch| watch.position).min()?;
@@ -147,7 +150,7 @@ impl StreamProgress {
             let positions = reported().map(|(id, watch)| (*id, watch.position)).collect();
             Some(self.answer_separately(positions))
         } else {
-            // A watch that owes its progress sends no periodic notification, so the request must not stay open for good.
+            // Ask the lagging watches again, but not for ever: a watch that owes its progress sends no periodic notifications.
             if self.retries_left > 0 {
                 self.ask_below(floor);
             }

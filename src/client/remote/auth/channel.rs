@@ -37,6 +37,7 @@ const GATEWAY: HeaderName = HeaderName::from_static("grpcgateway-accept");
 #[derive(Clone)]
 pub(in crate::client::remote) struct Forwarded {
     pub token: Option<HeaderValue>,
+    /// Whether to send [`GATEWAY`], so that a caller without a token does not act as the user in the proxy's certificate.
     pub hides_certificate: bool,
 }
 
@@ -166,11 +167,14 @@ impl Service<Request<Body>> for AuthChannel {
         if let Some(token) = self.forwarded.as_ref().map_or_else(|| self.credentials.token(), |caller| caller.token.clone()) {
             request.headers_mut().insert(TOKEN, token);
         }
-        // Members answer a Snapshot that names their cluster with a native backup. The connection's cluster was checked before the call.
+        // A Snapshot in etcd's format must not name the cluster, or a member would send a native backup instead. Omitting the header is
+        // safe, because the connection's cluster was checked before the call.
         let is_etcd_snapshot = request.uri().path() == SNAPSHOT.path && !request.headers().contains_key(BACKUP);
         if !is_etcd_snapshot && let Some(cluster) = &self.cluster {
             request.headers_mut().insert(CLUSTER, cluster.clone());
         }
+
+        // The response to a forwarded call waits for memory before its body is read.
         let response = self.channel.call(request);
         let activity = self.activity.clone();
         let response = match ResponseMemory::current() {

@@ -21,7 +21,7 @@ pub(super) fn size_of_events(events: &[WatchEvent]) -> usize {
 /// events of a member in the same process. Without `memory-limit`, the share is 256 MiB.
 const POOL_SHARE: usize = 2;
 
-/// A proxy holds a revision's events this often: as they arrive, as it sends them, and encoded.
+/// The copies of a revision's events that a proxy holds: as they arrive, as it sends them, and encoded.
 const REVISION_COPIES: usize = 3;
 
 /// The size of the unread events of all watches.
@@ -53,8 +53,8 @@ impl Unread {
         }
     }
 
-    /// Whether the total is beyond its limit, and `bytes` are more than an equal share for one of these `watches`. So one stalled caller
-    /// does not slow the others.
+    /// Whether the total is beyond its limit, and `bytes` are more than an equal share for one of these `watches`. Only a watch over its
+    /// share is paused, so that one stalled caller does not slow the others.
     pub fn exceeds_share(&self, bytes: usize, watches: usize) -> bool {
         let pool = self.0.pool();
         let bytes_max = pool.limit(Buffer::Events) / POOL_SHARE;

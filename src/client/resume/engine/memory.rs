@@ -1,6 +1,8 @@
-//! The memory for the large events of a proxy's watch. Each watch gets its own copy of an event, so a crowd of them has to take turns.
+//! The memory for the large events of a proxy's watch. Each watch gets its own copy of an event, so many watches may have to queue for
+//! memory.
 //!
-//! The stream cannot wait for one watch. So events without memory are dropped, and their watch is paused until its turn has come:
+//! The stream cannot wait for one watch. So events without memory are dropped, and their watch is paused until it gets its *turn*: a
+//! reservation for those events, which the server then sends again.
 //!
 //! ```text
 //! Free ── events ──> Holding ── the caller takes them ──> Free
@@ -26,7 +28,7 @@ pub(super) struct EventMemory {
 
 enum State {
     Free,
-    /// The ticket may also be short of the memory for further events.
+    /// The ticket holds the memory of the unread events. If it was denied the memory for further events, it also remembers how much.
     Holding(Ticket),
     Waiting(BoxFuture<'static, Result<Ticket>>),
     Granted(Ticket),
@@ -37,7 +39,7 @@ impl EventMemory {
         EventMemory { account, state: State::Free }
     }
 
-    /// Whether the watch may have unread events of this size. If not, it has to be paused.
+    /// Reserves memory for unread events of this total size. Returns false if there is none; the watch then has to be paused.
     pub fn cover(&mut self, bytes: usize) -> bool {
         let Some(account) = &self.account else { return true };
         let mut ticket = match std::mem::replace(&mut self.state, State::Free) {
@@ -54,6 +56,7 @@ impl EventMemory {
         matches!(self.state, State::Granted(_))
     }
 
+    /// Whether the watch was denied memory, and has not had its turn yet.
     pub fn is_short(&self) -> bool {
         match &self.state {
             State::Holding(ticket) => ticket.is_short(),
@@ -62,7 +65,8 @@ impl EventMemory {
         }
     }
 
-    /// Frees the memory once the caller has taken all events. They count as its unread responses from then on.
+    /// Frees the memory once the caller has taken all events. From then on they are charged to its connection as unread responses. A
+    /// watch that was denied memory now begins to wait for its turn.
     pub fn release(&mut self) {
         self.state = match std::mem::replace(&mut self.state, State::Free) {
             State::Holding(mut ticket) if ticket.is_short() => {

@@ -11,8 +11,8 @@ use crate::util::backoff::Backoff;
 
 const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(25), Duration::from_secs(1));
 
-/// Maximum responses that the confirmation of a new watch is assumed to overtake. etcd picks at random between the two queues, so the
-/// chance halves with each response.
+/// Maximum progress responses that the confirmation of a new watch is assumed to overtake. etcd queues the two kinds of response
+/// separately, and picks a queue at random, so the chance halves with each response.
 const OVERTAKEN_MAX: u64 = 32;
 
 pub(super) struct ProgressRequests {

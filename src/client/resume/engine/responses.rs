@@ -1,8 +1,20 @@
 //! Handles the server's responses: confirmations, cancellations, events and progress.
+//!
+//! # The revisions of an open watch
+//! A resumed watch asks the server to *replay* revisions that it has already passed. An event among them that the watch has never seen
+//! [reveals a restore](super::super::history). Suppose that a watch had its last event at revision 11 and progress up to 20, and is created
+//! again when the store is at 25:
+//!
+//! | value | example | meaning |
+//! |---|---|---|
+//! | `first_sent` | 12 | the server sends events from this revision on |
+//! | `first_delivered` | 21 | the caller gets events from this revision on; the earlier ones are the replay |
+//! | `created_at` | 25 | the server's revision when it confirmed the watch |
+//! | `cursor.next()` | 21, and rising | the watch's position; the only one of the four that changes while the watch is open |
 
 use super::super::history::Origin;
 use super::inbox::{Fragments, size_of_events};
-use super::{Creation, Engine, OpenWatch, Reaction, State, WatchId};
+use super::{Creation, Engine, OpenWatch, Progress, Reaction, StartAt, State, WatchId};
 use crate::budget::memory::SMALL_BYTES;
 use crate::client::events::{WatchMessage, cancelled, decode_event};
 use crate::client::revision_of;
@@ -29,7 +41,7 @@ impl Engine {
         match self.stream.open.get(&response.watch_id) {
             Some(&id) if response.canceled => self.receive_cancellation(id, response),
             Some(&id) => self.receive_events(id, response),
-            // The watch was cancelled.
+            // The engine has already cancelled this watch.
             None => Reaction::Continue,
         }
     }
@@ -46,6 +58,7 @@ impl Engine {
 
         let header = response.header.unwrap_or_default();
         let stream_id = response.watch_id;
+        // A server that uses the requested ID also confirms in order, so further creations need not wait for each other.
         stream.is_pipelined = stream_id == requested_id;
         let Some(watch) = self.watches.get_mut(&id).filter(|watch| matches!(watch.state, State::Creating)) else {
             // The watch was removed, or has ended, while its creation was in flight.
@@ -54,12 +67,13 @@ impl Engine {
         };
 
         if is_from_now && header.revision >= start {
-            // The store has reached the start in the meantime, so a watch of current changes would skip events. Create it from its start.
+            // The store has reached the start in the meantime, so a watch of current changes would skip events. Create it once more.
             watch.state = State::Waiting;
             stream.cancellations.push_back(stream_id);
-            stream.unsent.push_back((id, false));
+            stream.unsent.push_back((id, StartAt::Cursor));
             return Reaction::Continue;
         }
+        // A watch that starts in the future blocks progress responses. It is replaced before the next progress request.
         if !is_from_now && start > header.revision {
             stream.future.insert(id);
         }
@@ -68,8 +82,11 @@ impl Engine {
         if watch.cursor.start.is_none() {
             watch.wake();
         }
-        // When etcd's proxy merges two watches, it makes up a header with the start revision. The store may never have reached that.
-        if header.cluster_id == 0 && header.revision == start {
+
+        // Record which history the watch now follows, for the restore check on the next stream. When etcd's proxy merges two watches, it
+        // makes up a header with the start revision. The store may never have reached that revision, so 0 is recorded instead.
+        let is_made_up = header.cluster_id == 0 && header.revision == start;
+        if is_made_up {
             watch.cursor.record_creation(0);
         } else {
             watch.cursor.record_creation(header.revision);
@@ -77,18 +94,19 @@ impl Engine {
         }
         watch.cursor.seen.epoch = watch.cursor.seen.epoch.or(stream.baseline.epoch_of(&header));
         watch.cursor.seen.origin = Origin::Stream(stream.number);
+
         watch.rejections = 0;
         watch.state = State::Open(Box::new(OpenWatch {
             stream_id,
             created_at: header.revision,
-            start: if is_from_now || start == 0 { header.revision + 1 } else { start },
-            floor: watch.cursor.next(),
+            first_sent: if is_from_now || start == 0 { header.revision + 1 } else { start },
+            first_delivered: watch.cursor.next(),
             progress_horizon,
             fragments: Fragments::default(),
         }));
         stream.open.insert(stream_id, id);
 
-        // The progress requests that were sent so far do not cover this watch.
+        // If the caller waits for progress, it needs a new request: those that were sent so far do not cover this watch.
         if let Some(serial) = &mut watch.wants_progress {
             *serial = stream.progress.sent + 1;
             stream.wanting.insert(id);
@@ -100,11 +118,15 @@ impl Engine {
     fn receive_cancellation(&mut self, id: WatchId, response: WatchResponse) -> Reaction {
         let Some(watch) = self.watches.get_mut(&id) else { return Reaction::Continue };
         let compacted = response.compact_revision;
-        let lacks_only_replay = matches!(&watch.state, State::Open(open) if open.start < compacted && compacted <= watch.cursor.next());
+        // Whether the compaction has removed only replayed revisions, and none that the caller still needs.
+        let lacks_only_replay =
+            matches!(&watch.state, State::Open(open) if open.first_sent < compacted && compacted <= watch.cursor.next());
+        // Only a test server gives a reason for a compaction. It does so to end the watch.
+        let may_resume = lacks_only_replay && response.cancel_reason.is_empty();
 
-        // A cancellation with a reason comes from a test server, and is meant to end the watch.
-        if lacks_only_replay && response.cancel_reason.is_empty() {
-            // Only replayed history is gone. A proxy reports a restore in the same way, so the history is checked again.
+        if may_resume {
+            // Create the watch again, and keep its replay and those of other watches out of the compacted history. A proxy reports a
+            // restore as a compaction too, so `admit` queues the watch for a history check first.
             watch.cursor.seen.quiet_after = watch.cursor.seen.quiet_after.max(compacted - 1);
             self.stream.compacted = compacted;
             self.stream.admit(id, &watch.cursor);
@@ -127,35 +149,36 @@ impl Engine {
         Reaction::Continue
     }
 
+    /// Handles a response for one open watch: its events, or its progress.
     fn receive_events(&mut self, id: WatchId, response: WatchResponse) -> Reaction {
         let revision = revision_of(&response.header);
         let Some(watch) = self.watches.get_mut(&id) else { return Reaction::Continue };
         let State::Open(open) = &mut watch.state else { return Reaction::Continue };
-        // The member may have lagged when it created the watch.
+        // A member that lagged when it created the watch left the watch's epoch unknown. This later header may determine the epoch.
         watch.cursor.seen.epoch = watch.cursor.seen.epoch.or_else(|| self.stream.baseline.epoch_of(response.header.as_ref()?));
 
         // A response without events is a progress notification for this watch, unless it is part of a fragmented revision.
         if response.events.is_empty() && open.fragments.is_empty() && !response.fragment {
             let is_wanted = watch.wants_progress.take().is_some();
             let is_delivered = is_wanted || watch.cursor.request.progress_notify;
-            watch.advance(revision, true, is_delivered);
-            // A proxy may answer a progress request for each watch separately.
+            watch.advance(Progress { revision, is_synced: true, is_delivered });
+            // A proxy may answer a progress request for each watch separately, so this response also counts as the request's answer.
             if self.stream.wanting.remove(&id) {
                 self.stream.progress.finish_request();
             }
             return Reaction::Continue;
         }
 
-        // Events below the floor are not delivered. They are replayed to detect a restore, which shows as an event that the watch has not
-        // seen.
+        // Split off the replayed events, and hold back the last revision if its events continue in the next fragment.
         let joined = response.events.iter().map(decode_event).collect::<Result<Vec<_>>>().and_then(|mut replayed| {
-            let events = replayed.split_off(replayed.partition_point(|event| event.kv.mod_revision < open.floor));
+            let events = replayed.split_off(replayed.partition_point(|event| event.kv.mod_revision < open.first_delivered));
             let events = open.fragments.join(events, response.fragment)?;
             self.unread.check_revision(open.fragments.bytes())?;
             Ok((replayed, events))
         });
         match joined {
             Err(err) => self.end(id, Err(err)),
+            // The replay has an event that the watch has never seen, so this store has a different history.
             Ok((replayed, _)) if !watch.cursor.seen.record_replayed(&replayed) => {
                 self.end(id, Ok(WatchMessage::Compacted { revision }));
                 return Reaction::Diverged(revision);
@@ -165,10 +188,19 @@ impl Engine {
                 let unread = watch.inbox.bytes();
                 let bytes = size_of_events(&events);
                 let total = unread + bytes;
+
+                // The unread events of all watches are over their limit, and this watch would hold more than an equal share of it.
                 let exceeds_share = self.unread.exceeds_share(total, self.active);
-                let needs_memory = exceeds_share || bytes > SMALL_BYTES || watch.memory.has_turn();
-                if (exceeds_share && watch.waker.is_none()) || (needs_memory && !watch.memory.cover(total)) {
-                    // The caller gets these events from the server again, when it next asks.
+                // A caller that is waiting in `poll_next` will free the memory at once. Any other caller may have stalled.
+                let is_caller_waiting = watch.waker.is_some();
+                let is_hoarding = exceeds_share && !is_caller_waiting;
+                // Small events within the share need no reservation, but must use up one that the watch has queued for.
+                let needs_reservation = exceeds_share || bytes > SMALL_BYTES || watch.memory.has_turn();
+
+                // `cover` makes the reservation. It can fail only for a proxy's watch.
+                if is_hoarding || (needs_reservation && !watch.memory.cover(total)) {
+                    // Drop the events. The cursor stays before them, so the server sends them again when the watch resumes. Only
+                    // `poll_next` resumes a watch, so wake the caller.
                     watch.wake();
                     self.close(id, State::Paused);
                     return Reaction::Continue;
@@ -179,6 +211,7 @@ impl Engine {
 
                 let message = WatchMessage::Events(events);
                 watch.cursor.advance(&message);
+                // The replay is over, so a later replay must not excuse unseen events as hidden by the listing.
                 watch.cursor.seen.listed = 0;
                 watch.push(Ok(message));
                 self.unread.add(watch.inbox.bytes() - unread);
@@ -198,25 +231,31 @@ impl Engine {
         stream.progress.finish_request();
         stream.is_refresh_unsent = false;
 
+        // A refresh advances all open watches. Any other response advances only those whose callers have asked for progress.
         let is_refresh = std::mem::take(&mut stream.is_refreshing);
         let ids: Vec<WatchId> = if is_refresh { stream.open.values().copied().collect() } else { stream.wanting.iter().copied().collect() };
         for id in ids {
             let Some(watch) = self.watches.get_mut(&id) else { continue };
             let State::Open(open) = &watch.state else { continue };
 
-            // etcd's confirmation of a watch can overtake an earlier progress response, which says nothing about that watch. The response
-            // covers the watch if it is newer than the creation, if the watch has nothing to send up to its revision, or if all earlier
-            // responses have arrived. Otherwise it must not move the watch forward.
-            let is_synced = revision > open.created_at || revision < open.start || stream.progress.answered > open.progress_horizon;
-            if !is_synced && revision >= watch.cursor.next() {
+            // etcd's confirmation of a watch can overtake an earlier progress response, which says nothing about that watch. So the
+            // response may move the watch forward only if one of these three facts shows that it covers the watch.
+            let is_newer_than_watch = revision > open.created_at;
+            let has_nothing_to_send = revision < open.first_sent;
+            let answers_later_request = stream.progress.answered > open.progress_horizon;
+            let is_synced = is_newer_than_watch || has_nothing_to_send || answers_later_request;
+            let would_move_watch = revision >= watch.cursor.next();
+            if would_move_watch && !is_synced {
                 continue;
             }
 
+            // The caller is served only once a request has been sent after its own call.
             let is_wanted = watch.wants_progress.take_if(|serial| *serial <= stream.progress.sent).is_some();
             if is_wanted {
                 stream.wanting.remove(&id);
             }
-            watch.advance(revision, is_synced, is_wanted || (is_refresh && watch.is_notified));
+            let is_delivered = is_wanted || (is_refresh && watch.is_notified);
+            watch.advance(Progress { revision, is_synced, is_delivered });
         }
     }
 }
