@@ -9,6 +9,8 @@
 //! | `grpc/` | dispatch from HTTP/2 streams to handlers, and back |
 //! | `kv`, `lease`, `watch`, `cluster`, `maintenance`, `downgrade`, `auth`, `health` | etcd's services |
 //! | `diagnostics`, `request_keys` | the service behind `quorate usage` and `quorate top`; the keys by which a request is reported |
+//! | `fields` | the cost of decoding a request, estimated from its encoded form |
+//! | `intercept` | the hooks that inject faults in tests, and refuse the writes of read-only callers |
 //! | `methods` | the table of methods: which are reads, and which may be repeated |
 //! | `permissions` | authentication and authorization of callers |
 //! | `services`, `peer` | the methods of the client port and of the peer port |
@@ -65,7 +67,8 @@ use limits::ConnectionUsage;
 pub(crate) use limits::{Limits, ServeOptions};
 pub(crate) use transport::{App, ConnectionThreads, Listener, Serving};
 
-/// Serves in-process connections, each until its other end or its future is dropped. The gateway makes one for each call.
+/// Serves gRPC over in-process pipes. Each pipe is served until its other end, or the returned future, is dropped. The gateway opens a pipe
+/// for each call.
 pub(crate) struct PipeServer(Box<dyn Fn(DuplexStream, Arc<ConnectionUsage>) -> BoxFuture<'static, ()> + Send + Sync>);
 
 impl PipeServer {

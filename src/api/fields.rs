@@ -1,7 +1,7 @@
 //! Counts the fields and the levels of an encoded request, before it is decoded.
 //!
-//! Decoding takes time and memory for each field, and hardly any for the bytes of a key or a value, which are not copied. Two megabytes are
-//! nothing as one value, but 130 MB as a million empty operations of a Txn.
+//! Decoding takes time and memory for each field, and hardly any for the bytes of a key or a value, which are not copied. A request of two
+//! megabytes is cheap to decode if it is one value, but takes 130 MB if it is a Txn of a million empty operations.
 
 use std::sync::LazyLock;
 
@@ -31,11 +31,12 @@ const SUCCESS: u32 = 2;
 const FAILURE: u32 = 3;
 const NESTED_TXN: u32 = 4;
 
-/// The fields of a message that are messages themselves.
+/// Says which fields of a message are messages themselves, so that a scan can descend into them.
 #[derive(Clone, Copy)]
 enum Layout {
+    /// No field is a message.
     Flat,
-    /// The field with this number is a flat message.
+    /// Only the field with this number is a message, and it is flat.
     Nesting(u32),
     Txn,
     Operation,
@@ -55,6 +56,7 @@ impl Layout {
         }
     }
 
+    /// The layout of the field with this number; `None` if the field is not a message.
     fn of_field(self, number: u32) -> Option<Layout> {
         match (self, number) {
             (Layout::Nesting(nested), _) if nested == number => Some(Layout::Flat),
@@ -66,8 +68,8 @@ impl Layout {
     }
 }
 
-/// Takes the next field, and returns its number and its bytes, if it has a length. Takes nothing at the end of the message, at a malformed
-/// field, and at a group, which no request has.
+/// Splits off the next field, and returns its number and its content, which is empty unless the field is length-delimited. Returns `None`,
+/// and leaves `message` unchanged, at its end, at a malformed field, and at a group, which no request has.
 fn next_field<'a>(message: &mut &'a [u8]) -> Option<(u32, &'a [u8])> {
     let mut rest = *message;
     let (number, wire_type) = decode_key(&mut rest).ok()?;
@@ -89,7 +91,8 @@ fn fields(mut message: &[u8]) -> impl Iterator<Item = (u32, &[u8])> {
     std::iter::from_fn(move || next_field(&mut message))
 }
 
-/// Whether decoding a request to the method with this name belongs on a thread that may block.
+/// Whether decoding a request to the method with this name belongs on a thread that may block: the request has more than [`INLINE_FIELDS`]
+/// fields, or it is large and cannot be scanned.
 pub(super) fn is_long(method: &str, message: &[u8]) -> bool {
     if message.len() <= SMALL_BYTES {
         return false;
@@ -115,6 +118,7 @@ pub(super) fn check_depth(method: &str, message: &[u8]) -> Result<(), Status> {
 
 fn walk_levels(method: &str, message: &[u8]) -> Result<(), Status> {
     let malformed = || Status::internal("grpc: error unmarshalling request: a field is malformed, or is a group");
+    // The unscanned rest of each enclosing message, outermost first. The height of this stack is the current depth.
     let mut open = vec![(Layout::of_request(method), message)];
     while let Some((layout, mut rest)) = open.pop() {
         if open.len() > DEPTH_MAX {
@@ -145,7 +149,8 @@ pub(super) fn decode_txn(message: Bytes, max_ops: usize) -> Result<Option<TxnReq
         return TxnRequest::decode(message).map(Some);
     }
 
-    // Each field is a valid message by itself, unless the whole is malformed.
+    // The Txn has too many items, but a decoding error takes precedence. Look for one by decoding each field as a Txn of its own, and
+    // dropping the result. If no further field can be split off, prost gets all that remains.
     let mut rest = &message[..];
     while !rest.is_empty() {
         let before = rest;

@@ -95,17 +95,19 @@ const JSON: HeaderValue = HeaderValue::from_static("application/json");
 const METADATA: (HeaderName, HeaderValue) =
     (HeaderName::from_static("grpc-metadata-content-type"), HeaderValue::from_static("application/grpc"));
 
-/// The size up to which a message is always joined into one part, where that is needed.
+/// A message up to this size may always be collected in memory, if its [`Framing`] needs it as one part.
 const JOINED_BYTES_MAX: usize = 16 << 20;
 
-/// How a message beyond [`PIECE_BYTES`] is divided into the parts of a response body. A request may choose this by an extension.
+/// How a large message is divided into the parts of a response body. A message is *large* beyond [`PIECE_BYTES`], and is then printed in
+/// *pieces* of that size. A *part* is one chunk of HTTP/1.1, or one message of a WebSocket. A WebSocket's request carries its framing as an
+/// extension.
 #[derive(Clone, Copy)]
 enum Framing {
     /// Each piece is sent as soon as it is printed.
     Pieces,
     /// The message is one part, unless its JSON might take more than half of the pool of memory.
     Chunks,
-    /// The message is one part. One beyond [`JOINED_BYTES_MAX`] is rejected.
+    /// The message is one part. A message beyond [`JOINED_BYTES_MAX`] is rejected.
     WebSocket,
 }
 
@@ -146,6 +148,7 @@ impl Gateway {
             return failed(&Status::unimplemented("Method Not Allowed"));
         }
 
+        // Over HTTP/1, an open-ended call is cancelled at the end of the client's input, both before and during its response.
         let Some(EndOfInput(end)) = request.extensions().get::<EndOfInput>().filter(|_| route.is_open_ended()).cloned() else {
             return self.respond(route, request, usage).await;
         };
@@ -187,6 +190,7 @@ impl Gateway {
     async fn call(&self, route: &Route, request: Request<RequestBody>, usage: &Arc<ConnectionUsage>) -> Result<Call, Status> {
         let (head, body) = request.into_parts();
         let mut metadata = metadata::metadata(&head.headers)?;
+        // The call's pipe has no certificate, so a header has to carry the client's restriction.
         if usage.certificate().is_some_and(|certificate| certificate.is_read_only()) {
             metadata.insert(super::methods::READ_ONLY_CALLER, http::HeaderValue::from_static("true"));
         }
@@ -200,7 +204,8 @@ impl Gateway {
         }
 
         // As in etcd, an empty body is an empty message, and any data after the first value is ignored.
-        let json = requests.next(false).await?.unwrap_or_else(|| Bytes::from_static(b"{}"));
+        let may_idle = false;
+        let json = requests.next(may_idle).await?.unwrap_or_else(|| Bytes::from_static(b"{}"));
         let message = encode(&self.permits, route, json).await?;
         let send = |mut send: SendStream<Bytes>, _| async move {
             // A send error surfaces in the response.
@@ -235,6 +240,8 @@ impl Printing {
         // The status comes last.
         while call.next().await?.is_some() {}
         drop(call);
+
+        // Before printing a sizeable response, wait until the connection has room for it, and count its JSON until that is sent.
         let mut held = None;
         if reply.message.len() > CONVERT_INLINE_MAX {
             usage.room(Payload::Response).await;
@@ -262,6 +269,7 @@ impl Printing {
     /// The call's status, if it fails before the first part of the body is ready.
     async fn respond(mut self) -> Result<Response<ResponseBody>, Status> {
         let Some(first) = self.next().await? else { return Ok(Response::new(ResponseBody::whole(Bytes::new()))) };
+        // A response that ends by itself, such as a range or a snapshot, may pin the history while it is sent.
         let is_pinned = !self.route.takes_stream() && !self.route.is_open_ended();
         let rest = stream::unfold(Some(self), |printing| async move {
             let mut printing = printing?;
@@ -287,6 +295,7 @@ impl Printing {
                         "grpc: received message larger than max ({len} vs. {JOINED_BYTES_MAX})"
                     )));
                 }
+                // Too large to collect in memory, so send it piece by piece after all.
                 Framing::Chunks if len > JOINED_BYTES_MAX.max(self.usage.account.memory.bytes() / 2 / JSON_EXPANSION) => {}
                 Framing::Chunks | Framing::WebSocket => return self.join_pieces(len).await.map(Some),
                 Framing::Pieces => {}
@@ -295,9 +304,11 @@ impl Printing {
         Ok(self.next_piece().await?.map(|piece| self.usage.counted_unless_small(Payload::Message, piece.into()).into()))
     }
 
-    /// Prints a large message of `len` bytes as one part. Its pieces count until they are sent, so slow readers cannot pile up such parts.
+    /// Prints a large message of `len` bytes as one part. Its pieces count against the memory limits until they are sent, so slow readers
+    /// cannot pile up such parts.
     async fn join_pieces(&mut self, len: usize) -> Result<Chunk, Status> {
-        // The call is not polled meanwhile, so no more of the message is buffered.
+        // Reserve memory for all of the JSON; each printed piece then takes over its share of the reservation. The call is not polled
+        // during this wait, so no more of the message is buffered.
         let mut unprinted = self.usage.account.admit(Queued::Conversions, len * JSON_EXPANSION).await.map_err(status)?;
         let mut chunk = Chunk::default();
         while let Some(json) = self.next_piece().await? {
@@ -338,7 +349,7 @@ impl Printing {
         if !self.route.returns_stream() {
             return Ok(Some(json));
         }
-        // A stream's message is wrapped in a line. Only its first piece opens that, and only its last piece closes it.
+        // Each message of a stream is wrapped in `{"result":..}`. Its first piece opens the wrapper, and its last piece closes it.
         let before: &[u8] = if is_beginning { b"{\"result\":" } else { b"" };
         let after: &[u8] = if self.large.is_none() { b"}\n" } else { b"" };
         Ok(Some([before, &escape_html(json), after].concat()))
@@ -347,10 +358,11 @@ impl Printing {
 
 /// Forwards the requests in a body as they arrive.
 async fn forward(permits: Arc<Semaphore>, route: Route, mut requests: Requests, pipe: Arc<ConnectionUsage>, mut send: SendStream<Bytes>) {
+    let may_idle = true;
     loop {
-        let json = match requests.next(true).await {
+        let json = match requests.next(may_idle).await {
             Ok(Some(json)) => json,
-            // A watch stream would stay open without its watch, so a refusal ends the call.
+            // The request was refused for lack of memory. End the call, or a watch stream would stay open without the requested watch.
             Err(status) if status.code() == Code::Unavailable => return send.send_reset(h2::Reason::CANCEL),
             Ok(None) | Err(_) => break,
         };
@@ -382,7 +394,8 @@ async fn convert<T: Send + 'static>(permits: &Arc<Semaphore>, len: usize, work: 
     converting.await.flatten().map_err(|err| Status::internal(format!("failed to convert a message: {err}")))
 }
 
-/// Encodes a request. The message keeps its JSON, and with that its charge, until the server has received it.
+/// Encodes a request. `json` carries the request's memory charge, so the encoded message keeps it alive until the server has received the
+/// message.
 async fn encode(permits: &Arc<Semaphore>, route: &Route, json: Bytes) -> Result<Bytes, Status> {
     let route = route.clone();
     let encoded = convert(permits, json.len(), move || route.request(&json).map(|message| guarded(message, json))).await?;

@@ -101,6 +101,7 @@ pub(crate) struct CallInfo {
     pub caller: Caller,
     pub certificate: Option<Arc<ClientCertificate>>,
     connection: Arc<ConnectionUsage>,
+    /// `None` for an anonymous caller.
     admitted: Option<Box<Admitted>>,
 }
 
@@ -115,7 +116,8 @@ impl CallInfo {
         &self.connection.account
     }
 
-    /// Whether the caller is etcd's Go client in a running program. An etcdctl command about members has a new connection instead.
+    /// Whether the caller is etcd's Go client in a long-running program, rather than in an etcdctl command about members. Both send the
+    /// same version header, but such a command calls right after it has connected, and has used no keys.
     pub fn is_from_go_program(&self) -> bool {
         let ConnectionUsage { opened, has_used_keys, .. } = &*self.connection;
         let startup = if self.credentials().token.is_some() { ETCDCTL_STARTUP_WITH_LOGIN } else { ETCDCTL_STARTUP };
@@ -190,7 +192,7 @@ pub(crate) enum Admission {
 const CLIENT_PACKAGE: &str = "/etcdserverpb.";
 const CLIENT_VERSION: http::HeaderName = http::HeaderName::from_static("client-api-version");
 
-/// The time from its connection within which etcdctl makes its call.
+/// How soon after connecting etcdctl makes its call, without and with a login.
 const ETCDCTL_STARTUP: Duration = Duration::from_millis(750);
 const ETCDCTL_STARTUP_WITH_LOGIN: Duration = Duration::from_secs(5);
 
@@ -303,6 +305,7 @@ impl Router {
             Ok(Box::pin(handler(state.clone(), info, Req::decode(message).map_err(undecodable)?).err_into()))
         });
         self.add(service, method, MethodKind::ServerStream, move |call| {
+            // Only long-lived streams, which have no stall timeout, are closed by `stream_end`.
             let end: BoxFuture<'static, Error> =
                 if stall.is_none() { stream_end(&path, &call.headers) } else { Box::pin(std::future::pending()) };
             stream::serve_responses(call, metrics.start(), stats.clone(), stall, end, handler.clone())
@@ -393,8 +396,12 @@ impl Router {
         is_grpc(request.headers()) || self.has_method(request.uri().path())
     }
 
+    /// Starts serving a request. The returned future completes when the call has ended.
     pub(super) fn call(self: &Arc<Self>, request: Request<RecvStream>, respond: SendResponse<Bytes>, open: OpenStream) -> CallFuture {
         let (head, body) = request.into_parts();
+
+        // A stream of requests needs a buffered body, and is intercepted as it opens. Other calls are intercepted later, once their message
+        // has arrived.
         if matches!(self.methods.get(head.uri.path()), Some(Handler { kind: MethodKind::BidiStream, .. })) {
             if let Some(interference) =
                 self.interceptor_of(&head, &open).and_then(|interceptor| interceptor.intercept(head.uri.path(), None))
@@ -414,11 +421,13 @@ impl Router {
         self.admit(head, RequestBody::Direct(body), respond, open)
     }
 
+    /// The interceptor that applies to a call. For a read-only caller, it is the one that refuses writes.
     fn interceptor_of(&self, head: &Parts, open: &OpenStream) -> Option<Arc<dyn Interceptor>> {
         let is_read_only = open.usage.certificate().is_some_and(|it| it.is_read_only()) || head.headers.contains_key(READ_ONLY_CALLER);
         if is_read_only { Some(Arc::new(OnlyReads)) } else { self.interceptor.clone() }
     }
 
+    /// Checks a call, waits until its caller is identified, and then serves it.
     fn admit(self: &Arc<Self>, head: Parts, body: RequestBody, respond: SendResponse<Bytes>, open: OpenStream) -> CallFuture {
         let (timeout, admission) = match self.check(&head, &open) {
             Ok(checked) => checked,
@@ -447,6 +456,7 @@ impl Router {
         }
     }
 
+    /// Counts an admitted call, and passes it to its method's handler.
     fn serve(
         &self,
         caller: Caller,
@@ -472,6 +482,7 @@ impl Router {
             Some(Handler { serve, .. }) => {
                 let intercepted = self.interceptor_of(&head, &open).map(|interceptor| Box::new((interceptor, head.uri.path().to_owned())));
                 let user = caller.user.as_str().into();
+                // The default caller is anonymous, and has no credentials that the guard would have to recheck.
                 let guard = if caller == Caller::default() { None } else { self.guard.clone() };
                 let admitted = guard.map(|guard| Box::new(Admitted { caller, guard, path: head.uri.into_parts().path_and_query }));
                 serve(ServerCall {

@@ -1,6 +1,7 @@
 //! `grpc.health.v1`: reports whether the server is serving. The only known service is the one with the empty name.
 //!
-//! A member is not serving while it rejects most requests: as a learner, while it sheds its clients, and while it is quarantined.
+//! A member is not serving while it rejects most requests: as a learner, while it sheds its clients so that they move to other members, and
+//! while it is quarantined because its state is corrupt.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -50,7 +50,7 @@ mod status;
 pub(crate) use access::Access;
 pub(crate) use status::StatusPage;
 
-/// The scrapes that send their page before other tasks get their turn.
+/// Maximum scrapes of `/metrics` that go on to send their page before the runtime polls its sockets and other tasks again.
 const SCRAPES_PER_TURN: usize = 8;
 
 const TEXT: HeaderValue = HeaderValue::from_static("text/plain; charset=utf-8");
@@ -130,7 +130,7 @@ impl Check {
             Check::Redundant => return member.redundancy(),
             Check::SerializableRead => member.read(true).await,
             Check::LinearizableRead if let Some(why) = &health.startup_delay => return Err(why.clone()),
-            // The other side may have later writes.
+            // This cluster has diverged from another one, which may have later writes.
             Check::LinearizableRead if let Some(why) = health.divergence.as_ref().and_then(Divergence::refusal) => return Err(why.into()),
             Check::LinearizableRead => member.read(false).await,
         };
@@ -156,7 +156,7 @@ pub(crate) type ExtraPaths = Arc<dyn Fn(&str) -> Option<(HeaderValue, String)> +
 pub(crate) struct Http {
     checks: Arc<dyn Checks>,
     metrics: Arc<Metrics>,
-    /// The page that the waiting scrapes will share. Its rendering has not begun.
+    /// The metrics page that the waiting scrapes will share. It is cleared when its rendering begins, so later scrapes get a new page.
     next_page: Mutex<Weak<OnceLock<Bytes>>>,
     scrape_turns: Semaphore,
     versions: Versions,
@@ -215,13 +215,16 @@ impl Http {
         is_tls: bool,
         usage: &Arc<ConnectionUsage>,
     ) -> Response<ResponseBody> {
+        // The peer port also admits nodes that the cluster's CA has not certified. They may only make bootstrap calls, over gRPC.
         let certificate = usage.certificate();
         if certificate.is_some_and(|certificate| !certificate.is_certified()) {
             return plain_text(StatusCode::FORBIDDEN, "a certificate from the cluster's CA is required\n").map(ResponseBody::whole);
         }
+
         if let Some(response) = self.transport.as_ref().and_then(|transport| upgrade::to_peer_stream(transport, &mut request, usage)) {
             return response;
         }
+
         if !is_tls && let Some(host) = self.access.foreign_host(&request) {
             let text = format!("host {host:?} is not allowed: use TLS, or a name listed in --host-whitelist\n");
             return plain_text(StatusCode::MISDIRECTED_REQUEST, text).map(ResponseBody::whole);
@@ -229,6 +232,8 @@ impl Http {
         if self.access.is_refused_page(request.headers()) {
             return refuse_page();
         }
+
+        // A path under `/v3/` goes to the gateway, except for a CORS preflight. The status page or this module answers all others.
         let origin = self.access.origin(request.headers());
         let gateway = if request.method() == Method::OPTIONS { None } else { self.gateway.as_ref() };
         let mut response = match gateway.and_then(|gateway| Some((gateway, Gateway::path(request.uri().path())?.into_owned()))) {
@@ -266,6 +271,7 @@ impl Http {
                 }
             }
         };
+
         // As in etcd, a WebSocket upgrade gets no CORS headers, because CORS does not apply to WebSockets.
         if response.status() != StatusCode::SWITCHING_PROTOCOLS
             && let Some(origin) = origin
@@ -296,8 +302,10 @@ impl Http {
         if let Some((kind, text)) = self.extra.as_ref().and_then(|extra| extra(path)) {
             return respond(StatusCode::OK, kind, text);
         }
-        let second = path.match_indices('/').nth(1).map_or(path.len(), |(at, _)| at);
-        let checks: &[Check] = match path.split_at(second) {
+
+        // Split the path at its second slash: `/readyz` selects all its checks, and `/readyz/NAME` selects one. Other paths have none.
+        let second_slash = path.match_indices('/').nth(1).map_or(path.len(), |(at, _)| at);
+        let checks: &[Check] = match path.split_at(second_slash) {
             ("/health", "") | ("/version", "") | ("/debug", "/vars") => &[],
             ("/livez", "") => &LIVEZ,
             ("/readyz", "") => &READYZ,
@@ -312,6 +320,7 @@ impl Http {
         if method != Method::GET {
             return only_get();
         }
+
         let query = uri.query().unwrap_or_default();
         match path {
             "/version" => self.version(),
@@ -324,6 +333,7 @@ impl Http {
     /// Renders the metrics once for all scrapes that arrive together. A rendering takes milliseconds, often on Raft's thread, so a crowd
     /// of separate ones would depose the leader. No scrape gets values that were read before it arrived.
     async fn scrape(&self) -> Bytes {
+        // Join the next page, and yield so that the other scrapes that have arrived can join it too. The first to resume renders it.
         let page = {
             let mut next = lock(&self.next_page);
             let page = next.upgrade().unwrap_or_default();
@@ -334,12 +344,13 @@ impl Http {
 
         let render = || {
             *lock(&self.next_page) = Weak::new();
+            // The extra paths may supply the whole page.
             let of_node = self.extra.as_ref().and_then(|extra| extra("/metrics"));
             Bytes::from(of_node.map_or_else(|| self.metrics.text(), |(_, text)| text))
         };
         let text = page.get_or_init(render).clone();
 
-        // Sending a page takes time too, so only a few scrapes go on in each turn of the runtime.
+        // Sending a page takes time too, so let only a few scrapes continue between two yields.
         let _turn = self.scrape_turns.acquire().await;
         yield_to_io().await;
         text
@@ -376,6 +387,7 @@ impl Http {
         let selects_all = path.strip_prefix('/') == Some(list);
         let excluded: BTreeSet<String> = if selects_all { values(query, "exclude").collect() } else { BTreeSet::new() };
         let verbose = values(query, "verbose").next().is_some();
+
         let mut lines = String::new();
         let mut failed = false;
         let requested = if path == "/readyz" && values(query, "redundant").next().is_some() { Some(&Check::Redundant) } else { None };
@@ -392,6 +404,7 @@ impl Http {
                 }
             };
         }
+
         if failed {
             tracing::warn!(checks = lines.trim_end(), "a health check failed");
             return plain_text(StatusCode::SERVICE_UNAVAILABLE, lines + "\n");

@@ -3,10 +3,13 @@
 //! A range that is too large to hold in memory is read chunk by chunk, as the client consumes it; the revision is pinned from the first
 //! chunk to the last. A large range that is in memory is also sent in chunks, so that other responses on the connection can interleave.
 //! Range sends the chunks as one message, whose length is known in advance. RangeStream sends each chunk as a separate message, the last
-//! one with the header, `more` and the count. Its chunks start with a few keys and grow towards [`RangeAnswer::chunk_bytes`], so that the first keys
-//! arrive quickly and a large range needs few messages.
+//! one with the header, `more` and the count. Its chunks start with a few keys and grow towards [`RangeAnswer::chunk_bytes`], so that the
+//! first keys arrive quickly and a large range needs few messages.
 //!
-//! A large read waits for [its memory](crate::budget::memory), and keeps that until it is encoded.
+//! Usually a read first lists its keys as *hits*, with or without their pairs. If even that list would be too long, a *walk* finds the
+//! keys while they are sent.
+//!
+//! A large read waits for [its memory](crate::budget::memory), and keeps that memory until its response is encoded.
 
 use std::sync::Arc;
 
@@ -54,6 +57,8 @@ pub(crate) async fn collect(member: &Member, mut answer: RangeAnswer) -> Result<
         return answer.collect();
     }
 
+    // Some pairs are still on disk. `long_reads` calls the closure once per step: `charge` fails when a step has done its share of work,
+    // and the next call continues with the remaining hits.
     let mut hits = std::mem::take(&mut answer.result.hits).into_iter();
     let mut kvs = Vec::with_capacity(hits.len());
     let pin = answer.pin.take();
@@ -76,6 +81,7 @@ pub(crate) async fn collect(member: &Member, mut answer: RangeAnswer) -> Result<
 /// `refused`, if the recheck yields the same caller.
 async fn identify_again(member: &Arc<Member>, call: &mut CallInfo, refused: ApplyError) -> Result<()> {
     let caller = permissions::identify(member, call.credentials()).await?;
+    // A retry can succeed only if the caller has changed.
     if std::mem::replace(&mut call.caller, caller) == call.caller { Err(refused.into()) } else { Ok(()) }
 }
 
@@ -92,6 +98,7 @@ async fn read(member: &Arc<Member>, call: &mut CallInfo, request: &RangeRequest)
 
 /// Runs a Txn. A read-only Txn is handled like a Range: it may wait, and is then retried if its caller has to be identified again.
 pub(super) async fn txn(member: Arc<Member>, mut call: CallInfo, request: TxnRequest) -> Result<TxnResponse> {
+    // The condition never changes: a read-only Txn loops until it returns, and any other Txn skips the loop.
     while txn::is_read_only(&request) {
         match member.read_only_txn(&call.caller, &request, Some(call.account())).await {
             Err(Error::Apply(refused @ (ApplyError::AuthOldRevision | ApplyError::UserEmpty))) => {
@@ -110,7 +117,7 @@ pub(super) async fn delete_range(member: Arc<Member>, call: CallInfo, request: D
     member.delete_range(call.caller, request).await
 }
 
-/// Whether a range has so many keys that even their list is not held. They are then found while they are sent.
+/// Whether a range has too many keys to list them in memory, so that a walk has to find them.
 fn needs_walk(member: &Member, request: &RangeRequest) -> bool {
     !request.range_end.is_empty() && RangeScan::new(request, 0, 0).needs_walk(&member.store())
 }
@@ -118,7 +125,8 @@ fn needs_walk(member: &Member, request: &RangeRequest) -> bool {
 /// Pins the revision of a range that [needs a walk](needs_walk), and counts its keys. The answer has no hits.
 async fn read_for_walk(member: &Arc<Member>, call: &mut CallInfo, request: &RangeRequest) -> Result<RangeAnswer> {
     let mut answer = read(member, call, &RangeRequest { count_only: true, ..request.clone() }).await?;
-    // A list that waits for its quorum holds no memory.
+    // Wait for the walk's memory only now, so that the read held none of it while it waited for its quorum. Release the count's charge
+    // first, because a call must not wait for a kind of memory that it holds.
     answer.charge = None;
     let account = call.account();
     let charge = account.admit_read(2 * RANGE_CHUNK_BYTES + member.options.max_request_bytes + account.read_overhead).await?;
@@ -148,12 +156,14 @@ pub(super) async fn range(member: Arc<Member>, mut call: CallInfo, request: Rang
     Ok(streamed(member, answer, None, pair_bytes))
 }
 
-/// Walks the range twice: for the length of the response, and while it is sent.
+/// Walks the range twice: first to measure the response, whose length precedes it on the wire, and again while it is sent.
 async fn walked_range(member: Arc<Member>, mut call: CallInfo, request: RangeRequest) -> Result<MaybeStreamed<RangeResponse>> {
     let mut answer = read_for_walk(&member, &mut call, &request).await?;
     let mut measured = walk_of(&answer, &request)?;
     let sent = walk_of(&answer, &request)?;
 
+    // The measurement runs in steps on a blocking thread, so the closure owns the pin, and hands it back at the end. `validate` fails if
+    // the pin has been revoked meanwhile.
     let mut pin = answer.pin.take();
     let mut pair_bytes = 0;
     let measure = move |allowance: &Allowance| {
@@ -166,7 +176,7 @@ async fn walked_range(member: Arc<Member>, mut call: CallInfo, request: RangeReq
     Ok(streamed(member, RangeAnswer { pin, ..answer }, Some(sent), pair_bytes))
 }
 
-/// A response whose pairs have `pair_bytes`, and are read as in [`chunks`].
+/// A response that is produced by [`chunks`] as the client reads it. `pair_bytes` is the encoded size of all its pairs.
 fn streamed(member: Arc<Member>, answer: RangeAnswer, walk: Option<RangeWalk>, pair_bytes: usize) -> MaybeStreamed<RangeResponse> {
     // The encoded header followed by the encoded chunks is a valid encoded response.
     let head = RangeResponse { header: Some(answer.header), ..RangeResponse::default() }.encode_to_vec();
@@ -209,32 +219,33 @@ fn chunks<T: Send + 'static>(
     let bytes = bytes.min(chunk_bytes);
     let is_walk = walk.is_some();
     let hits = hits.into_iter().chain(walk.into_iter().flatten()).peekable();
+    // The pin and the memory charge travel with the remaining hits, so that the last chunk releases both.
     let begin = (member, Some((hits, (pin, charge))), keys);
     futures_util::stream::try_unfold(begin, move |(member, left, keys)| async move {
         // `left` is `None` once the last chunk has been read.
-        let Some((mut hits, kept)) = left else { return Ok(None) };
+        let Some((mut hits, pin_and_charge)) = left else { return Ok(None) };
         let on_disk = is_walk || hits.peek().is_some_and(|hit| hit.kv.is_none());
         let read = move || {
             let mut kvs = Vec::new();
-            let mut read = 0;
+            let mut read_bytes = 0;
             while kvs.len() < keys
-                && read < bytes
+                && read_bytes < bytes
                 && let Some(hit) = hits.next()
             {
-                let kv = hit.fetch(kept.0.as_ref(), keys_only)?;
-                read += kv.encoded_len();
+                let kv = hit.fetch(pin_and_charge.0.as_ref(), keys_only)?;
+                read_bytes += kv.encoded_len();
                 kvs.push(kv);
             }
             let is_last = hits.peek().is_none();
-            if let Some(pin) = kept.0.as_ref().filter(|_| is_walk) {
-                // Without its pin, a walk may have missed keys.
+            if let Some(pin) = pin_and_charge.0.as_ref().filter(|_| is_walk) {
+                // Fail if the pin has been revoked, because the walk may then have missed keys.
                 pin.validate(Ok(()))?;
             }
 
             let (chunk, left) = if is_last {
                 (RangeResponse { header: Some(header), kvs, more, count }, None)
             } else {
-                (RangeResponse { kvs, ..RangeResponse::default() }, Some((hits, kept)))
+                (RangeResponse { kvs, ..RangeResponse::default() }, Some((hits, pin_and_charge)))
             };
             Ok::<_, Error>((convert(chunk), left))
         };

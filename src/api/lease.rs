@@ -69,9 +69,11 @@ impl Api {
             }
             None => None,
         };
+
+        // Only the leader knows the remaining time, which is -1 for an unknown lease. The other fields come from the local state.
         let remaining = self.member.leases.remaining(request.id).await?;
         let found = loop {
-            if let Some(found) = self.settled_time_to_live(caller, &request) {
+            if let Some(found) = self.try_time_to_live(caller, &request) {
                 break found?;
             }
             self.member.pause(MOVING_KEYS_POLL_INTERVAL).await?;
@@ -86,8 +88,9 @@ impl Api {
         })
     }
 
-    /// Looks up a lease. Returns `None` if its keys are wanted, and a long write has changed only some of them so far.
-    fn settled_time_to_live(&self, caller: &Caller, request: &LeaseTimeToLiveRequest) -> Option<Result<Option<TimeToLive>, ApplyError>> {
+    /// Looks up a lease in the local state; the inner `None` means that there is no such lease. The outer `None` means "try again": the
+    /// lease's keys are wanted, but a long write has updated only some of the leases' keys so far.
+    fn try_time_to_live(&self, caller: &Caller, request: &LeaseTimeToLiveRequest) -> Option<Result<Option<TimeToLive>, ApplyError>> {
         let machine = &self.member.machine;
         let auth = self.member.auth();
         let lessor = lock(&machine.lessor);
@@ -112,7 +115,8 @@ impl Api {
         let header = Some(self.member.header_now());
         let is_admin = self.check_admin(caller).is_ok();
 
-        // Walk by id, because a renewal between two steps changes the order of the expiries.
+        // Collect the leases in steps, and release the lock between them. Go by id, because a renewal between two steps changes the order
+        // of the expiries.
         let mut expiries = Vec::new();
         let mut next = Some(i64::MIN);
         while let Some(first) = next {

@@ -1,8 +1,8 @@
 //! Limits on the resources that clients and peers can make a server hold, and the counters that enforce them.
 //!
 //! [`ConnectionUsage`] counts the resources of one connection, and [`Limits`] those of one kind of port. All ports take their connections
-//! from the member's [slots](crate::budget::connection_slots). Client ports share its [memory](crate::budget::memory); the others count their
-//! own, so that no client can delay Raft or a health check. Each count is held by a guard, which releases it on drop:
+//! from the member's [slots](crate::budget::connection_slots). Client ports share its [memory](crate::budget::memory); the others count
+//! their own, so that no client can delay Raft or a health check. Each count is held by a guard, which releases it on drop:
 //!
 //! | guard | counts | beyond the limit |
 //! |---|---|---|
@@ -41,31 +41,33 @@ pub(super) use arrival::REQUEST_TIMEOUT;
 use unread::Unread;
 pub(super) use unread::{HeldBytes, Payload};
 
-/// Each port that is open to anyone gets `memory-limit` divided by this.
+/// The pool of each port other than the client and peer ports is `memory-limit` divided by this. Such ports are open to anyone.
 const OPEN_PORT_SHARE: usize = 32;
 
 /// The peer port's pool is `memory-limit` divided by this. It has room for all connections that the slots allow.
 const PEER_PORT_SHARE: usize = 2;
 
-/// A gateway call runs both ends of a further connection.
+/// The memory of a gateway call, which runs both ends of an in-process connection.
 #[cfg(any(feature = "gateway", test))]
 const GATEWAY_CALL_BYTES: usize = 2 * CONNECTION_BYTES;
 
 /// The buffers in which the gateway receives a large response and converts it to JSON.
 const GATEWAY_READ_BYTES: usize = 1 << 20;
 
-/// A connection may always have this many streams, because their limit may shrink below those that are open.
+/// A connection may always have this many streams. The pool's limit for streams can shrink below the number that other connections have
+/// open, which would otherwise lock it out.
 const STREAMS_FREE: usize = 3;
 
 /// A request up to this size counts as a part of its stream, so that small requests are neither slowed nor refused.
 const UNCOUNTED_REQUEST_BYTES: usize = 1 << 10;
 
-/// The bounds of a stream's flow control window, which grows with the pool.
+/// A stream's flow control window is the size of the pool divided by [`POOL_PER_WINDOW`], within these bounds.
 const STREAM_WINDOW_MIN: usize = 64 << 10;
 pub(super) const STREAM_WINDOW_MAX: usize = 512 << 10;
 const POOL_PER_WINDOW: usize = 4096;
 
-/// A connection may send one large request at a time for each this many bytes of the pool, so that one slow link cannot take all of it.
+/// A connection may send one large request at a time, and one more for every this many bytes in the pool. One slow link thus cannot take
+/// the whole pool.
 const POOL_PER_UPLOAD: usize = 8 << 20;
 
 /// The connection settings.
@@ -83,7 +85,7 @@ pub(crate) struct Limits {
     port: Port,
     pub(super) slots: Arc<ConnectionSlots>,
     pub(super) memory: Arc<ClientMemory>,
-    /// The pipes of gateway calls. They take no descriptor, and so no slot, but may be as many.
+    /// Limits the pipes of gateway calls. They need no file descriptor, and so take no connection slot, but have a limit of the same size.
     #[cfg_attr(not(any(feature = "gateway", test)), expect(dead_code, reason = "for the gateway"))]
     gateway_calls: Arc<Semaphore>,
     /// The connections of clients by their ids, without the pipes of gateway calls.
@@ -91,7 +93,7 @@ pub(crate) struct Limits {
     pub(super) closed: Arc<ClosedConnections>,
     /// Locked by the task that [ends shortages](Self::end_shortages).
     shortage_task: tokio::sync::Mutex<()>,
-    /// Large requests are decompressed one at a time, because blocking threads are scarce.
+    /// Large requests are decompressed or decoded one at a time, because blocking threads are scarce.
     pub(super) decompression: Arc<Semaphore>,
 }
 
@@ -175,7 +177,7 @@ impl Limits {
     }
 }
 
-/// Counts a connection against the limits until it is dropped.
+/// A connection's admission. It counts the connection against the limits until it is dropped.
 pub(super) enum Place {
     Socket {
         slot: Slot,
@@ -203,14 +205,17 @@ pub(super) struct ConnectionUsage {
     has_close_reason: AtomicBool,
     /// Whether the socket is full.
     is_blocked: AtomicBool,
+    /// Whether the peer has shown a sign of life since the last [`take_progress`](Self::take_progress).
     has_progress: AtomicBool,
-    /// The bytes that were received since the last [look](Self::take_received).
+    /// The bytes that were received since the last [`take_received`](Self::take_received).
     received: AtomicUsize,
     unread: Unread,
     streams: AtomicUsize,
-    /// The bytes that waiting uploads may send, and whether an upload has begun since the connection last adapted its windows.
+    /// The bytes that flow control still lets the client send for uploads that wait for memory. An *upload* is a large request.
     pub parked_bytes: AtomicUsize,
+    /// Whether an upload has been admitted since the connection last adapted its flow control windows.
     pub has_uploaded: AtomicBool,
+    /// Limits the uploads that may arrive at the same time; see [`POOL_PER_UPLOAD`].
     arrivals: Arc<Semaphore>,
     certificate: OnceLock<Arc<ClientCertificate>>,
     pub opened: Instant,
@@ -331,7 +336,8 @@ impl ConnectionUsage {
         bytes
     }
 
-    /// Records that the socket accepted bytes. Unless it was full, it would have done so for a dead peer too.
+    /// Records that the socket accepted bytes. That is a sign of life only if the socket was full before, because the kernel accepts bytes
+    /// for a dead peer too.
     pub fn note_written(&self) {
         if self.is_blocked() {
             self.is_blocked.store(false, Ordering::Relaxed);
@@ -357,10 +363,10 @@ impl ConnectionUsage {
         Some(OpenStream { usage: self.clone(), charges: Vec::new() })
     }
 
-    /// Counts request bytes that cannot wait, because they are few or have arrived.
+    /// Charges the memory of a request without waiting, because the request is small or has already arrived.
     ///
     /// # Errors
-    /// Unavailable, if they would take the reserve of short calls.
+    /// Unavailable, if the request would use up the memory that is reserved for short calls.
     pub fn charge_request(&self, bytes: usize) -> Result<Charge, Status> {
         let memory = &self.limits.memory;
         if bytes <= UNCOUNTED_REQUEST_BYTES {
@@ -369,8 +375,8 @@ impl ConnectionUsage {
         memory.try_charge(Standing::Requests, bytes, Refusal::Requests).map_err(status)
     }
 
-    /// Waits until a request may take `bytes`. Meanwhile it keeps the bytes that it has `received`, and flow control holds back most of
-    /// those that are `missing`.
+    /// Waits until a request may take `bytes` of memory. `received` is the size of the part that has arrived, and stays in memory
+    /// meanwhile. `missing` is the size of the rest, most of which flow control holds back.
     ///
     /// # Errors
     /// Unavailable, if there is not even the memory to wait.
@@ -378,17 +384,19 @@ impl ConnectionUsage {
         if bytes <= SMALL_BYTES {
             return Ok(Upload { charge: self.charge_request(bytes)?, arriving: None });
         }
-        // The gateway has waited for this request, and holds its memory until it is here.
+        // The gateway has already waited for this request's memory, and holds it until the request has arrived here. Do not wait again.
         if self.is_gateway_call() {
             return Ok(Upload { charge: self.account.charge(Queued::Uploads, bytes), arriving: None });
         }
 
+        // An upload needs one of the connection's permits, and memory. Usually both are available at once.
         let arriving = self.arrivals.clone().try_acquire_owned().ok();
         let at_once =
             arriving.and_then(|permit| Some(Upload { charge: self.account.try_admit(Queued::Uploads, bytes)?, arriving: Some(permit) }));
         let upload = match at_once {
             Some(upload) => upload,
             None => {
+                // Waiting takes memory too: the stream, the bytes received, and those that the client may still send.
                 let window = missing.min(self.limits.stream_window());
                 let buffered = STREAM_BYTES + received + window;
                 let _buffered = self.limits.memory.try_charge(Standing::Waiters, buffered, Refusal::Requests).map_err(status)?;
@@ -402,7 +410,8 @@ impl ConnectionUsage {
     }
 }
 
-/// An admitted request: its memory until it is answered, and its place on the connection until it has arrived.
+/// An admitted request. The caller keeps `charge` until the request is answered. It keeps `arriving`, one of the connection's upload
+/// permits, until the request has arrived.
 pub(super) struct Upload {
     pub charge: Charge,
     pub arriving: Option<OwnedSemaphorePermit>,
@@ -435,7 +444,7 @@ impl Drop for ConnectionUsage {
 /// Counts an open stream until it is dropped, and its request until that is answered.
 pub(super) struct OpenStream {
     pub usage: Arc<ConnectionUsage>,
-    /// At most one each for its headers and its message, and two for idling.
+    /// The charges for the request's headers and message. [`count_idle`](Self::count_idle) replaces them.
     pub charges: Vec<Charge>,
 }
 
@@ -451,11 +460,11 @@ impl OpenStream {
         Ok(())
     }
 
-    /// Counts a call that may idle for days, with the `bytes` that it takes beyond any stream. Its request becomes standing memory,
-    /// because no upload should wait for that.
+    /// Counts a call that may idle for days, with the `bytes` that it takes beyond any stream. The request's charges are moved to standing
+    /// memory, because uploads would otherwise wait for memory that may not be freed for days.
     ///
     /// # Errors
-    /// Unavailable, if the call would leave too little for those that end it.
+    /// Unavailable, if too little memory would remain for short calls, such as the Unlock that this call waits for.
     pub fn count_idle(&mut self, bytes: usize, reason: Refusal) -> Result<(), Status> {
         let request_bytes = self.charges.drain(..).map(|charge| charge.bytes()).sum();
         let charge = |part, bytes| self.usage.limits.memory.try_charge(part, bytes, reason).map_err(status);

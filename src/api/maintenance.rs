@@ -129,8 +129,9 @@ impl Api {
         let permit = self.snapshots.clone().try_acquire_owned().map_err(|_| ApplyError::TooManyRequests)?;
         // Nodes of release 0.1.0 send the cluster header instead of the backup header.
         let is_backup = headers.contains_key(BACKUP) || headers.contains_key(CLUSTER);
+        let newest = false;
         let mut backup = match is_backup {
-            true => self.backup(caller, false).await?,
+            true => self.backup(caller, newest).await?,
             false => {
                 // The previous etcd release accepts only snapshots with its own storage version. Enabling a downgrade selects that version.
                 let downgrade = self.downgrade_info();
@@ -138,6 +139,8 @@ impl Api {
                 Backup::start_for_etcd(self.member.clone(), self.members(), version).await?
             }
         };
+
+        // Read one chunk ahead, to know which chunk is the last.
         let first = backup.next().await?;
         let left = backup.size();
         let blobs = futures_util::stream::try_unfold((first, left, backup, permit), |(blob, left, mut backup, permit)| async move {
@@ -197,6 +200,7 @@ impl Backup {
     /// `Corrupt` if the state is known to be corrupt; `Stopped`; with `newest`, the errors of a linearizable read.
     pub async fn start(member: Arc<Member>, newest: bool) -> Result<Backup> {
         let began = member.machine.now();
+        // A backup records its timeline, so first commit an id for the timeline if it has none yet.
         member.name_timeline().await;
         let start = member.start_backup(newest).await?;
         let created = unix_time::since_epoch(environment::now());
@@ -211,7 +215,8 @@ impl Backup {
     /// As [`start`](Self::start).
     async fn start_for_etcd(member: Arc<Member>, members: Vec<etcdserverpb::Member>, version: String) -> Result<Backup> {
         let began = member.machine.now();
-        let start = member.start_backup(false).await?;
+        let newest = false;
+        let start = member.start_backup(newest).await?;
         let begin = move || {
             // A restored cluster has new members, which may get the ids of removed ones.
             let raft = RaftMetadata { members: &members, removed: &Default::default(), position: None, storage_version: Some(&version) };
@@ -248,10 +253,13 @@ impl Backup {
                 self.writer = Some(writer);
                 return Ok(None);
             }
+
             let began = self.member.machine.now();
             let has_recent_writes = self.activity.is_recent(began, self.member.store().revision());
             let step = self.member.blocking(move || writer.step().map(|chunks| (writer, chunks))).await?;
             let (writer, chunks) = step?;
+
+            // Give way to writing clients; see `PAUSE_FACTOR`.
             if !writer.is_finished() && has_recent_writes && !self.member.background().must_hurry_reads() {
                 self.member.pause(PAUSE_FACTOR * self.member.machine.now().saturating_sub(began)).await?;
             }

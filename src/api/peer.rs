@@ -184,6 +184,7 @@ impl Handler for StreamHandler {
     fn refused(&self, by: u64, reason: &str) {
         let Some(member) = self.member.upgrade() else { return };
         let stops = member.handle_refusal(by, reason);
+        // A member that stops because it was removed needs no warning about the refusal.
         if !(stops && reason == REMOVED)
             && let Some(unreported) = self.refused.admit()
         {

@@ -23,7 +23,8 @@ use super::methods::AUTHENTICATE;
 use super::{Api, status};
 use crate::net::tls::ClientCertificate;
 
-/// Identifies the caller. An invalid token is rejected only by methods that require a token.
+/// Identifies the caller, at once if that needs no waiting. An invalid token is rejected only by methods that require a token. The default
+/// `Caller` is anonymous.
 pub(super) fn admit(
     member: &Arc<Member>,
     path: &str,
@@ -31,15 +32,20 @@ pub(super) fn admit(
     certificate: Option<&Arc<ClientCertificate>>,
 ) -> Result<Admission, Status> {
     let is_enabled = member.machine.is_auth_enabled();
-    // A login ignores credentials, because a client may still send its old token.
+    // A sole voter cannot lag, so it knows for sure that authentication is disabled. A login ignores credentials, because a client may
+    // still send its old token. Health checks and reflection need none.
     if (!is_enabled && member.leadership.is_sole_voter()) || path == AUTHENTICATE.path || path.starts_with("/grpc.") {
         return Ok(Admission::Admitted(Caller::default()));
     }
+
+    // On a lagging member, authentication may only seem to be disabled. A token from a login that it has not applied reveals that.
     let credentials = Credentials::new(headers, certificate);
     if !is_enabled && credentials.unapplied_login(member).is_none() {
         return Ok(Admission::Admitted(Caller::default()));
     }
-    match credentials.identify(member, false) {
+
+    let can_wait = false;
+    match credentials.identify(member, can_wait) {
         Ok(caller) if is_enabled => Ok(Admission::Admitted(caller)),
         Err(Unidentified::InvalidToken) => Ok(Admission::Admitted(Caller::invalid())),
         _ => {
@@ -78,13 +84,15 @@ impl Credentials {
     /// The log index of the login that issued the token, if this member may not have applied that entry yet. A lagging member may not even
     /// know yet that authentication is enabled.
     fn unapplied_login(&self, member: &Member) -> Option<u64> {
-        let is_up_to_date = member.leadership.is_sole_voter() || member.leadership.is_learner();
-        if is_up_to_date {
+        // A sole voter does not lag. A learner may, but it cannot request the read index that it would need to catch up.
+        let skips_catch_up = member.leadership.is_sole_voter() || member.leadership.is_learner();
+        if skips_catch_up {
             return None;
         }
         member.users.unapplied_login(self.token.as_ref()?.as_bytes())
     }
 
+    /// Without `can_wait`, a token whose signature has not been verified before yields `NotVerified`, because verifying takes milliseconds.
     fn identify(&self, member: &Member, can_wait: bool) -> Result<Caller, Unidentified> {
         member.users.identify(self.token.as_ref().map(|token| token.as_bytes()), self.common_name(), can_wait)
     }

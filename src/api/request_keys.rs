@@ -27,6 +27,8 @@ impl RequestKeys {
 
     /// The keys of an encoded request to the method with this name.
     pub fn decode(method: &str, message: Bytes) -> RequestKeys {
+        // Decoding all of a long request again would block this thread. Decode only the first operation of a Txn; any other long request is
+        // reported without keys.
         if fields::is_long(method, &message) {
             let first = fields::first_operation(&message).filter(|_| method == "Txn").and_then(|first| RequestOp::decode(first).ok());
             return RequestKeys::of_txn(&TxnRequest { success: Vec::from_iter(first), ..TxnRequest::default() });

@@ -128,7 +128,7 @@ pub(crate) struct App {
     /// Separate limits and a restricted router for clients without a certificate from the cluster's own CA. Anyone can connect without that
     /// certificate.
     pub uncertified: Option<(Arc<Limits>, Arc<Router>)>,
-    /// If set, these services handle the requests instead. They can be replaced while connections are open.
+    /// If set, the `grpc` and `http` of this other `App` handle the requests instead. It can be replaced while connections are open.
     pub delegate: Option<Arc<Mutex<App>>>,
     /// While this member [is starting](Checks::is_starting), HTTP/2 connections are closed at once, so that gRPC clients use other endpoints.
     pub gate: Option<Arc<dyn Checks>>,
@@ -200,7 +200,9 @@ impl Listener {
     pub async fn on_all_addresses(addr: SocketAddr, shared: bool) -> Result<Self> {
         match bind((Ipv6Addr::UNSPECIFIED, addr.port()).into(), shared, true) {
             Ok(listener) => Ok(Listener::Tcp(listener, Security::Plain)),
+            // The port may be in use only in the other family, so try the address as it was given.
             Err(err) if err.kind() == io::ErrorKind::AddrInUse => Listener::tcp(addr, shared).await,
+            // Assume that the system has no IPv6.
             Err(_) => Listener::tcp((Ipv4Addr::UNSPECIFIED, addr.port()).into(), shared).await,
         }
     }
@@ -282,7 +284,7 @@ impl Listener {
                 // Responses are written whole, so Nagle's algorithm would only delay them.
                 let _ = stream.set_nodelay(true);
                 // Without TCP keepalive, an idle connection to a dead peer would stay open forever.
-                let _ = probe(&stream);
+                let _ = enable_tcp_keepalive(&stream);
                 let _ = system::limit_unsent_bytes(&stream, UNSENT_BYTES_MAX);
                 Ok((SocketStream::Tcp(stream), ClientAddress::Tcp(address)))
             }
@@ -302,7 +304,7 @@ fn bind(addr: SocketAddr, shared: bool, is_dual_stack: bool) -> io::Result<Arc<L
     Ok(Arc::new(Listening::new(socket.listen(BACKLOG)?)))
 }
 
-fn probe(stream: &TcpStream) -> rustix::io::Result<()> {
+fn enable_tcp_keepalive(stream: &TcpStream) -> rustix::io::Result<()> {
     sockopt::set_tcp_keepidle(stream, TCP_PROBE_AFTER)?;
     sockopt::set_tcp_keepintvl(stream, TCP_PROBE_INTERVAL)?;
     sockopt::set_tcp_keepcnt(stream, TCP_PROBES)?;
@@ -312,6 +314,7 @@ fn probe(stream: &TcpStream) -> rustix::io::Result<()> {
 /// A running listener, and the connections it has accepted.
 pub(crate) struct Serving {
     tasks: TaskTracker,
+    /// Cancelling `stop` begins a graceful shutdown. Cancelling `cut` drops all connections at once.
     stop: CancellationToken,
     cut: CancellationToken,
 }
@@ -326,6 +329,8 @@ impl Serving {
     pub fn start_on(threads: Arc<ConnectionThreads>, listener: Listener, limits: Arc<Limits>, app: App) -> Self {
         let serving = Serving { tasks: TaskTracker::new(), stop: CancellationToken::new(), cut: CancellationToken::new() };
         let connections = Connections { threads, tasks: serving.tasks.clone(), cut: serving.cut.clone() };
+        // Two kinds of background tasks close connections: one when a certificate is no longer accepted, and one for each `Limits` when
+        // stalled clients cause a shortage of memory.
         if let Security::Tls(tls) | Security::Either(tls) = listener.security() {
             serving.tasks.spawn(serving.stop.clone().run_until_cancelled_owned(async move { tls.enforce_changes().await }));
         }
@@ -425,6 +430,7 @@ async fn accept(listener: Listener, limits: Arc<Limits>, app: App, connections: 
         };
         backoff.reset();
 
+        // A full port that serves plain HTTP may still admit the connection as a probe.
         let Some(place) = limits.admit().or_else(|| app.current().http.as_ref().and_then(|_| limits.admit_probe())) else {
             limits.closed.record(CloseReason::TooManyConnections, address);
             continue;

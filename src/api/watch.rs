@@ -68,6 +68,7 @@ pub(super) fn admit_with_first_leader(
     headers: &HeaderMap,
     certificate: Option<&Arc<ClientCertificate>>,
 ) -> Result<Admission, Status> {
+    // The transport's epoch is the time at which this member started.
     let deadline = member.transport().epoch() + LEADERLESS_CHECKS * member.options.election_timeout;
     let check_deadline = move || if Instant::now() < deadline { Ok(()) } else { Err(status(ApplyError::NoLeader.into())) };
     check_deadline()?;
@@ -95,7 +96,8 @@ impl Api {
         let stop = self.stop.clone();
         let requires_leader = requires_leader(headers);
         let injected = self.interceptor.as_ref().map_or_else(|| std::future::pending().boxed(), |it| it.stream_end(path));
-        // Watches, and the calls that wait on them, get the same error from their session.
+        // Only a stream of renewals follows the shedding here. Watches, and the calls that wait on them, get the same error from their
+        // session.
         let mut shedding = (path == super::methods::LEASE_KEEP_ALIVE.path).then(|| member.shedding());
         let shed = async move { shedding.as_mut()?.wait_for(|is_shedding| *is_shedding).await.ok().map(drop) };
         let leaderless = async move {
@@ -150,14 +152,16 @@ pub(crate) struct WatchStream {
     session: Session,
     member: Arc<Member>,
     account: Account,
-    /// The large revision that is being sent. It precedes all other responses.
+    /// The revision that is being sent chunk by chunk, because it is too large to encode at once. All other responses wait for it.
     large: Option<BoxStream<'static, Result<Output, Error>>>,
     /// The client's credentials, which are checked each time a watch is created.
     credentials: Credentials,
     /// The request stream; `None` once the client has closed its side.
     requests: Option<Requests<WatchRequest>>,
-    every: Duration,
+    progress_interval: Duration,
+    /// Times the progress notifications; `None` until a watch asks for them.
     progress: Option<Interval>,
+    /// Whether the client has sent [`REPORT_REWINDS`].
     reports_rewinds: bool,
     /// See [`Api::stream_end`].
     end: Fuse<BoxFuture<'static, Error>>,
@@ -174,12 +178,12 @@ impl WatchStream {
             member: api.member.clone(),
             credentials: opened.credentials,
             requests: Some(opened.requests),
-            every: api.info.watch_progress_interval,
+            progress_interval: api.info.watch_progress_interval,
             progress: None,
         }
     }
 
-    fn take(&mut self, request: WatchRequest) {
+    fn handle_request(&mut self, request: WatchRequest) {
         match request.request_union {
             Some(RequestUnion::CreateRequest(create)) => {
                 let caller = self.credentials.caller(&self.member);
@@ -188,8 +192,8 @@ impl WatchStream {
                 }
                 self.member.create_watch(&mut self.session, caller, &create);
                 if self.progress.is_none() && create.progress_notify {
-                    let jitter = self.every * rand::random_range(0..=PROGRESS_JITTER_PERCENT) / 100;
-                    self.progress = Some(ticks(self.every + jitter));
+                    let jitter = self.progress_interval * rand::random_range(0..=PROGRESS_JITTER_PERCENT) / 100;
+                    self.progress = Some(ticks(self.progress_interval + jitter));
                 }
             }
             Some(RequestUnion::CancelRequest(cancel)) => self.session.cancel(cancel.watch_id),
@@ -199,8 +203,9 @@ impl WatchStream {
         }
     }
 
-    /// Returns the response, or begins to send it if it is a large revision.
+    /// Turns the session's answer into a response. For a large revision, starts `self.large` instead, and returns `None`.
     fn encode(&mut self, mut answer: WatchAnswer) -> Result<Option<Frame>, Error> {
+        // A compacted watch has a reason only if a test server has rewound it. Other clients get none, as from etcd.
         if answer.compact_revision > 0 && !self.reports_rewinds {
             answer.cancel_reason.clear();
         }
@@ -216,7 +221,7 @@ impl WatchStream {
             account: self.account.clone(),
             head,
             allows_fragments,
-            has_turn: self.session.holds_read_memory(),
+            holds_read_memory: self.session.holds_read_memory(),
         };
         self.large = Some(sending.outputs(revision));
         Ok(None)
@@ -238,7 +243,7 @@ impl Frame {
         Frame { head, bodies, later_bytes: 0 }
     }
 
-    /// Appends the response to `out` as a gRPC message. Returns its events instead, if they are too large to copy.
+    /// Appends the response to `out` as a gRPC message. If its events are too large to copy, appends only the head, and returns the events.
     fn encode(self, out: &mut BytesMut) -> Result<Vec<Bytes>, Status> {
         let Frame { head, bodies, later_bytes } = self;
         let head_len = head.encoded_len();
@@ -284,7 +289,7 @@ impl WatchStream {
                 break;
             }
             match requests.poll_next_unpin(cx) {
-                Poll::Ready(Some(request)) => self.take(request?),
+                Poll::Ready(Some(request)) => self.handle_request(request?),
                 // The client has closed its side but may still be reading, so its watches continue, as in etcd.
                 Poll::Ready(None) => self.requests = None,
                 Poll::Pending => break,

@@ -149,7 +149,7 @@ impl Call {
         Ok(Reply { message, _counted: counted })
     }
 
-    /// Frees the buffer that a large message has left, because the client may pause for long before it takes the next one.
+    /// Frees the buffer's spare capacity after a large message, because the client may pause for long before it reads the next message.
     pub fn shrink_buffer(&mut self) {
         if let State::Body(replies) = &mut self.state {
             replies.buf = BytesMut::from(&replies.buf[..]);
@@ -171,6 +171,7 @@ impl Call {
 }
 
 impl State {
+    /// Receives data until `len` bytes are buffered. Returns `false` if the call completes successfully first.
     async fn fill(&mut self, len: usize, usage: &Arc<ConnectionUsage>) -> Result<bool, Status> {
         if let State::Head(response) = self {
             let (head, body) = response.await.map_err(interrupted)?.into_parts();
@@ -195,6 +196,7 @@ impl State {
     }
 }
 
+/// The result of [`State::fill`] for a call that has ended with this status.
 fn finished(status: Status) -> Result<bool, Status> {
     if status.code() == Code::Ok { Ok(false) } else { Err(status) }
 }

@@ -45,8 +45,10 @@ fn is_reserved(name: &str) -> bool {
         || of_connection.iter().any(|reserved| reserved == name)
 }
 
-/// Normalizes a timeout to the eight digits that gRPC allows. Returns `Some(None)` for zero, which means no timeout here.
+/// Normalizes a timeout to the eight digits that gRPC allows. Returns `None` if it is malformed, and `Some(None)` for zero, which means no
+/// timeout here.
 fn timeout(value: &HeaderValue) -> Option<Option<HeaderValue>> {
+    // Each unit, and how many of it make up the next one.
     const UNITS: [(char, u64); 6] = [('n', 1000), ('u', 1000), ('m', 1000), ('S', 60), ('M', 60), ('H', u64::MAX)];
     let text = value.to_str().ok()?;
     let unit = text.chars().last()?;

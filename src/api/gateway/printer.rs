@@ -77,7 +77,8 @@ impl Printer {
                 continue;
             }
 
-            // Print the complete values of this field together. A large one ends the run, so that the next turn can descend into it.
+            // Print the complete values of this field together. `run` counts their bytes. A large value ends the run, so that the next
+            // iteration of the outer loop can descend into it.
             let mut run = 0;
             while let Some((next, prefix, len)) = head(&received[run..])
                 && next == number

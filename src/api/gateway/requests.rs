@@ -29,12 +29,14 @@ impl Requests {
         Requests { body, values: Values::default(), limit, usage: usage.clone() }
     }
 
-    /// The next value, which counts until it is dropped; `None` at the end of the body. A large one waits for its memory.
-    /// With `may_idle`, the timeout starts only at the value's first byte.
+    /// The next value, which counts against the memory limits until it is dropped; `None` at the end of the body. A large value waits for
+    /// its memory. With `may_idle`, the timeout starts only at the value's first byte.
     ///
     /// # Errors
     /// InvalidArgument for invalid JSON, ResourceExhausted for an oversized value, DeadlineExceeded on timeout.
     pub async fn next(&mut self, may_idle: bool) -> Result<Option<Bytes>, Status> {
+        // A value is charged by its current size while it is small. Once it outgrows `SMALL_BYTES`, it waits to be admitted as an upload,
+        // which reserves memory for the rest. `_arriving` then holds one of the connection's upload permits.
         let mut charge: Option<Charge> = None;
         let mut is_admitted = false;
         let mut _arriving = None;
@@ -57,6 +59,7 @@ impl Requests {
             if incomplete <= SMALL_BYTES {
                 charge = Some(self.usage.charge_request(incomplete)?);
             } else if !is_admitted {
+                // The value's size is unknown, so assume that it takes the rest of the body, up to the limit.
                 let most = self.limit - incomplete;
                 let missing = self.body.size_hint().upper().map_or(most, |left| left.min(most as u64) as usize);
                 drop(charge);
@@ -68,6 +71,7 @@ impl Requests {
                 timeout = ArrivalTimeout::default();
             }
 
+            // An admitted upload holds scarce memory. Record the wait and its progress, so that a stalled client can be evicted.
             let _awaited = is_admitted.then(|| self.usage.await_client());
             let frame = if may_idle && incomplete == 0 {
                 self.body.frame().await

@@ -32,7 +32,8 @@ use crate::util::silence::unless_silent;
 /// and keep one of the few places for snapshots and long reads. All other responses wait indefinitely.
 pub(crate) const STREAM_STALL: Duration = Duration::from_secs(60);
 
-/// The requests of these services count twice. Decoding copies their strings, while keys and values remain slices of the message.
+/// The requests of these services are charged at twice their size. Decoding copies their strings, while keys and values remain slices of
+/// the message.
 const SERVICES_WITH_STRINGS: [&str; 2] = ["etcdserverpb.Auth", "etcdserverpb.Cluster"];
 
 /// The methods with a single request that may idle for days. `Watch` is that of the health service.
@@ -67,7 +68,7 @@ impl From<Error> for Failure {
 /// Decodes a request, and returns the future of its response. A trait object, so that the code around it is compiled once for all methods.
 pub(super) type RequestHandler<T> = dyn Fn(CallInfo, Bytes) -> Result<BoxFuture<'static, Result<T, Failure>>, Status> + Send + Sync;
 
-/// A call that is served without tonic.
+/// The server's side of one call.
 pub(super) struct ServerCall {
     pub respond: SendResponse<Bytes>,
     pub body: RequestBody,
@@ -77,9 +78,9 @@ pub(super) struct ServerCall {
     /// The caller's user, and the message that was [handled](Self::handle), for the [statistics](super::stats). Either may be empty.
     pub user: Box<str>,
     pub message: Bytes,
-    /// The test server's interceptor, and the method's path.
+    /// The interceptor that may delay or refuse this call, and the method's path. Set on a test server, and for a read-only caller.
     pub intercepted: Option<Box<(Arc<dyn Interceptor>, String)>>,
-    /// Whether the message arrived later than the headers.
+    /// Whether the call may have waited for its message. The caller was identified before that wait, and so is identified again.
     pub is_late: bool,
     pub deadline: Option<Instant>,
     /// The largest message that is accepted, in bytes.
@@ -94,7 +95,7 @@ impl ServerCall {
         if IDLE_METHODS.contains(&in_flight.method()) {
             self.open.count_idle(IDLE_CALL_BYTES, Refusal::Locks)?;
         }
-        let after = if self.intercepted.is_some() { self.intercept(&message).await? } else { None };
+        let fault_after_handler = if self.intercepted.is_some() { self.intercept(&message).await? } else { None };
         self.message = message.clone();
 
         let mut admitted = self.admitted.take();
@@ -113,7 +114,7 @@ impl ServerCall {
             handler(info, message)?
         };
         let handling = pin!(handling);
-        match after {
+        match fault_after_handler {
             None => self.until_reset(handling).await?,
             Some(after) => {
                 // A fault that the test server injects after the handler always fails the call.
@@ -123,7 +124,7 @@ impl ServerCall {
         }
     }
 
-    /// Runs work that decodes a long request on a blocking thread, in turn with other such work.
+    /// Runs work that decodes a long request on a blocking thread, one such job at a time.
     fn decode_elsewhere<T: Send + 'static>(
         &mut self,
         message: Bytes,
@@ -131,9 +132,9 @@ impl ServerCall {
     ) -> BoxFuture<'_, Result<T, Failure>> {
         let usage = self.open.usage.clone();
         let decoding = async move {
-            let turn = usage.limits.decompression.clone().acquire_owned().await;
-            // The thread keeps the turn, even if the call is canceled.
-            let decoded = environment::blocking(move || (decode(message), turn)).await;
+            let permit = usage.limits.decompression.clone().acquire_owned().await;
+            // The thread keeps the permit, even if the call is canceled.
+            let decoded = environment::blocking(move || (decode(message), permit)).await;
             decoded.map(|(decoded, _)| decoded).map_err(|err| Status::internal(format!("grpc: failed to decode the message: {err}")))
         };
         Box::pin(async move { Ok(self.until_reset(pin!(decoding)).await??) })
@@ -160,6 +161,7 @@ impl ServerCall {
         Box::pin(async move { Ok(self.until_reset(pin!(interference.run())).await??) })
     }
 
+    /// Receives the single message of a request, without its prefix, and charges its memory to the stream.
     async fn receive(&mut self, in_flight: &InFlight) -> Result<Bytes, Failure> {
         self.check_encoding()?;
         let copies = if SERVICES_WITH_STRINGS.contains(&in_flight.service()) { 2 } else { 1 };
@@ -186,8 +188,10 @@ impl ServerCall {
     async fn gather(&mut self, first: Bytes, copies: usize) -> Result<Bytes, Failure> {
         self.is_late = true;
         let mut buf = BytesMut::from(first);
-        match by(self.deadline, self.next_charged(&mut buf, false, copies)).await? {
+        let is_stream = false;
+        match by(self.deadline, self.next_charged(&mut buf, is_stream, copies)).await? {
             Some((message, charge)) => {
+                // From here on the server's own work holds this memory, so it is no reason to evict the connection.
                 self.open.charges.extend(charge.map(Charge::unattributed));
                 Ok(message)
             }
@@ -199,11 +203,13 @@ impl ServerCall {
     /// The next message of a request stream, decompressed and without its prefix; `None` at its end. `buf` holds data that has been
     /// received but not yet returned.
     pub async fn next_message(&mut self, buf: &mut BytesMut, in_flight: &InFlight) -> Result<Option<Bytes>, Failure> {
-        self.next_charged(buf, true, 1).await?.map(|(message, _)| accept(message, in_flight)).transpose()
+        let is_stream = true;
+        self.next_charged(buf, is_stream, 1).await?.map(|(message, _)| accept(message, in_flight)).transpose()
     }
 
-    /// The next message, with the charge for `copies` of it. In a stream, the timeout starts only at the message's first byte, and a
-    /// message that is already there is not charged.
+    /// The next message, with a memory charge of `copies` times its size; `None` at the end of the body. An uncompressed message that is
+    /// already in `buf` comes without a charge: a single request is then charged to `self.open`, and a request of a stream not at all. In a
+    /// stream, the timeout starts only at the message's first byte.
     async fn next_charged(
         &mut self,
         buf: &mut BytesMut,
@@ -211,6 +217,7 @@ impl ServerCall {
         copies: usize,
     ) -> Result<Option<(Bytes, Option<Charge>)>, Failure> {
         let mut charge = None;
+        // One of the connection's upload permits, held until a large message has arrived.
         let mut arriving = None;
         let mut timeout = ArrivalTimeout::default();
         loop {
@@ -220,6 +227,7 @@ impl ServerCall {
                     let is_compressed = message.first() == Some(&COMPRESSED);
                     message.advance(PREFIX);
                     if is_compressed {
+                        // Decompression waits for memory of its own, and must hold none meanwhile, or such waits could deadlock.
                         drop((charge, arriving));
                         return Box::pin(self.decompress(message, is_stream, copies)).await.map(Some);
                     }
@@ -228,6 +236,7 @@ impl ServerCall {
                     }
                     return Ok(Some((message, charge)));
                 }
+                // The length is known, but the message is incomplete: wait for its memory before reading the rest.
                 Some(len) if charge.is_none() => {
                     let missing = PREFIX + len - buf.len();
                     let upload = Box::pin(self.admit(copies * len, buf.len(), missing, is_stream)).await?;
@@ -242,6 +251,7 @@ impl ServerCall {
                 None => *buf = BytesMut::from(&buf[..]),
             }
 
+            // Once the message holds memory, record the wait and its progress, so that a stalled client can be evicted.
             let awaited = charge.is_some().then(|| self.open.usage.await_client());
             let data = poll_fn(|cx| self.body.poll_data(cx));
             let frame =
@@ -254,7 +264,8 @@ impl ServerCall {
         }
     }
 
-    /// Waits for [the memory of a request](ConnectionUsage::admit_request). In a stream, only the sending side can notice a reset.
+    /// Waits for [the memory of a request](ConnectionUsage::admit_request). A reset by the client ends the wait, except in a stream: its
+    /// response has already begun, so h2 reports a reset only to the code that sends the responses.
     async fn admit(&mut self, bytes: usize, received: usize, missing: usize, is_stream: bool) -> Result<Upload, Failure> {
         let admission = pin!(self.open.usage.admit_request(bytes, received, missing));
         Ok(unless_reset(admission, |cx| if is_stream { Poll::Pending } else { self.respond.poll_reset(cx) }).await??)
@@ -316,7 +327,7 @@ impl ServerCall {
 
     /// Responds with a status only.
     pub fn fail(self, status: &Status, in_flight: &InFlight) {
-        // etcd's protocol identifies this error by its text.
+        // Count a refusal for overload by its kind of work. etcd's protocol identifies this error only by its text.
         if status.code() == Code::Unknown && status.message() == ApplyError::TooManyRequests.to_string() {
             self.open.usage.limits.memory.pressure.count(match in_flight.method() {
                 "Authenticate" | "UserAdd" | "UserChangePassword" => Refusal::Logins,
@@ -402,6 +413,7 @@ pub(super) async fn wait_for_room(
 ) -> Result<(), Failure> {
     let mut room = pin!(usage.room(payload));
     loop {
+        // The connection's peer makes progress as long as any payload of this kind leaves, so each release restarts the timeout.
         let released = usage.releases(payload);
         match unless_silent(stall, unless_reset(room.as_mut(), |cx| send.poll_reset(cx))).await {
             Some(outcome) => return outcome,

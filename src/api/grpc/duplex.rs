@@ -50,9 +50,10 @@ pub(crate) struct OpenedStream<M> {
 
 /// The responses of a stream.
 pub(crate) trait Replies: Send + 'static {
-    /// Appends the next response to `out`, after [`begin_message`]. Returns the rest of the response, if that is too large to copy; its
-    /// memory must stay counted until the next call. Later calls may return further parts of it, and then append nothing. The status that
-    /// ends the stream is returned as an error, even if it is OK.
+    /// Appends the next response to `out`, beginning with [`begin_message`]. If the response is too large to copy, appends only its
+    /// beginning, and returns the rest as shared parts; the implementation must keep their memory counted until the next call. Later calls
+    /// may return further parts of the same response, and then append nothing. The status that ends the stream is returned as an error,
+    /// even if it is OK.
     fn poll_encode(&mut self, cx: &mut Context<'_>, out: &mut BytesMut) -> Poll<Result<Vec<Bytes>, Status>>;
 }
 
@@ -108,7 +109,8 @@ pub(super) fn serve<M: prost::Message + Default + 'static, R: Replies>(
     })
 }
 
-/// A shortage neither refuses renewals nor holds them back: their responses are tiny, and their leases would expire.
+/// Whether this is a stream of lease renewals. A shortage of memory neither refuses renewals nor holds them back: their responses are tiny,
+/// and their leases would expire.
 fn is_renewal(in_flight: &InFlight) -> bool {
     in_flight.method() == LEASE_KEEP_ALIVE.name
 }
@@ -129,6 +131,7 @@ fn requests<M: prost::Message + Default + 'static>(call: Arc<tokio::sync::Mutex<
     requests.boxed()
 }
 
+/// Sends the responses batch by batch, until the stream ends with a status or a reset.
 async fn send_replies(
     send: &mut SendStream<Bytes>,
     replies: &mut dyn Replies,
@@ -136,12 +139,14 @@ async fn send_replies(
     in_flight: &InFlight,
 ) -> Result<(), Failure> {
     loop {
+        // `bytes` has the responses that were copied. `outcome` has the shared parts that follow them, or the final status.
         let (bytes, outcome) = {
             let batch = poll_fn(|cx| poll_batch(replies, cx, in_flight));
             let batch = pin!(if is_renewal(in_flight) { Either::Left(batch) } else { Either::Right(usage.with_room(batch)) });
             unless_reset(batch, |cx| send.poll_reset(cx)).await?
         };
         let shared_bytes: usize = outcome.iter().flatten().map(Bytes::len).sum();
+        // The shared parts are not charged to this connection, so record that it keeps them in memory.
         let _shared = (shared_bytes > 0).then(|| usage.send_shared());
         let is_full = bytes.len() + shared_bytes >= BATCH_BYTES;
 
@@ -151,7 +156,8 @@ async fn send_replies(
             send_all(send, part, usage).await?;
         }
 
-        // One flow control window holds tens of thousands of requests, and Raft shares this thread.
+        // Yield after a full batch, or this loop could delay Raft, which shares the thread: one flow control window holds tens of thousands
+        // of requests.
         if is_full {
             yield_to_io().await;
         }
@@ -182,6 +188,7 @@ fn poll_batch(replies: &mut dyn Replies, cx: &mut Context<'_>, in_flight: &InFli
         let before = out.len();
         match replies.poll_encode(cx, &mut out) {
             Poll::Ready(Ok(rest)) => {
+                // Count the response by the length in its prefix. A further part of an earlier response appends no prefix.
                 if let Some(mut len) = out.get(before + 1..before + PREFIX) {
                     in_flight.sent(len.get_u32() as usize);
                 }

@@ -41,7 +41,8 @@ use crate::telemetry::metrics::InFlight;
 /// The responses of a server stream. Each is produced once the peer has accepted the previous one.
 pub(crate) type Responses<M> = BoxStream<'static, Result<M, Error>>;
 
-/// Serves one request with a stream of responses.
+/// Serves one request with a stream of responses, until they end or `end` resolves to an error. `stall` is set for a finite read, which is
+/// reset if its client reads nothing for that long.
 pub(super) fn serve_responses<Resp: prost::Message + 'static>(
     mut call: ServerCall,
     in_flight: InFlight,
@@ -68,7 +69,8 @@ pub(super) fn serve_responses<Resp: prost::Message + 'static>(
         let sent = async {
             loop {
                 let next = match stall {
-                    // Once a read has begun a step, it is polled to its end, because it may hold a turn that others wait for.
+                    // A finite read pins the history, so its wait for room has a timeout. After that wait it is polled until it has
+                    // produced a response, whereas `with_room` stops polling whenever the room is gone.
                     Some(stall) => {
                         wait_for_room(&mut send, Payload::Message, stall, usage).await?;
                         Either::Left(responses.next())
@@ -117,6 +119,7 @@ where
         let Ok(mut send) = call.respond.send_response(head(), false) else { return };
         let deadline = call.deadline;
         let usage = call.open.usage.clone();
+        // Only a test server has a tap, which observes the requests and injects responses.
         let tap = call.intercepted.take().and_then(|intercepted| intercepted.0.tap(&intercepted.1));
         let served = async {
             let mut buf = BytesMut::new();
@@ -145,7 +148,7 @@ where
 
                 let response = response.map_err(Into::into)?;
                 send_message(&mut send, response, None, &usage, &in_flight).await?;
-                // Nothing above has to wait while requests are buffered, and Raft shares this thread.
+                // Yield now and then, because Raft shares this thread, and nothing above has to wait while requests are buffered.
                 tokio::task::coop::consume_budget().await;
             }
             if buf.is_empty() { Ok(()) } else { Err(Status::unknown("unexpected EOF").into()) }

@@ -14,7 +14,7 @@ use futures_util::future::BoxFuture;
 
 use crate::util::silence::silence;
 
-/// A request fails if it owes a message or the rest of one, and that makes no progress for this long.
+/// A request fails if the server waits this long for its message, or the rest of it, without progress.
 pub(in crate::api) const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A message has made progress once it has grown by more than its size divided by this.

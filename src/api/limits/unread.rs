@@ -1,11 +1,12 @@
 //! Responses that clients have not read yet, and the eviction of clients that hold memory without making progress.
 //!
 //! A client may read as slowly as it likes, or pause. Its responses count from when they are encoded until they have left for the socket.
-//! Beyond their limit, a connection gets its responses one at a time, and so do its streams together.
+//! Once unread responses have reached their limit in the pool, each connection gets one unary response at a time, and one message at a time
+//! for all its streams together.
 //!
 //! While work waits for memory, a connection is *stalled* if the server has waited [`SHORTAGE_TIMEOUT`] for it to read a response or to
-//! send an upload. Stalled connections are closed, the largest first, until they hold less than half of the scarce limit. Events
-//! that many streams share count against a stalled connection only while events are that scarce.
+//! send an upload. Stalled connections are closed, the largest first, until they hold less than half of the limit that the work waits for.
+//! Watch events that many streams share count against a stalled connection only if the memory for events has been full for as long.
 //!
 //! ```text
 //! limit 64 MiB    holds
@@ -47,10 +48,11 @@ pub(in crate::api) const HELD_BYTES_MAX: usize = 8 << 20;
 pub(super) const PROGRESS_BYTES: usize = 1 << 10;
 pub(in crate::api) const SHORTAGE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The number of checks in that time. Counting them, instead of the time, blames no client for a pause of this process.
+/// The number of checks per [`SHORTAGE_TIMEOUT`]. A stall is measured in checks rather than in time, so that no client is blamed for a
+/// pause of this process.
 const STALL_CHECKS: usize = 6;
 
-/// How often a stream or connection that waits because of a shortage checks whether other connections have ended it.
+/// How often a stream or connection that waits because of a shortage checks whether the shortage is over.
 pub(in crate::api) const SHORTAGE_RECHECK: Duration = Duration::from_millis(250);
 
 /// A payload up to this size is not counted while the socket is writable. It is about to leave, and counting would slow small requests.
@@ -80,8 +82,9 @@ impl Payload {
 pub(super) struct Unread {
     responses: Backlog,
     messages: Backlog,
-    /// The transfers that wait for the client, and the bytes that such transfers have moved since the last progress.
+    /// The number of transfers that are waiting for the client to read or to send.
     awaited: AtomicUsize,
+    /// The bytes that such transfers have moved. A check that finds [`PROGRESS_BYTES`] counts that as progress, and resets it.
     moved: AtomicUsize,
     /// The checks in a row that have found the connection without progress.
     idle_checks: AtomicUsize,
@@ -92,8 +95,9 @@ pub(super) struct Unread {
 #[derive(Default)]
 struct Backlog {
     bytes: AtomicUsize,
-    /// Notified whenever `bytes` falls, and the number of those times.
+    /// Notified whenever `bytes` falls.
     released: Notify,
+    /// How often `bytes` has fallen.
     releases: AtomicUsize,
 }
 
@@ -107,13 +111,13 @@ impl Unread {
 }
 
 impl ConnectionUsage {
-    /// Whether another payload may be produced.
+    /// Whether another payload may be produced. A connection without unread bytes always has room, so a shortage never stops it entirely.
     pub fn has_room(&self, payload: Payload) -> bool {
         let bytes = self.unread.backlog(payload).bytes.load(Ordering::Relaxed);
         bytes == 0 || !(payload.fills_connection(bytes) || self.limits.memory.is_full(Buffer::Responses))
     }
 
-    /// Whether only a shortage keeps another payload from being produced. Its end wakes no task.
+    /// Whether there is no room only because the pool is short of memory. The end of a shortage wakes no task, so the caller has to poll.
     pub fn waits_for_shortage(&self, payload: Payload) -> bool {
         !self.has_room(payload) && !payload.fills_connection(self.unread.backlog(payload).bytes.load(Ordering::Relaxed))
     }
@@ -126,12 +130,13 @@ impl ConnectionUsage {
             if payload.fills_connection(bytes.load(Ordering::Relaxed)) {
                 released.notified().await;
             } else {
-                // A shortage may also begin because the limit shrinks.
+                // Wake `end_shortages`, which may not know of this shortage: one also begins when the limit shrinks.
                 self.limits.memory.shortage.notify_waiters();
-                // The connection's own bytes may stay unread for long after the shortage.
+                // Poll, because the shortage may end long before this connection releases any bytes.
                 let _ = tokio::time::timeout(SHORTAGE_RECHECK, released.notified()).await;
             }
         }
+        // A release wakes only one waiter, so pass the wake-up on.
         released.notify_one();
     }
 
@@ -223,7 +228,7 @@ impl Limits {
         // Listeners share their limits, and the task of one of them is enough.
         let _only_one = self.shortage_task.lock().await;
         let memory = &self.memory;
-        // The checks in a row that have found a shortage, and one of events.
+        // The number of consecutive checks that have found any shortage, and the number that have found the memory for events full.
         let mut checks = 0;
         let mut event_checks = 0;
         loop {
@@ -239,11 +244,12 @@ impl Limits {
 
             let mut stalled = self.open_connections();
             stalled.retain(|connection| connection.check_stalled() && !connection.closing.is_cancelled());
+            // Act only once the shortage has lasted for `SHORTAGE_TIMEOUT`.
             if checks > STALL_CHECKS {
                 memory.pressure.record_wait();
                 let event_bytes = if event_checks > STALL_CHECKS { memory.used(Buffer::Events) } else { 0 };
                 let tolerated = limit / 2;
-                // Closing a crowd that shares little memory would free little.
+                // Memory that connections share is freed only by closing all of them, so count it only if there is enough to matter.
                 let counts_shared = memory.shared() >= tolerated;
                 let held = |connection: &ConnectionUsage| {
                     let shared = if counts_shared { connection.account.held_shared() } else { 0 };

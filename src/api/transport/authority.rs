@@ -54,15 +54,19 @@ impl AuthorityFilter {
     pub fn push(&mut self, bytes: &[u8], out: &mut BytesMut) {
         self.input.extend_from_slice(bytes);
         loop {
+            // Pass on the bytes that need no inspection: the preface, a frame of another kind, or everything once the filter is done.
             let skipped = if self.is_done() { self.input.len() } else { self.skip.min(self.input.len()) };
             out.unsplit(self.input.split_to(skipped));
             self.skip = self.skip.saturating_sub(skipped);
+
             let Some(head @ &[_, _, _, kind, ..]) = self.input.first_chunk::<FRAME_HEAD>() else { return };
             let len = payload_len(head);
             if kind != HEADERS || len > FRAME_MAX as usize {
                 self.skip = FRAME_HEAD + len;
                 continue;
             }
+
+            // Hold a HEADERS frame back until it is complete. The first one decides whether the filter is needed at all.
             let Some(frame) = self.input.get(..FRAME_HEAD + len) else { return };
             let replaced = replace(frame);
             self.is_needed.get_or_insert(replaced.is_some());
@@ -83,7 +87,8 @@ fn replace(frame: &[u8]) -> Option<Vec<u8>> {
 
     // Skip fields up to the authority. `at` is the position of its value in the frame.
     let (at, value) = loop {
-        // RFC 7541, section 6: an indexed field, a literal that is indexed, a table size update, and a literal that is not indexed.
+        // RFC 7541, section 6: an indexed field, a literal that is indexed, a table size update, and a literal that is not indexed. Only
+        // literals yield a `name_index`, which is 0 if the name follows as a string.
         let name_index = match fields.first()?.leading_zeros() {
             0 => integer(&mut fields, 7).map(|_| None)?,
             1 => Some(integer(&mut fields, 6)?),

@@ -54,13 +54,15 @@ pub(super) struct HeaderMeter {
     /// The size of the latest header block, and whether more of its frames will follow.
     block: usize,
     is_open: bool,
-    /// Estimated memory of the earlier blocks.
+    /// Estimated memory of the blocks before the latest one, whose requests have not been accepted yet.
     waiting: usize,
     /// The number of frames read since reading was last resumed, and the estimated memory of their header blocks.
     batch: (usize, usize),
+    /// Charges the estimate for all these blocks to the pool.
     held: Charge,
     /// Whether the header of any frame has arrived.
     pub has_frames: bool,
+    /// The highest stream id that the client has opened.
     last_stream: u32,
     /// The filter of a connection that drains. It starts at the meter's position in the frames.
     pub drain: Option<DrainFilter>,
@@ -103,6 +105,7 @@ impl HeaderMeter {
         self.has_frames = true;
         self.is_block = matches!(kind, HEADERS | CONTINUATION);
         self.batch.0 += 1;
+        // A HEADERS frame begins a new block, so the previous block is complete.
         if kind == HEADERS {
             self.batch.1 += estimate(self.block);
             self.waiting += estimate(self.block);
@@ -146,6 +149,7 @@ impl HeaderMeter {
     /// Releases the estimate for complete blocks. Call it once their requests have been accepted and are counted by their calls.
     pub fn accepted(&mut self) {
         self.waiting = 0;
+        // The latest block stays counted if more of its frames, or the rest of its current frame, are still to come.
         if !self.is_open && (!self.is_block || self.frames.payload_left().is_none_or(|left| left == 0)) {
             self.block = 0;
         }

@@ -2,10 +2,11 @@
 //!
 //! A client may close its sending side after a request, as netcat does. That looks exactly like a disconnect, so the request is still
 //! answered. Only a call that could wait for ever is cancelled, through [`EndOfInput`]. hyper does not read while it answers, so the
-//! connection's task looks out for the end itself.
+//! connection's task watches for the end of the input itself.
 //!
-//! Only a write tells the two apart, because a closed socket answers it with a reset. So while such a client waits for long, it is sent
-//! interim responses, which HTTP/1.1 clients skip. If one of them fails, the client has gone, and its request is dropped.
+//! Only a write tells a half-closed connection from a disconnect, because a closed socket answers it with a reset. So while such a client
+//! waits for long, it is sent interim responses, which HTTP/1.1 clients skip. If one of them fails, the client has gone, and its request is
+//! dropped.
 
 use std::convert::Infallible;
 use std::future::poll_fn;
@@ -129,7 +130,8 @@ pub(super) async fn serve(io: ConnectionIo, usage: Arc<ConnectionUsage>, app: Ap
     }
 }
 
-/// Completes when reading fails, or a probe does. Reports the end of the client's input.
+/// Waits for the end of the client's input, signals it to the requests, and from then on probes the client. Completes when reading fails,
+/// or a probe does.
 async fn until_broken(io: &SharedIo, shared: &Shared, usage: &ConnectionUsage) -> io::Error {
     match poll_fn(|cx| lock(&io.0).poll_end_of_input(cx)).await {
         // A TLS client may close its side without announcing it.
@@ -142,7 +144,7 @@ async fn until_broken(io: &SharedIo, shared: &Shared, usage: &ConnectionUsage) -
         let delay = waited.max(PROBE_DELAY);
         tokio::time::sleep(delay).await;
         waited = waited.saturating_add(delay);
-        // Unless the socket is full, hyper has written all of any earlier response.
+        // A probe must not land inside an earlier response. hyper has written all of that response, unless the socket is full.
         if shared.may_probe.load(Ordering::Relaxed)
             && !usage.is_blocked()
             && let Err(err) = poll_fn(|cx| Poll::Ready(probe(io, cx))).await
@@ -156,7 +158,7 @@ async fn until_broken(io: &SharedIo, shared: &Shared, usage: &ConnectionUsage) -
 fn probe(io: &SharedIo, cx: &mut Context<'_>) -> io::Result<()> {
     let mut io = lock(&io.0);
     match Pin::new(&mut *io).poll_write(cx, PROBE)? {
-        // The real response cannot follow a part of it.
+        // After a partial probe, the real response would be unreadable, so give up on the connection.
         Poll::Ready(written) if written < PROBE.len() => Err(io::ErrorKind::WriteZero.into()),
         _ => match Pin::new(&mut *io).poll_flush(cx) {
             Poll::Ready(flushed) => flushed,

@@ -4,6 +4,9 @@
 //! write, and dropping the task drops all calls. A request that can complete immediately (a read, a refusal) is answered in the same poll
 //! that read it from the socket. Other requests wait concurrently in the connection's [`FuturesUnordered`].
 //!
+//! Each poll of the task takes several *turns*. A turn accepts the requests that have arrived, starts their calls, and polls the calls in
+//! flight.
+//!
 //! No request is accepted while the socket is full, or the memory for responses is used up (`may_accept`). Reading goes on meanwhile.
 
 use std::collections::VecDeque;
@@ -69,7 +72,7 @@ const RESET_MEMORY: Duration = Duration::from_secs(5);
 /// ENHANCE_YOUR_CALM.
 const SMALL_FRAMES_BYTES_MAX: usize = 4 << 20;
 
-/// The bytes that a connection may always receive while it accepts no requests.
+/// While a connection accepts no requests, it may always receive this many bytes. Beyond them, its waiting requests may be refused.
 const WAITING_BYTES_FREE: usize = 16 << 10;
 
 /// Bytes of one stream's response that h2 buffers for the socket. A longer response is handed over in chunks.
@@ -117,8 +120,9 @@ struct Http2Connection {
     shortage_timer: Option<BoxFuture<'static, ()>>,
     stop: Pin<Box<WaitForCancellationFutureOwned>>,
     is_draining: bool,
-    /// When the connection became idle, and whether the last request arrived within [`LINGER`] of becoming idle.
+    /// When the connection last made progress.
     idle_since: Instant,
+    /// Whether the last request arrived within [`LINGER`] of the progress before it. Only such a connection is busy-polled.
     is_eager: bool,
 }
 
@@ -183,6 +187,7 @@ pub(super) async fn serve(mut io: ConnectionIo, usage: Arc<ConnectionUsage>, app
     };
 
     loop {
+        // `None` means that the connection is idle, but is to be busy-polled.
         let step = poll_fn(|cx| match connection.poll(cx) {
             Poll::Ready(ended) => Poll::Ready(Some(ended)),
             Poll::Pending if connection.lingers() => Poll::Ready(None),
@@ -230,7 +235,7 @@ async fn plain(http: Arc<Http>, request: Request<RecvStream>, mut respond: SendR
 
     let (head, mut body) = response.into_parts();
     let stall = body.is_pinned().then_some(STREAM_STALL);
-    // A stream counts its own parts.
+    // The parts of a streamed body are already counted against the memory limits.
     let is_counted = matches!(body, ResponseBody::Stream { .. });
     let Ok(mut send) = respond.send_response(Response::from_parts(head, ()), false) else { return };
     loop {
@@ -258,7 +263,8 @@ impl Http2Connection {
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Ended> {
         // First flush the bytes that a full socket left buffered, because no request is accepted until they are sent.
         self.flush(cx)?;
-        // A shortage may end during the turns, after it has held a request back. That case needs the timer too.
+        // A shortage of memory may hold a request back during the turns, and then end before the check below. That request needs the
+        // shortage timer too, so check beforehand as well.
         let was_waiting = self.usage.waits_for_shortage(Payload::Response);
         let ended = self.take_turns(cx);
         if ended.is_pending() {
@@ -267,7 +273,7 @@ impl Http2Connection {
         }
         self.flush(cx)?;
 
-        // Other connections end a shortage, and do not wake this one.
+        // A shortage ends when other connections free memory, which does not wake this task. Use a timer to look again.
         if was_waiting || self.usage.waits_for_shortage(Payload::Response) {
             self.shortage_timer.get_or_insert_with(|| tokio::time::sleep(SHORTAGE_RECHECK).boxed());
         }
@@ -278,16 +284,18 @@ impl Http2Connection {
         if ended.is_ready() { ended } else { self.poll_time(cx) }
     }
 
-    /// Counts the requests that h2 buffers while the peer does not read its responses. Such peers may keep them for ever, so they count like
-    /// those of idle calls. Beyond that limit their requests are refused, which is safe to retry.
+    /// Counts the requests that h2 buffers while the peer does not read its responses. Such a peer may keep them there for ever, so they
+    /// are charged like the requests of idle calls, to `Standing::Keys`. When that part of the pool is full, the waiting requests are
+    /// refused, in a way that is safe to retry.
     fn count_waiting_requests(&mut self, cx: &mut Context<'_>) -> Ended {
         let received = self.usage.take_received();
         if self.usage.may_accept() {
+            // Release the charge once the requests that have waited are all started.
             self.waiting.take_if(|_| self.incoming.is_empty());
             return Ok(());
         }
 
-        // The count includes other frames, but h2 buffers no more data than the window allows.
+        // `received` also includes frames that h2 does not keep. h2 buffers no more data than the window allows, so cap the charge there.
         let memory = &self.usage.limits.memory;
         let waiting = self.waiting.get_or_insert_with(|| memory.charge(Standing::Keys, 0));
         waiting.grow(received.min(WIDE_CONNECTION_WINDOW - waiting.bytes()));
@@ -295,6 +303,7 @@ impl Http2Connection {
             return Ok(());
         }
 
+        // There is no memory to keep the requests: take them all out of h2, and refuse them.
         self.waiting = None;
         loop {
             for (_, mut respond) in self.incoming.drain(..) {
@@ -345,7 +354,7 @@ impl Http2Connection {
                 break;
             }
             // Accept all received requests before responding to any, because h2 writes each time it is polled for more.
-            let may_accept = self.usage.may_accept();
+            let could_accept = self.usage.may_accept();
             let ended = self.accept(cx);
             let has_begun_drain = is_told_to_stop && self.begin_drain();
             self.has_large_headers |= lock(&self.meter).is_counting();
@@ -369,13 +378,15 @@ impl Http2Connection {
             while let Poll::Ready(Some(())) = self.calls.poll_next_unpin(cx) {
                 progress = true;
             }
-            // While requests cannot be accepted, reading continues, because the peer's window updates must get through.
+            // Let h2 read the next batch of frames once all requests of this batch are accepted. Reading also continues while requests
+            // cannot be accepted, because the peer's window updates must get through.
             if self.has_accepted_all || !self.usage.may_accept() {
                 lock(&self.meter).resume();
             }
 
-            // Memory budget has become available for waiting requests. Continue now, because there may be no other wake-up for them.
-            progress |= (!may_accept || !self.incoming.is_empty()) && self.usage.may_accept();
+            // If requests were held back and can be accepted now, take another turn, because there may be no other wake-up for them.
+            let may_have_held_back = !could_accept || !self.incoming.is_empty();
+            progress |= may_have_held_back && self.usage.may_accept();
             if let Some(ended) = ended {
                 return Poll::Ready(ended);
             }
@@ -398,6 +409,7 @@ impl Http2Connection {
         begins
     }
 
+    /// Starts a request's call, and keeps the call if it does not complete in its first poll.
     fn begin(&mut self, (request, respond): (Request<RecvStream>, SendResponse<Bytes>), cx: &mut Context<'_>) {
         let mut call = self.call(request, respond);
         if call.as_mut().poll(cx).is_pending() {
@@ -425,6 +437,7 @@ impl Http2Connection {
                     }
                 }
             } else {
+                // Drive h2's reads and writes without taking requests from it.
                 match self.conn.poll_closed(cx) {
                     Poll::Ready(ended) => ended,
                     Poll::Pending => return None,

@@ -34,10 +34,11 @@ use crate::telemetry::metrics::CloseReason;
 use crate::util::sync::lock;
 
 /// Maximum bytes buffered for a single write at the end of a connection's turn. Beyond it, they are sent earlier or wait in h2. The
-/// allocation may be twice as large. A connection whose socket is full keeps it, so it is at most a quarter of a stream's window.
+/// allocation may be twice as large. A connection whose socket is full keeps its buffer, so the limit is lowered to a quarter of a stream's
+/// window if that is less.
 const GATHER_MAX: usize = 64 << 10;
 
-/// Buffer capacity that is retained between turns. A small pool, which has narrow windows, retains less.
+/// Buffer capacity that is retained after a flush. With a small memory pool, the limit shrinks along with a stream's window.
 const GATHER_KEPT: usize = 8 << 10;
 
 /// How long a drained connection waits for the peer to close it. Bytes that reach a closed socket reset the connection, and the peer may
@@ -121,6 +122,7 @@ pub(super) struct WriteBuffer {
 impl WriteBuffer {
     /// Sends the buffered bytes. Ready once all have been sent.
     pub fn poll_flush(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        // TLS has buffers of its own, so only the count of bytes that have reached the socket shows progress.
         if let WriteHalf::Tls(stream) = &self.half {
             let mut stream = lock(stream);
             let before = tls::written(&stream);
@@ -217,6 +219,7 @@ pub(super) type SharedMeter = Arc<Mutex<HeaderMeter>>;
 /// A connection's byte stream. Replays the bytes that were read ahead, such as those that showed the protocol, then reads from the socket.
 pub(super) struct ConnectionIo {
     usage: Arc<ConnectionUsage>,
+    /// The bytes that were read ahead.
     sniffed: Bytes,
     half: ReadHalf,
     out: Arc<Mutex<WriteBuffer>>,
@@ -327,11 +330,13 @@ impl AsyncRead for ConnectionIo {
         let this = &mut *self;
         let Some(meter) = this.meter.clone() else { return this.poll_fill(cx, buf) };
         let mut meter = lock(&meter);
+        // Pause reading, and have the task polled again: it handles the frames read so far, and then resumes the meter.
         if meter.is_full() {
             cx.waker().wake_by_ref();
             return Poll::Pending;
         }
 
+        // Bytes pass through the authority filter, then the meter, and on a draining connection through the drain filter.
         let before = buf.filled().len();
         loop {
             if let Some(drain) = &mut meter.drain {
@@ -343,6 +348,9 @@ impl AsyncRead for ConnectionIo {
             ready!(this.poll_filtered(cx, buf))?;
             let read = buf.filled().get(before..).unwrap_or_default();
             meter.read(read).inspect_err(|_| this.usage.close(CloseReason::LargeHeaders))?;
+
+            // Without a drain filter, or at the end of the input, the read is complete. Otherwise take the bytes back out of `buf`, and let
+            // the next iteration return them filtered.
             let (Some(drain), [_, ..]) = (&mut meter.drain, read) else { return Poll::Ready(Ok(())) };
             drain.push(read);
             buf.set_filled(before);
@@ -351,6 +359,7 @@ impl AsyncRead for ConnectionIo {
 }
 
 impl ConnectionIo {
+    /// Reads through the authority filter, if there is one. `buf` also serves as scratch space for the filter's input.
     fn poll_filtered(&mut self, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let before = buf.filled().len();
         while self.filtered.is_empty() {
@@ -380,6 +389,7 @@ impl ConnectionIo {
         Poll::Ready(())
     }
 
+    /// Reads unfiltered bytes: first those that were read ahead, then from the socket.
     fn poll_fill(&mut self, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         if self.sniffed.has_remaining() {
             let len = self.sniffed.len().min(buf.remaining());
@@ -421,6 +431,7 @@ impl AsyncWrite for ConnectionIo {
         if self.close_timer.is_none() {
             ready!(lock(&self.out).poll_shutdown(cx))?;
         }
+        // After a drain, let the peer close first; see `CLOSE_TIMEOUT`.
         if !self.is_pipe() && self.meter.as_ref().is_some_and(|meter| lock(meter).drain.is_some()) {
             ready!(self.poll_peer_closed(cx));
         }

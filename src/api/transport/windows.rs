@@ -1,7 +1,8 @@
 //! The flow control windows of an HTTP/2 connection, which make uploads wait.
 //!
-//! A window is a promise of memory, so in a small pool the windows are narrow. That would slow a distant client. A connection that uploads
-//! therefore gets wide windows, which count in the pool, until it has stopped or any upload has to wait.
+//! The server must be able to buffer all that a window lets the client send, so with a small memory pool the windows are narrow. That would
+//! slow a distant client's *uploads*, its large requests. A connection that uploads therefore gets wide windows, which are charged to the
+//! pool. They narrow again when it has stopped uploading, or when any connection's upload has to wait for memory.
 //!
 //! # Invariants
 //! - The connection's window grows by the bytes that its waiting uploads may fill, so they block neither admitted uploads nor small calls.
@@ -31,9 +32,9 @@ const WIDE_PERIOD: Duration = Duration::from_secs(10);
 pub(super) struct Windows {
     /// Runs while the windows are wide.
     wide: Option<Pin<Box<Sleep>>>,
-    /// Counts the wide windows, and afterwards the uploads that may have filled them and still wait.
+    /// Charges the wide windows to the pool. It is kept after they have narrowed while uploads wait, because those may have filled them.
     charge: Option<Charge>,
-    /// The bytes of waiting uploads that the connection's window allows for.
+    /// The bytes of *parked* uploads, which wait for memory, that the connection's window currently allows for.
     parked: usize,
 }
 
@@ -48,6 +49,7 @@ impl Windows {
 
         let memory = &usage.limits.memory;
         let narrow = usage.limits.stream_window();
+        // Wide windows are wanted until `WIDE_PERIOD` after the last upload, and are granted only while no upload waits for memory.
         let is_wanted = match &mut self.wide {
             Some(timer) => {
                 if has_uploaded {

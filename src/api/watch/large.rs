@@ -30,20 +30,22 @@ pub(super) struct Sending {
     pub head: WatchResponse,
     pub allows_fragments: bool,
     /// Whether the stream already holds memory for reads. It must then not wait for more, because such streams would wait for each other.
-    pub has_turn: bool,
+    pub holds_read_memory: bool,
 }
 
 impl Sending {
     pub fn outputs(self, revision: LargeRevision) -> BoxStream<'static, Result<Output>> {
-        let Sending { member, account, head, allows_fragments, has_turn } = self;
+        let Sending { member, account, head, allows_fragments, holds_read_memory } = self;
         let admitted = async move {
+            // Measure the events first: a message begins with its length, and the largest event decides how much memory a chunk needs.
             let mut unmeasured = revision.clone();
             let mut sizes = EventSizes::default();
             let sizes = member.long_reads.run(move |allowance| unmeasured.measure(&mut sizes, allowance).map(|()| sizes)).await?;
 
-            // One turn covers all chunks. The gateway holds a conversion meanwhile, so waiting again could close a cycle.
+            // Wait for memory once, for all chunks. After the first chunk, a gateway call holds memory for the conversion to JSON, and
+            // other calls wait for that while they hold memory for reads, so waiting again could deadlock.
             let bytes = 2 * (CHUNK_BYTES + sizes.largest);
-            let charge = if has_turn { account.charge(Queued::Reads, bytes) } else { account.admit_step(bytes).await? };
+            let charge = if holds_read_memory { account.charge(Queued::Reads, bytes) } else { account.admit_step(bytes).await? };
             let begin = (member, head, revision, sizes.total, charge);
             Ok(stream::try_unfold(begin, move |(member, head, mut revision, left, charge)| async move {
                 if left == 0 {
