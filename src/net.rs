@@ -3,6 +3,7 @@
 //! | module | job |
 //! |---|---|
 //! | `dns` | queries to name servers |
+//! | [`resolver`] | a cache of the system's name lookups, refreshed in the background |
 //! | [`tls`] | certificates and their files |
 //! | [`http2`] | the framing of HTTP/2 |
 //! | [`channel`] | a connection to another member or node: TLS, reconnecting, limits |

@@ -156,8 +156,9 @@ impl Resolver {
         })
     }
 
-    /// Queries the servers with staggered starts. Records count as soon as any server returns them, but a denial only once the servers
-    /// before it have failed or stayed silent: a public server that is listed second knows nothing of a private zone.
+    /// Queries the servers with staggered starts. Records count as soon as any server returns them. A *denial*, which is a response without
+    /// records, counts only once the servers before it have failed or stayed silent: a public server that is listed second knows nothing of
+    /// a private zone.
     async fn query(&self, query: Query) -> io::Result<Vec<Record>> {
         let mut in_flight = FuturesUnordered::new();
         for (turn, &server) in self.servers.iter().enumerate() {
@@ -167,9 +168,10 @@ impl Resolver {
                 (turn, self.ask(server, query).await)
             });
         }
+
         // A server that has not responded yet is `None`; a denial is `Ok`.
         let mut outcomes: Vec<Option<Result<(), NetError>>> = vec![None; self.servers.len()];
-        let may_pass_over = query.query_type() != RecordType::SRV;
+        let may_skip_silent = query.query_type() != RecordType::SRV;
         let mut silence = std::pin::pin!(tokio::time::sleep(SILENCE_TIMEOUT));
         while !in_flight.is_empty() {
             let is_denied = outcomes.iter().any(|outcome| matches!(outcome, Some(Ok(()))));
@@ -178,13 +180,18 @@ impl Resolver {
                     Ok(records) if !records.is_empty() => return Ok(records),
                     response => outcomes[turn] = Some(response.map(drop)),
                 },
-                () = &mut silence, if is_denied && may_pass_over => self.has_silent_server.store(true, Ordering::Relaxed),
+                () = &mut silence, if is_denied && may_skip_silent => self.has_silent_server.store(true, Ordering::Relaxed),
             }
-            let waits = !(may_pass_over && self.has_silent_server.load(Ordering::Relaxed));
-            if let Some(Some(Ok(()))) = outcomes.iter().find(|outcome| outcome.as_ref().map_or(waits, Result::is_ok)) {
+
+            // Go through the servers in order, past those that have failed, and past silent ones unless they are still awaited. If the
+            // first remaining server has denied the name, that is the answer.
+            let awaits_silent = !(may_skip_silent && self.has_silent_server.load(Ordering::Relaxed));
+            if let Some(Some(Ok(()))) = outcomes.iter().find(|outcome| outcome.as_ref().map_or(awaits_silent, Result::is_ok)) {
                 return Ok(Vec::new());
             }
         }
+
+        // Every server has failed. Prefer an error that is not a refusal, so that `REFUSED` means that all servers have refused.
         let failures = self.servers.iter().zip(outcomes).filter_map(|(server, outcome)| Some((server.ip(), outcome?.err()?)));
         let is_refusal = |err: &NetError| matches!(err, NetError::Dns(DnsError::ResponseCode(ResponseCode::Refused)));
         let (server, err) = failures.min_by_key(|(_, err)| is_refusal(err)).ok_or_else(|| io::Error::other("there is no name server"))?;

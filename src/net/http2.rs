@@ -34,10 +34,10 @@ pub(crate) fn stream_id(&[.., a, b, c, d]: &[u8; FRAME_HEAD]) -> u32 {
 /// Follows the frames of one direction, however its bytes are divided. The default is for a server's bytes.
 #[derive(Default)]
 pub(crate) struct FrameScanner {
-    /// The part of the next frame's header that has passed.
+    /// The next frame's header, of which `seen` bytes have arrived.
     head: [u8; FRAME_HEAD],
     seen: usize,
-    /// The bytes before that header.
+    /// The bytes of the current payload, or of the preface, that remain before that header.
     left: usize,
 }
 

@@ -100,7 +100,7 @@ pub(crate) trait Handler: Send + Sync + 'static {
         certificate.check_member(hello.from).map_err(Status::permission_denied)
     }
 
-    /// The incarnation that another member has published.
+    /// The incarnation that another member has published. It identifies that member's data directory.
     fn incarnation(&self, id: u64) -> Option<u64>;
 
     /// Serves a call. The futures for one stream are first polled in the order in which the calls arrived.
@@ -113,6 +113,7 @@ pub(crate) trait Handler: Send + Sync + 'static {
 /// The local state that all of this member's links share.
 struct Local {
     identity: Identity,
+    /// Random for each start, so that peers can tell a restarted or second process of this member from the one that they know.
     session: u64,
     counters: Arc<Counters>,
     closed: Arc<ClosedConnections>,
@@ -123,8 +124,10 @@ struct Local {
     /// Whether to dial streams; otherwise all calls are unary.
     has_streams: bool,
     handler: OnceLock<Box<dyn Handler>>,
+    /// Cancelled when the transport starts. The links wait for that before they dial.
     started: CancellationToken,
-    /// The condition that this member reports in its pings. Each change also makes every stream recheck that its peer is admitted.
+    /// This member's view of its own fitness, which it reports in its pings. Each change also makes every stream recheck that its peer is
+    /// admitted.
     condition: watch::Sender<Condition>,
     /// Notified when a member becomes connected or is lost.
     changes: watch::Sender<()>,
@@ -282,8 +285,9 @@ impl Transport {
                 let link = self.caller_link(hello.from)?;
                 link.check_session(&hello).await.map(|()| link)
             };
+            let is_outbound = false;
             let status = match handshake::accept(socket, &self.local, admit).await {
-                Ok((link, opened)) => return link.attach(opened, false).map(|()| None).await,
+                Ok((link, opened)) => return link.attach(opened, is_outbound).map(|()| None).await,
                 Err(status) => status,
             };
 
@@ -299,6 +303,7 @@ impl Transport {
         self.local.tasks.track_future(self.local.stop.run_until_cancelled(serve)).await.flatten()
     }
 
+    /// Returns the link to a member that has dialed this one, creating it unless that would exceed [`UNLISTED_LINKS_MAX`].
     fn caller_link(&self, id: u64) -> Result<Arc<Link>, Status> {
         let mut links = lock(&self.links);
         links.retain(|_, link| !link.close_if_unused());
@@ -312,7 +317,8 @@ impl Transport {
     /// Sets the condition that this member reports to the other members.
     pub fn announce(&self, condition: Condition) {
         self.local.condition.send_if_modified(|before| {
-            // A new commit or size alone waits for the next regular ping.
+            // A notification makes the streams ping at once. A new commit index or size alone can wait for the next regular ping, so copy
+            // these two fields before the comparison.
             before.committed = condition.committed;
             before.state_bytes = condition.state_bytes;
             std::mem::replace(before, condition) != *before

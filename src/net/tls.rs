@@ -96,7 +96,8 @@ pub(crate) fn connector_without_verification(names: FileNames, files: &TlsFiles)
     Connector::open(Settings::of_client(names, files, true)?)
 }
 
-/// Like [`connector`], for a proxy. It never presents a certificate with a common name: after such a renewal it keeps the previous one.
+/// Like [`connector`], for a proxy. It never presents a certificate with a common name, because the store would take every caller for that
+/// user. If a renewed certificate has a common name, the previous certificate stays in use.
 ///
 /// # Errors
 /// As [`connector`].
@@ -107,11 +108,12 @@ pub(crate) fn anonymous_connector(names: FileNames, files: &TlsFiles, trusts_any
 /// The certificates in the system's trust store.
 ///
 /// # Errors
-/// `Io` during a shortage, which may have left some of them out.
+/// `Io` during a shortage of file descriptors, which may have left some of the certificates out.
 fn system_certificates() -> Result<Vec<rustls::pki_types::CertificateDer<'static>>> {
     let loaded = rustls_native_certs::load_native_certs();
     for error in loaded.errors {
         if let rustls_native_certs::ErrorKind::Io { inner, path } = error.kind {
+            // Only a shortage is passed on. A file that is unreadable for another reason is skipped.
             if_usable::<()>(Err(Error::io("read", &path, inner)))?;
         }
     }
@@ -204,9 +206,11 @@ impl Tls {
             }
         }
 
+        // `open_generated` sets up the planes with generated certificates later.
         let mut tls = Tls { client: None, peer: None, connector: None };
         if serves_clients && !clients.is_generated() {
-            tls.client = Some(Acceptor::open("client", Settings::new("", clients, config), false)?);
+            let check_address = false;
+            tls.client = Some(Acceptor::open("client", Settings::new("", clients, config), check_address)?);
         }
         if !peers.is_generated() {
             tls.open_peers(config, Settings::new("peer-", peers, config))?;
@@ -228,7 +232,8 @@ impl Tls {
         if clients.is_generated() && config.client_listeners().any(Url::is_tls) {
             let urls = config.client_listeners().chain(&config.advertise_client_urls);
             let pair = generated::key_pair(&dir.join("client"), urls, years, now)?;
-            self.client = Some(Acceptor::open("client", Settings::new("", clients, config).generated(pair), false)?);
+            let check_address = false;
+            self.client = Some(Acceptor::open("client", Settings::new("", clients, config).generated(pair), check_address)?);
         }
         if peers.is_generated() {
             let urls = config.listen_peer_urls.iter().chain(&config.initial_advertise_peer_urls);

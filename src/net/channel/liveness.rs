@@ -20,7 +20,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use crate::net::http2::{ACK, FramePart, FrameScanner, PING};
 use crate::util::silence::silence;
 
-/// The ping timeout for hyper, which cannot be turned off.
+/// hyper's own ping timeout cannot be turned off, so it is set to a year.
 pub(super) const HYPER_PING_TIMEOUT: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 
 /// A stream wrapper that fails when the server shows no sign of life although it owes one.
@@ -63,10 +63,11 @@ impl<S> LivenessCheck<S> {
 
     fn note_sent(&mut self, cx: &mut Context<'_>, bytes: &[u8]) {
         let Some((_, timeout)) = self.keep_alive else { return };
+        // A PING frame without the ACK flag is a ping; one with the flag is a pong.
         if has_ping(&mut self.sent, bytes, 0) {
             self.awaits_pong = true;
             self.timer = Some(silence(timeout).boxed());
-            // The next read starts the timer.
+            // The timer starts when it is first polled, which a pending read does. Wake the task, so that it reads.
             cx.waker().wake_by_ref();
         }
     }

@@ -121,6 +121,7 @@ impl Decoder {
     }
 }
 
+/// The message of a failure or a goodbye. `unserved` tells the caller that its call had no effect.
 pub(super) fn failure(status: &Status, unserved: bool) -> Failure {
     Failure { code: status.code().into(), message: status.message().to_owned(), unserved }
 }

@@ -55,6 +55,7 @@ pub(crate) struct Link {
     demand: Notify,
     /// Cancelled to stop the dialing task.
     unused: CancellationToken,
+    /// Limits the warnings about a second process of the member.
     duplicates: LogLimiter,
 }
 
@@ -68,17 +69,21 @@ struct State {
     /// The number of dials that have failed, and the last error.
     failures: u64,
     error: Option<Status>,
+    /// When the last dial failed; `None` if the member has been connected since.
     failed: Option<Instant>,
     /// When the remote member last dialed this member.
     accepted: Option<Instant>,
     /// When the member last made a unary call to this member, or when the link fell back to unary calls, whichever is later.
     called: Option<Instant>,
-    /// Whether the control lane has closed since the last dial.
+    /// Whether the control lane has closed since the last dial. If the next dial fails, the member is lost.
     is_suspect: bool,
+    /// When the member was lost; `None` if it has been connected since.
     lost: Option<Instant>,
+    /// The member's last report of its fitness.
     condition: Option<Condition>,
     /// The round trips of the latest unary pings.
     pings: RoundTrips<PING_SAMPLES>,
+    /// Whether the latest unary ping has failed, without a large call to explain that.
     has_missed_ping: bool,
     /// When a large unary call to the member last succeeded.
     large_call: Option<Instant>,
@@ -256,6 +261,8 @@ impl Link {
     /// # Errors
     /// The dial's error, if dialing fails.
     pub async fn connect(self: &Arc<Self>, lane: Lane) -> Result<Route, Status> {
+        // Set when the lane is first found without a stream: a subscription to changes, and the number of failed dials at that time. Only a
+        // dial that fails later fails this call.
         let mut waiting: Option<(watch::Receiver<()>, u64)> = None;
         loop {
             let channel = {
@@ -271,9 +278,12 @@ impl Link {
                 }
                 state.unary.as_ref().map(|channels| channels[lane as usize].clone())
             };
+
             if let Some(channel) = channel {
                 return Box::pin(self.connect_unary(lane, channel)).await;
             }
+
+            // Ask the dialing task to dial now, and wait for its outcome.
             self.demand.notify_one();
             if let Some((changed, _)) = &mut waiting {
                 self.unused.run_until_cancelled(changed.changed()).await.ok_or_else(stopping)?.map_err(|_| stopping())?;
@@ -344,13 +354,15 @@ impl Link {
 
     // ---- Streams
 
-    /// Checks that the sender of a hello is the member's only process. If the link leads to another process, that one is called now: only a
-    /// response proves that the sender is a copy, and only a closed stream proves that the member has restarted.
+    /// Checks that the sender of a hello is the member's only process. A control stream with a different session id leads to an earlier
+    /// process, so that process is called now. Only its response proves that the sender is a copy, and only the end of its stream proves
+    /// that the member has restarted.
     ///
     /// # Errors
     /// `FailedPrecondition` for a copy; `Unavailable` while neither is proven.
     pub(super) async fn check_session(self: &Arc<Self>, hello: &Hello) -> Result<(), Status> {
         let other = || lock(&self.state).stream(Lane::Control).filter(|stream| stream.hello.session != hello.session).cloned();
+        // A simulation can inject this fault to turn the check off.
         while !has_fault(Fault::CopiesAccepted)
             && let Some(stream) = other()
         {
@@ -382,6 +394,8 @@ impl Link {
             // Use etcd's wording, because startup scripts wait for this line.
             tracing::info!("remote-peer-id" = %format_args!("{:x}", self.id), "established TCP streaming connection with remote peer");
         }
+
+        // Close the streams to the member's previous process, and the stream that the same side has dialed for this lane before.
         state.streams.retain(|old| {
             let has_restarted = old.hello.session != stream.hello.session;
             let is_replaced = (old.lane(), old.is_outbound) == (stream.lane(), is_outbound);
@@ -398,6 +412,7 @@ impl Link {
         drop(state);
         self.changed.send_replace(());
         self.local.changes.send_replace(());
+
         let attached = Attached { link: self.clone(), stream };
         async move {
             let Attached { link, stream } = &attached;
@@ -408,6 +423,7 @@ impl Link {
                     std::io::ErrorKind::InvalidData => link.record_close(CloseReason::ProtocolError),
                     _ => {}
                 }
+                // A silent control lane suggests that the network path has failed for the other lanes too.
                 if err.kind() == std::io::ErrorKind::TimedOut && stream.lane() == Lane::Control {
                     link.replace_quiet_streams(LANES);
                 }
@@ -424,15 +440,16 @@ impl Link {
         lock(&self.state).missing_lanes()
     }
 
-    /// Replaces the streams of these lanes that have received nothing recently. The control lane shows sooner than an idle stream
-    /// that the network path has failed, or that the member has closed that stream.
+    /// Replaces the streams of these lanes that have received nothing recently. Called when the control lane has timed out, or when the
+    /// member reports that it lacks these lanes. An idle stream would take longer to notice either by itself.
     fn replace_quiet_streams(&self, lanes: impl IntoIterator<Item = Lane>) {
         let of_lane = |lane| lock(&self.state).streams.iter().filter(|stream| stream.lane() == lane).cloned().collect::<Vec<_>>();
         lanes.into_iter().flat_map(of_lane).filter(|stream| stream.is_quiet() && !stream.is_new()).for_each(|stream| self.replace(&stream));
     }
 
-    /// Replaces all streams that one side has dialed if they are silent while a stream dialed by the other side works. `overdue` is the
-    /// time by which a ping is late. Nothing is replaced until it exceeds two round trips, because a retransmission may take that long.
+    /// Replaces all outbound streams, or all inbound ones, if they are silent while a stream dialed in the other direction works, as
+    /// happens behind a one-way firewall. `overdue` is the time by which a ping is late. Nothing is replaced until it exceeds two round
+    /// trips, because a retransmission may take that long.
     fn replace_origin_if_blocked(&self, is_outbound: bool, overdue: Duration) {
         let streams = lock(&self.state).streams.clone();
         let (suspects, others): (Vec<_>, Vec<_>) = streams.iter().partition(|stream| stream.is_outbound == is_outbound);
@@ -460,6 +477,7 @@ impl Link {
         self.detach(stream);
     }
 
+    /// Stops routing calls to a stream. If it was the last control stream, triggers the dial that shows whether the member is lost.
     fn detach(&self, stream: &Stream) {
         let mut state = lock(&self.state);
         let Some(at) = state.streams.iter().position(|other| std::ptr::eq(&**other, stream)) else { return };

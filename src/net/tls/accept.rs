@@ -50,6 +50,7 @@ const CLIENT_CLOSED: &str = "EOF";
 pub(crate) struct Acceptor(Arc<AcceptorState>);
 
 struct AcceptorState {
+    /// "client" or "peer".
     plane: &'static str,
     config: Arc<Watched<ServerSide>>,
     workers: Workers,
@@ -70,7 +71,9 @@ struct VerifiedChain {
 }
 
 impl VerifiedChain {
-    /// As in etcd, a connection outlives the expiry of its certificate. A renewed CA, however, may not have been valid at the handshake.
+    /// Verifies the chain again if `verifier` is new, and remembers that verifier. The chain may be valid at either of two times: at the
+    /// handshake, because as in etcd a connection outlives the expiry of its certificate; or now, because a renewed CA may not have been
+    /// valid yet at the handshake.
     fn is_accepted_by(&mut self, verifier: &Arc<ClientVerifier>) -> bool {
         let is_unchanged = Arc::ptr_eq(&std::mem::replace(&mut self.verifier, verifier.clone()), verifier);
         let Some((leaf, intermediates)) = self.certificates.split_first() else { return false };
@@ -142,6 +145,7 @@ impl Acceptor {
 
     /// Ends the connections whose certificates are refused after a change of the files. Runs until the future is dropped.
     pub async fn enforce_changes(&self) -> Infallible {
+        // Without a verifier, no client certificate depends on the files, so there is nothing to enforce.
         while self.0.config.last().verifier.is_some() {
             tokio::time::sleep(RECHECK_INTERVAL).await;
             let Some(verifier) = self.0.config.current().await.verifier.clone() else { continue };
@@ -209,7 +213,8 @@ impl Acceptor {
         let mut waited = Duration::ZERO;
         handshakes.wait_for_client(&mut waited, free, readable(&stream)).await??;
 
-        // Spend no signature on a client that has given up meanwhile, or a long queue would never get shorter.
+        // Wait in line for the first answer, which needs a signature. Spend none on a client that has given up meanwhile, or a long queue
+        // would never get shorter.
         let mut turn = handshakes.turn().await;
         if readable(&stream).await?.is_read_closed() {
             return Err(io::Error::from(io::ErrorKind::UnexpectedEof).into());
@@ -218,6 +223,8 @@ impl Acceptor {
         let side = self.0.config.current().await;
         let socket = CountingSocket { stream, written: 0, certificate: None, is_revoked: None };
         let mut accepting = Box::pin(TlsAcceptor::from(side.config.clone()).accept(socket));
+
+        // Poll the handshake on the worker threads, and wait here for the client in between. The turn covers only the first poll.
         let wakeup = Arc::new(Wakeup::default());
         loop {
             match self.0.workers.poll(accepting, &wakeup).await? {
@@ -254,7 +261,8 @@ impl Acceptor {
         Ok(Box::new(stream))
     }
 
-    /// Registers a client whose handshake has succeeded.
+    /// Registers a client whose handshake has succeeded. Returns its identity, if the cluster has its own CA, and the flag that ends its
+    /// connection when its certificate is no longer accepted.
     async fn admit(
         &self,
         mut certificates: Vec<CertificateDer<'static>>,

@@ -18,10 +18,12 @@ const ANY_POLICY: &[u8] = &[0x55, 0x1d, 0x20, 0];
 /// # Errors
 /// The name that is not allowed, or the extension that cannot be enforced.
 pub(super) fn check_names(chain: &[&X509Certificate<'_>]) -> Result<(), String> {
+    // The alternative names of the certificates seen so far. A CA's constraints apply to all of them.
     let mut below: Vec<&GeneralName<'_>> = Vec::new();
     for certificate in chain {
         if let Some(extension) = certificate.iter_extensions().find(|extension| extension.oid == oids::OID_X509_EXT_NAME_CONSTRAINTS) {
             let lists = encoding::name_constraints(extension.value);
+            // `None` is a constraint on a kind of name that is not enforced.
             if extension.critical && lists.iter().flatten().any(Option::is_none) {
                 return Err("unhandled critical extension".into());
             }
@@ -29,8 +31,9 @@ pub(super) fn check_names(chain: &[&X509Certificate<'_>]) -> Result<(), String> 
             for name in &below {
                 // A name must match one of the permitted bases of its own kind, unless there are none. It must match no excluded base.
                 let of_kind: Vec<bool> = permitted.iter().filter_map(|base| is_within(name, base, false)).collect();
+                let is_permitted = of_kind.is_empty() || of_kind.contains(&true);
                 let is_excluded = excluded.iter().any(|base| is_within(name, base, true) == Some(true));
-                if is_excluded || !is_comparable(name) || !(of_kind.is_empty() || of_kind.contains(&true)) {
+                if is_excluded || !is_comparable(name) || !is_permitted {
                     return Err(format!("a root or intermediate certificate is not authorized to sign for this name: {name}"));
                 }
             }
@@ -66,11 +69,13 @@ fn is_enforced(name: &GeneralName<'_>) -> bool {
     matches!(name, GeneralName::DNSName(_) | GeneralName::IPAddress(_) | GeneralName::RFC822Name(_) | GeneralName::URI(_))
 }
 
-/// Whether a name is within a subtree; `None` if they are of different kinds. In ambiguous cases, such as a wildcard or a malformed name,
-/// the name counts as within an excluded subtree but not within a permitted one.
+/// Whether a name is within a subtree; `None` if they are of different kinds. `is_excluded` says whether `base` is from the excluded list
+/// or the permitted one. In ambiguous cases, such as a wildcard or a malformed name, the name counts as within an excluded subtree but not
+/// within a permitted one.
 fn is_within(name: &GeneralName<'_>, base: &GeneralName<'_>, is_excluded: bool) -> Option<bool> {
     Some(match (name, base) {
         (GeneralName::DNSName(name), GeneralName::DNSName(base)) => {
+            // `*.example.org` may stand for an excluded `a.example.org`.
             let parents = name.strip_prefix("*.").zip(base.split_once('.'));
             is_in_domain(name, base) || (is_excluded && parents.is_some_and(|(own, (_, parent))| own.eq_ignore_ascii_case(parent)))
         }
@@ -111,6 +116,7 @@ pub(super) fn check_policies(chain: &[&X509Certificate<'_>]) -> Result<(), Strin
     for (at, certificate) in chain.iter().enumerate().rev().skip(1) {
         let is_self_issued = at > 0 && certificate.issuer().as_raw() == certificate.subject().as_raw();
 
+        // Keep those of this certificate's policies that the certificates above it allow. Its `anyPolicy` keeps all that they allow.
         let own: BTreeSet<&[u8]> = match extension(certificate, oids::OID_X509_EXT_CERTIFICATE_POLICIES) {
             Some(ParsedExtension::CertificatePolicies(policies)) => policies.iter().map(|policy| policy.policy_id.as_bytes()).collect(),
             _ => BTreeSet::new(),
@@ -122,6 +128,7 @@ pub(super) fn check_policies(chain: &[&X509Certificate<'_>]) -> Result<(), Strin
         }
         expected = valid;
 
+        // A CA may rename policies for the certificates below it. If mappings are forbidden, the renamed policies are dropped.
         if let (1.., Some(ParsedExtension::PolicyMappings(mappings))) = (at, extension(certificate, oids::OID_X509_EXT_POLICY_MAPPINGS)) {
             let pairs =
                 || mappings.mappings.iter().map(|pair| (pair.issuer_domain_policy.as_bytes(), pair.subject_domain_policy.as_bytes()));
@@ -133,6 +140,7 @@ pub(super) fn check_policies(chain: &[&X509Certificate<'_>]) -> Result<(), Strin
             expected = kept.chain(mapped.map(|(_, to)| to)).collect();
         }
 
+        // Advance the countdowns, and then shorten them as this certificate demands.
         if !is_self_issued {
             [&mut until_required, &mut until_no_any, &mut until_no_mapping].into_iter().for_each(|left| *left = left.saturating_sub(1));
         }

@@ -22,11 +22,14 @@ const DNS: u8 = 0x82;
 const URI: u8 = 0x86;
 const IP: u8 = 0x87;
 
-/// A part of a grammar. The numbers are tags.
+/// A part of a grammar for DER. Each `u8` is the tag that an element must have. In the grammars below, which follow RFC 5280, tags from
+/// 0x80 and from 0xa0 are its context-specific `[0]`, `[1]` and so on, primitive and constructed respectively.
 enum Shape {
     /// An element whose content passes a test.
     Value(u8, fn(&[u8]) -> bool),
+    /// An element that contains these shapes, in order.
     Fields(u8, &'static [Shape]),
+    /// An element that contains this shape any number of times.
     Each(u8, &'static Shape),
     OneOf(&'static [Shape]),
     Optional(&'static Shape),
@@ -39,13 +42,16 @@ enum Shape {
 const BOOLEAN: Shape = Value(1, |bytes| matches!(bytes, [0 | 0xff]));
 const INTEGER: Shape = Value(2, is_integer);
 const OCTETS: Shape = Value(4, |_| true);
+/// An object identifier whose arcs fit into 31 bits. Those of a [`POLICY_ID`] may be larger.
 const OID: Shape = Value(6, |bytes| is_oid(bytes) && arcs(bytes).all(|arc| arc.len() < 5 || matches!(arc, [..=0x87, _, _, _, _])));
 const POLICY_ID: Shape = Value(6, is_oid);
 /// A bit string without padding.
 const BYTES: Shape = Value(3, |bytes| bytes.first() == Some(&0));
 const ALGORITHM: Shape = Fields(SEQUENCE, &[OID, Optional(&Any)]);
+/// UTCTime, with or without seconds, or GeneralizedTime.
 const TIME: Shape = OneOf(&[Value(0x17, |text| is_time(text, 12) || is_time(text, 10)), Value(0x18, |text| is_time(text, 14))]);
 
+/// UTF8String, NumericString, PrintableString, T61String, IA5String or BMPString.
 const TEXT: Shape = OneOf(&[
     Value(0x0c, |text| std::str::from_utf8(text).is_ok()),
     Value(0x12, |text| text.iter().all(|byte| byte.is_ascii_digit() || *byte == b' ')),
@@ -57,6 +63,7 @@ const TEXT: Shape = OneOf(&[
 
 const NAME: Shape = Each(SEQUENCE, &Each(SET, &Fields(SEQUENCE, &[OID, TEXT])));
 
+/// `TBSCertificate`: version, serial number, signature algorithm, issuer, validity, subject, public key, two unique ids, and extensions.
 const SIGNED_PART: Shape = Fields(
     SEQUENCE,
     &[
@@ -178,7 +185,7 @@ fn elements(mut der: &[u8]) -> impl Iterator<Item = (u8, &[u8])> {
     std::iter::from_fn(move || next_element(&mut der))
 }
 
-/// Other bytes yield a text that is invalid as any kind of name.
+/// The bytes as text. If they are not ASCII, returns a text that is invalid as any kind of name.
 fn ascii(bytes: &[u8]) -> &str {
     std::str::from_utf8(bytes).ok().filter(|text| text.is_ascii()).unwrap_or("\0")
 }
@@ -188,6 +195,7 @@ fn is_domain_constraint(bytes: &[u8]) -> bool {
     text.is_empty() || is_domain(text.strip_prefix('.').unwrap_or(text))
 }
 
+/// Whether the bytes are an integer in its shortest form.
 fn is_integer(bytes: &[u8]) -> bool {
     !matches!(bytes, [] | [0, 0..=0x7f, ..] | [0xff, 0x80..=0xff, ..])
 }
@@ -197,10 +205,12 @@ fn is_count(bytes: &[u8]) -> bool {
     is_integer(bytes) && matches!(bytes, [..0x80, rest @ ..] if rest.len() < 4)
 }
 
+/// The first byte counts the padding bits at the end, which must be zero.
 fn is_bit_string(bytes: &[u8]) -> bool {
     matches!(bytes, [0]) || matches!(bytes, [padding @ ..8, .., last] if last & ((1 << padding) - 1) == 0)
 }
 
+/// The numbers of an object identifier. Each is in base 128, and ends with a byte below 0x80.
 fn arcs(oid: &[u8]) -> impl Iterator<Item = &[u8]> {
     oid.split_inclusive(|byte| *byte < 0x80)
 }
@@ -209,7 +219,7 @@ fn is_oid(bytes: &[u8]) -> bool {
     matches!(bytes, [.., ..0x80]) && arcs(bytes).all(|arc| arc.first() != Some(&0x80))
 }
 
-/// `x509-parser` checks the ranges of the numbers.
+/// Whether the text has this many digits, followed by `Z`. `x509-parser` checks the ranges of the numbers.
 fn is_time(text: &[u8], digits: usize) -> bool {
     matches!(text, [number @ .., b'Z'] if number.len() == digits && number.iter().all(u8::is_ascii_digit))
 }
@@ -221,6 +231,7 @@ fn is_ucs2(text: &[u8]) -> bool {
 
 /// Whether a certificate is encoded correctly, with its key and all known extensions.
 pub(super) fn is_well_formed(certificate: &X509Certificate<'_>) -> bool {
+    // Only version 3, which is encoded as 2, may have extensions. `extensions_map` fails if an extension appears twice.
     CERTIFICATE.matches(certificate.as_raw())
         && has_one_algorithm(certificate.as_raw())
         && (certificate.version().0 == 2 || certificate.extensions().is_empty())
@@ -243,10 +254,11 @@ fn has_well_formed_key(certificate: &X509Certificate<'_>) -> bool {
     match KeyKind::of(key) {
         Some(KeyKind::Rsa(_)) => {
             const POSITIVE: Shape = Value(2, |bytes| is_integer(bytes) && matches!(bytes, [1..0x80, ..] | [0, _, ..]));
+            // The parameters must be NULL, and the key a modulus and an exponent.
             parameters == Some((5, &[])) && Fields(SEQUENCE, &[POSITIVE, POSITIVE]).matches(bytes)
         }
         Some(KeyKind::Ed25519) => parameters.is_none() && bytes.len() == 32,
-        // A point must not be compressed.
+        // The parameters must be the OID of a curve, and the point must not be compressed.
         Some(_) => parameters.is_some_and(|(tag, _)| tag == 6) && bytes.first() == Some(&4),
         // No signature by such a key is accepted.
         None => true,
@@ -261,6 +273,8 @@ fn is_well_formed_extension(extension: &X509Extension<'_>) -> bool {
     }
     let value = extension.value;
     let has_shape = EXTENSIONS.iter().all(|(oid, shape)| *oid != extension.oid || shape.matches(value));
+
+    // Two rules are beyond the grammar: no policy may be listed twice, and name constraints must not be empty.
     if extension.oid == oids::OID_X509_EXT_CERTIFICATE_POLICIES {
         let mut seen = std::collections::BTreeSet::new();
         return has_shape && children(value).all(|(_, policy)| seen.insert(elements(policy).next()));

@@ -2,7 +2,7 @@
 //! show only at the next network fault.
 //!
 //! # Invariants
-//! - The loaded certificates count. A renewal that could not be loaded ends no warning.
+//! - The report is about the loaded certificates, not the files. If a renewed file cannot be loaded, the warning stays.
 //! - An old CA beside its successor, or beside the issuer of this process's certificate, is not reported.
 //! - The files for peers are not reported while no peer URL has TLS.
 
@@ -17,10 +17,11 @@ use crate::telemetry::expiry::Expiry;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The validity of the certificate in `chain` that expires first, and that of its CA. If the CA is not among the `trusted` certificates,
-/// the last of those to expire counts.
+/// Two validity periods: that of the certificate in `chain` that expires first, and that of the chain's CA. If several `trusted`
+/// certificates could be the CA, the one that expires last counts. If none has issued the chain, all are candidates.
 pub(super) fn validities(chain: &[CertificateDer<'_>], trusted: &[CertificateDer<'_>]) -> [Option<(SystemTime, SystemTime)>; 2] {
-    // The chain may go on beyond a trusted CA, with a cross-signed certificate that is not needed.
+    // `top` is the first certificate that a trusted CA has issued. The chain may go on beyond it, with a cross-signed certificate that is
+    // not needed.
     let top = chain.iter().position(|der| trusted.iter().any(|authority| names_issuer(der, authority)));
     let needed = top.map_or(chain, |top| &chain[..=top]);
     let issuers = trusted.iter().filter(|authority| top.is_none_or(|top| names_issuer(&chain[top], authority)));
@@ -52,7 +53,7 @@ impl Tls {
         }
     }
 
-    /// The first expiry for each setting.
+    /// The earliest expiry for each setting, such as `cert-file`.
     async fn expiries(&self, uses_connector: bool) -> Vec<Expiry> {
         let mut expiries = Vec::new();
         for acceptor in self.client.iter().chain(&self.peer) {

@@ -35,7 +35,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// finishes.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A fingerprint that changes when a file changes; `None` for a missing file.
+/// A file's modification time, size and inode, which reveal a change; `None` for a missing file.
 type Stamp = Option<(SystemTime, u64, u64)>;
 
 /// Builds the value from the files.
@@ -44,12 +44,14 @@ type Make<T> = Box<dyn Fn() -> Result<T> + Send + Sync>;
 /// A value that is built from files, and rebuilt when they change.
 pub(super) struct Watched<T> {
     files: Vec<PathBuf>,
+    /// `None` for a [fixed](Self::fixed) value.
     make: Option<Make<T>>,
     state: Mutex<Checked<T>>,
 }
 
 struct Checked<T> {
     made: Arc<T>,
+    /// When the last check began.
     last: Instant,
     /// Whether a check is running.
     running: bool,

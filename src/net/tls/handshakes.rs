@@ -1,7 +1,7 @@
 //! The limits on the handshakes of one acceptor.
 //!
-//! A handshake alternates between waiting for its client and waiting for the acceptor's [threads](super::workers). Only the former counts
-//! against it, so a crowd that reconnects at once is served in order, however long that takes.
+//! A handshake alternates between waiting for its client and waiting for the acceptor's [threads](super::workers). Only the wait for the
+//! client counts towards its timeout, so a crowd that reconnects at once is served in order, however long that takes.
 //!
 //! ```text
 //! the client's hello -> a turn -> our answer -> the client's certificate -> its verification
@@ -46,7 +46,7 @@ impl Default for Handshakes {
 }
 
 impl Handshakes {
-    /// Waits for a turn, which lasts until the result is dropped.
+    /// Waits for a turn to queue a handshake's first answer; see [`TURNS_MAX`]. The turn lasts until the result is dropped.
     pub async fn turn(&self) -> Option<SemaphorePermit<'_>> {
         self.turns.acquire().await.ok()
     }
@@ -64,6 +64,7 @@ impl Handshakes {
         self.waiting.fetch_add(1, Ordering::Relaxed);
         let _waiting = Waiting(&self.waiting);
         let mut event = pin!(event);
+        // Wait in short laps. Each counts for at most `LAP_MAX`, so that a pause of this process is not blamed on the client.
         let mut stopwatch = Stopwatch::started_at(Instant::now());
         while *waited < HANDSHAKE_TIMEOUT {
             let outcome = timeout(LAP_MAX, event.as_mut()).await;

@@ -8,14 +8,14 @@
 //!
 //! The embedded mode supplies the [`Trust`] and this node's certificate, and replaces both while the node runs.
 //!
-//! Each sealed message names its sender's key, so a relayed one is refused. It has 256 KiB at most, and on a server its connection counts
-//! against limits that are separate from Raft's. A node that began in plain text keeps its id, to which the cluster pins the first key
-//! that it presents with the token.
+//! Each sealed message names its sender's key, so a message that arrives over a connection with another key is refused. A sealed message
+//! has 256 KiB at most, and on a server its connection counts against limits that are separate from Raft's. A node that was created without
+//! TLS keeps its random id. The cluster *pins* to that id the first key that the node presents together with the token.
 //!
 //! # Invariants
 //! - A certificate must contain its node's key, regardless of who signed it. The node id is either [derived](authority) from that key or
 //!   pinned to it.
-//! - An accepted connection [ends](NodeTls::revoke_untrusted) with the trust behind it.
+//! - An accepted connection [is closed](NodeTls::revoke_untrusted) when its certificate is no longer trusted.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -78,7 +78,9 @@ struct State {
 pub(super) enum Expected {
     /// Any node. If a slot is given, the node's identity is stored in it.
     AnyNode(Option<Arc<Mutex<Option<NodeIdentity>>>>),
+    /// Any node with a certificate from the CA.
     Certified,
+    /// A node that the CA has certified as any member.
     Server,
     Member(u64),
 }
@@ -122,7 +124,8 @@ impl NodeTls {
     }
 
     pub fn set_trust(&self, mut trust: Trust) {
-        // A client that is promoted knows no CA until it has fetched their keys, and its local endpoint stays open meanwhile.
+        // An empty list keeps the current CAs. A client that is being promoted knows no CA until it has fetched their keys, and its local
+        // endpoint must keep accepting certificates meanwhile.
         if trust.authorities.is_empty() {
             trust.authorities.clone_from(&read(&self.0.state).trust.authorities);
         }
@@ -184,6 +187,7 @@ impl NodeTls {
         let NodeIdentity { node, member, key, is_read_only, .. } = named;
         let state = read(&self.0.state);
 
+        // A derived id must match the key. Any other id must match its pinned key, if it has one yet.
         let is_own_key = match state.trust.pins.get(&node) {
             _ if is_derived(node) => derived_id(&key) == node,
             pinned => pinned.is_none_or(|pinned| *pinned == key),

@@ -37,6 +37,7 @@ impl NodeTls {
         let builder = ClientConfig::builder_with_provider(self.provider()).with_safe_default_protocol_versions();
         let builder = builder.map_err(Error::failed)?.dangerous().with_custom_certificate_verifier(self.verifier(Expected::Server));
         let mut config = builder.with_client_cert_resolver(Arc::new(self.clone()));
+        // Offer only `h2`.
         config.alpn_protocols = PROTOCOLS.iter().take(1).map(|name| name.to_vec()).collect();
         config.resumption = Resumption::disabled();
         Ok(Connector::of_node(config, self.clone()))

@@ -91,6 +91,7 @@ impl PeerAddresses {
         }
     }
 
+    /// Whether `name` resolves to `ip`. If DNS finds no address, the system's other sources are asked too.
     async fn has_address(&self, name: &str, ip: IpAddr, resolver: &Resolver) -> io::Result<bool> {
         let found = resolver.addresses_in_family(name, ip.is_ipv4()).await;
         if resolver.is_system && !found.as_ref().is_ok_and(|found| !found.is_empty()) {
@@ -110,6 +111,9 @@ impl PeerAddresses {
     /// The first of `names` that matches the address. An error means that no name matched and at least one lookup failed.
     async fn find_match(&self, names: &[String], ip: IpAddr, resolver: &Resolver) -> io::Result<Option<String>> {
         let mut lookups: FuturesUnordered<BoxFuture<'_, io::Result<Option<&String>>>> = FuturesUnordered::new();
+
+        // One reverse lookup serves all names: `own` are the names of the address, and `covers` tests a certificate's name against one of
+        // them. Each name that is not a wildcard is also resolved forward.
         let covers = |name: &str, own: &String| match normalized(name) {
             wildcard if wildcard.starts_with("*.") => resolver.spellings(own).any(|own| own.ends_with(&wildcard[1..])),
             name => name == *own,
@@ -119,6 +123,7 @@ impl PeerAddresses {
         for name in names.iter().filter(|name| !name.starts_with("*.")).take(NAMES_MAX) {
             lookups.push(self.has_address(name, ip, resolver).map(move |found| Ok(found?.then_some(name))).boxed());
         }
+
         let mut outcome = Ok(None);
         while let Some(found) = lookups.next().await {
             match found {

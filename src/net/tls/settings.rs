@@ -47,13 +47,14 @@ pub(super) struct ClientSide {
 /// The TLS settings of one plane. Cloning is fairly cheap.
 #[derive(Clone)]
 pub(super) struct Settings {
-    /// The prefix of this plane's setting names.
+    /// The prefix of the names of this plane's settings: `peer-` for the peer plane, and empty for the client plane and for clients.
     prefix: &'static str,
     /// Overrides the names of the file settings.
     names: Option<FileNames>,
     files: TransportSecurity,
     /// Whether to accept any server certificate. Needed when servers generate their own certificates, which cannot be verified.
     trusts_any_server: bool,
+    /// Whether an own certificate with a common name is refused.
     is_anonymous: bool,
     /// With `discovery-srv` and the system's CAs, a member's certificate may name the domain instead of its host, as in etcd.
     domain: Option<String>,
@@ -98,12 +99,12 @@ impl Settings {
     /// `Config`, if a required file is not set, such as the key for a certificate.
     pub fn of_client(names: FileNames, files: &TlsFiles, trusts_any_server: bool) -> Result<Settings> {
         let FileNames { ca, cert, key } = names;
-        for (name, needed, why) in [
+        for (name, is_satisfied, why) in [
             (ca, files.ca.is_some() || trusts_any_server, "it is needed to verify the servers' certificates"),
             (cert, files.cert.is_some() || files.key.is_none(), "a key needs its certificate"),
             (key, files.key.is_some() || files.cert.is_none(), "a certificate needs its key"),
         ] {
-            if !needed {
+            if !is_satisfied {
                 return Err(Error::Config(format!("{name} is not set: {why}")));
             }
         }
@@ -129,6 +130,7 @@ impl Settings {
     /// Uses a generated key pair. On the peer plane, any certificate is then accepted, because the other members also generate their own.
     /// Clients need a certificate only if there is a CA file.
     pub fn generated(self, pair: KeyPairFiles) -> Settings {
+        // The client plane keeps its other settings, such as the CA file. The peer plane drops them.
         let others = if self.prefix.is_empty() { self.files } else { TransportSecurity::default() };
         let files = TransportSecurity { cert_file: Some(pair.cert), key_file: Some(pair.key), client_cert_auth: false, ..others };
         Settings { files, trusts_any_server: true, ..self }
@@ -240,6 +242,7 @@ impl Settings {
     }
 
     fn unusable(&self, err: &dyn std::fmt::Display) -> Error {
+        // Without a prefix, only a client of a cluster has its own names for the settings, and it connects to servers.
         let plane = match self.names {
             _ if !self.prefix.is_empty() => "peers",
             Some(_) => "servers",

@@ -40,6 +40,8 @@ fn verify_handshake(message: &[u8], der: &[u8], signed: &DigitallySignedStruct, 
     {
         return Err(refused(&format!("the RSA key has {bits} bits; it must have {RSA_BITS_MIN} to {RSA_HANDSHAKE_BITS_MAX}")).into());
     }
+
+    // TLS 1.3 ties each curve to one algorithm, and allows only PSS for RSA. TLS 1.2 allows any of the schemes.
     let is_allowed =
         |algorithm: &Algorithm| !is_tls13 || kind.algorithm().map_or(matches!(algorithm, Algorithm::Pss(_)), |own| own == *algorithm);
     let algorithm = SCHEMES.into_iter().find(|(scheme, _)| *scheme == signed.scheme).map(|(_, algorithm)| algorithm);

@@ -33,11 +33,15 @@ impl Link {
         lock(&self.state).addresses.current().cloned().ok_or_else(|| Status::unavailable("the member has no peer URL"))
     }
 
+    /// Dials whenever a lane lacks a stream. Runs until the future is dropped.
     pub(super) async fn keep_connected(self: &Arc<Self>) {
         self.local.started.cancelled().await;
         let mut changed = self.changed.subscribe();
+        // The time of the next scheduled dial.
         let mut due = Instant::now();
+        // Whether dialing this member has been tested, by a dial that succeeded or by `check_outbound`.
         let mut has_dialed = false;
+        // When a failure is next logged; `None` unless dials are failing.
         let mut next_report = None;
         loop {
             changed.mark_unchanged();
@@ -51,14 +55,17 @@ impl Link {
             if is_complete && is_listed && !std::mem::replace(&mut has_dialed, true) {
                 self.local.spawn(self.clone().check_outbound());
             }
-            // A member that has just dialed one lane is about to dial the others.
-            let is_being_dialed = accepted.map(|at| at + self.local.ping_interval).filter(|until| *until > Instant::now());
+
+            // A member that has just dialed one lane is about to dial the others, so give it a ping interval for that. Otherwise dial when
+            // a call needs a lane or, for a member that the membership lists, when the next dial is due.
+            let hold_off_until = accepted.map(|at| at + self.local.ping_interval).filter(|until| *until > Instant::now());
             tokio::select! {
                 biased;
                 _ = changed.changed() => continue,
-                () = self.demand.notified(), if !is_complete && is_being_dialed.is_none() => {}
-                () = sleep_until(is_being_dialed.unwrap_or(due)), if !is_complete && (is_listed || is_being_dialed.is_some()) => {}
+                () = self.demand.notified(), if !is_complete && hold_off_until.is_none() => {}
+                () = sleep_until(hold_off_until.unwrap_or(due)), if !is_complete && (is_listed || hold_off_until.is_some()) => {}
             }
+
             let dialed = self.dial().await;
             has_dialed |= dialed.is_ok();
             next_report = dialed.as_ref().err().map(|error| self.report_failure(error, next_report));

@@ -52,7 +52,8 @@ impl Link {
             return;
         }
 
-        // Do not blame the link for a transfer: the leader would hand over in the middle of each snapshot.
+        // A ping that fails or is slow around a large call does not count against the link. Otherwise the leader would hand over its
+        // leadership in the middle of each snapshot.
         let is_busy = state.large_call.is_some_and(|finished| finished + limit >= began);
         state.has_missed_ping = response.is_err() && !is_busy;
         if let Ok(response) = response {

@@ -50,7 +50,8 @@ const LOG_SILENCE_INTERVALS: u32 = 8;
 /// limit is as long as a client's request timeout.
 const BULK_SILENCE_INTERVALS: u32 = 14;
 
-/// Ping intervals between the pings of an idle log or bulk lane. Releases up to 0.1.2 send none, so their idle lanes may be silent.
+/// Ping intervals between the pings of an idle log or bulk lane. Releases up to 0.1.2 send no such pings, so their idle lanes may be
+/// silent.
 const IDLE_PING_INTERVALS: u32 = 4;
 
 /// Ping intervals without a received byte after which a stream counts as quiet. A working stream that pings at every interval never reaches
@@ -85,6 +86,7 @@ pub(crate) struct Stream {
 #[derive(Default)]
 struct State {
     output: BytesMut,
+    /// Wakes the writer, if it is waiting for output.
     writer: Option<Waker>,
     next_id: u32,
     /// This member's calls in flight.
@@ -123,11 +125,13 @@ impl State {
         }
     }
 
+    /// Whether the graceful close is complete. A goodbye from the peer is always answered with one, so both have been sent or queued.
     fn is_drained(&self) -> bool {
         self.has_peer_goodbye && self.pending.is_empty() && self.served == 0
     }
 
     fn finish_call(&mut self, id: u32) -> Option<oneshot::Sender<Reply>> {
+        // This may be the last call of a closing stream, and the writer is the one that notices.
         if self.has_peer_goodbye {
             self.wake_writer();
         }
@@ -217,7 +221,7 @@ impl Stream {
         lock(&self.state).quiet >= QUIET_INTERVALS
     }
 
-    /// Whether the stream is so new that the peer's reports may predate it.
+    /// Whether the stream is so new that the peer's report of a missing lane may predate it.
     pub(super) fn is_new(&self) -> bool {
         lock(&self.state).age < SILENCE_INTERVALS
     }
@@ -274,10 +278,14 @@ impl Driver<'_> {
                     calls.push(call);
                 }
             }
+
+            // An incomplete frame counts as a large frame that has made progress.
             if decoder.is_mid_frame() {
                 let mut state = lock(&self.stream.state);
                 (state.is_receiving, state.transferred) = (true, Some(Instant::now()));
             }
+
+            // Drive the calls that are being served until more bytes arrive.
             let read = loop {
                 tokio::select! {
                     biased;
@@ -325,9 +333,11 @@ impl Driver<'_> {
     fn receive_ping(&self, ping: Ping) {
         let mut state = lock(&self.stream.state);
         state.last_ping = Some((ping.clock_us, Instant::now()));
+        // The peer echoes this side's clock, advanced by the time that it has held the value, so the echo lags by one round trip.
         if let Some(echo_us) = ping.echo_us {
             state.round_trips.record(self.link.local.epoch.elapsed().saturating_sub(Duration::from_micros(echo_us)));
         }
+        // The peer reports progress of a large frame that this side is sending.
         if ping.receiving {
             state.transferred = Some(Instant::now());
         }
@@ -344,18 +354,21 @@ impl Driver<'_> {
         if let Some(metrics) = &metrics {
             metrics.received_bytes.add(request.len() as u64);
         }
+
         let reply = |kind| Header { id, ..Header::of(kind) };
         let handling = self.admit_call(method).and_then(|method| Ok(self.link.local.handler()?.serve(method, request)));
         let handling = match handling {
             Ok(handling) => handling,
             Err(refusal) => return reply(kind::FAILURE).put(&frame::failure(&refusal, true), lock(&self.stream.state).output()),
         };
+
         lock(&self.stream.state).served += 1;
         let limit = Duration::from_millis(timeout_ms.into());
         let response = timeout(limit, handling).await.unwrap_or_else(|_| Err(late(limit))).and_then(|response| match response.len() {
             ..=MESSAGE_BYTES_MAX => Ok(response),
             len => Err(Status::resource_exhausted(format!("a response of {len} bytes exceeds the limit of {MESSAGE_BYTES_MAX}"))),
         });
+
         let mut state = lock(&self.stream.state);
         state.served -= 1;
         match response {
@@ -403,12 +416,14 @@ impl Driver<'_> {
                 Poll::Ready(())
             })
             .await;
+
             if buffer.is_empty() {
-                // Only shut down the write side, and let the reader close the stream. Closing a socket with unread bytes would reset the
-                // connection, which could discard the last replies.
+                // The stream is drained. Only shut down the write side, and let the reader close the stream. Closing a socket with unread
+                // bytes would reset the connection, which could discard the last replies.
                 writer.shutdown().await?;
                 return std::future::pending().await;
             }
+
             writer.write_all(&buffer).await?;
             writer.flush().await?;
             small_writes = if buffer.len() > KEPT_BUFFER_BYTES { 0 } else { small_writes.saturating_add(1) };
@@ -429,7 +444,7 @@ impl Driver<'_> {
         let mut is_draining = false;
         let is_control = self.stream.lane() == Lane::Control;
         loop {
-            let mut is_due = false;
+            let mut is_idle_ping_due = false;
             tokio::select! {
                 biased;
                 () = local.draining.cancelled(), if !is_draining => {
@@ -441,15 +456,17 @@ impl Driver<'_> {
                 _ = routes.changed(), if is_control => {}
                 _ = intervals.tick() => {
                     self.count_silence()?;
-                    is_due = lock(&self.stream.state).age.is_multiple_of(IDLE_PING_INTERVALS);
+                    is_idle_ping_due = lock(&self.stream.state).age.is_multiple_of(IDLE_PING_INTERVALS);
                 }
             }
             self.check_admission();
+
             let condition = is_control.then(|| conditions.borrow_and_update().clone().into_sent());
             let missing = if is_control { self.link.missing_lanes().into_iter().map(i32::from).collect() } else { Vec::new() };
             let mut state = lock(&self.stream.state);
             let receiving = std::mem::take(&mut state.is_receiving);
-            if (condition.is_some() || is_due || receiving || state.served > 0) && !state.is_drained() {
+            let should_ping = is_control || is_idle_ping_due || receiving || state.served > 0;
+            if should_ping && !state.is_drained() {
                 let clock_us = local.epoch.elapsed().as_micros() as u64;
                 let echo_us = state.last_ping.map(|(clock_us, arrived)| clock_us.saturating_add(arrived.elapsed().as_micros() as u64));
                 Header::of(kind::PING).put(&Ping { condition, receiving, missing, clock_us, echo_us }, state.output());
@@ -457,21 +474,26 @@ impl Driver<'_> {
         }
     }
 
+    /// Counts one ping interval. Fails if the peer has been silent for longer than the lane allows.
     fn count_silence(&self) -> io::Result<()> {
         let lane = self.stream.lane();
         let mut state = lock(&self.stream.state);
         let expects_bytes = lane == Lane::Control || !state.pending.is_empty() || state.goodbye.is_some();
         (state.quiet, state.age) = (state.quiet.saturating_add(1), state.age.saturating_add(1));
         state.waited = if expects_bytes { state.waited + 1 } else { 0 };
+
         let limit = match lane {
             Lane::Control => SILENCE_INTERVALS,
             Lane::Log => LOG_SILENCE_INTERVALS,
             Lane::Bulk => BULK_SILENCE_INTERVALS,
         };
+        // A peer of an earlier release sends nothing on an idle lane, so its silence counts only while this side expects data.
         let silence = if self.stream.hello.pings_when_idle { state.quiet } else { state.waited };
         if silence > limit {
             return Err(io::Error::new(io::ErrorKind::TimedOut, "timed out waiting for data from the member"));
         }
+
+        // Well before that limit, check whether a firewall blocks only the streams that were dialed in this direction.
         let overdue = if state.goodbye.is_none() { state.waited.saturating_sub(QUIET_INTERVALS) } else { 0 };
         drop(state);
         if overdue > 0 {
