@@ -19,7 +19,7 @@
 //!
 //! There are two threads. `quorate-log` writes, syncs and runs the callbacks. `quorate-log-space` recycles or removes purged segments, and
 //! prepares the next segment: it reserves the space and fills it with zeros, so that a sync need not update the file system's metadata.
-//! Appending waits neither for the disk nor for the threads.
+//! Appending waits neither for the disk nor for the threads. A purged segment that is kept for reuse is called a *spare*.
 //!
 //! # Invariants
 //! - A callback gets `Ok` only after the sync of the frame that holds its records, and of all earlier frames.
@@ -93,7 +93,7 @@ use crate::util::sync::lock;
 use bytes::Bytes;
 use disk::{Directory, Disk};
 use recover::Repair;
-use state::{WalShared, WalState, WriteRequest, WriterSleep};
+use state::{QueueLimit, WalShared, WalState, WriteRequest, WriterSleep};
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Condvar, Mutex};
@@ -442,14 +442,17 @@ impl Wal {
             return Err(ApplyError::RequestTooLarge.into());
         }
         let bytes = entries.iter().map(|e| LogRecord::Entry { id: e.id, payload: &e.payload }.encoded_len() as u64 + FRAME_OVERHEAD).sum();
+        // Entries must leave the end of the segment free for votes, truncations and purges. An empty append writes nothing.
         let floor = if entries.is_empty() { 0 } else { self.shared.options.control_bytes() };
         let mut state = self.shared.lock();
-        state.admit(bytes, floor, true)?;
+        state.admit(bytes, floor, QueueLimit::Enforced)?;
+
         // Validate all entries before changing anything.
         entries
             .iter()
             .try_fold(state.log.last, |last, entry| follows(last, entry.id).map(|()| Some(entry.id)))
             .map_err(|what| Error::Failed(format!("append to the log: {what}")))?;
+
         if entries.is_empty() {
             state.enqueue(WriteRequest::Barrier, Some(done));
         } else {
@@ -458,6 +461,7 @@ impl Wal {
             for (n, entry) in entries.into_iter().enumerate() {
                 state.log.push(entry.id).map_err(Error::Failed)?;
                 state.terms.push(entry.id);
+                // The cache keeps the entry until its request is durable. `enqueue` is about to give that request this ticket.
                 let ticket = state.ticket + 1;
                 state.cache.push(entry.clone(), ticket);
                 let done = if n + 1 == count { done.take() } else { None };
@@ -490,7 +494,8 @@ impl Wal {
     pub fn save_committed(&self, committed: Bytes) -> Result<()> {
         check_opaque(&committed)?;
         let mut state = self.shared.lock();
-        state.admit(0, 0, false)?;
+        // This takes no space, so only check that the log accepts writes.
+        state.admit(0, 0, QueueLimit::Ignored)?;
         state.log.committed = Some(committed);
         state.committed_version += 1;
         state.committed_ticket = state.ticket;
@@ -504,10 +509,11 @@ impl Wal {
     /// Removes all entries after `index`; `None` removes all. Entries may be appended again right after.
     ///
     /// # Errors
-    /// As [`Wal::append`]; [`Error::Failed`] if `index` was purged.
+    /// As [`Wal::append`], except for the queue's limit; [`Error::Failed`] if `index` was purged.
     pub fn truncate_after(&self, index: Option<u64>, done: WriteCallback) -> Result<()> {
         let mut state = self.shared.lock();
         let log = &state.log;
+        // The new last entry: `Some(None)` empties the log, and `None` means that the truncation would reach into purged entries.
         let last = match index {
             Some(index) if index >= log.next() => Some(log.last),
             Some(index) if index >= log.first => state.terms.get(index).map(Some),
@@ -539,10 +545,10 @@ impl Wal {
             return Err(Error::Failed("failed to purge the log: the index 2^64-1 is reserved".into()));
         }
         let mut state = self.shared.lock();
-        let known = state.log.purged.is_some_and(|purged| purged.index >= upto.index);
-        let request = if known { WriteRequest::Barrier } else { WriteRequest::Purge(upto) };
+        let is_already_purged = state.log.purged.is_some_and(|purged| purged.index >= upto.index);
+        let request = if is_already_purged { WriteRequest::Barrier } else { WriteRequest::Purge(upto) };
         self.admit_control(&state, &request)?;
-        if !known {
+        if !is_already_purged {
             state.log.purge(upto);
             let first = upto.index + 1;
             state.terms.purge(first);
@@ -553,8 +559,9 @@ impl Wal {
         Ok(())
     }
 
+    /// Checks that a vote, truncation or purge can be accepted. These may use the reserve at the end of the segment.
     fn admit_control(&self, state: &WalState, request: &WriteRequest) -> Result<()> {
-        state.admit(request.cost(), request.floor(self.shared.options.control_bytes()), false)
+        state.admit(request.cost(), request.floor(self.shared.options.control_bytes()), QueueLimit::Ignored)
     }
 
     /// The entries of `range` that the log holds, in order, without a gap. Reading stops after `max_bytes` of payload, but never before the
@@ -603,13 +610,13 @@ impl Wal {
 
     /// The error with which preparing the next segment failed, if that was for lack of a descriptor.
     pub(crate) fn shortage(&self) -> Option<Error> {
-        self.shared.lock().low.as_ref().filter(|error| error.is_shortage()).cloned()
+        self.shared.lock().prepare_error.as_ref().filter(|error| error.is_shortage()).cloned()
     }
 
     /// Whether entries are waiting for the end of a [shortage](Self::shortage).
     pub(crate) fn is_starved(&self) -> bool {
         let state = self.shared.lock();
-        state.awaits_next && state.low.as_ref().is_some_and(Error::is_shortage)
+        state.awaits_next && state.prepare_error.as_ref().is_some_and(Error::is_shortage)
     }
 
     /// Whether preparing the next segment, or writing a frame, failed for lack of space. The current segment may still have room, but
@@ -623,7 +630,7 @@ impl Wal {
     pub(crate) fn urgently_needed_bytes(&self) -> Option<u64> {
         let state = self.shared.lock();
         let is_urgent = state.lack_of_space().is_some() && state.room < MAX_FRAME_BYTES as u64 + 2 * HEADROOM_BYTES;
-        is_urgent.then(|| state.wanted.max(self.shared.options.segment_bytes / space::MIN_SEGMENT_DIVISOR) + HEADROOM_BYTES)
+        is_urgent.then(|| state.next_bytes_min.max(self.shared.options.segment_bytes / space::MIN_SEGMENT_DIVISOR) + HEADROOM_BYTES)
     }
 
     /// Removes the files that are kept for reuse, because their space is needed.
@@ -637,7 +644,8 @@ impl Wal {
         self.shared.lock().segments.values().map(|segment| segment.capacity).sum()
     }
 
-    /// The index of the oldest entry in the newest intact segments that fit into `bytes` together. The current segment always counts.
+    /// The first index to keep so that the log shrinks to at most `bytes`, and has no damaged segment. The current segment is always kept.
+    /// Returns 0 if nothing needs to go.
     pub(crate) fn first_within(&self, bytes: u64) -> u64 {
         let state = self.shared.lock();
         let mut total = 0;
@@ -659,10 +667,11 @@ impl Wal {
         if state.is_blocked {
             return Room::Exhausted;
         }
-        // The factor allows for the overhead of frames.
+
+        // The usual case: the entries fit with a generous allowance. The factor 2 covers the overhead of frames.
         let needed = state.queued_bytes + 2 * (bytes + pending) as u64 + HEADROOM_BYTES.min(segment_bytes / 4);
-        // A segment that is smaller than wanted is about to be replaced, and the replacement may fail.
-        let next = state.next.as_ref().map(|next| next.capacity).filter(|capacity| *capacity >= state.wanted);
+        // A prepared segment that is too small does not count: it is about to be replaced, and the replacement may fail.
+        let next = state.next.as_ref().map(|next| next.capacity).filter(|capacity| *capacity >= state.next_bytes_min);
         // Entries do not span segments, so a queued entry may leave the rest of the current segment unused.
         let with_next = state.room.saturating_sub(state.queued_bytes) + next.unwrap_or(0);
         if needed <= state.room.max(with_next) {
@@ -671,17 +680,21 @@ impl Wal {
         if state.lack_of_space().is_some() {
             return Room::Exhausted;
         }
-        // Earlier entries may depend on the next segment, so it is replaced only after they are written.
+
+        // Otherwise the entries must wait until nothing is ahead of them, and a segment is ready that holds them on their own.
         let is_idle = state.queued_bytes + pending as u64 == 0;
-        // Have a segment that is too small replaced before accepting the entries. Otherwise they could end up waiting for a full disk,
-        // with a vote queued behind them.
-        let alone = bytes as u64 + HEADROOM_BYTES.min(segment_bytes / 4);
-        let is_outgrown = is_idle && next.unwrap_or(state.room) < alone;
-        if is_outgrown {
-            state.wanted = state.wanted.max(alone);
+        // If the segment that would take the entries is too small, request a larger one before accepting them. Otherwise they could end up
+        // waiting for a full disk, with a vote queued behind them. Earlier entries may depend on the prepared segment, so it is replaced
+        // only once the log is idle.
+        let needed_alone = bytes as u64 + HEADROOM_BYTES.min(segment_bytes / 4);
+        let is_too_small = is_idle && next.unwrap_or(state.room) < needed_alone;
+        if is_too_small {
+            state.next_bytes_min = state.next_bytes_min.max(needed_alone);
             self.shared.wake_space();
         }
-        let is_preparing = is_outgrown || (next.is_none() && !space::expects_spare(&state, segment_bytes));
+
+        // `awaits_next` lets `waits_at` and `is_starved` see that a caller is held up by the preparation.
+        let is_preparing = is_too_small || (next.is_none() && !space::expects_spare(&state, segment_bytes));
         state.awaits_next |= is_preparing;
         // With nothing ahead of them, the entries fit into the reserved space without the allowance in `needed`.
         if is_idle && !is_preparing { Room::Available } else { Room::Pending }
@@ -696,6 +709,7 @@ impl Wal {
     /// If the value stops changing, the disk has stalled.
     pub fn waits_at(&self) -> Option<u64> {
         let state = self.shared.lock();
+        // While the space thread deliberately waits for a spare, the missing segment is no sign of a stalled disk.
         let awaits_next = state.awaits_next && !space::expects_spare(&state, self.shared.options.segment_bytes);
         (state.queued_bytes > 0 || awaits_next).then_some(state.published)
     }
@@ -723,9 +737,9 @@ impl Wal {
         let threads = std::mem::take(&mut *lock(&self.threads));
         // A callback may drop the last handle, so this may run on the writer thread. That thread can join neither itself nor the space
         // thread, which waits for the writer thread.
-        let within = threads.iter().any(|thread| thread.thread().id() == std::thread::current().id());
+        let is_log_thread = threads.iter().any(|thread| thread.thread().id() == std::thread::current().id());
         for thread in threads {
-            if !within && thread.join().is_err() {
+            if !is_log_thread && thread.join().is_err() {
                 self.shared.fail(Error::Failed("a log thread panicked".into()));
             }
         }

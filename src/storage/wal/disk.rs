@@ -97,11 +97,11 @@ pub(super) struct Directory {
     /// Whether to sync. If not, the content after a power cut is undefined.
     fsync: bool,
     buffer: SharedBuffer,
-    /// The directory itself. It stays open, because a sync that cannot be made is fatal.
+    /// The directory itself. It stays open, because failing to open it for a sync, as when descriptors are short, would be fatal.
     handle: OnceLock<File>,
     /// The directory's identity when its first frame was written.
     identity: OnceLock<FileId>,
-    /// The last file that was found in that directory.
+    /// The last file that [`Disk::check_exists`] found in that directory.
     checked: Mutex<Option<CheckedFile>>,
 }
 
@@ -222,7 +222,8 @@ struct DirectFile {
     /// The known length of the file.
     len: u64,
     buffer: SharedBuffer,
-    /// The end offset of the last write, and a copy of the last block's bytes up to that offset.
+    /// The end offset of the last write, and a copy of the last block's bytes up to that offset. The next write begins with these bytes.
+    /// `end` is `u64::MAX` if the copy is stale, so that the bytes are read from the file instead.
     end: u64,
     tail: Vec<u8>,
 }
@@ -243,7 +244,9 @@ impl DirectFile {
     }
 
     /// Writes `buf` durably. Returns `false` if the file system does not support direct writes, in which case `buf` may be partly written.
+    /// `cached` is an ordinary handle of the same file, for reading.
     fn append_at(&mut self, cached: &File, buf: &[u8], offset: u64) -> io::Result<bool> {
+        // The write covers the whole blocks in `from..to`: the `before` bytes that the first block already holds, `buf`, and zeros.
         let end = offset + buf.len() as u64;
         let from = offset - offset % BLOCK as u64;
         let to = end.next_multiple_of(BLOCK as u64);
@@ -252,6 +255,7 @@ impl DirectFile {
             self.tail.resize(before, 0);
             cached.read_exact_at(&mut self.tail, from)?;
         }
+
         let len = (to - from) as usize;
         let mut buffer = lock(&self.buffer);
         if buffer.len() < len + BLOCK {
@@ -267,6 +271,8 @@ impl DirectFile {
         if !write_direct(&self.file, blocks, from)? {
             return Ok(false);
         }
+
+        // Keep the written part of the last block for the next write.
         self.end = end;
         self.tail.clear();
         let last = end - end % BLOCK as u64 - from;

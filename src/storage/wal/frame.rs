@@ -378,6 +378,7 @@ pub fn decode_segment<'a>(
         end: SEGMENT_HEADER_LEN as u64,
         tail: SegmentTail::Blank,
     };
+    // The sequence number that the next frame must have; `None` until the first frame of the oldest segment is read.
     let mut next = expected;
     let mut offset = SEGMENT_HEADER_LEN;
     while let Some((header, body, end)) = frame_at(bytes, offset, salt) {
@@ -407,6 +408,8 @@ pub fn decode_segment<'a>(
         offset = end;
     }
     scan.end = offset as u64;
+
+    // No intact frame follows. That is the end of the segment, unless a later header proves that frame `next` was once durable.
     let Some(next) = next else {
         return Err(SegmentError::Damaged { offset: offset as u64, what: "the first frame of the oldest segment is not readable".into() });
     };
@@ -417,12 +420,13 @@ pub fn decode_segment<'a>(
         let what = format!("frame {next} is not readable, but {kind} {} stands at byte {at}", later.sequence);
         return Err(SegmentError::Damaged { offset: offset as u64, what });
     }
+
     if scan.tail != SegmentTail::Marked {
         let blank = rest.iter().take(FRAME_HEADER_LEN).all(|byte| *byte == 0);
-        let ours = u64_at(rest, 8) == Some(salt) && u32_at(rest, 0) != Some(MARK_MAGIC);
+        let is_own_frame = u64_at(rest, 8) == Some(salt) && u32_at(rest, 0) != Some(MARK_MAGIC);
         scan.tail = if blank {
             SegmentTail::Blank
-        } else if ours {
+        } else if is_own_frame {
             SegmentTail::Torn
         } else {
             SegmentTail::Stale

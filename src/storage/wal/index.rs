@@ -137,6 +137,7 @@ const CACHED_OVERHEAD: usize = 80;
 #[derive(Debug, Default)]
 pub(super) struct EntryCache {
     first: u64,
+    /// Each entry with the ticket of its write request; see [`push`](Self::push).
     items: VecDeque<(LogEntry, u64)>,
     bytes: usize,
     limit: usize,
@@ -184,7 +185,8 @@ impl EntryCache {
         shrink(&mut self.items);
     }
 
-    /// While the cache exceeds its limit, moves the oldest durable entries into `out`, which the caller clears outside the lock.
+    /// While the cache exceeds its limit, moves the oldest entries into `out`, which the caller clears outside the lock. Only entries with
+    /// a ticket up to `durable` are evicted.
     pub(super) fn evict(&mut self, durable: u64, out: &mut Vec<LogEntry>) {
         while self.bytes > self.limit && self.items.front().is_some_and(|(_, ticket)| *ticket <= durable) {
             let item = self.items.pop_front();

@@ -27,12 +27,14 @@ pub(super) struct Replay {
     pub locations: LocationIndex,
     terms: TermIndex,
     cache: EntryCache,
+    /// A scratch buffer for [`EntryCache::evict`].
     evicted: Vec<LogEntry>,
     /// The segment of the last record.
     segment: Option<u64>,
 }
 
 impl Replay {
+    /// Applies a record of `segment`, or describes why it cannot follow the earlier records.
     fn apply(&mut self, segment: u64, scanned: ScannedRecord<'_>) -> std::result::Result<(), String> {
         let is_first = self.segment != Some(segment);
         if is_first != matches!(scanned.record, LogRecord::Checkpoint { .. }) {
@@ -44,6 +46,7 @@ impl Replay {
         {
             return Err("a truncation refers to an entry that is not in the log".into());
         }
+
         let before = is_first.then(|| self.log.clone());
         self.log.apply(&scanned.record)?;
         let log = &self.log;
@@ -53,11 +56,12 @@ impl Replay {
                 if log.first > next || log.purged.map(|id| id.index) > log.last.map(|id| id.index) {
                     return Err("the segment's checkpoint contradicts itself".into());
                 }
-                if self.segment.replace(segment).is_none() {
+                let is_oldest_segment = self.segment.replace(segment).is_none();
+                if is_oldest_segment {
                     // Entries before the oldest segment are gone. If they were not purged, `complete` finds them missing.
                     self.locations.purge(next);
                 } else if *log != (LogState { committed: log.committed.clone(), ..before.unwrap_or_default() }) {
-                    // The checkpoint's committed id may be newer, because not every committed id is written to a frame.
+                    // The comparison ignores the committed id. The checkpoint's may be newer, because not every id is written to a frame.
                     return Err("the segment's checkpoint does not match the segments before it".into());
                 }
             }
@@ -65,6 +69,7 @@ impl Replay {
                 let offset = u32::try_from(scanned.offset).map_err(|_| "an entry's offset exceeds 4 GiB")?;
                 self.locations.push(id.index, segment, RecordLocation { offset, len: scanned.len });
                 self.terms.push(id);
+                // These entries are durable already, so they get ticket 0, and may be evicted at once.
                 self.cache.push(LogEntry { id, payload: Bytes::copy_from_slice(payload) }, 0);
                 self.cache.evict(0, &mut self.evicted);
                 self.evicted.clear();
@@ -153,6 +158,7 @@ pub(super) fn load(disk: &dyn Disk, cache_bytes: usize, writable: bool, loaded: 
         }
     }
     sequences.sort_unstable();
+
     let mut previous: Option<u64> = None;
     for sequence in sequences {
         let name = segment_name(sequence);
@@ -163,6 +169,7 @@ pub(super) fn load(disk: &dyn Disk, cache_bytes: usize, writable: bool, loaded: 
             return Err(corrupt(0, format!("the segments between {} and this one are missing", segment_name(previous))));
         }
         previous = Some(sequence);
+
         let file = disk.open(&name, writable).map_err(|e| Error::io("open", disk.path(&name), e))?;
         let len = file.len().map_err(|e| Error::io("read the size of", disk.path(&name), e))?;
         let Ok(len) = u32::try_from(len) else {
@@ -170,11 +177,13 @@ pub(super) fn load(disk: &dyn Disk, cache_bytes: usize, writable: bool, loaded: 
         };
         let mut bytes = vec![0; len as usize];
         file.read_at(&mut bytes, 0).map_err(|e| Error::io("read", disk.path(&name), e))?;
+
         let to_error = |error| match error {
             SegmentError::Damaged { offset, what } => corrupt(offset, what),
             SegmentError::Version { version } => {
                 Error::Format { path: disk.path(&name), what: format!("log format {version}; this release reads format {FORMAT_VERSION}") }
             }
+            // If frames are missing, the damage is at the end of the previous segment.
             SegmentError::Gap { expected, found } => match &repair.end {
                 Some(LogEnd { segment, scan, .. }) if found > expected => Error::Corrupt {
                     path: disk.path(&segment.name),
@@ -184,6 +193,7 @@ pub(super) fn load(disk: &dyn Disk, cache_bytes: usize, writable: bool, loaded: 
                 _ => corrupt(SEGMENT_HEADER_LEN as u64, format!("expected frame {expected}, found frame {found}")),
             },
         };
+
         let header = SegmentHeader::decode(&bytes).map_err(to_error)?;
         if header.sequence != sequence {
             return Err(corrupt(0, format!("the header belongs to segment {:016x}", header.sequence)));
@@ -191,10 +201,13 @@ pub(super) fn load(disk: &dyn Disk, cache_bytes: usize, writable: bool, loaded: 
         let expected = repair.end.as_ref().map(|end| end.scan.last_frame.saturating_add(1));
         let segment = Segment::new(sequence, header.salt, header.capacity, file);
         let scan = decode_segment(&bytes, expected, &mut |scanned| replay.apply(sequence, scanned)).map_err(|error| {
+            // The entries before the damage stay readable for offline tools.
             segments.insert(sequence, segment.clone());
             to_error(error)
         })?;
-        // A torn write can only follow the very last frame, or be at the start of the segment after it.
+
+        // A torn write can only follow the very last frame, or be at the start of the segment after it. So a segment with frames resets
+        // `repair.torn`, and an empty segment can only set it.
         let torn = (scan.tail == SegmentTail::Torn).then(|| (disk.path(&name), scan.end));
         if scan.frames > 0 || torn.is_some() {
             repair.torn = torn;
@@ -229,6 +242,7 @@ impl LoadedLog {
     /// Splits the loaded log into its state and the repairs that must run before the log is written to.
     pub(super) fn into_state(self) -> (WalState, Repair) {
         let LoadedLog { replay: Replay { log, locations, terms, cache, .. }, segments, repair } = self;
+        // Version 0 means that there is no committed id.
         let committed_version = u64::from(log.committed.is_some());
         (WalState { committed_version, log, terms, cache, locations, segments, ..WalState::default() }, repair)
     }
@@ -263,6 +277,7 @@ impl Repair {
             tracing::warn!(file = %path.display(), offset, "the log ends in a torn write, which was never acknowledged; removing it");
         }
         unfinished.iter().try_for_each(|name| remove(name))?;
+
         // A prepared segment may hold the rest of a torn frame. As a spare it gets a new salt before it is used.
         for segment in unused.into_iter().rev() {
             let from = segment.name;
@@ -270,6 +285,7 @@ impl Repair {
             disk.rename(&from, &to).map_err(|e| Error::io("rename", disk.path(&from), e))?;
             spare_names.push(to);
         }
+
         // A copy of the directory may have holes in place of the zeros that reserve space.
         if let Some(Err(error)) = end.as_ref().map(|end| end.segment.file.fill_holes()) {
             tracing::warn!(%error, "failed to reserve the space that a sparse copy of the log lacks");
@@ -281,6 +297,7 @@ impl Repair {
                 _ => remove(&name)?,
             }
         }
+
         let position = match end {
             Some(end) => {
                 if matches!(end.scan.tail, SegmentTail::Torn | SegmentTail::Stale) {

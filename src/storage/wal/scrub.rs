@@ -33,7 +33,8 @@ impl WalState {
         self.segments.values().chain(&self.next)
     }
 
-    /// The end of a segment's durable frames, if it may still grow.
+    /// The offset at which the durable frames of the current or the prepared segment end. `None` for an older, complete segment, whose end
+    /// is not tracked.
     fn open_end(&self, segment: &Segment) -> Option<u64> {
         match segment.sequence.cmp(self.segments.last_key_value()?.0) {
             std::cmp::Ordering::Less => None,
@@ -71,7 +72,7 @@ impl Wal {
         Err(error)
     }
 
-    /// Waits until damage is found in a further segment, unless that has happened since the last call. Only one task may wait.
+    /// Waits until another segment is found damaged. Returns at once if that has happened since the last call. Only one task may wait.
     pub(crate) async fn until_damaged(&self) {
         self.shared.damage_found.notified().await;
     }
@@ -85,6 +86,8 @@ impl Wal {
     /// Moves on to the next segment, if that is needed to get rid of damage and the segment is ready.
     pub(crate) fn leave_damaged_segment(&self) {
         let mut state = self.shared.lock();
+        // The writer switches segments only to write a frame, and checks for damage only if the frame has a vote. Saving the current vote
+        // again triggers that, and changes nothing else.
         let Some(request) = state.log.vote.clone().map(WriteRequest::Vote) else { return };
         if state.should_leave_segment() && self.admit_control(&state, &request).is_ok() {
             state.enqueue(request, None);
@@ -94,8 +97,8 @@ impl Wal {
 }
 
 impl LogCursor {
-    /// Verifies the next frames of a segment, and advances. The `end` of a complete segment is not known, but the first frame of the next
-    /// one shows whether a frame is missing.
+    /// Verifies the next frames of a segment, and advances. `end` is the result of [`WalState::open_end`]. If it is `None`, the segment
+    /// ends where its frames do; the first frame of the next segment then shows whether one is missing.
     fn verify(&mut self, path: &Path, segment: &Segment, end: Option<u64>) -> Result<()> {
         let damaged = |offset, what: &str| Err(Error::Corrupt { path: path.to_owned(), offset: Some(offset), what: what.into() });
         let mut rest = uncached::read(path, self.offset, STEP_BYTES)?;
@@ -122,6 +125,7 @@ impl LogCursor {
             }
             let (sequence, len) = match frame {
                 Some(frame) if is_frame_intact(&rest, segment.salt) => frame,
+                // A complete segment has at least one frame, and ends at the first bytes that are no frame header.
                 None if end.is_none() && self.offset > SEGMENT_HEADER_LEN as u64 => break,
                 _ => return damaged(self.offset, "a frame does not match its checksum"),
             };
@@ -133,6 +137,7 @@ impl LogCursor {
             rest = rest.slice(len..);
         }
 
+        // A segment that may still grow does not tell the number of the next segment's first frame.
         let frame = if end.is_none() { self.frame } else { None };
         *self = LogCursor { segment: self.segment + 1, offset: 0, frame, ..*self };
         Ok(())

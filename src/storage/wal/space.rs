@@ -4,6 +4,8 @@
 //! step leaves a valid directory, because a file gets its segment's name only when it is complete and durable, and a purged segment is
 //! durably renamed before its content changes.
 //!
+//! A purged segment is recycled as a *spare*: its file is kept and becomes a later segment, which saves filling a new file with zeros.
+//!
 //! The first three segments have 1, 4 and 16 MiB, and later ones 64 MiB. They are smaller on a disk without room for two of them.
 
 use super::disk::{Disk, DiskFile};
@@ -56,7 +58,7 @@ pub(super) fn new_salt(sequence: u64) -> u64 {
 }
 
 enum SpaceTask {
-    /// Recycle or remove the oldest purged segment.
+    /// Turn the oldest purged segment into a spare if `keep` is set, and remove it otherwise.
     Discard { segment: Segment, keep: bool },
     /// Remove the spares, whose names and lengths are given.
     RemoveSpares(Vec<(String, u64)>),
@@ -117,6 +119,7 @@ struct Paused {
     prepare: bool,
 }
 
+/// Chooses the next task, if there is one. `usual` is the configured size of a segment.
 fn next_task(state: &mut WalState, paused: &Paused, usual: u64) -> Option<SpaceTask> {
     if !paused.discard
         && let Some(segment) = state.purged.front()
@@ -127,17 +130,21 @@ fn next_task(state: &mut WalState, paused: &Paused, usual: u64) -> Option<SpaceT
     if std::mem::take(&mut state.drops_spares) && !state.spares.is_empty() {
         return Some(SpaceTask::RemoveSpares(std::mem::take(&mut state.spares)));
     }
-    if paused.prepare || state.next.as_ref().is_some_and(|next| next.capacity >= state.wanted) || expects_spare(state, usual) {
+
+    let is_prepared = state.next.as_ref().is_some_and(|next| next.capacity >= state.next_bytes_min);
+    if paused.prepare || is_prepared || expects_spare(state, usual) {
         return None;
     }
     // Withdraw a segment that is too small, so that the writer cannot start using it. It is then replaced under the same name.
     state.next = None;
     let (_, last) = state.segments.last_key_value()?;
     let sequence = last.sequence + 1;
+    // Segments grow up to the usual size. A request that needs more gets at least the usual size at once.
     let grown = usual.min(last.capacity * SEGMENT_GROWTH);
-    let capacity = if state.wanted > grown { usual.max(state.wanted.next_multiple_of(OVERSIZE_STEP)) } else { grown };
+    let capacity = if state.next_bytes_min > grown { usual.max(state.next_bytes_min.next_multiple_of(OVERSIZE_STEP)) } else { grown };
     let spare = state.spares.iter().position(|spare| spare.1 >= capacity).map(|at| state.spares.swap_remove(at).0);
-    Some(SpaceTask::Prepare { sequence, capacity, least: state.wanted.max(usual / MIN_SEGMENT_DIVISOR).max(OVERSIZE_STEP), spare })
+    let least = state.next_bytes_min.max(usual / MIN_SEGMENT_DIVISOR).max(OVERSIZE_STEP);
+    Some(SpaceTask::Prepare { sequence, capacity, least, spare })
 }
 
 /// Whether to delay preparing the next segment until an older segment is purged and can be reused without zeroing. The delay covers at most
@@ -146,8 +153,8 @@ fn next_task(state: &mut WalState, paused: &Paused, usual: u64) -> Option<SpaceT
 pub(super) fn expects_spare(state: &WalState, usual: u64) -> bool {
     let has_older = || state.segments.values().rev().skip(1).any(|segment| segment.capacity == usual);
     usual >= SPARE_WORTH_WAITING
-        && state.wanted == 0
-        && state.low.is_none()
+        && state.next_bytes_min == 0
+        && state.prepare_error.is_none()
         && state.spares.is_empty()
         && state.room > usual / 4 * 3
         && has_older()
@@ -177,10 +184,13 @@ fn run_task(shared: &WalShared, task: SpaceTask, paused: &mut Paused) {
             shared.lock().spares.extend(kept);
         }
         SpaceTask::Prepare { sequence, mut capacity, least, spare } => {
-            // The disk may have been too full for this when a sparse copy was opened. The next preparation tries again.
+            // If the log was copied as sparse files, the current segment's space is not reserved. Opening tries to fix that, but the disk
+            // may have been full then, so each preparation tries again.
             let current = shared.lock().segments.last_key_value().map(|(_, segment)| segment.file.clone());
             let _ = current.map(|file| file.fill_holes());
 
+            // Halve a new file until the disk would still have room for a usual segment besides it. Keep halving if it does not fit even
+            // so.
             let smaller = |capacity: u64| (capacity / 2 >= least).then(|| (capacity / 2).next_multiple_of(OVERSIZE_STEP));
             while spare.is_none()
                 && shared.disk.free() < capacity.saturating_add(shared.options.segment_bytes)
@@ -212,8 +222,8 @@ enum SpaceFailure {
 
 type SpaceResult<T> = std::result::Result<T, SpaceFailure>;
 
-/// Classifies the error of an operation on a file of the log. A failed sync of the directory is always final. A file whose sync has failed
-/// is removed, so that sync is not retried either.
+/// Classifies the error of an operation on the file `name`, or on the directory if `name` is empty. A failed sync must never be retried.
+/// For the directory, it is therefore always final. For a file it may be temporary, because the file is removed and written anew.
 fn failure(disk: &dyn Disk, operation: &'static str, name: &str) -> impl FnOnce(io::Error) -> SpaceFailure {
     let path = disk.path(name);
     let is_directory = name.is_empty();
@@ -236,21 +246,21 @@ fn discard(disk: &dyn Disk, segment: &Segment, keep: bool) -> SpaceResult<()> {
 /// Publishes the outcome of a preparation. Returns whether preparing should pause.
 fn publish(shared: &WalShared, made: SpaceResult<Segment>) -> bool {
     let mut state = shared.lock();
-    // Callers give up on a full disk, but keep waiting during a shortage.
+    // Callers stop waiting once the segment is ready or the disk is full, but keep waiting during a shortage of descriptors.
     state.awaits_next &= matches!(&made, Err(SpaceFailure::Temporary(error)) if error.is_shortage());
     let pause = match made {
         Ok(segment) => {
-            if state.low.take().is_some() {
+            if state.prepare_error.take().is_some() {
                 tracing::info!("there is space for the log again");
             }
             state.next = Some(segment);
             false
         }
         Err(SpaceFailure::Temporary(error)) => {
-            if state.low.is_none() {
+            if state.prepare_error.is_none() {
                 tracing::warn!(%error, "failed to reserve space for the next log segment; retrying");
             }
-            state.low = Some(error);
+            state.prepare_error = Some(error);
             true
         }
         Err(SpaceFailure::Final(error)) => {

@@ -23,7 +23,7 @@ use super::{FRAME_OVERHEAD, LogEntry, LogId, LogState, MAX_QUEUED_BYTES, WalMetr
 use crate::error::{ApplyError, Error, Result};
 use crate::util::sync::lock;
 
-/// Votes and truncations leave a segment's reserve divided by this free, for purges.
+/// Votes and truncations must leave `1 / PURGE_RESERVE_DIVISOR` of a segment's reserve free, so that a purge still fits.
 const PURGE_RESERVE_DIVISOR: u64 = 4;
 
 /// A change to be written to the log.
@@ -53,7 +53,8 @@ impl WriteRequest {
         self.record().map_or(0, |record| record.encoded_len() as u64 + FRAME_OVERHEAD)
     }
 
-    /// The bytes that the request must leave free at the end of a segment. Purges may use the whole reserve, because they free space.
+    /// The request's *floor*: the bytes that it must leave free at the end of a segment, out of a reserve of `control_bytes`. Purges may
+    /// use the whole reserve, because they free space.
     pub(super) fn floor(&self, control_bytes: u64) -> u64 {
         match self {
             WriteRequest::Entry(_) => control_bytes,
@@ -61,6 +62,13 @@ impl WriteRequest {
             WriteRequest::Purge(_) | WriteRequest::Barrier => 0,
         }
     }
+}
+
+/// Whether a request is refused while the queue holds [`MAX_QUEUED_BYTES`]. Only appends are.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum QueueLimit {
+    Enforced,
+    Ignored,
 }
 
 /// A queued request with its ticket and callback.
@@ -145,10 +153,10 @@ pub(super) struct WalState {
     pub(super) next: Option<Segment>,
     /// Whether a caller is holding entries back until the next segment is prepared.
     pub(super) awaits_next: bool,
-    /// The required size of the next segment, if larger than usual.
-    pub(super) wanted: u64,
-    /// The error of the last attempt to prepare the next segment, if it failed.
-    pub(super) low: Option<Error>,
+    /// The size that the next segment must have for a waiting request to fit; 0 if no request has asked for one since the last switch.
+    pub(super) next_bytes_min: u64,
+    /// The error of the last attempt to prepare the next segment, if it failed: a full disk, or a shortage of descriptors.
+    pub(super) prepare_error: Option<Error>,
     /// Whether writing the current frame failed because the disk is full, although its space was reserved.
     pub(super) is_blocked: bool,
     /// Whether the spares are to be removed, because their space is needed.
@@ -157,7 +165,7 @@ pub(super) struct WalState {
     pub(super) damaged: Option<u64>,
     /// Purged segments to recycle or remove, oldest first.
     pub(super) purged: VecDeque<Segment>,
-    /// Files to be reused, with their lengths.
+    /// The *spares*: files of purged segments that are kept for reuse, as names and lengths.
     pub(super) spares: Vec<(String, u64)>,
 
     /// The metrics as of the last published frame.
@@ -272,17 +280,16 @@ impl Drop for FailOnPanic<'_> {
 }
 
 impl WalState {
-    /// Checks whether a request of `bytes` can be accepted while leaving `floor` bytes of the segment free. The queue limit applies if
-    /// `bounded`.
+    /// Checks whether a request of `bytes` can be accepted while leaving `floor` bytes of the segment free.
     ///
     /// # Errors
     /// Those of [`check_writable`](Self::check_writable); `TooManyRequests` if the queue is full; the error from preparing the next segment
     /// if the disk is full and the request does not fit in the current one.
-    pub(super) fn admit(&self, bytes: u64, floor: u64, bounded: bool) -> Result<()> {
+    pub(super) fn admit(&self, bytes: u64, floor: u64, limit: QueueLimit) -> Result<()> {
         self.check_writable()?;
 
         // An empty queue accepts a request of any size; otherwise an oversized request could never be written.
-        if bounded && self.queued_bytes > 0 && self.queued_bytes + bytes > MAX_QUEUED_BYTES {
+        if limit == QueueLimit::Enforced && self.queued_bytes > 0 && self.queued_bytes + bytes > MAX_QUEUED_BYTES {
             return Err(ApplyError::TooManyRequests.into());
         }
 
@@ -297,7 +304,7 @@ impl WalState {
 
     /// The error with which preparing the next segment failed, if that was for lack of space.
     pub(super) fn lack_of_space(&self) -> Option<&Error> {
-        self.low.as_ref().filter(|error| !error.is_shortage())
+        self.prepare_error.as_ref().filter(|error| !error.is_shortage())
     }
 
     /// Returns an error if the log has failed, is closing, or does not accept writes yet.

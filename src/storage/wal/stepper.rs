@@ -39,7 +39,8 @@ pub(crate) fn open(disk: Arc<SimDisk>, options: WalOptions) -> Result<(Wal, Reco
 impl Stepper {
     /// Writes the queued requests, each frame after a `delay`. Returns when the log has failed or was closed.
     pub async fn drive<F: Future<Output = ()>>(self: Arc<Self>, mut delay: impl FnMut() -> F) {
-        let Some(wanted) = &self.shared.stepper else { return };
+        let Some(wakeup) = &self.shared.stepper else { return };
+        // Whether the writer has been idle for `MARK_DELAY`, as in `LogWriter::wait_for_task`.
         let mut napped = false;
         loop {
             while space::step(&self.shared) {}
@@ -58,16 +59,16 @@ impl Stepper {
                     }
                 }
                 Ok(Some(WriterTask::Close)) | Err(_) => return,
-                // Each failed attempt to find space notifies this task.
-                Ok(None) if self.shared.lock().low.is_some() => {
+                // Sleep instead of waiting for a notification: each failed preparation notifies this task, which would then spin.
+                Ok(None) if self.shared.lock().prepare_error.is_some() => {
                     tokio::time::sleep(MARK_DELAY).await;
                     napped = true;
                 }
                 Ok(None) if napped => {
-                    wanted.notified().await;
+                    wakeup.notified().await;
                     napped = false;
                 }
-                Ok(None) => napped = tokio::time::timeout(MARK_DELAY, wanted.notified()).await.is_err(),
+                Ok(None) => napped = tokio::time::timeout(MARK_DELAY, wakeup.notified()).await.is_err(),
             }
         }
     }

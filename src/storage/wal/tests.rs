@@ -430,7 +430,7 @@ fn next_segment_is_kept_while_accepted_entries_may_need_it() {
     wait_for_next_segment(&wal);
     disk.set_free(0);
     assert_eq!(wal.room_for(4 * SEGMENT, SEGMENT / 2), Room::Pending);
-    assert_eq!(wal.shared.lock().wanted, 0, "no replacement was requested");
+    assert_eq!(wal.shared.lock().next_bytes_min, 0, "no replacement was requested");
     assert_eq!(wal.room_for(1000, SEGMENT / 2), Room::Available);
 }
 

@@ -4,6 +4,8 @@
 //! never during a file operation.
 //!
 //! # Alternatives
+//! Handing each write to this thread costs a wake-up, but no alternative was clearly faster.
+//!
 //! Medians of seven alternating rounds with a single client, on 2 cores and ext4. Single rounds vary by 20 % or more.
 //!
 //! | alternative | puts at the leader of three, relative to the thread |
@@ -47,8 +49,11 @@ impl From<Error> for WriterStop {
 
 /// The writer's next task.
 pub(super) enum WriterTask {
+    /// Write a frame of the taken requests.
     Flush,
+    /// Write a mark, which records that the last frame is durable.
     Mark,
+    /// Make the mark durable, and exit.
     Close,
 }
 
@@ -60,13 +65,15 @@ pub(super) struct LogWriter {
     taken: VecDeque<QueuedWrite>,
     /// The locations of the entries in the current frame.
     locations: Vec<RecordLocation>,
+    /// Entries that have left the cache, to be dropped outside the lock.
     evicted: Vec<LogEntry>,
     metrics: WalMetrics,
     /// Whether a mark follows the last frame, and whether it is durable.
     marked: bool,
     mark_synced: bool,
-    /// The version of the committed id that was last written to a frame, and the version as of the last mark.
+    /// The [version](WalState::committed_version) of the last committed id that was written to a frame.
     frame_committed: u64,
+    /// The version as of the last mark. It is tracked separately because the next frame overwrites the mark, and must repeat its id.
     marked_committed: u64,
 }
 
@@ -108,7 +115,8 @@ impl LogWriter {
         }
     }
 
-    /// The next task, if there is one.
+    /// The next task, if there is one. `marked` is the result of [`marked`](Self::marked). `napped` is set once the writer has been idle
+    /// for [`MARK_DELAY`]; only then is a missing or outdated mark written.
     fn next_task(
         state: &mut WalState,
         taken: &mut VecDeque<QueuedWrite>,
@@ -198,6 +206,7 @@ impl LogWriter {
     /// Writes one frame of the taken requests, syncs it, publishes it and runs the callbacks.
     fn flush(&mut self) -> Result<(), WriterStop> {
         let control = self.shared.options.control_bytes();
+        // The size of the first record, and the bytes that it must leave free at the end of the segment.
         let first =
             self.taken.iter().find_map(|queued| Some((queued.request.record()?.encoded_len() as u64, queued.request.floor(control))));
         let Some((len, floor)) = first else {
@@ -205,23 +214,26 @@ impl LogWriter {
             self.publish(self.taken.len());
             return Ok(());
         };
-        let mut fresh = false;
-        // A scrub queues a vote to leave a damaged segment, so entries need not take the lock for this check.
+
+        // Switch to the next segment if the first record does not fit, or the current segment is damaged.
+        let mut is_new_segment = false;
+        // `leave_damaged_segment` requests a switch by queueing a vote, so frames without a vote skip the check and its lock.
         let has_vote = self.taken.iter().any(|queued| matches!(queued.request, WriteRequest::Vote(_)));
         let is_leaving = has_vote && self.shared.lock().should_leave_segment();
         if is_leaving || self.position.offset + FRAME_OVERHEAD + len > self.limit(floor) {
+            // The new segment must also hold a checkpoint. Allow for the largest committed id, with its 4-byte length, as it may change.
             let state = LogState { committed: None, ..self.position.written.clone() };
             let checkpoint = LogRecord::checkpoint(&state).encoded_len() + 4 + MAX_OPAQUE_BYTES;
             let need = (SEGMENT_HEADER_LEN + checkpoint) as u64 + FRAME_OVERHEAD + len + floor + MARK_BYTES;
             if !self.rotate(need)? {
-                // The requests were reordered, so the next flush starts over.
+                // There was no switch, because a purge has moved to the front or a simulation cannot wait. The next flush starts over.
                 return Ok(());
             }
-            fresh = true;
+            is_new_segment = true;
         }
 
         self.buf.begin(self.position.segment.salt, MAX_FRAME_BYTES);
-        if fresh {
+        if is_new_segment {
             // The checkpoint holds the state before this frame.
             let (committed, version) = self.shared.lock().writable_committed(&self.taken);
             if committed.is_some() {
@@ -229,17 +241,19 @@ impl LogWriter {
             }
             self.buf.push(&LogRecord::checkpoint(&self.position.written));
         }
+
+        // Add requests until the frame or the segment is full. `count` includes barriers, which have no record.
         let mut count = 0;
-        let mut any = false;
+        let mut has_record = false;
         for queued in &self.taken {
             if let Some(record) = queued.request.record() {
                 // The first record is known to fit; it may be larger than the usual limit of a frame.
                 let len = self.buf.len() + record.encoded_len();
                 let end = self.position.offset + (len + ALIGN) as u64;
-                if any && (len > MAX_FRAME_BYTES || end > self.limit(queued.request.floor(control))) {
+                if has_record && (len > MAX_FRAME_BYTES || end > self.limit(queued.request.floor(control))) {
                     break;
                 }
-                any = true;
+                has_record = true;
                 let (offset, len) = self.buf.push(&record);
                 if let LogRecord::Entry { .. } = record {
                     // The offset and the length both fit a u32, because a segment is at most 1 GiB or sized for one entry, and entries are
@@ -250,19 +264,21 @@ impl LogWriter {
             }
             count += 1;
         }
-        let (committed, version, low) = {
+
+        // Add the committed id if it is new, and this frame completes the requests that preceded it.
+        let (committed, version, is_space_low) = {
             let state = self.shared.lock();
             let (committed, version) = state.writable_committed(self.taken.iter().skip(count));
-            (committed, version, state.low.is_some())
+            (committed, version, state.prepare_error.is_some())
         };
         if let Some(committed) = committed
-            && !fresh
+            && !is_new_segment
             && version != self.frame_committed
         {
             let end = self.position.offset + (self.buf.len() + LogRecord::Committed(&committed).encoded_len() + ALIGN) as u64;
             // If the frame has no room for the committed id, the id goes into the mark and the next checkpoint. When space is low, the
             // remaining room is kept for requests that were already accepted.
-            if end <= self.limit(control) && !low {
+            if end <= self.limit(control) && !is_space_low {
                 self.buf.push(&LogRecord::Committed(&committed));
                 self.frame_committed = version;
                 self.position.written.committed = Some(committed);
@@ -279,6 +295,7 @@ impl LogWriter {
         }
         // A frame in a deleted file must not be acknowledged.
         self.shared.disk.check_exists(&segment.name)?;
+
         self.metrics.written_bytes += bytes.len() as u64;
         self.metrics.entries += self.locations.len() as u64;
         self.position.offset += bytes.len() as u64;
@@ -314,16 +331,22 @@ impl LogWriter {
             }
         }
         drop(locations);
+
         state.queued_bytes = state.queued_bytes.saturating_sub(cost);
         state.published += 1;
         state.is_blocked = false;
+
+        // The space thread waits for a spare only while the segment has plenty of room. Wake it if this frame ends that wait.
         let expected_spare = space::expects_spare(&state, self.shared.options.segment_bytes);
         state.room = self.limit(0).saturating_sub(self.position.offset);
         let has_waited_enough = expected_spare && !space::expects_spare(&state, self.shared.options.segment_bytes);
+
         state.metrics.clone_from(&self.metrics);
         if let Some(durable) = durable {
             state.cache.evict(durable, &mut self.evicted);
         }
+
+        // Hand the segments that no longer hold any entry to the space thread.
         let oldest = state.locations.oldest_segment().unwrap_or(current).min(current);
         let mut purged = false;
         while let Some(entry) = state.segments.first_entry().filter(|entry| *entry.key() < oldest) {
@@ -332,6 +355,7 @@ impl LogWriter {
             purged = true;
         }
         drop(state);
+
         if purged || has_waited_enough {
             self.shared.space.notify_one();
         }
@@ -354,7 +378,7 @@ impl LogWriter {
                 return Err(error.clone().into());
             }
             if let Some(next) = state.next.take_if(|next| next.capacity >= need) {
-                state.wanted = 0;
+                state.next_bytes_min = 0;
                 state.segments.insert(next.sequence, next.clone());
                 self.position.segment = next;
                 self.position.offset = SEGMENT_HEADER_LEN as u64;
@@ -363,19 +387,24 @@ impl LogWriter {
                 self.shared.space.notify_one();
                 return Ok(true);
             }
-            if state.wanted < need {
-                state.wanted = need;
+
+            // No large enough segment is ready: ask the space thread for one.
+            if state.next_bytes_min < need {
+                state.next_bytes_min = need;
                 self.shared.space.notify_one();
             }
-            if let Some(low) = &state.low {
+            if let Some(error) = &state.prepare_error {
                 if state.closing {
-                    return Err(WriterStop { error: low.clone(), poison: false });
+                    return Err(WriterStop { error: error.clone(), poison: false });
                 }
+                // A purge may free the space for the segment, so look for one among all waiting requests.
                 self.taken.append(&mut state.queue);
                 if promote_purges(&mut self.taken) {
                     return Ok(false);
                 }
             }
+
+            // A simulation has no space thread to wait for, so do its work here.
             if self.shared.is_stepped() {
                 drop(state);
                 if !space::step(&self.shared) {
@@ -490,17 +519,18 @@ fn measured(
 /// Such a purge may be written before the entries that it overtakes, because no matter which of those entries survive a crash, recovery
 /// finds a state that the log has been in.
 fn promote_purges(taken: &mut VecDeque<QueuedWrite>) -> bool {
+    // The lowest index that a waiting entry or truncation refers to. A purge below it affects none of them.
     let lowest = taken.iter().filter_map(|queued| match &queued.request {
         WriteRequest::Entry(entry) => Some(entry.id.index),
         WriteRequest::Truncate(last) => Some(last.map_or(0, |last| last.index)),
         _ => None,
     });
     let Some(lowest) = lowest.min() else { return false };
-    let free = |queued: &QueuedWrite| matches!(&queued.request, WriteRequest::Purge(upto) if upto.index < lowest);
-    if taken.iter().skip_while(|queued| free(queued)).all(|queued| !free(queued)) {
+    let may_overtake = |queued: &QueuedWrite| matches!(&queued.request, WriteRequest::Purge(upto) if upto.index < lowest);
+    if taken.iter().skip_while(|queued| may_overtake(queued)).all(|queued| !may_overtake(queued)) {
         return false;
     }
-    let (mut purges, rest): (VecDeque<_>, VecDeque<_>) = taken.drain(..).partition(free);
+    let (mut purges, rest): (VecDeque<_>, VecDeque<_>) = taken.drain(..).partition(may_overtake);
     purges.extend(rest);
     *taken = purges;
     true
