@@ -9,9 +9,17 @@
 //! | [`keys`], `space` | the keys of the backend; its use of the disk |
 //! | `damage`, `uncached` | recognising and recording damage; reading past the page cache |
 //! | `dir`, `kind`, `files` | the data directory; whose directory it is; durable file operations |
+//! | `log_dir`, `replace`, `verdict_file` | locating the log; replacing a directory's member; the stored verdicts on other clusters |
 //! | `bolt` | etcd's bbolt files |
 //!
 //! A [`Backend`] is an ordered map of bytes to bytes that is modified through atomic [`WriteBatch`]es.
+//!
+//! # Terms
+//! - *Waste* is the disk space that deleted or overwritten values still take.
+//! - A *rewrite* copies the live data into new files, the next *generation*, and then removes the old files.
+//! - The *reserve* is disk space that is allocated in advance, and released on a full disk so that deletions can still be written.
+//! - A *scrub* reads stored data back in the background, to find damage early.
+//! - A *shortage* is a temporary lack of file descriptors or threads.
 //!
 //! # Durability levels
 //! 1. `apply` failed: the batch is applied either fully or not at all, and only `reopen` (or a restart) reveals which. Until then no other
@@ -65,7 +73,8 @@ pub mod wal;
 pub use space::Space;
 
 /// Maximum value size in bytes; `apply` rejects larger values. A sled page holds up to 19 values, and sled would move a page larger than
-/// 512 KiB to a blob file, which it does not sync and which does not survive a full disk. Even large values are stored in sled at times.
+/// 512 KiB to a blob file, which it does not sync and which does not survive a full disk. Large values normally go to value files, but the
+/// limit holds for them too, because they fall back to sled when a value file cannot be written.
 pub const VALUE_BYTES_MAX: usize = 16 * 1024;
 
 /// Maximum key size in bytes; `apply` rejects larger keys for the same reason (256 keys share a page).
@@ -223,11 +232,12 @@ pub trait Backend: Send + Sync + 'static {
         Ok(false)
     }
 
-    /// Sets the space that deleting all of the caller's data would take before any of it is freed. The next [`reclaim`](Backend::reclaim)
+    /// Tells the backend how much space it would take to write a deletion of all the caller's data. The next [`reclaim`](Backend::reclaim)
     /// adds that much to the reserve.
     fn reserve_for_deletion(&self, _bytes: u64) {}
 
-    /// Gives back reserved space, other than that for deletion, if the disk then has `free_bytes` for the Raft log.
+    /// Releases part of the reserve for the Raft log, if that brings the disk's free space up to `free_bytes`. The part that is [reserved
+    /// for deletion](Backend::reserve_for_deletion) is kept.
     fn lend_reserve(&self, _free_bytes: u64) {}
 
     /// Checks that the open files are still those that a restart would find.
@@ -246,8 +256,8 @@ pub trait Backend: Send + Sync + 'static {
         Ok(false)
     }
 
-    /// Reopens the files after a disk-full error or a shortage, unless the handle is still usable. Afterwards the failed batch is applied either fully or
-    /// not at all; all earlier batches are present. Aborts any rewrite in progress.
+    /// Reopens the files after a disk-full error or a shortage, unless the handle is still usable. Afterwards the failed batch is applied
+    /// either fully or not at all; all earlier batches are present. Aborts any rewrite in progress.
     ///
     /// # Errors
     /// The same errors as when opening. The backend then stays unusable, and `reopen` may be retried.

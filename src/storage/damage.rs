@@ -62,6 +62,7 @@ pub(super) fn length_if_existing(path: &Path) -> Result<Option<u64>> {
 /// Copies a file, with zeros in place of the pages that cannot be read.
 pub(super) fn copy_readable(from: &Path, to: &Path) -> io::Result<()> {
     const PAGE: usize = 4096;
+    // Try a plain copy first. The two empty arms fall through to copying page by page.
     match std::fs::copy(from, to) {
         Err(err) if is_unreadable(&err) => {}
         // A copy that shares its blocks with the original is just as unreadable.
@@ -90,7 +91,7 @@ pub(super) fn damaged(path: &Path, what: impl Into<String>) -> Error {
     Error::Corrupt { path: path.to_owned(), offset: None, what: what.into() }
 }
 
-/// The damage that is known in one state.
+/// Records whether a member's state is known to be damaged. Each reported error is a *finding*.
 #[derive(Default)]
 pub(crate) struct Damage {
     found: Mutex<Findings>,
@@ -134,7 +135,8 @@ impl Damage {
         lock(&self.found).count
     }
 
-    /// Forgets the damage after a clean scrub, unless it is permanent, or there were findings beyond the `count` from before that scrub.
+    /// Forgets the damage after a clean scrub. `count` is the result of [`count`](Self::count) from before that scrub. The damage stays if
+    /// it is permanent, or if there has been a new finding since.
     pub fn clear(&self, count: u64) {
         let mut found = lock(&self.found);
         if found.count == count && !found.is_permanent && found.first.take().is_some() {

@@ -9,7 +9,7 @@
 //!     forced                  --force-new-cluster was applied; removed by the first start without that flag
 //!     restored-at             the revision at which a restore created this member
 //!     verdict                 the outcome of meetings with other clusters; see `verdict_file`
-//!     backup-store            the path of the directory in which the member has seen the shipped log
+//!     backup-store            the path of the backup directory in which the member has seen the shipped log
 //!     peers                   the last known addresses of the other members
 //!     lost-entries            the term and index of an acknowledged entry that the log lacks; limits whom the member votes for
 //!     wal/                    the Raft log (elsewhere with --wal-dir)
@@ -19,7 +19,7 @@
 //!     rebuilding              state/ is incomplete: the member is fetching a snapshot to replace a damaged state
 //!     state.damaged-<n>       a damaged state that was set aside for inspection; the server never reads it
 //!     incoming-<id>           a snapshot that is being received from the leader; removed by the next start
-//!   given-up-*.backup         the data of a side that was given up
+//!   given-up-*.backup         a backup of data that a recovery discarded in favour of another cluster
 //!   old-<time>/               the data that a restore, a conversion or an export has replaced
 //! ```
 //!
@@ -125,6 +125,7 @@ impl DataDir {
         if is_removed(&member) {
             return Err(Error::Removed);
         }
+
         let identity = identity_in(&member)?;
         if identity.is_none()
             && let Some(foreign) = first_with_data(&member, ["snap/db", "snap", "wal", "state"])?
@@ -133,8 +134,10 @@ impl DataDir {
             let what = format!("member/{foreign} exists, but member/{IDENTITY} does not: this is not a quorate data directory{hint}");
             return Err(Error::Format { path: dir.to_owned(), what });
         }
+
         let wal = absolute(&log_dir::resolve(&member, wal_dir, identity.as_ref().map(Identity::as_log_owner))?)?;
         let log_lock = log_dir::lock(&member, &wal)?;
+
         // Interrupted snapshot transfers restart from the beginning.
         for (_, path) in list_with_prefix(&member, INCOMING)? {
             fs::remove_file(&path).map_err(|err| Error::io("remove the partially received snapshot", &path, err))?;
@@ -158,7 +161,7 @@ impl DataDir {
     }
 
     fn write_identity(&mut self, identity: Identity) -> Result<()> {
-        // A disk may have been mounted while the member was waiting for its cluster.
+        // A disk may have been mounted here while the member was waiting for its cluster. Do not overwrite the identity on that disk.
         self.lock.check_held(&self.member)?;
         write_whole(&self.member, IDENTITY, encode_identity(&identity).as_bytes())?;
         self.identity = Some(identity);
@@ -235,11 +238,13 @@ impl DataDir {
             // An earlier start has set the damaged state aside.
             return remove_tree(&state).map(|()| None);
         }
+
         let mut kept = damaged_states(&self.member)?;
         let number = kept.last().map_or(1, |(number, _)| number + 1);
         let aside = self.member.join(format!("{DAMAGED}{number}"));
         fs::rename(&state, &aside).map_err(|err| Error::io("set aside", &state, err))?;
         write_whole(&self.member, REBUILDING, b"")?;
+
         kept.push((number, aside.clone()));
         let surplus = kept.len().saturating_sub(DAMAGED_MAX);
         for (_, old) in kept.drain(..surplus) {
@@ -321,7 +326,7 @@ pub(crate) fn identity_in(member: &Path) -> Result<Option<Identity>> {
 }
 
 /// Verifies the identity in a `member` directory as it is on the disk, and writes it again if it is damaged. Unless the directory
-/// [`is_upgraded`], it keeps the format that the first release reads.
+/// [`is_upgraded`], the new file has format version 1, which the first release reads.
 ///
 /// # Errors
 /// `Io`.

@@ -17,8 +17,8 @@ use crate::error::{Error, Result};
 use crate::system;
 use crate::util::checksum::crc32c;
 
-/// How long a start waits for a locked directory, and how often it tries. A server that was dropped first hands over its leadership and
-/// drains its connections.
+/// How long a start waits for a locked directory, and how often it tries. The previous server may hold the lock for a while after it was
+/// dropped, because it still hands over its leadership and drains its connections.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(5);
 const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -62,8 +62,8 @@ pub(crate) async fn when_unlocked<T>(open: impl FnMut() -> Result<T>) -> Result<
     when_unlocked_unless(|| false, open).await
 }
 
-/// As [`when_unlocked`], but stops waiting once the caller has given up. A later attempt would take the directory from its next owner, or
-/// create it again after the host has removed it.
+/// As [`when_unlocked`], but stops retrying once `given_up` returns true. Otherwise an abandoned start could lock the directory ahead of
+/// the next server, or create it again after the host has removed it.
 ///
 /// # Errors
 /// Those of `open`.
@@ -91,7 +91,7 @@ pub(crate) fn lock_dir_itself(dir: &Path) -> Result<DirLock> {
     lock(File::open(dir).map_err(|err| Error::io("lock", dir, err))?, FlockOperation::NonBlockingLockExclusive, dir, dir)
 }
 
-/// Keeps [`lock_dir_itself`] from locking a directory, together with any other such locks.
+/// Takes a shared lock on the directory itself. Shared locks exclude [`lock_dir_itself`], but not each other.
 ///
 /// # Errors
 /// `Locked`, `Io`.
@@ -99,8 +99,8 @@ pub(super) fn share_dir(dir: &Path) -> Result<DirLock> {
     lock(File::open(dir).map_err(|err| Error::io("lock", dir, err))?, FlockOperation::NonBlockingLockShared, dir, dir)
 }
 
-/// Keeps [`lock_dir`] from locking a directory. Needs no write access, so it works on a read-only disk and on NFS, which grants an
-/// exclusive lock only to a writer. Returns `None` if the directory has never been locked.
+/// Takes a shared lock on a directory's `LOCK` file, which excludes [`lock_dir`]. Needs no write access, so it works on a read-only disk
+/// and on NFS, which grants an exclusive lock only to a writer. Returns `None` if the directory has never been locked.
 ///
 /// # Errors
 /// `Locked`, `Io`.
@@ -138,14 +138,15 @@ pub(crate) fn make_dir(dir: &Path) -> Result<()> {
     let missing: Vec<_> = dir.ancestors().take_while(|dir| !dir.as_os_str().is_empty() && !dir.exists()).collect();
     DirBuilder::new().recursive(true).mode(0o700).create(dir).map_err(|err| Error::io("create the directory", dir, err))?;
     missing.iter().try_for_each(|made| sync_dir(parent_of(made))).inspect_err(|error| {
-        // The next attempt would find the directories, and take them for durable.
+        // The caller retries after a shortage. Remove the unsynced directories, or the retry would find them and skip the sync.
         if error.is_shortage() {
             missing.iter().for_each(|made| drop(fs::remove_dir(made)));
         }
     })
 }
 
-/// Keeps the error of a sync from passing for a [shortage](Error::is_shortage), which would be retried. NFS and FUSE may return any error.
+/// Wraps the error of a sync so that it never counts as a [shortage](Error::is_shortage). Shortages are retried, and a failed sync must not
+/// be. On NFS and FUSE, a sync may fail with any error code.
 pub(crate) fn failed_sync(err: io::Error) -> io::Error {
     let is_shortage = err.kind() == io::ErrorKind::WouldBlock
         || matches!(rustix::io::Errno::from_io_error(&err), Some(rustix::io::Errno::MFILE | rustix::io::Errno::NFILE));
@@ -216,7 +217,7 @@ pub(crate) fn write_whole_with(dir: &Path, name: &str, fill: impl FnOnce(&mut Fi
         file.sync_all().map_err(failed_sync)?;
         fs::rename(&temporary, &path).map(|()| handle)
     };
-    // A partial file would keep a full disk full.
+    // Remove the temporary file on failure, because it would keep a full disk full.
     let handle = write().inspect_err(|_| drop(fs::remove_file(&temporary))).map_err(|err| Error::io("write", &path, err))?;
     handle.sync_all().map_err(|err| Error::io("sync the directory", dir, failed_sync(err)))
 }
@@ -295,9 +296,10 @@ pub(crate) fn is_sparse(meta: &fs::Metadata) -> bool {
     meta.blocks() * 512 < meta.len()
 }
 
-/// Gives root's files at or below a path to this user and group, if they were modified at the Unix time `since` or later.
+/// Changes the owner of root's files at or below a path to `ids`, a user and a group. Skips those of root's files and directories that were
+/// last modified before the Unix time `since`.
 ///
-/// That user can change the directories meanwhile, so each name is resolved in an open directory, and no link is followed.
+/// The new owner could swap in a symbolic link meanwhile, so each name is resolved in an open directory, and no link is followed.
 pub(crate) fn set_owner(path: &Path, ids: (u32, u32), since: i64) -> Result<()> {
     set_owner_at(CWD, path, ids, since).map_err(|err| Error::io("change the owner of", path, err.into()))
 }
@@ -366,7 +368,8 @@ pub(crate) fn check_in_place(file: &File, path: &Path) -> Result<()> {
     }
 }
 
-/// A directory that was at its path when it was opened. A disk that is mounted there later holds another member's files.
+/// An open directory, for checking that its path still leads to it. If a disk is mounted at that path later, the path leads to another
+/// member's files.
 pub(crate) struct HeldDir {
     path: PathBuf,
     /// `None` if the directory could not be opened, as for a log in memory.
@@ -405,7 +408,7 @@ pub(crate) fn if_existing(removed: io::Result<()>) -> io::Result<()> {
     removed.or_else(|err| if err.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(err) })
 }
 
-/// Like `fs::read_dir`, which does not repeat an interrupted call.
+/// Like `fs::read_dir`, but repeats an interrupted call.
 pub(crate) fn read_dir(dir: &Path) -> io::Result<fs::ReadDir> {
     loop {
         match fs::read_dir(dir) {

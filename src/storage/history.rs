@@ -12,6 +12,7 @@
 //! - [`write_out`](History::write_out), on the background writer's thread, packs all committed records into blocks. It then builds *one
 //!   atomic batch* that holds these blocks, the bitmaps of dead records, the meta values, the manifest and the argument of `commit`. The
 //!   stored state is therefore always the state after a whole number of log entries.
+//! - The *manifest* is the stored value that describes all others: the batch's sequence number, counts, and a digest of their checksums.
 //! - The batch is **published first and applied second**: the batch joins the list of unsynced batches, its blocks are added to the block
 //!   map, and its records leave the tail. Only then is the batch applied to the backend. Memory is therefore always ahead of the backend by
 //!   the unsynced batches. If the backend fails, or has lost its last batches after a `reopen`, the unsynced batches are reapplied in
@@ -114,13 +115,13 @@ const LARGE_CACHE_IN_MEMORY_MAX: usize = 4 << 20;
 
 /// An upper bound of the disk space that deleting a key takes until a compaction has freed its records.
 pub(crate) fn deletion_cost(key_bytes: usize) -> u64 {
-    // A block of very short tombstones is too small for a value file, and sled needs five times its size.
+    // A block of very short tombstones is too small for a value file, so it is stored in sled, where it takes five times its size.
     if key_bytes < 10 { 160 } else { (key_bytes + key_bytes / 16 + 40) as u64 }
 }
 
 /// An estimate of the memory that deleting a key takes until its tombstone is written.
 pub(crate) fn deletion_memory(key_bytes: usize) -> u64 {
-    // Measured: the share of a tombstone in sled's copies of pages, and in the descriptions of its block.
+    // Each tombstone's share of sled's page copies and of its block's metadata, as measured.
     let batch_bytes = (key_bytes as u64 / 3).max(60);
     // A tombstone that fits into no block is copied into chunks.
     let chunk_bytes = if key_bytes > block::INLINE_BYTES_MAX - 8 { key_bytes as u64 } else { 0 };
@@ -255,11 +256,13 @@ struct WriterState {
     /// Number of the newest batch, and the totals in its manifest.
     sequence: u64,
     totals: Totals,
+    /// The argument of the last commit in any batch; `None` if nothing was ever committed.
     applied: Option<Bytes>,
     /// The checksum of each stored meta value, needed to remove the value from the digest.
     metas: BTreeMap<Box<[u8]>, u32>,
     /// The blocks that are less than half live.
     sparse: BTreeSet<Revision>,
+    /// The id of the next new block; see [`BlockMeta::id`](map::BlockMeta::id).
     next_id: u64,
 }
 
@@ -441,15 +444,15 @@ impl History {
         &self.damage
     }
 
-    /// Records damaged content, and returns its error.
+    /// Records permanent [damage](Self::damage) with the description `what`, and returns it as an error.
     pub(crate) fn damaged(&self, what: String) -> Error {
         let error = open::corrupt(&*self.backend, what);
         self.damage.report_permanent(&error);
         error
     }
 
-    /// The error for a record that is in the index but not in the history. It is not recorded as damage, because a read whose pin was
-    /// revoked gets it too.
+    /// The error for a record that is in the index but not in the history. It is not recorded as damage, because it also has a harmless
+    /// cause: a slow read can lose its protection from compaction (its *pin* is revoked), and then find its records gone.
     pub(crate) fn missing(&self, revision: Revision) -> Error {
         open::corrupt(&*self.backend, format!("the record of revision {}.{} is missing or unreadable", revision.main, revision.sub))
     }
@@ -460,8 +463,8 @@ impl History {
         lock(&self.tail).bytes_without_dead_records() > self.limits.behind_bytes
     }
 
-    /// Whether the tail holds more than twice as much. A follower then stops accepting entries, because a slow disk on a
-    /// follower does not slow down the leader's proposers.
+    /// Whether the tail holds more than twice the limit of [`is_behind`](Self::is_behind). A follower then stops accepting entries. It
+    /// needs this limit of its own, because its slow disk does not slow down the leader's proposers.
     pub fn is_far_behind(&self) -> bool {
         lock(&self.tail).bytes_without_dead_records() > 2 * self.limits.behind_bytes
     }

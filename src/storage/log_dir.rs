@@ -51,12 +51,15 @@ pub(super) fn resolve(member: &Path, configured: Option<&Path>, owner: Option<Lo
     let inside = member.join(INSIDE);
     let wal = configured.unwrap_or(&inside);
     let pointer = pointer(member)?;
+    // Look for this member's log in the other places where it may be: the default directory, and the last one used. If it is found,
+    // `elsewhere` holds that place, and the advice on how to start with it.
     let mut elsewhere = None;
     for other in [Some(&inside), pointer.as_ref()].into_iter().flatten() {
         if !is_same(wal, other) && has_log(other)? && check_owner(other, owner).is_ok() {
             elsewhere = Some((other.display(), if *other == inside { "start it without --wal-dir" } else { "use the previous --wal-dir" }));
         }
     }
+
     let shown = wal.display();
     let what = match (has_log(wal)?, elsewhere, &pointer) {
         (false, None, None) => return Ok(wal.to_owned()),
@@ -80,7 +83,8 @@ pub(super) fn resolve(member: &Path, configured: Option<&Path>, owner: Option<Lo
     Err(Error::Config(what))
 }
 
-/// Locks a log directory that is separate from the member's, because a copy of the data directory refers to the same log.
+/// Locks a log directory that is separate from the member's; returns `None` for any other. The data directory's lock is not enough, because
+/// a copy of the data directory refers to the same log.
 ///
 /// # Errors
 /// `Locked`, `Io`.
@@ -91,7 +95,8 @@ pub(crate) fn lock(member: &Path, wal: &Path) -> Result<Option<DirLock>> {
     is_separate.then(|| lock_dir_itself(&wal)).transpose()
 }
 
-/// Checks that the log in a directory is not marked as belonging to another member.
+/// Checks that the log in a directory is not marked as belonging to another member. `owner` is `None` for a new member, which may not
+/// use any existing log.
 ///
 /// # Errors
 /// `Config`, `Io`.
@@ -145,7 +150,7 @@ pub(super) fn claim(member: &Path, wal: &Path, owner: LogOwner) -> Result<()> {
 /// # Errors
 /// `Io`.
 pub(crate) fn scrub(member: &Path, wal: &Path, owner: LogOwner) -> Result<()> {
-    // A directory without a log is the mount point of a disk that has gone.
+    // The default directory has neither file. A directory without a log is the mount point of an unmounted disk, so write nothing there.
     if is_same(wal, &member.join(INSIDE)) || !has_log(wal)? {
         return Ok(());
     }

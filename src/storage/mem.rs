@@ -255,6 +255,7 @@ impl MemState {
 
     /// Applies a batch to the live content, and counts the garbage.
     fn apply(&mut self, batch: WriteBatch) {
+        // Whatever was live or is written now, and is not live afterwards, becomes garbage.
         let before = self.live_bytes + batch.bytes() as u64;
         self.live_bytes = self.live_bytes.saturating_add_signed(change(&mut self.live, &batch));
         self.garbage += before.saturating_sub(self.live_bytes);

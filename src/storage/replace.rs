@@ -59,10 +59,12 @@ pub(crate) fn replace_member<T>(
 ) -> Result<(T, Option<PathBuf>)> {
     finish_interrupted(data_dir)?;
     let member = data_dir.join(MEMBER);
+    // A link or a mount point cannot be renamed, so the new member is written inside it.
     let is_fixed = member.exists() && (member.is_symlink() || files::is_mount_point(&member));
     let working = if is_fixed { &member } else { data_dir }.join(RESTORING);
     let is_new = !data_dir.exists();
     let wal_dir = separate_log(data_dir, wal_dir)?;
+
     // Only one restore at a time may create and remove files here.
     let _restore_lock = files::lock_dir_itself(data_dir)?;
     let _previous_lock = if member.exists() { Some(files::lock_dir(&member)?) } else { None };
@@ -71,8 +73,10 @@ pub(crate) fn replace_member<T>(
         let _leftover_lock = files::lock_dir(&working.join(MEMBER))?;
         files::remove_tree(&working)?;
     }
+
     let replaced = DataDir::open(&working, wal_dir).and_then(|mut dir| {
-        // A log inside the working directory is removed with it. If that log is a link, its target may hold the previous member's log.
+        // On failure, only a separate `wal_dir` needs cleaning up: a log inside the working directory is removed with that directory. If
+        // that log is a link, its target must stay, because it may hold the previous member's log.
         let remove_log = || drop(wal_dir.map(log_dir::remove_log));
         let written = write(&mut dir).inspect_err(|_| remove_log())?;
         let aside = swap_in(data_dir, &working).inspect_err(|err| {
@@ -161,12 +165,16 @@ fn swap_in(data_dir: &Path, working: &Path) -> Result<Option<PathBuf>> {
         let _ = fs::remove_dir_all(working);
         return Ok(None);
     }
+
     // After the exchange, `working` will hold the previous member. Rename `working` first, so that a later restore does not remove it. The
     // directory gets the name `old-...` only after the exchange, because until then it holds the restored member.
     let parent = working.parent().unwrap_or(data_dir);
     let (changing, old) = free_names(parent);
     fs::rename(working, &changing).map_err(|err| Error::io("rename", working, err))?;
-    let exchanged = match if parent == member { contents::begin(&changing) } else { exchange(&changing.join(MEMBER), &member) } {
+
+    // Exchange the contents instead of the directories if the new member is inside `member`, or if overlayfs refuses the rename.
+    let attempt = if parent == member { contents::begin(&changing) } else { exchange(&changing.join(MEMBER), &member) };
+    let exchanged = match attempt {
         Err(Error::Io { source, .. }) if source.kind() == io::ErrorKind::CrossesDevices => contents::begin(&changing),
         exchanged => exchanged,
     };
@@ -221,7 +229,8 @@ fn exchange_in_steps(restored: &Path, member: &Path, rename: steps::Rename<'_>) 
 
     let moves = [(member.to_owned(), restored.to_owned()), (temporary.clone(), member.to_owned())];
     steps::rename_all(&moves, rename).inspect_err(|_| {
-        // The caller removes the restored member either way.
+        // If the rollback has put the previous member back, undo the first rename too. A failure is harmless, because the caller removes
+        // the restored member under either name.
         if !restored.exists() {
             let _ = rename(&temporary, restored);
         }

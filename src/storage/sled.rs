@@ -22,12 +22,12 @@
 //! Therefore a rewrite of the old store and the building of its replacement do not conflict.
 //!
 //! # Locks
-//! Writers hold the `changing` lock from the first check of a batch until the batch's recycling barrier, or for one step of a rewrite. The
-//! lock order is `changing`, the `RwLock`, then the lock on the current store. The `RwLock` is held for reading during a get, one chunk of
-//! a scan (never while a visitor runs), a flush, an fsync, and the copy of one chunk. It is held for writing while a batch is passed to
-//! sled or the generation changes. Readers therefore never see a partial batch, even if it fails halfway, and wait a few milliseconds at
-//! most. Reopening and removing old files happen outside the `RwLock`. Throttled work pauses while holding `changing` and the read lock;
-//! only the holder of `changing` takes the write lock, so reads continue.
+//! Writers hold the `changing` lock from the first check of a batch until the sync that follows it (the *recycling barrier* of
+//! `sled/generation.rs`), or for one step of a rewrite. The lock order is `changing`, the `RwLock`, then the lock on the current store. The
+//! `RwLock` is held for reading during a get, one chunk of a scan (never while a visitor runs), a flush, an fsync, and the copy of one
+//! chunk. It is held for writing while a batch is passed to sled or the generation changes. Readers therefore never see a partial batch,
+//! even if it fails halfway, and wait a few milliseconds at most. Reopening and removing old files happen outside the `RwLock`. Throttled
+//! work pauses while holding `changing` and the read lock; only the holder of `changing` takes the write lock, so reads continue.
 //!
 //! A reader holds the read lock from finding a pointer until it has read the value, so a value's space can be freed as soon as the batch
 //! that removes its pointer has been applied.
@@ -90,7 +90,8 @@ const CHUNK_BYTES: usize = 512 * 1024;
 /// The estimated size of a fresh database of small entries, as a multiple of their keys and values.
 const SLED_OVERHEAD_FACTOR: u64 = 4;
 
-/// The bytes that a step may free if it may copy `max_bytes`, which takes about the same disk time. See `sled/retired.rs` for the reason.
+/// The most that one step may free, given that it may copy `max_bytes`. Both take about the same disk time. Freeing is limited because it
+/// keeps the disk busy; see `sled/retired.rs`.
 fn freed_bytes(max_bytes: usize) -> u64 {
     (max_bytes as u64).saturating_mul(8).max(256 * 1024)
 }
@@ -196,10 +197,13 @@ impl Sled {
                 current
             }
         };
+
+        // Remove the generations and value files that `CURRENT` does not name: they are leftovers of a rewrite or a replacement.
         empty_trash(dir);
         for (prefix, kept) in [(GENERATION, Some(current.generation)), (VALUES, current.values)] {
             directories(dir, prefix)?.iter().filter(|(found, _)| Some(*found) != kept).try_for_each(|(_, path)| remove_tree(path))?;
         }
+
         let (live, copy) = if current.generation == 0 {
             let live = Generation::create(dir, 1, fsync, None)?;
             write_current(dir, Current { generation: 1, values: Some(1) })?;
@@ -207,6 +211,7 @@ impl Sled {
         } else {
             Generation::open_current(dir, current.generation, fsync)?
         };
+
         let shared = Arc::new(SharedDirectory {
             handle,
             next_generation: AtomicU64::new(live.number + 1),
@@ -265,9 +270,10 @@ impl Sled {
             return Ok(());
         }
 
-        // The file may be the damaged part of the old store.
+        // Ignore a failed read: `CURRENT` itself may be the damaged file for which the old store is being replaced.
         let before = read_current(&self.dir).ok();
         if let Err(error) = write_current(&self.dir, content) {
+            // Unless the file is known to be unchanged, it is unknown which store a restart would find.
             if !error.is_out_of_descriptors() && !read_current(&self.dir).is_ok_and(|now| Some(now) == before) {
                 *current = None;
             }
@@ -281,6 +287,7 @@ impl Sled {
     fn load_pointers(&self, live: &Generation) -> Result<()> {
         self.values.ledger().clear_pointers();
         let mut entry_bytes = 0;
+        // `start` is the key at which the next chunk begins. Without value files there are no pointers, so the scan is skipped.
         let mut start = (!self.values.is_empty()).then(Vec::new);
         while let Some(from) = start {
             let Chunk { entries, next, .. } = live.chunk(&from, &[], usize::MAX, CHUNK_BYTES)?;
@@ -294,7 +301,8 @@ impl Sled {
         Ok(())
     }
 
-    /// The value in a value file that an entry of sled points to, if any. The caller must hold the read lock since it has read the entry.
+    /// Reads the value that an entry of sled points to. Returns `None` if the entry is the value itself. The caller must have held the read
+    /// lock ever since it read the entry, or the value's space may have been freed.
     fn dereference(&self, key: &[u8], entry: &[u8]) -> Result<Option<Bytes>> {
         Pointer::decode(key, entry).map(|pointer| self.values.read(pointer)).transpose()
     }
@@ -399,6 +407,7 @@ impl Backend for Sled {
     fn check_files(&self) -> Result<()> {
         check_in_place(&self.shared.handle, &self.dir)?;
         let checked = self.read().live.as_ref().map_or(Ok(()), Generation::check_file);
+        // The directory is still there, so a file that has vanished from it counts as damage.
         checked.and_then(|()| self.values.check_files()).map_err(|err| match err {
             Error::Failed(what) => damaged(&self.dir, what),
             err => err,
@@ -415,6 +424,7 @@ impl Backend for Sled {
         // Without fsync, a write may have failed after its `apply` returned. Only a flush reveals that.
         let usable = self.read().live().and_then(|live| if self.fsync { Ok(()) } else { live.flush() });
         let Err(cause) = usable else { return Ok(()) };
+
         let old = std::mem::replace(&mut self.write().live, Err(cause));
         // While the generation is reopened, readers get the error instead of waiting.
         drop(old);
@@ -438,6 +448,7 @@ impl Backend for Sled {
         let _changing = lock(&self.changing);
         self.abort_rewrite(None);
         let old = std::mem::replace(&mut self.write().live, Err(Error::Stopped));
+        // If it is unknown which store is current, keep the files.
         let is_current = lock(&self.shared.current).is_none_or(|current| current == self.id);
         // Drop the generation outside the lock, because sled flushes its remaining data on drop.
         match old {
@@ -471,8 +482,9 @@ impl Backend for Sled {
     fn discard(&self) -> Result<()> {
         {
             let _changing = lock(&self.changing);
-            // Writing `CURRENT` needs space too.
+            // Release the whole reserve first, because writing `CURRENT` needs space too.
             self.shared.reserve.release(self.shared.reserve.bytes() as usize, true);
+            // No store has the id 0, so this store is no longer current, and `close` removes its files.
             self.set_current(0, Current { generation: 0, values: None })?;
         }
         self.close();

@@ -5,7 +5,7 @@ use crate::runtime::environment::scaled;
 /// The waste that a store of any size tolerates. Recent values tend to die together, so waiting saves most of the copying.
 const WASTE_BYTES: u64 = 32 << 20;
 
-/// The same on a nearly full disk.
+/// Like [`WASTE_BYTES`], for a nearly full disk.
 pub(super) const WASTE_BYTES_MIN: u64 = 1 << 20;
 
 /// The result of [`Backend::space`](super::Backend::space). Sizes are in bytes.

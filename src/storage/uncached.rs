@@ -52,6 +52,7 @@ fn read_blocks(path: &Path, offset: u64, len: usize, is_direct: bool) -> io::Res
         system::evict(&file, start, padded as u64);
     }
 
+    // Direct I/O needs aligned memory: allocate a spare block, and start at the first aligned address in the buffer.
     let mut buffer = vec![0; padded + BLOCK];
     let aligned = buffer.as_ptr().addr().wrapping_neg() % BLOCK;
     let mut filled = 0;

@@ -38,14 +38,15 @@ use crate::storage::keys::Key;
 use crate::storage::{Record, Revision, VALUE_BYTES_MAX};
 use crate::util::checksum::{crc32c, crc32c_append, crc32c_combine};
 
-/// Maximum number of records per block. With 16, 32 and 64 records of 300 bytes, a `write_out` to sled took 1.7, 1.4 and 1.2 us per record,
-/// and a random `get` from 300 MB with a 64 MB cache took 70, 105 and 150 us.
+/// Maximum number of records in an ordinary block. With 16, 32 and 64 records of 300 bytes, a `write_out` to sled took 1.7, 1.4 and 1.2 us
+/// per record, and a random `get` from 300 MB with a 64 MB cache took 70, 105 and 150 us.
 pub(super) const BLOCK_RECORDS: usize = 32;
 
 /// Maximum size of a stored block. A record that does not fit in a block is stored in chunks.
 pub(super) const BLOCK_BYTES: usize = VALUE_BYTES_MAX;
 
-/// Maximum number of records per block that a reader accepts: the width of [`DeadBits`]. Only a large delete fills blocks so far.
+/// Maximum number of records per block that a reader accepts: the width of [`DeadBits`]. Only the tombstones of a large delete are written
+/// in blocks of more than [`BLOCK_RECORDS`].
 pub(super) const BLOCK_RECORDS_READ: usize = DeadBits::BITS as usize;
 
 /// One bit per record of a block, starting at the lowest bit: set when the record is dead.
@@ -313,8 +314,8 @@ impl Block {
         Ok((block, crc))
     }
 
-    /// Reads the items of a damaged block as if it had `count` records. An item is `None` if the table leads to no bytes. The others are
-    /// intact only if they match their own checksums.
+    /// Reads the items of a damaged block as if it had `count` records. An item is `None` if its entry in the table is unusable. The caller
+    /// must verify the other items against their own checksums.
     pub fn unverified_items(bytes: &Bytes, count: usize) -> Vec<Option<BlockItem>> {
         let payload = HEAD + count * ENTRY;
         if bytes.len() < payload {

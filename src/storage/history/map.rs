@@ -89,6 +89,7 @@ impl BlockMeta {
 pub(super) struct BlockSlot {
     pub meta: BlockMeta,
     cached: Option<Box<Block>>,
+    /// Whether the cached block was read since it last joined the back of the ring.
     used: AtomicBool,
 }
 
@@ -112,9 +113,12 @@ impl BlockSlot {
 #[derive(Debug)]
 pub(super) struct BlockMap {
     blocks: BTreeMap<Revision, BlockSlot>,
+    /// The first revision and the id of each cached block, in eviction order.
     ring: VecDeque<(Revision, u64)>,
+    /// The number of cached blocks.
     cached: usize,
     cached_bytes: usize,
+    /// The current size limit of the cache, in bytes. It grows up to `capacity`.
     limit: usize,
     capacity: usize,
 }
@@ -148,7 +152,8 @@ impl BlockMap {
         self.blocks.get(&first)
     }
 
-    /// The first block that begins below `to` and may hold a revision of `from` or higher. The block `visited` is skipped.
+    /// The first block that begins below `to` and may hold a revision of `from` or higher. Skips the block `visited`, given by its first
+    /// revision and its id.
     pub fn next(&self, from: Revision, to: Revision, visited: Option<(Revision, u64)>) -> Option<(Revision, &BlockSlot)> {
         let around = self.find(from).filter(|(first, slot)| visited != Some((*first, slot.meta.id)));
         around.or_else(|| {

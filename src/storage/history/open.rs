@@ -25,8 +25,9 @@ pub(super) struct LoadedHistory {
     pub last: Revision,
 }
 
-/// Meta values by name, and their checksums.
+/// Meta values by name.
 type Values = BTreeMap<Vec<u8>, Bytes>;
+/// The checksums of the meta values, by name.
 type Checksums = BTreeMap<Box<[u8]>, u32>;
 
 type RecordVisitor<'a> = &'a mut dyn FnMut(Revision, &Record) -> Result<()>;
@@ -46,15 +47,19 @@ pub(super) fn load(
         last: None,
         next_id: 0,
     };
+
     let manifest = loader.manifest()?;
     let mut dead = loader.dead_bitmaps()?;
-    let (meta, metas) = loader.meta_values()?;
+    let (meta, meta_checksums) = loader.meta_values()?;
     let reads_ahead = manifest.as_ref().is_some_and(|manifest| manifest.totals.blocks >= limits.read_ahead_blocks);
     loader.blocks(&mut dead, reads_ahead, visit)?;
+
+    // Each block has consumed its chunks and its bitmap, so any that remain belong to a missing block.
     loader.no_chunks_below(None)?;
     if let Some((first, _)) = dead.first_key_value() {
         return Err(loader.corrupt(format!("found a bitmap of dead records for the missing block {first:?}")));
     }
+
     let Loader { map, found, last, next_id, .. } = loader;
     let (sequence, totals, applied) = match manifest {
         Some(manifest) => (manifest.sequence, manifest.totals, Some(manifest.applied)),
@@ -64,8 +69,9 @@ pub(super) fn load(
         let what = if sequence == 0 { format!("the manifest is missing: {difference}") } else { difference };
         return Err(corrupt(&**backend, what));
     }
+
     let sparse = map.range(..).filter(|(_, slot)| slot.meta.is_sparse()).map(|(first, _)| first).collect();
-    let writer = WriterState { sequence, totals, applied: applied.clone(), metas, sparse, next_id };
+    let writer = WriterState { sequence, totals, applied: applied.clone(), metas: meta_checksums, sparse, next_id };
     Ok(LoadedHistory { map, writer, saved: Saved { applied, meta }, last: last.unwrap_or_default() })
 }
 
@@ -77,9 +83,11 @@ pub(super) fn corrupt(backend: &dyn Backend, what: String) -> Error {
 struct Loader<'a> {
     backend: &'a dyn Backend,
     map: BlockMap,
+    /// The totals of the values read so far, to be compared with the manifest at the end.
     found: Totals,
     /// All chunks below this key have been read.
     chunk_from: Vec<u8>,
+    /// The revision of the last record read, dead or live.
     last: Option<Revision>,
     next_id: u64,
 }
@@ -161,6 +169,7 @@ impl Loader<'_> {
         if dead.checked_shr(block.count() as u32).unwrap_or(0) != 0 {
             return Err(self.corrupt(format!("block {first:?} has {} records, but its dead bitmap is {dead:#b}", block.count())));
         }
+
         let key = Key::Block(first).encode();
         self.found.digest = self.found.digest.wrapping_add(block::digest_of(&key, crc));
         let mut meta = BlockMeta { id: self.next_id, live_bytes: 0, dead, crc, live_cost: 0, cost: 0, records: block.count() as u8 };
@@ -183,6 +192,7 @@ impl Loader<'_> {
             }
             visit(entry.rev, &record)?;
         }
+
         self.next_id += 1;
         self.found.blocks += 1;
         self.found.records += meta.live() as u64;

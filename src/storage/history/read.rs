@@ -29,7 +29,7 @@ const NEAR_BLOCKS: usize = 8;
 /// Records that a scan copies out of the tail under one lock. A longer scan takes the lock again.
 const SCAN_TAIL_RECORDS: usize = 64;
 
-/// A scan of listed records passes over this many others before it seeks to the next listed one.
+/// After this many unlisted records in a row, [`History::scan_listed`] stops scanning, and seeks to the next listed record.
 const LISTED_GAP_RECORDS: usize = 8;
 
 impl History {
@@ -64,6 +64,7 @@ impl History {
                     if let Some(bytes) = lock(&self.large).get(rev) {
                         return Ok(Some(Record { bytes, tombstone }));
                     }
+                    // `None` means that the record has died or moved meanwhile, so the loop looks it up again.
                     if let Some(bytes) = self.fetch_large(rev, large, BlockPosition { first, id: meta.id, index })? {
                         if cache {
                             lock(&self.large).insert(rev, bytes.clone());
@@ -79,7 +80,8 @@ impl History {
         if rev.main < self.left_tail.load(Ordering::Acquire) { None } else { lock(&self.tail).get(rev) }
     }
 
-    /// Up to `max` live records of `[from, to)` that are not in a block yet, ascending. Those of an uncommitted entry all are.
+    /// Up to `max` live records of `[from, to)` that are not in a block yet, ascending. All records of an uncommitted entry are found this
+    /// way, because they stay in the tail at least until the entry is committed.
     pub(crate) fn unwritten(&self, from: Revision, to: Revision, max: usize) -> Vec<(Revision, Record)> {
         lock(&self.tail).range(from, to, max)
     }
@@ -119,6 +121,7 @@ impl History {
                     },
                 };
                 let last = block.entry(block.count() - 1).rev;
+                // The block's bitmap lacks the marks that are still in the tail.
                 let newly_dead = lock(&self.tail).dead(first, last);
                 for (index, entry) in block.entries().enumerate() {
                     if entry.rev < cursor || meta.is_dead(index) || newly_dead.binary_search(&entry.rev).is_ok() {
@@ -142,6 +145,8 @@ impl History {
                 visited = Some((first, meta.id));
                 continue;
             }
+
+            // No block is left in the range, so continue in the tail.
             let records = lock(&self.tail).range(cursor, to, SCAN_TAIL_RECORDS);
             // Between the lookups in the map and in the tail, records may have moved from the tail to the map.
             if read(&self.map).next(cursor, to, visited).is_some() {
@@ -170,7 +175,7 @@ impl History {
     ) -> Result<()> {
         while let (Some(&first), Some(&last)) = (listed.first(), listed.last()) {
             let mut gap = 0;
-            let mut is_cut = false;
+            let mut should_seek = false;
             self.scan_lazy(first, next_revision(last), &mut |rev, record| {
                 listed = &listed[listed.partition_point(|listed| *listed < rev)..];
                 if listed.first() == Some(&rev) {
@@ -178,10 +183,10 @@ impl History {
                     return visit(rev, record);
                 }
                 gap += 1;
-                is_cut = gap == LISTED_GAP_RECORDS;
-                Ok(!is_cut)
+                should_seek = gap == LISTED_GAP_RECORDS;
+                Ok(!should_seek)
             })?;
-            if !is_cut {
+            if !should_seek {
                 break;
             }
         }
@@ -219,7 +224,7 @@ impl History {
         Reader { history: self, block: None, next: None }
     }
 
-    /// Reads a block that is not cached. Returns `None` if the block was replaced meanwhile.
+    /// Reads a block that is not cached, and caches it if `cache` is set. Returns `None` if the block was replaced meanwhile.
     pub(super) fn fetch(&self, first: Revision, meta: &BlockMeta, cache: bool) -> Result<Option<Block>> {
         loop {
             let synced = lock(&self.unsynced).synced;
@@ -241,10 +246,12 @@ impl History {
                 }
                 return Ok(Some(block));
             }
+
             if read(&self.map).get(first).is_none_or(|slot| slot.meta.id != meta.id) {
                 return Ok(None);
             }
-            // A sync between the lookups in the backend and in the unsynced batches may have moved the batch to the backend: retry.
+            // The lookups can miss a batch that is applied after the first and synced before the second. So the block is damaged only if no
+            // sync has happened meanwhile; otherwise retry.
             if lock(&self.unsynced).synced == synced {
                 return Err(self.damaged(format!("block {first:?}: {problem}")));
             }
@@ -332,6 +339,8 @@ impl History {
                     bytes.extend_from_slice(&chunk);
                     continue;
                 }
+
+                // As in `fetch`: a missing chunk is damage only if the record is still in place, and no sync has raced with the lookups.
                 if read(&self.map).get(position.first).is_none_or(|slot| slot.meta.id != position.id || slot.meta.is_dead(position.index)) {
                     return Ok(None);
                 }
@@ -492,7 +501,7 @@ impl LazyRecord<'_> {
         }
         match self.history.fetch_chunk(self.rev, 0)? {
             Some(head) => Ok(Some(head)),
-            // The record is dead, or was just synced: reading the whole record distinguishes the two cases.
+            // Either the record is dead, or the lookup has raced with a sync. Reading the whole record distinguishes the two cases.
             None => Ok(self.read()?.map(|record| record.bytes)),
         }
     }

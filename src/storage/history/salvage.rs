@@ -2,6 +2,12 @@
 //!
 //! Each record has a checksum of its own, which covers its revision, so the intact records of a damaged block are found too. A lost record
 //! lies between its intact neighbours. The manifest shows how many records are lost, and whether a loss has gone unnoticed.
+//!
+//! Records are read in order. A lost record opens a range of lost revisions, and the next revision that is known for certain closes it:
+//!
+//! ```text
+//! revision   5 intact   (unreadable)   9 intact        lost: 5..=8, because the record may be a later write of revision 5
+//! ```
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -39,13 +45,15 @@ pub(crate) enum Salvaged {
 pub(crate) struct DamagedHistory {
     store: DamagedStore,
     manifest: Manifest,
+    /// The totals of the values read so far, to be compared with the manifest at the end.
     found: Totals,
     /// Whether a value's checksum is unknown, so that the digest cannot be compared.
     has_damaged_value: bool,
+    /// The closed ranges of lost revisions, ascending.
     revisions: Vec<RangeInclusive<i64>>,
     /// The last revision that is known to have been stored.
     last: Revision,
-    /// The first main revision of the losses that no known revision has followed yet.
+    /// The first main revision of the open range of losses; `None` if no range is open.
     lost_from: Option<i64>,
 }
 
@@ -91,10 +99,11 @@ impl DamagedHistory {
                 }
             }
         }
-        self.reach(Revision { main: newest.saturating_add(1), sub: 0 });
+        self.advance_to(Revision { main: newest.saturating_add(1), sub: 0 });
         let metas = self.read_metas();
 
         let DamagedHistory { found, manifest: Manifest { totals, .. }, .. } = self;
+        // A whole value is missing or stale, so the lost records could be anywhere.
         let is_unlocated = (found.blocks, found.dead, found.metas) != (totals.blocks, totals.dead, totals.metas)
             || (!self.has_damaged_value && found.digest != totals.digest);
         let records = totals.records.saturating_sub(found.records);
@@ -139,7 +148,7 @@ impl DamagedHistory {
         if first <= self.last {
             return Ok(());
         }
-        self.reach(first);
+        self.advance_to(first);
 
         let block = self.verified(&Key::Block(first).encode(), value).and_then(|_| Block::read(first, value.clone()).ok());
         let items = match &block {
@@ -148,6 +157,7 @@ impl DamagedHistory {
         };
         for (index, item) in items.into_iter().enumerate() {
             let is_live = dead >> index & 1 == 0;
+            // An item without a plausible revision is lost.
             let Some(item) = item.filter(|item| item.rev.main <= newest && (index == 0 || item.rev > self.last)) else {
                 self.lose_if(is_live);
                 continue;
@@ -159,10 +169,11 @@ impl DamagedHistory {
             let record = self.record(&item);
             // The table of an intact block also proves the revision of a damaged record.
             if record.is_ok() || block.is_some() {
-                self.reach(item.rev);
+                self.advance_to(item.rev);
             }
             self.lose_if(is_live && record.is_err());
             if block.is_some() {
+                // The lost record's revision is known exactly, so the range ends here.
                 self.end_losses(item.rev.main);
             }
             if is_live {
@@ -199,15 +210,15 @@ impl DamagedHistory {
         }
     }
 
-    /// Notes the loss of a record at or after the last known revision.
+    /// If `is_lost`, opens a range of losses at the last known revision, unless one is open.
     fn lose_if(&mut self, is_lost: bool) {
         if is_lost {
             self.lost_from.get_or_insert(self.last.main);
         }
     }
 
-    /// Notes a revision that is known to have been stored. All losses so far lie before it.
-    fn reach(&mut self, rev: Revision) {
+    /// Advances to a revision that is known to have been stored. This closes the open range of losses, which must lie before `rev`.
+    fn advance_to(&mut self, rev: Revision) {
         self.end_losses(if rev.sub == 0 { rev.main - 1 } else { rev.main });
         self.last = rev;
     }
@@ -215,6 +226,7 @@ impl DamagedHistory {
     /// Ends the open range of losses, if any, at a main revision.
     fn end_losses(&mut self, main: i64) {
         let Some(from) = self.lost_from.take() else { return };
+        // Merge with the previous range if they touch.
         let from = self.revisions.pop_if(|before| *before.end() + 1 >= from).map_or(from, |before| *before.start());
         self.revisions.push(from..=main.max(from));
     }

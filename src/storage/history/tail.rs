@@ -13,9 +13,9 @@
 //! sealed: [ entries 1..9 ] [ entries 10..14 ]     active: [ entries 15, 16 | entry 17, uncommitted ]
 //! ```
 //!
-//! A large delete cannot be written before its entry ends. Its tombstones are therefore packed into blocks as they arrive, which take a
-//! third of their memory, and which the batch takes over without a copy. These blocks have the most records that the format allows, because
-//! sled holds about 3 KiB for each block until the batch ends.
+//! A large delete cannot be written before its entry ends, so all its tombstones stay in memory until then. They are therefore packed into
+//! blocks as they arrive. A block takes a third of the memory of separate tombstones, and the batch takes it over without a copy. These
+//! blocks have the most records that the format allows, because sled holds about 3 KiB for each block until the batch ends.
 //!
 //! # Invariants
 //! - Revisions ascend through the whole tail.
@@ -38,8 +38,9 @@ const DEAD_BYTES: usize = 48;
 /// The overhead of a meta value in the tail.
 const META_OVERHEAD: usize = 256;
 
-/// The further size of a meta value in a batch. Unlike a record, each is a separate backend key, and the backend holds a page copy per key
-/// until the batch completes. An allocator keeps such a peak, because the pages that remain are scattered among the copies.
+/// The extra size that a meta value counts for in a batch. Unlike a record, each meta value is a separate backend key, and the backend
+/// holds a page copy per key until the batch completes. The peak matters even though it is brief: the allocator cannot return that memory,
+/// because live pages are scattered among the freed copies.
 const META_PAGE_BYTES: usize = 2 << 10;
 
 /// Tombstones are packed once an entry has this many in a row, or this many bytes of them.
@@ -129,11 +130,14 @@ pub(super) struct Tail {
     committed: bool,
     /// The meta value changes of the entry that is being applied; its commit moves them to `active.metas`.
     open_metas: BTreeMap<Vec<u8>, Option<Bytes>>,
+    /// The size of that entry's changes; its commit adds it to `active.bytes`.
     open_bytes: usize,
-    /// The number and the bytes of the tombstones at the end of that entry that may be packed.
+    /// The count and the total size of the consecutive unpacked tombstones at the end of that entry.
     loose_tombstones: (usize, usize),
+    /// The revisions that any change set marks dead, for fast lookups.
     dead: BTreeSet<Revision>,
     last: Revision,
+    /// The number of records and the size of all changes in the whole tail, committed or not.
     records: usize,
     bytes: usize,
     change_set_bytes: usize,
@@ -219,6 +223,8 @@ impl Tail {
                 self.grow(DEAD_BYTES);
                 continue;
             }
+
+            // The mark falls between two entries, so it is committed at once.
             self.committed_dead = self.active.dead.len();
             self.active.bytes += DEAD_BYTES;
             self.bytes += DEAD_BYTES;
@@ -250,7 +256,8 @@ impl Tail {
         }
     }
 
-    /// Seals the active change set, and returns the number of sealed change sets.
+    /// Seals the committed part of the active change set, if there is any; the uncommitted rest becomes the new active change set. Returns
+    /// the number of sealed change sets.
     pub fn seal(&mut self) -> usize {
         if self.committed || self.committed_dead > 0 {
             let records = self.active.records.split_off(self.committed_records);
@@ -332,6 +339,7 @@ impl Tail {
         (live, live_bytes, all_dead)
     }
 
+    /// Adds to the size of the entry that is being applied.
     fn grow(&mut self, bytes: usize) {
         self.open_bytes += bytes;
         self.bytes += bytes;

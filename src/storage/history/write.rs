@@ -60,7 +60,7 @@ impl BatchDraft {
         BatchDraft { totals: writer.totals, next_id: writer.next_id, ..BatchDraft::default() }
     }
 
-    /// Packs items, in ascending order, into new blocks.
+    /// Packs items, in ascending order, into new blocks. With `cache`, the blocks are cached when they are published.
     fn add_blocks(&mut self, mut items: &[BlockItem], cache: bool) {
         for count in pack(items, BLOCK_RECORDS) {
             let (now, rest) = items.split_at(count);
@@ -114,13 +114,13 @@ impl History {
         self.apply_missing(&writer)?;
         self.sync_if_needed(&writer)?;
         let mut draft = BatchDraft::new(&writer);
-        let mut left = max_bytes;
+        let mut bytes_left = max_bytes;
         for first in &writer.sparse {
             if draft.blocks.contains_key(first) {
                 continue;
             }
-            let Some(run) = self.neighbours_of(&draft, *first, left) else { break };
-            left = left.saturating_sub(run.iter().map(|(_, meta)| meta.cost as usize).sum());
+            let Some(run) = self.neighbours_of(&draft, *first, bytes_left) else { break };
+            bytes_left = bytes_left.saturating_sub(run.iter().map(|(_, meta)| meta.cost as usize).sum());
             self.repack(&mut draft, &run, Vec::new())?;
         }
         let applied = writer.applied.clone().unwrap_or_default();
@@ -130,17 +130,19 @@ impl History {
         Ok(!writer.sparse.is_empty())
     }
 
+    /// Writes the change sets that are committed by now, in as many batches as needed. Returns whether there were any.
     fn write_all(&self, writer: &mut WriterState) -> Result<bool> {
         self.apply_missing(writer)?;
-        let mut left = lock(&self.tail).seal();
-        let written = left > 0;
+        let mut sets_left = lock(&self.tail).seal();
+        let written = sets_left > 0;
         if written && let Some(LogBarrier(wait)) = &self.log_barrier {
             wait()?;
         }
-        while left > 0 {
+
+        while sets_left > 0 {
             self.sync_if_needed(writer)?;
-            let sets = lock(&self.tail).first_sealed(left, self.limits.batch_bytes);
-            left -= sets.len();
+            let sets = lock(&self.tail).first_sealed(sets_left, self.limits.batch_bytes);
+            sets_left -= sets.len();
             // A batch with nothing but dead records does not advance the applied state.
             let applied = sets.iter().rev().find_map(|set| set.applied.clone()).or_else(|| writer.applied.clone());
             let Some(applied) = applied else {
@@ -149,6 +151,8 @@ impl History {
                 drop(done);
                 continue;
             };
+
+            // Publish before the records leave the tail, so that readers find them at all times.
             let draft = self.draft_changes(writer, &sets)?;
             let pending = self.publish(writer, draft, applied);
             let done = lock(&self.tail).remove_sealed(sets.len());
@@ -156,9 +160,10 @@ impl History {
                 self.left_tail.store(last.last.main, Ordering::Release);
             }
             drop(done);
+
             self.apply(&pending)?;
             sets.into_iter().for_each(|set| {
-                // Dropping the last reference frees the memory of thousands of records.
+                // Dropping the last reference frees thousands of records. Drop them one by one, so that throttling can pause in between.
                 let records = Arc::into_inner(set).map_or(Vec::new(), |set| set.records);
                 records.into_iter().for_each(|record| {
                     drop(record);
@@ -172,12 +177,14 @@ impl History {
     /// Builds the draft of a batch from the given change sets.
     fn draft_changes(&self, writer: &WriterState, sets: &[Arc<ChangeSet>]) -> Result<BatchDraft> {
         let mut draft = BatchDraft::new(writer);
+        // Records that are dead already are removed from this map below, and never written. The marks that remain are for stored blocks.
         let mut dead: BTreeMap<Revision, bool> = BTreeMap::new();
         for set in sets {
             dead.extend(set.dead.iter().map(|dead| (dead.rev, dead.was_in_tail)));
         }
 
-        // Only the records before the first packed block may join the small blocks at the end of the map.
+        // The tail's packed blocks are taken over as they are, unless they have dead records. `items` collects the records between them.
+        // `leading` is set to those before the first such block: only they may be merged with the small blocks at the end of the map.
         let mut leading = None;
         let mut items = Vec::new();
         for of_tail in sets.iter().flat_map(|set| &set.records) {
@@ -216,6 +223,7 @@ impl History {
     /// Marks records dead in their blocks. Removes blocks that have no live records left, and the chunks of dead large records. `dead` maps
     /// each revision to whether it was already subtracted from the live counters.
     fn mark_dead_in_blocks(&self, draft: &mut BatchDraft, dead: &BTreeMap<Revision, bool>) -> Result<()> {
+        // The block that is being marked, with its updated description. The revisions ascend, so each block is read only once.
         let mut open: Option<(Revision, BlockMeta, Block)> = None;
         for (rev, subtracted) in dead {
             let Some((first, meta)) = read(&self.map).find(*rev).map(|(first, slot)| (first, slot.meta)) else { continue };
@@ -244,6 +252,7 @@ impl History {
         Ok(())
     }
 
+    /// Adds the change of a block to the draft, once all its marks are made.
     fn close(draft: &mut BatchDraft, open: Option<(Revision, BlockMeta, Block)>) {
         if let Some((first, meta, _)) = open {
             draft.blocks.insert(first, if meta.live() == 0 { BlockChange::Removed } else { BlockChange::Marked(meta) });
@@ -254,6 +263,8 @@ impl History {
     fn add_records(&self, draft: &mut BatchDraft, items: Vec<BlockItem>) -> Result<()> {
         let Some(next) = items.first() else { return Ok(()) };
         let fits = |records: usize, cost: usize| records < BLOCK_RECORDS && cost <= ITEMS_BYTES;
+
+        // Collect the longest run of blocks at the end of the map whose live records fit into one block.
         let mut run = Vec::new();
         let mut records = 0;
         let mut cost = 0;
@@ -271,10 +282,11 @@ impl History {
             run.push((first, meta));
         }
         run.reverse();
-        let fills = !fits(records + items.len(), cost + items.iter().map(BlockItem::cost).sum::<usize>());
+
+        let fills_block = !fits(records + items.len(), cost + items.iter().map(BlockItem::cost).sum::<usize>());
         // Repacking a single block that cannot even take the next record would only copy it.
-        let gains = run.len() > 1 || cost + next.cost() <= ITEMS_BYTES;
-        if fills && gains {
+        let is_worthwhile = run.len() > 1 || cost + next.cost() <= ITEMS_BYTES;
+        if fills_block && is_worthwhile {
             return self.repack(draft, &run, items);
         }
         draft.add_blocks(&items, true);
@@ -283,6 +295,7 @@ impl History {
 
     /// Packs the live records of neighbouring blocks, followed by the `new` records, into new blocks.
     fn repack(&self, draft: &mut BatchDraft, run: &[(Revision, BlockMeta)], new: Vec<BlockItem>) -> Result<()> {
+        // Cache the new blocks if they hold new records, or if any of the old blocks was cached.
         let mut cache = !new.is_empty();
         let mut items = Vec::new();
         for (first, meta) in run {
@@ -331,6 +344,8 @@ impl History {
             let map = read(&self.map);
             blocks.keys().map(|first| map.get(*first).map(|slot| slot.meta)).collect()
         };
+
+        // For each block, subtract its old description from the totals and add the new one. Then write the block and its bitmap.
         for ((first, change), old) in blocks.iter().zip(old) {
             let new = match change {
                 BlockChange::Removed | BlockChange::Replaced => None,
@@ -364,6 +379,7 @@ impl History {
                 writer.sparse.insert(*first);
             }
         }
+
         for (name, value) in metas {
             let key = Key::Meta(&name).encode();
             if let Some(crc) = writer.metas.remove(name.as_slice()) {
@@ -381,17 +397,20 @@ impl History {
                 writer.metas.insert(name.into(), crc);
             }
         }
+
         writer.sequence += 1;
         writer.next_id = next_id;
         writer.totals = totals;
         writer.applied = Some(applied.clone());
         batch.put(Key::Manifest.encode(), Manifest { sequence: writer.sequence, totals, applied }.encode());
+        // Readers find a key in an unsynced batch by binary search.
         batch.puts.sort_unstable_by(|(a, _), (b, _)| a.cmp(b));
 
         let pending = Arc::new(PendingBatch { sequence: writer.sequence, bytes: batch.bytes(), batch });
         lock(&self.unsynced).push(pending.clone());
-        // A reader checks only the nearest block below a revision, so new blocks and the blocks that they replace must change under one
-        // lock.
+
+        // A reader checks only the nearest block below a revision, so new blocks and the blocks that they replace (`moving`) must change
+        // under one lock. The other changes are independent of each other, and are made a few at a time to let readers in.
         let (moving, staying): (Vec<_>, Vec<_>) =
             blocks.into_iter().partition(|(_, change)| matches!(change, BlockChange::New { .. } | BlockChange::Replaced));
         for changes in staying.chunks(PUBLISH_BLOCKS) {

@@ -61,7 +61,8 @@ fn move_all(entries: &[PathBuf], to: &Path) -> Result<()> {
     files::sync_dir(to)
 }
 
-/// Renames a file or a directory. overlayfs cannot rename a directory of a lower layer, so that is moved file by file.
+/// Renames a file or a directory. A directory is moved file by file if `to` exists, or if it is in a lower layer of overlayfs, which cannot
+/// rename it.
 fn move_tree(from: &Path, to: &Path) -> Result<()> {
     let failed = |err| Error::io("move", from, err);
     let is_directory = from.is_dir() && !from.is_symlink();

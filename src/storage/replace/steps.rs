@@ -3,8 +3,9 @@
 //! # Invariants
 //! - Each rename is on disk before the next, so a power cut leaves the state after a complete step.
 //! - If a step fails, the earlier ones are undone.
-//! - Of several [`Parts`], the marker is the first to leave and the last to arrive. So a directory with a marker has matching parts, and
-//!   staged content with a marker is complete, unless its missing parts are already in place.
+//! - One of several [`Parts`] is the *marker*, a file that shows that the others are complete. The old marker is moved out first, and the
+//!   new marker is moved in last. So a directory with a marker never has a mix of old and new parts. And if the staging directory has a
+//!   marker, each new part is either still staged or already in place.
 
 use std::fs;
 use std::io;
@@ -49,7 +50,9 @@ pub(super) fn rename_all(moves: &[(PathBuf, PathBuf)], rename: Rename<'_>) -> Re
 pub(crate) struct Parts {
     /// The file without which the other parts do not count.
     pub marker: &'static str,
+    /// The other required part.
     pub data: &'static str,
+    /// The parts that may be missing.
     pub optional: &'static [&'static str],
 }
 
@@ -61,7 +64,7 @@ impl Parts {
         files::make_dir(&staging).map(|()| staging)
     }
 
-    /// Removes the staging directory. Its marker must not outlast the rest.
+    /// Removes the staging directory. The marker goes first, so that a partly removed directory is not mistaken for a complete one.
     pub fn discard(&self, dir: &Path) -> Result<()> {
         let marker = dir.join(RESTORING).join(self.marker);
         files::if_existing(fs::remove_file(&marker)).map_err(|err| Error::io("remove", &marker, err))?;
@@ -77,7 +80,7 @@ impl Parts {
     }
 
     fn install_with(&self, dir: &Path, rename: Rename<'_>) -> Result<Option<PathBuf>> {
-        // The rename of a required part fails if that is missing.
+        // The required parts are listed even if they are missing, so that their rename fails and the installation is rolled back.
         let new = [vec![self.marker, self.data], present(self.optional, &dir.join(RESTORING))].concat();
         self.swap(dir, &present(&self.all(), dir), &new, rename)
     }
@@ -89,6 +92,7 @@ impl Parts {
     pub fn finish_interrupted(&self, dir: &Path) -> Result<bool> {
         // A part that is no longer staged is already the new one.
         let new = present(&self.all(), &dir.join(RESTORING));
+        // An installation was interrupted only if the old marker is gone, and the new one is still staged.
         if dir.join(self.marker).exists() || !new.contains(&self.marker) {
             return Ok(false);
         }
@@ -99,7 +103,7 @@ impl Parts {
         [&[self.marker, self.data][..], self.optional].concat()
     }
 
-    /// Moves the `old` parts aside, and the `new` ones into place in reverse order.
+    /// Moves the `old` parts aside, and the `new` ones into place. The marker comes first in the lists, so `new` is moved in reverse order.
     fn swap(&self, dir: &Path, old: &[&str], new: &[&str], rename: Rename<'_>) -> Result<Option<PathBuf>> {
         let aside = (!old.is_empty()).then(|| free_names(dir).1);
         if let Some(aside) = &aside {
@@ -108,7 +112,7 @@ impl Parts {
 
         let away = aside.iter().flat_map(|aside| old.iter().map(|part| (dir.join(part), aside.join(part))));
         let into = new.iter().rev().map(|part| (dir.join(RESTORING).join(part), dir.join(part)));
-        // A rollback has emptied the directory, or else it stays.
+        // On failure, remove `aside`. That succeeds only if the rollback has emptied it, so no old part is lost.
         rename_all(&away.chain(into).collect::<Vec<_>>(), rename).inspect_err(|_| drop(aside.as_ref().map(fs::remove_dir)))?;
 
         // If this fails, the next restore removes the directory.

@@ -1,4 +1,6 @@
-//! Keeps sled's page cache small; `generation.rs` explains why sled does not do that itself.
+//! Keeps sled's memory use small. sled splits its page cache into 256 shards, and a shard evicts nothing until it has seen 64 accesses, so
+//! large pages pile up. The [`CacheTrimmer`] provokes those accesses with reads of tiny pages. [`free_replaced_pages`] does the same for
+//! sled's garbage collector.
 
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
@@ -21,7 +23,8 @@ const TOUCHES: usize = 65;
 /// The number of recently touched keys to remember. With more keys in use, trimming runs more often than necessary.
 const RECENT_KEYS: usize = 1024;
 
-/// The bytes of a batch for which one round of collection suffices, even with the smallest entries, and the least number of rounds.
+/// [`free_replaced_pages`] runs sled's collector `ROUNDS_MIN` times, plus once per `ROUND_BYTES` of the batch. That is enough even for the
+/// smallest entries.
 const ROUND_BYTES: usize = 1024;
 const ROUNDS_MIN: usize = 16;
 
@@ -66,10 +69,14 @@ impl CacheTrimmer {
         (0..KEYS).try_for_each(|n| self.tree.insert(Self::key(n), IVec::default()).map(drop))
     }
 
-    /// Records that `bytes` were touched starting at `key`, and does any trimming that is due. Calls from several threads share the work.
+    /// Records that `bytes` were touched starting at `key`, and does any trimming that is due. A key counts only once per window, but the
+    /// empty key, which writes use, always counts. Calls from several threads share the work.
     pub(super) fn touched(&self, key: &[u8], bytes: u64) -> ::sled::Result<()> {
+        // A window takes one step for each tiny page, so a step is due after every `SHARE` bytes.
         const STEPS: usize = KEYS / STRIDE;
         const SHARE: u64 = CACHE_WINDOW_BYTES / STEPS as u64;
+
+        // A mark is the key's hash and the window's number, plus one so that it differs from an empty slot.
         let window = self.touched.load(Ordering::Relaxed) / CACHE_WINDOW_BYTES;
         let hash = crc32c(key);
         let mark = u64::from(hash) << 32 | (window + 1) & u64::from(u32::MAX);
@@ -79,6 +86,7 @@ impl CacheTrimmer {
         {
             return Ok(());
         }
+
         let before = self.touched.fetch_add(bytes, Ordering::Relaxed);
         let due = (before + bytes) / SHARE - before / SHARE;
         (0..due.min(STEPS as u64)).try_for_each(|_| {

@@ -15,26 +15,41 @@ use crate::storage::files::free_bytes;
 use crate::storage::space::{WASTE_BYTES_MIN, waste_max};
 use crate::util::sync::lock;
 
-/// With less free space than this, a step frees as much as it can, and moves so little that it counts as a small batch.
+/// With less free space than this, a step of [`Sled::reclaim_step`] frees as much as it can. It also moves so few values that they form a
+/// small batch, which may use all of the reserve.
 const FREE_BYTES_LOW: u64 = 64 << 20;
+
+/// Where a batch's large values are stored.
+#[derive(Clone, Copy)]
+enum LargeValues {
+    InFiles,
+    /// The fallback when the value files cannot be written.
+    InSled,
+}
 
 impl Sled {
     /// Applies a batch, drawing on the reserve if the disk is full.
     pub(super) fn commit(&self, batch: &WriteBatch) -> Result<()> {
         let bytes = batch.bytes();
+        // A batch that puts little is mostly deletes, so it may use even the last part of the reserve.
         let frees_space = batch.puts.iter().map(|(_, value)| value.len()).sum::<usize>() <= SMALL_BATCH_BYTES;
-        let mut entries = self.prepare(batch, false);
+
+        // On a full disk, release the reserve step by step until the batch fits. There is no reserve without fsync, and a retry is useless
+        // if the generation itself has failed.
+        let mut entries = self.prepare(batch, LargeValues::InFiles);
         while entries.as_ref().is_err_and(Error::is_disk_full)
             && self.fsync
             && self.read().live().is_ok()
             && self.shared.reserve.release(bytes, frees_space)
         {
-            entries = self.prepare(batch, false);
+            entries = self.prepare(batch, LargeValues::InFiles);
         }
-        // sled needs no new file, and has its own reserve for small batches. The next rewrite moves these values out.
+        // As a last resort, store the large values in sled, which needs no new file, and has its own reserve for small batches. The next
+        // rewrite moves these values to the value files.
         if entries.as_ref().is_err_and(|err| err.is_out_of_descriptors() || (err.is_disk_full() && bytes <= SMALL_BATCH_BYTES)) {
-            entries = self.prepare(batch, true);
+            entries = self.prepare(batch, LargeValues::InSled);
         }
+
         let entries = entries?;
         let bytes = entries.bytes();
         let changes = sled_batch(&entries.puts, &entries.deletes);
@@ -51,16 +66,20 @@ impl Sled {
         Ok(())
     }
 
-    /// Does everything that can fail without a change to sled, and returns the entries for sled. With `prefers_sled`, large values are not
-    /// stored in value files.
-    fn prepare(&self, batch: &WriteBatch, prefers_sled: bool) -> Result<WriteBatch> {
-        let goes_to_file =
-            |key: &[u8], value: &[u8]| if prefers_sled { Pointer::decode(key, value).is_some() } else { belongs_in_file(key, value) };
+    /// Does all the work that can fail while sled is still unchanged. Returns the batch for sled, with a pointer in place of each value
+    /// that was appended to a value file.
+    fn prepare(&self, batch: &WriteBatch, large_values: LargeValues) -> Result<WriteBatch> {
+        let goes_to_file = |key: &[u8], value: &[u8]| match large_values {
+            LargeValues::InFiles => belongs_in_file(key, value),
+            // A value that looks like a pointer must never be stored in sled, where it would be read as one.
+            LargeValues::InSled => Pointer::decode(key, value).is_some(),
+        };
         let mut entries = batch.clone();
         let (large, small): (Vec<_>, Vec<_>) = entries.puts.iter_mut().partition(|(key, value)| goes_to_file(key, value));
         let entry_bytes = large.iter().map(|(key, _)| key.len() + POINTER_BYTES).sum::<usize>()
             + small.iter().map(|(key, value)| key.len() + value.len()).sum::<usize>()
             + batch.deletes.iter().map(Vec::len).sum::<usize>();
+
         // Reserve first, so that a refused batch leaves no waste.
         self.read().live()?.reserve(entry_bytes)?;
         let pointers = self.append_values(&large.iter().map(|(_, value)| value.as_ref()).collect::<Vec<_>>())?;
@@ -72,10 +91,13 @@ impl Sled {
         Ok(entries)
     }
 
+    /// Appends values to the value files, and returns their pointers.
     pub(super) fn append_values(&self, values: &[&[u8]]) -> Result<Vec<Pointer>> {
         if values.is_empty() {
             return Ok(Vec::new());
         }
+        // Before the first value file is created, upgrade `CURRENT` to the version that names the value files. A replacement that is not
+        // current yet gets that version when it is activated.
         if self.values.is_empty() {
             let current = self.current(self.read().live()?.number);
             let owner = lock(&self.shared.current);
@@ -110,6 +132,8 @@ impl Sled {
             StepLimits { waste, moved: max_bytes, freed: freed_bytes(max_bytes) }
         };
         let Some(Step { file, moves, len }) = self.values.ledger().plan(limits) else { return Ok(false) };
+
+        // Move the live values by storing them again, which appends them to the active file.
         let mut batch = WriteBatch::default();
         for (key, pointer) in moves {
             batch.put(key.into(), self.values.read(pointer)?);
@@ -118,6 +142,8 @@ impl Sled {
         if !batch.is_empty() {
             self.commit(&batch)?;
         }
+
+        // The old pointers must be durably gone before their space is freed.
         self.read().live()?.sync()?;
         self.values.truncate(file, len)?;
         Ok(true)

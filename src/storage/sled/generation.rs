@@ -107,7 +107,8 @@ pub(super) struct Generation {
     file: File,
     /// The error after which nothing may be read or changed through this handle. Set once.
     failed: OnceLock<Error>,
-    /// The number of batches handed to sled, and how many of them are known to be on disk.
+    /// `applied` counts the occasions on which sled may have written, and `synced` is that count as of the last sync. Besides each batch,
+    /// opening and each barrier count too, so that the next [`sync`](Self::sync) is not skipped.
     applied: AtomicU64,
     synced: AtomicU64,
     /// Whether [`sync`](Self::sync) waits for the disk.
@@ -123,7 +124,7 @@ struct Handle {
     db: Db,
     /// Set when sled has stopped responding; dropping it would then block forever too.
     stalled: OnceLock<()>,
-    /// Shows that sled's lock is not [stale](stale_lock).
+    /// A shared lock on the directory. It tells another opener that sled's own lock has a live owner, and is not [stale](stale_lock).
     _in_use: DirLock,
 }
 
@@ -146,13 +147,15 @@ impl Chunk {
 }
 
 impl Generation {
-    /// Creates an empty generation and syncs it, replacing any leftover with the same number. `thread` is that of its predecessor.
+    /// Creates an empty generation and syncs it, replacing any leftover with the same number. A rewrite passes the old generation's
+    /// `thread` for reuse; with `None`, a new thread is started.
     pub(super) fn create(dir: &Path, number: u64, fsync: bool, thread: Option<Arc<WatchedThread>>) -> Result<Generation> {
         let path = dir.join(directory_name(GENERATION, number));
         remove_tree(&path)?;
         let made = make_dir(&path).and_then(|()| {
             let generation = Generation::start(&path, number, fsync, thread)?;
-            // Later calls may wait for sled's threads without being watched, so make sure that there are any.
+            // Later calls wait for sled's I/O threads outside the watched thread, and would hang if there were none. A flush is watched,
+            // and so starts one if needed.
             generation.flush()?;
             let handle = generation.handle()?;
             guarded(&path, "create", || handle.trimmer.fill())?;
@@ -174,7 +177,8 @@ impl Generation {
         let path = dir.join(directory_name(GENERATION, number));
         RetainedCopy::recover(&path)?;
         stale_lock::remove(&path)?;
-        // sled's own errors do not tell a failed read from a failed write.
+        // Read sled's small files here first, so that an unreadable one is reported as damage. sled's own errors do not tell a failed read
+        // from a failed write.
         for file in small_files(&path) {
             retry_read(|| fs::read(&file).map_err(|err| Error::io("read", &file, err)))?;
         }
@@ -223,6 +227,7 @@ impl Generation {
         Ok(generation)
     }
 
+    /// Opens sled in `path`, which creates a database if there is none.
     fn start(path: &Path, number: u64, fsync: bool, thread: Option<Arc<WatchedThread>>) -> Result<Generation> {
         let thread = thread.map_or_else(|| WatchedThread::start().map(Arc::new), Ok);
         let thread = thread.map_err(|e| Error::io("start a thread to write to", path, e))?;
@@ -232,6 +237,7 @@ impl Generation {
         let file = options.open(&db_path).map_err(|e| Error::io("open", &db_path, e))?;
         system::disable_copy_on_write(&file);
         let in_use = share_dir(path)?;
+
         let mut tries = 0;
         let mut reserve_released = false;
         let db = loop {
@@ -258,6 +264,7 @@ impl Generation {
                     tracing::warn!(path = %path.display(), "the disk is full: opening the state with the space that was reserved for it");
                     reserve_released = true;
                     let len = file.metadata().map_err(|e| Error::io("read the size of", &db_path, e))?.len();
+                    // Truncating the file to its own length frees the space that is allocated past its end.
                     file.set_len(len).map_err(|e| Error::io("release the reserved space of", &db_path, e))?;
                 }
                 // Any error other than an I/O error means that sled found its files damaged.
@@ -265,6 +272,7 @@ impl Generation {
                 Err(error) => return Err(error),
             }
         };
+
         let trim = guarded(path, "open", || db.open_tree("trim"))?;
         if fsync {
             extend_reserve(&file);
@@ -352,7 +360,8 @@ impl Generation {
         let handle = self.handle()?;
         self.applied.fetch_add(1, Ordering::SeqCst);
         if let Err(error) = guarded(&self.path, "apply to", || handle.tree.apply_batch(batch)) {
-            // After a failed write sled stops writing, and recovery drops the incomplete batch. After any other error sled keeps writing.
+            // After a failed write, sled sets its global error and stops writing, and recovery drops the incomplete batch. After any other
+            // error sled keeps writing, and would commit the partial batch, so the generation is marked as damaged.
             if guarded(&self.path, "apply to", || handle.db.context.global_error()).is_ok() {
                 let _ = fs::write(self.path.join(DAMAGED), error.to_string());
                 let _ = sync_file(&self.path.join(DAMAGED)).and_then(|()| sync_dir(&self.path));
@@ -414,9 +423,13 @@ impl Generation {
         let meta = self.file.metadata().map_err(|e| Error::io("read the size of", &db, e))?;
         let size = meta.len();
         let allocated = meta.blocks() * 512;
-        let least = bytes as u64 * WRITE_FACTOR + SEGMENT_BYTES as u64;
-        let wanted = least + RESERVE_BYTES;
+
+        // Try to allocate what the batch needs plus a full reserve. On a full disk, the batch may instead use up the existing reserve,
+        // except for a part that is kept for small batches.
+        let needed = bytes as u64 * WRITE_FACTOR + SEGMENT_BYTES as u64;
+        let wanted = needed + RESERVE_BYTES;
         let kept = if bytes <= SMALL_BATCH_BYTES { 0 } else { RESERVE_BYTES / 4 };
+
         // Check the free space first, because a file system may allocate the last of its space to a request that it then refuses.
         let result = if (size + wanted).saturating_sub(allocated) > free_bytes(&db) {
             Err(Errno::NOSPC)
@@ -429,7 +442,7 @@ impl Generation {
             // If the file system cannot reserve space, sled hits the full disk itself.
             Ok(()) | Err(Errno::OPNOTSUPP | Errno::NOSYS) => Ok(()),
             // The space that is already reserved may be enough. Holes in the file make the reserve look smaller than it is, never larger.
-            Err(Errno::NOSPC | Errno::DQUOT) if allocated.saturating_sub(size) >= least + kept => Ok(()),
+            Err(Errno::NOSPC | Errno::DQUOT) if allocated.saturating_sub(size) >= needed + kept => Ok(()),
             Err(errno) => Err(Error::io("reserve space in", &db, errno.into())),
         }
     }

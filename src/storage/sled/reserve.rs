@@ -22,8 +22,8 @@ use crate::storage::files::{free_bytes, is_sparse};
 use crate::system;
 use crate::util::sync::lock;
 
-/// The base is a quarter of the size of the value files, in units of `UNIT_BYTES`, and within these bounds. It is never larger than the
-/// files. The maximum covers all changes that a member holds in memory.
+/// The base is a quarter of the size of the value files, within these bounds, but never larger than the files themselves. It is rounded
+/// down to a multiple of `UNIT_BYTES`. The maximum covers all changes that a member holds in memory.
 const UNIT_BYTES: u64 = 4 << 20;
 const BASE_BYTES_MIN: u64 = 16 << 20;
 const BASE_BYTES_MAX: u64 = 64 << 20;
@@ -40,7 +40,9 @@ pub(super) struct Reserve {
 }
 
 struct ReserveState {
+    /// The current size of the file.
     len: u64,
+    /// The wanted size of the part for deletion.
     deletion_bytes: u64,
     is_incomplete: bool,
 }
@@ -71,6 +73,7 @@ impl Reserve {
         let ReserveState { len, deletion_bytes, .. } = *lock(&self.state);
         let base = (file_bytes / 4).clamp(BASE_BYTES_MIN, BASE_BYTES_MAX).min(file_bytes);
         let wanted = base / UNIT_BYTES * UNIT_BYTES + deletion_bytes;
+
         let free = free_bytes(&self.dir);
         // Tolerate an excess while there is room, because the size of the files swings with every compaction.
         let is_excessive = len > wanted && (len > 2 * wanted + UNIT_BYTES || free < BASE_BYTES_MAX);
@@ -84,7 +87,8 @@ impl Reserve {
         lock(&self.state).is_incomplete = len < wanted && matches!(resized, Err(Errno::NOSPC | Errno::DQUOT));
     }
 
-    /// Gives back about `bytes`. Returns false if there is nothing left to give.
+    /// Gives about `bytes` back to the file system. The last [`FREEING_BYTES`] are given only for a batch that `frees_space`. Returns false
+    /// if nothing was given.
     pub fn release(&self, bytes: usize, frees_space: bool) -> bool {
         let len = lock(&self.state).len;
         let rest = len.saturating_sub((bytes as u64).next_multiple_of(1 << 20)).max(if frees_space { 0 } else { FREEING_BYTES });
@@ -93,7 +97,8 @@ impl Reserve {
         is_released
     }
 
-    /// Gives back a part of the base, if that brings the free space up to `wanted`.
+    /// Gives back enough of the base to bring the disk's free space up to `wanted`. Does nothing if that would touch the part for deletion,
+    /// or the last [`UNIT_BYTES`] of the base.
     pub fn lend(&self, wanted: u64) {
         let ReserveState { len, deletion_bytes, .. } = *lock(&self.state);
         let missing = wanted.saturating_sub(free_bytes(&self.dir));

@@ -7,8 +7,8 @@
 //! db: 400 MB --shrink--> 399.5 MB --shrink--> ... --remove--> no directory
 //! ```
 //!
-//! Removing a directory needs a descriptor, and renaming it does not. During a shortage it is therefore moved to `trash`, which is emptied
-//! with the next waste. The next open removes anything that another failure or a crash leaves.
+//! Removing a directory needs a file descriptor, and renaming it does not. When descriptors are short, the directory is therefore moved to
+//! `trash`, which the next call of `reclaim` empties. The next open removes anything that another failure or a crash leaves.
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -68,7 +68,7 @@ pub(super) fn remove_or_defer(path: &Path) -> Result<()> {
     remove_tree(path).or_else(|error| {
         let Some(name) = path.file_name().filter(|_| error.is_shortage()) else { return Err(error) };
         let trash = path.with_file_name(TRASH);
-        // If the directory is missing even so, the rename fails.
+        // Ignore the error: `trash` may exist already, and if it is really missing, the rename fails.
         let _ = std::fs::create_dir(&trash);
         std::fs::rename(path, trash.join(name)).map_err(|_| error)
     })

@@ -14,7 +14,7 @@
 //! the copy, and the old directory is [removed](super::retired), also in steps. An error in the copy aborts the rewrite and removes the
 //! copy; a rewrite never touches the live generation, even if the rewrite fails. A damaged page also aborts the rewrite.
 //!
-//! It runs when sled has doubled and grown by 64 MiB, and on `etcdctl defrag`.
+//! A rewrite runs when sled's files have grown to twice their size after the last rewrite plus 64 MiB, and on `etcdctl defrag`.
 
 use std::sync::atomic::Ordering;
 
@@ -86,6 +86,8 @@ impl Sled {
                 return Ok(self.shrink_retired(max_bytes));
             }
         }
+
+        // Empty the value files that `begin_rewrite` has condemned first. Copy sled's entries only once that has nothing left to do.
         let empties_files = self.values.ledger().has_condemned_files();
         let reclaimed = if empties_files { self.reclaim_step(max_bytes) } else { Ok(false) };
         let result = reclaimed.and_then(|is_reclaimed| Ok(is_reclaimed || self.copy_chunks(max_bytes)?));
@@ -98,6 +100,7 @@ impl Sled {
     /// Frees a part of the replaced generation, if there is one. Returns whether any of that generation is left.
     fn shrink_retired(&self, max_bytes: usize) -> bool {
         let bytes = freed_bytes(max_bytes);
+        // If the disk is nearly full, skip the gradual shrinking, and remove everything at once.
         let Some(more) = self.read().retired.as_ref().map(|retired| !retired.is_needed() && retired.shrink(bytes)) else { return false };
         if !more {
             self.remove_retired();
@@ -141,6 +144,8 @@ impl Sled {
             state.live()?.chunk(&rewrite.cursor, &[], CHUNK_ENTRIES, max_bytes.min(CHUNK_BYTES))?
         };
         let Some(cursor) = chunk.end() else { return Ok(None) };
+
+        // Large values that sled still holds move to the value files, and the copy gets pointers to them.
         let (large, small): (Vec<_>, Vec<_>) = chunk.entries.iter().partition(|(_, entry)| entry.len() >= LARGE_VALUE_BYTES);
         let pointers = self.append_values(&large.iter().map(|(_, value)| value.as_ref()).collect::<Vec<_>>())?;
         let moved: Vec<(Box<[u8]>, Pointer)> = large.iter().map(|(key, _)| key.as_ref().into()).zip(pointers).collect();
@@ -153,6 +158,7 @@ impl Sled {
             rewrite.to.reserve(chunk.bytes)?;
             rewrite.to.change(batch, chunk.bytes)?;
         }
+
         moved.iter().for_each(|(key, pointer)| self.values.ledger().set(key, Some(*pointer)));
         if let Some(rewrite) = &mut self.write().rewrite {
             rewrite.cursor = cursor;
@@ -163,6 +169,7 @@ impl Sled {
 
     /// Makes the finished copy the live generation.
     fn switch(&self) -> Result<()> {
+        // Point `CURRENT` at the copy. `in_doubt` is the error of a write that may or may not have taken effect.
         let in_doubt = {
             let state = self.read();
             let SledState { live: Ok(live), rewrite: Some(rewrite), .. } = &*state else { return Ok(()) };
@@ -185,6 +192,7 @@ impl Sled {
             }
             in_doubt
         };
+
         let mut state = self.write();
         let Some(rewrite) = state.rewrite.take() else { return Ok(()) };
         if let Some(error) = in_doubt {
@@ -208,7 +216,8 @@ impl Sled {
         }
     }
 
-    /// Removes the incomplete copy, or what is left of the replaced generation. The live generation is not affected.
+    /// Removes the incomplete copy, or what is left of the replaced generation. The live generation is not affected. If a rewrite was in
+    /// progress, its next step returns `cause`.
     pub(super) fn abort_rewrite(&self, cause: Option<Error>) {
         let mut state = self.write();
         let rewrite = state.rewrite.take();
@@ -219,6 +228,7 @@ impl Sled {
         if let Some(rewrite) = rewrite {
             let mut ledger = self.values.ledger();
             ledger.clear_condemned_files();
+            // The moved values become waste, unless a later batch has already replaced their pointers.
             for (key, pointer) in rewrite.moved {
                 if ledger.pointer(&key) == Some(pointer) {
                     ledger.set(&key, None);

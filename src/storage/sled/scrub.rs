@@ -14,18 +14,22 @@ use crate::storage::{Backend, ScrubCursor, uncached};
 use crate::util::sync::lock;
 
 impl Sled {
+    /// See [`Backend::scrub`].
     pub(super) fn scrub_step(&self, cursor: &mut ScrubCursor) -> Result<bool> {
+        // The second phase: `u64::MAX` means that sled's own files are done, so the values are next.
         if cursor.database_offset == u64::MAX {
             let (bytes, next) = self.confirmed(|| self.verify_values(&cursor.key, cursor.reads_cache))?;
             cursor.bytes += bytes;
             let Some(next) = next else {
-                // The values were read by path, which would not reveal that a file in use was replaced, or an unused one removed.
+                // All values are intact. But they were read by path, which would not reveal that an open file was replaced, or that a file
+                // without live values was removed.
                 return self.confirmed(|| self.check_files()).map(|()| false);
             };
             cursor.key = next;
             return Ok(true);
         }
 
+        // The first phase: sled's own files. Damage here may lie in unused space, so it is only noted as suspect, and ends the phase.
         let bytes = match self.confirmed(|| self.verify_database(cursor.database_offset)) {
             Err(error @ Error::Corrupt { .. }) => {
                 cursor.suspect = Some(error);
@@ -38,6 +42,7 @@ impl Sled {
         Ok(true)
     }
 
+    /// Runs `verify`. If it fails, runs it again while writers are excluded, and returns that outcome.
     fn confirmed<T>(&self, verify: impl Fn() -> Result<T>) -> Result<T> {
         verify().or_else(|_| {
             let _changing = lock(&self.changing);
@@ -52,7 +57,7 @@ impl Sled {
         if offset == 0 {
             let current = self.dir.join(CURRENT);
             decode_current(&current, &uncached::read_all(&current)?)?;
-            // The listing would not show that the settings are missing.
+            // Add `conf` explicitly, because the listing would silently omit it if it were missing.
             small_files(&generation).chain([generation.join("conf")]).try_for_each(|file| verify_small_file(&file))?;
         }
 

@@ -5,8 +5,9 @@
 //! generation is replaced with a copy instead, and the child keeps the old file.
 //!
 //! # Invariants
-//! - An open generation has a shared lock on its directory, which is released explicitly. If that lock is free, sled's has no owner that
-//!   could write. Owners of earlier releases lack it, and are excluded by the lock on the data directory.
+//! - An open generation holds a second, shared lock on its directory. That lock is released explicitly, so a child cannot keep it. If
+//!   sled's lock is held while the directory's lock is free, sled's lock is therefore stale. Earlier releases do not take the second lock,
+//!   but the lock on the data directory already excludes them.
 
 use std::fs::File;
 use std::path::Path;
@@ -29,7 +30,7 @@ pub(super) const LOCK_PAUSE: Duration = Duration::from_millis(10);
 /// # Errors
 /// `Locked` if the generation is open; `Io`.
 pub(super) fn remove(path: &Path) -> Result<()> {
-    // Opening the generation reports this error.
+    // If the file cannot be opened, opening the generation will report that.
     let Ok(db) = File::open(path.join("db")) else { return Ok(()) };
     for _ in 0..LOCK_TRIES {
         if flock(&db, FlockOperation::NonBlockingLockShared) != Err(Errno::WOULDBLOCK) {
@@ -39,7 +40,9 @@ pub(super) fn remove(path: &Path) -> Result<()> {
         thread::sleep(LOCK_PAUSE);
     }
 
-    let _unused = lock_dir_itself(path)?;
+    // sled's lock is still held. This fails with `Locked` if its owner is an open generation.
+    let _exclusive = lock_dir_itself(path)?;
     tracing::warn!(path = %path.display(), "another process, such as a forked child, has kept the state's lock: copying the database");
+    // Restoring a fresh copy replaces every file with a new, unlocked one.
     RetainedCopy::make(path)?.restore()
 }

@@ -22,7 +22,8 @@ pub(super) fn small_files(path: &Path) -> impl Iterator<Item = PathBuf> {
     files.filter(|(name, _)| name == "conf" || (name.starts_with(PREFIX) && !name.ends_with(UNFINISHED))).map(|(_, file)| file)
 }
 
-/// Verifies one of the [`small_files`]. Each ends in a CRC-32, before which a summary has a length that the checksum does not cover.
+/// Verifies one of the [`small_files`]. Each ends in a CRC-32. In a summary, an 8-byte length precedes that checksum, and is not covered by
+/// it.
 pub(super) fn verify_small_file(path: &Path) -> Result<()> {
     let bytes = uncached::read_all(path)?;
     let uncovered = if path.ends_with("conf") { 0 } else { 8 };
@@ -32,7 +33,8 @@ pub(super) fn verify_small_file(path: &Path) -> Result<()> {
     }
 }
 
-/// Removes the summaries before a generation is opened. Intact ones stay if the log is suspect, because sled then skips its older part.
+/// Removes the summaries before a generation is opened. If the log is suspect, intact summaries stay: with a summary, sled skips the older
+/// part of the log, where the damage may be.
 ///
 /// # Errors
 /// `Io`.

@@ -9,8 +9,8 @@
 //!   0000000009             the active file, to which values are appended
 //! ```
 //!
-//! A file without live values is removed. If the others waste more than half of their live bytes, the values are moved out of the
-//! emptiest, which shrinks from its end.
+//! A file without live values is removed. If the waste in the other files exceeds half of their live bytes, the live values are moved out
+//! of the emptiest file, which shrinks from its end.
 //!
 //! # Invariants
 //! - A value is durable before its pointer is passed to sled, and its space is freed only when the pointer's removal is durable.
@@ -50,7 +50,7 @@ pub(super) const LARGE_VALUE_BYTES: usize = 1024;
 /// Values are joined into writes of about this size, because the kernel's cost per write is high.
 const WRITE_BYTES: usize = 512 << 10;
 
-/// Whether a value belongs in a value file.
+/// Whether a value belongs in a value file: it is large, or it would be mistaken for a pointer if sled held it.
 pub(super) fn belongs_in_file(key: &[u8], value: &[u8]) -> bool {
     value.len() >= LARGE_VALUE_BYTES || Pointer::decode(key, value).is_some()
 }
@@ -188,7 +188,7 @@ impl ValueFiles {
         };
         let pointers = values.iter().map(&mut locate).collect();
         if let Err(err) = self.write(&file, start, values) {
-            // A partial write would keep a full disk full.
+            // Remove a partial write, which would keep a full disk full.
             let _ = file.set_len(start);
             return Err(Error::io("write to", self.path(number), err));
         }

@@ -23,7 +23,8 @@ use crate::system;
 /// The timeout of a flush. A disk of 1 MB/s writes the largest batch in a tenth of this time.
 const TIMEOUT: Duration = Duration::from_secs(300);
 
-/// The timeout is counted in this many rounds. A pause of the whole process, which holds up the call too, then uses up only one.
+/// The timeout is split into this many waits. If the whole process is paused, the pause then uses up only one wait, and does not make the
+/// call time out.
 const ROUNDS: u32 = 300;
 
 /// The beginning of the names of sled's threads.
@@ -55,7 +56,7 @@ impl WatchedThread {
     }
 }
 
-/// Waits for the outcome of a call, and revives sled's pool if the call is slow for lack of it.
+/// Waits for the outcome of a call. After each round without an outcome, revives sled's pool if the pool has no thread.
 fn watch<T>(outcome: &Receiver<T>) -> Result<T, RecvTimeoutError> {
     let mut scratch = None;
     let watched = wait_in_rounds(TIMEOUT, |round| {
@@ -68,7 +69,7 @@ fn watch<T>(outcome: &Receiver<T>) -> Result<T, RecvTimeoutError> {
         })
     });
     if watched.is_err() {
-        // Closing a database waits for the pool.
+        // Leak the scratch database, because closing it would wait for the pool, which does not respond.
         std::mem::forget(scratch);
     }
     watched
@@ -76,7 +77,8 @@ fn watch<T>(outcome: &Receiver<T>) -> Result<T, RecvTimeoutError> {
 
 /// Queues enough jobs to make sled start a thread. It has no interface for that.
 fn revive_pool(scratch: &mut Option<Db>) -> ::sled::Result<()> {
-    // sled counts a refused thread as a running one, and starts no more once it has counted 128.
+    // Check first that the system allows a new thread. sled counts a refused thread as a running one, and starts no more once it has
+    // counted 128.
     let _ = threads::spawn("quorate-probe", || ())?.join();
 
     let config = ::sled::Config::new().temporary(true).segment_size(SCRATCH_SEGMENT_BYTES).flush_every_ms(None);

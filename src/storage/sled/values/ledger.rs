@@ -60,20 +60,23 @@ pub(in crate::storage::sled) struct Step {
 pub(in crate::storage::sled) struct StepLimits {
     /// Values are moved only while the waste exceeds this.
     pub waste: u64,
-    /// May be exceeded by one value.
+    /// The most to move. It may be exceeded by one value.
     pub moved: usize,
+    /// The most by which the file may shrink.
     pub freed: u64,
 }
 
+/// The live values and the waste of all value files.
 #[derive(Default)]
 pub(in crate::storage::sled) struct Ledger {
     pointers: BTreeMap<Box<[u8]>, Pointer>,
     files: BTreeMap<u32, FileUsage>,
+    /// The file to which values are appended; `None` if the next append needs a new file.
     active: Option<u32>,
     /// The highest file number so far.
     newest: u32,
     victim: Option<Victim>,
-    /// Files to empty whatever the total waste.
+    /// The files that a rewrite has chosen to empty, however small the total waste is.
     condemned: BTreeSet<u32>,
 }
 
@@ -172,10 +175,13 @@ impl Ledger {
         if let Some((file, usage)) = self.dead_files().next() {
             return Some(Step { file, moves: Vec::new(), len: usage.len.saturating_sub(limits.freed) });
         }
+
         if self.victim.as_ref().is_none_or(|victim| !self.files.contains_key(&victim.file)) {
             self.victim = self.choose_victim(limits.waste);
         }
         let Victim { file, keys } = self.victim.as_mut()?;
+
+        // Take values from the end of the victim, and skip keys that have been deleted or moved since it was chosen.
         let current = |key: &[u8]| self.pointers.get(key).copied().filter(|pointer| pointer.file == *file);
         while keys.pop_if(|key| current(key).is_none()).is_some() {}
         let mut values = keys.iter().rev().filter_map(|key| Some((key.clone(), current(key)?)));
@@ -189,6 +195,8 @@ impl Ledger {
         }
         // Keep the order of the values, because they are usually read in that order.
         moves.reverse();
+
+        // The file must keep everything up to the end of the last value that stays.
         let needed = values.next().map_or(0, |(_, pointer)| pointer.end());
         let len = needed.max(self.files.get(file)?.len.saturating_sub(limits.freed));
         Some(Step { file: *file, moves, len })

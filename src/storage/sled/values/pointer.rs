@@ -4,8 +4,9 @@
 //! 0xff | file u32 | offset u64 | length u32 | CRC-32C of the value u32 | seal u32         big-endian
 //! ```
 //!
-//! The seal is the *complement* of the CRC-32C of the key and the preceding bytes. Every value of a state without value files ends in that
-//! CRC itself, so none of them is mistaken for a pointer. Any later value that looks like a pointer is stored in a value file.
+//! The seal tells a pointer from an ordinary value. It is the *complement* of the CRC-32C of the key and the preceding bytes. Every value
+//! written by a release without value files ends in that CRC itself, so none of them is mistaken for a pointer. A new value that happens to
+//! look like a pointer is stored in a value file, however small it is.
 
 use bytes::{Buf, BufMut, Bytes};
 
