@@ -3,16 +3,17 @@
 //! etcd's files record only the minor version. An entry that one patch release applies and another rejects cannot be replayed safely: a
 //! client may have been told either outcome, and other members may have it in their databases.
 //!
-//! | entry | applied before |
+//! | entry | applied by releases before |
 //! |---|---|
 //! | a Txn whose only puts are nested, under a NOSPACE alarm | 3.5.33, 3.6.14, 3.7.1 |
 //! | a Txn without permission for its nested operations, or for the lease or the previous value of a put | 3.5.30, 3.6.11 |
 //! | the grant of an empty range | 3.5.8 |
 //! | a password in plain text | 3.5: each member hashed it with its own salt |
 //!
-//! The first kind is applied if the member is alone and nothing else is written afterwards. That keeps a write that may have been
-//! acknowledged, and breaks no promise: etcd also applies writes that it answers with `database space exceeded`. It is not
-//! applied from 3.7 on, where only one release accepted it.
+//! Such an entry makes the conversion refuse the directory, with one exception. The first kind is applied if the cluster has a single
+//! member, and no later entry in the WAL could depend on the outcome. This keeps a write that may have been acknowledged, and breaks no
+//! promise: etcd also applies writes that it answers with `database space exceeded`. The exception does not hold from 3.7 on, where only
+//! one release applied such an entry.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -43,9 +44,12 @@ const STRICT_PERMISSIONS: (u32, u32) = (3, 7);
 /// The first minor version in which all but the first release reject a nested put under a NOSPACE alarm.
 const STRICT_QUOTA: (u32, u32) = (3, 7);
 
+/// The result of [`find`]. Both fields are `None` if no entry is ambiguous.
 #[derive(Default)]
 pub(super) struct Ambiguity {
+    /// Why the log cannot be replayed, with the remedy.
     pub refusal: Option<String>,
+    /// A message for the operator about an ambiguous entry that is applied anyway.
     pub note: Option<String>,
 }
 
@@ -57,11 +61,13 @@ pub(super) fn find(dir: &Path, log: &EtcdLog, version: Option<(u32, u32)>, is_al
     let is_strict = version.is_some_and(|version| version >= STRICT_PERMISSIONS);
     let mut permissions = Permissions::load(dir, log, is_strict)?;
     let mut alarms = Alarms(log.alarms().to_vec());
+    // The index of the first nested put under a NOSPACE alarm.
     let mut over_quota = None;
     let may_apply_over_quota = is_alone && version.is_none_or(|version| version < STRICT_QUOTA);
 
     for entry in commands(log) {
         let (index, command) = entry?;
+        // Commands that every release rejects were dropped when they were decoded, so only nested puts match here.
         let is_over_quota = command.op.as_ref().is_some_and(|op| alarms.may_reject(op));
         if let Some(Op::Alarm(request)) = &command.op {
             alarms.apply(request);
@@ -96,11 +102,13 @@ fn commands(log: &EtcdLog) -> impl Iterator<Item = Result<(u64, Box<Command>)>> 
     })
 }
 
-/// The users and roles along the log.
+/// Tracks the users and roles as the log is replayed, to find the commands that releases authorize differently.
 struct Permissions {
     auth: AuthStore,
+    /// Whether the version is at least [`STRICT_PERMISSIONS`].
     is_strict: bool,
-    /// The keys that were ever attached to each lease that a user's Txn names. A superset of the attached keys only adds refusals.
+    /// For each lease that a user's Txn names, the keys that were ever attached to it. Keys are never removed: an extra key can only cause
+    /// a needless refusal.
     attached: BTreeMap<i64, BTreeSet<Bytes>>,
 }
 
@@ -136,7 +144,7 @@ impl Permissions {
         Ok(Permissions { auth, is_strict, attached })
     }
 
-    /// Follows a command. Returns a description of the command if it is ambiguous.
+    /// Updates the users, roles and attached keys for a command. Returns a description of the command if it is ambiguous.
     fn apply(&mut self, command: &Command) -> Option<&'static str> {
         let caller = command.caller.clone().unwrap_or_default();
         let written = match (&command.op, &command.users) {
@@ -156,6 +164,7 @@ impl Permissions {
         None
     }
 
+    /// As [`apply`](Self::apply), for a change of users or roles.
     fn change(&mut self, change: &Change) -> Option<&'static str> {
         let has_plain_password = match change {
             Change::UserAdd(add) => !add.password.is_empty() && !add.options.is_some_and(|options| options.no_password),
@@ -174,6 +183,9 @@ impl Permissions {
         if self.is_strict || !self.auth.is_enabled() {
             return false;
         }
+
+        // Check what earlier releases checked: neither nested Txns, nor the previous value or the lease of a put. If even that check fails,
+        // every release denies the Txn.
         let no_leases = Lessor::new(LessorOptions::default());
         let mut lenient = txn.clone();
         for op in lenient.success.iter_mut().chain(&mut lenient.failure) {
@@ -186,6 +198,8 @@ impl Permissions {
         if self.auth.check_txn(caller, &lenient, &no_leases).is_err() {
             return false;
         }
+
+        // Later releases check everything. A put with a lease then also needs permission to write the other keys of that lease.
         let leases: BTreeSet<i64> = puts(txn).iter().map(|put| put.lease).collect();
         let mut shared_keys = leases.iter().filter_map(|lease| self.attached.get(lease)).flatten();
         self.auth.check_txn(caller, txn, &no_leases).is_err()

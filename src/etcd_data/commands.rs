@@ -131,7 +131,7 @@ impl Alarms {
         self.0.iter().any(|raised| raised.alarm == alarm as i32)
     }
 
-    /// Whether every etcd rejects an operation because of these alarms.
+    /// Whether every etcd release rejects an operation because of these alarms.
     fn must_reject(&self, op: &Op) -> bool {
         let takes_space = match op {
             Op::Put(_) | Op::LeaseGrant(_) => true,
@@ -142,7 +142,8 @@ impl Alarms {
         self.has(AlarmType::Corrupt) || (takes_space && self.has(AlarmType::Nospace))
     }
 
-    /// Whether some etcd does. Before 3.5.33, 3.6.14 and 3.7.1, etcd overlooked the puts of nested transactions under NOSPACE.
+    /// Whether at least one etcd release rejects an operation because of these alarms. Before 3.5.33, 3.6.14 and 3.7.1, etcd overlooked the
+    /// puts of nested transactions under NOSPACE.
     pub fn may_reject(&self, op: &Op) -> bool {
         self.must_reject(op) || (self.has(AlarmType::Nospace) && matches!(op, Op::Txn(txn) if !puts(txn).is_empty()))
     }
@@ -171,6 +172,7 @@ pub(super) fn decode_command(data: Bytes, term: u64, alarms: &mut Alarms) -> Res
     if let Some(request) = V2Request::parse(&data) {
         return Ok(Payload::V2(request));
     }
+    // Check the size of a Txn first, because decoding a huge one could exhaust the memory.
     let mut items = 0;
     for_each_message(&data, &mut |tag, txn| if tag == REQUEST_TXN { count_items(txn, 0, &mut items) } else { Ok(()) })?;
     let mut request = InternalRequest::decode(data).map_err(|err| err.to_string())?;
@@ -229,6 +231,7 @@ fn command(request: InternalRequest, term: u64, alarms: &mut Alarms) -> Option<C
     let op = request.put.map(Op::Put).or(request.delete_range.map(Op::DeleteRange)).or(request.txn.map(Op::Txn));
     let op = op.or(request.compaction.map(Op::Compaction)).or(request.lease_grant.map(Op::LeaseGrant));
     if let Some(op) = op.or(request.lease_revoke.map(Op::LeaseRevoke)) {
+        // `FROM_ETCD` exempts the command from quorate's limits, because etcd may already have acknowledged it.
         let id = if matches!(op, Op::Txn(_) | Op::DeleteRange(_)) { FROM_ETCD } else { 0 };
         return (!alarms.must_reject(&op)).then(|| Command { id, op: Some(op), caller, ..Command::default() });
     }

@@ -70,6 +70,7 @@ pub(crate) struct EtcdSnapshot {
     path: PathBuf,
     metas: std::collections::btree_map::IntoIter<Vec<u8>, Bytes>,
     records: Cursor,
+    /// The main and sub revision of the last record read, to check that revisions ascend.
     last: (i64, u32),
     summary: Summary,
     checksum: Checksum,
@@ -78,15 +79,15 @@ pub(crate) struct EtcdSnapshot {
 }
 
 impl EtcdSnapshot {
-    /// Opens a snapshot, or the database in an etcd data directory. A snapshot's checksum is verified by [`finish`](Self::finish); a data
-    /// directory has no checksum.
+    /// Opens a snapshot, or the database in an etcd data directory. With `verifies_checksum`, a snapshot must end in a checksum, which
+    /// [`finish`](Self::finish) verifies. The flag is ignored for a data directory, which has no checksum.
     ///
     /// # Errors
-    /// `Corrupt` if the file is damaged, `Io` if it cannot be read, and `Format` if it has no checksum.
-    pub fn open(path: &Path, is_verified: bool) -> Result<EtcdSnapshot> {
+    /// `Corrupt` if the file is damaged, `Io` if it cannot be read, and `Format` if a required checksum is missing.
+    pub fn open(path: &Path, verifies_checksum: bool) -> Result<EtcdSnapshot> {
         let database = path.join(DATABASE);
-        let (path, is_verified) = if path.is_dir() { (&*database, false) } else { (path, is_verified) };
-        let checksum = Checksum::begin(path, is_verified)?;
+        let (path, verifies_checksum) = if path.is_dir() { (&*database, false) } else { (path, verifies_checksum) };
+        let checksum = Checksum::begin(path, verifies_checksum)?;
         let file = BoltFile::open(path)?;
 
         let missing =
@@ -273,7 +274,7 @@ struct Checksum {
 }
 
 impl Checksum {
-    fn begin(path: &Path, is_verified: bool) -> Result<Checksum> {
+    fn begin(path: &Path, verifies_checksum: bool) -> Result<Checksum> {
         let failed = |err| Error::io("read", path, err);
         let file = File::open(path).map_err(failed)?;
         let size = file.metadata().map_err(failed)?.len();
@@ -281,12 +282,12 @@ impl Checksum {
         let content = if size % BLOCK_BYTES == SUM_BYTES { size - SUM_BYTES } else { size };
         if content < size {
             file.read_exact_at(&mut expected, content).map_err(failed)?;
-        } else if is_verified {
+        } else if verifies_checksum {
             let what = "no checksum: the file is truncated, or was not made by `etcdctl snapshot save`; for a copy of a member's database, set skip-hash-check";
             return Err(Error::Format { path: path.to_owned(), what: what.into() });
         }
         let rest = BufReader::with_capacity(READ_BYTES, file).take(content);
-        Ok(Checksum { size, rest, digest: Sha256::new(), expected: is_verified.then_some(expected) })
+        Ok(Checksum { size, rest, digest: Sha256::new(), expected: verifies_checksum.then_some(expected) })
     }
 
     /// Hashes up to `bytes` more bytes.
@@ -343,19 +344,19 @@ fn leases(file: &Arc<BoltFile>) -> Result<Vec<(Vec<u8>, Bytes)>> {
 
 fn users(file: &Arc<BoltFile>, path: &Path) -> Result<Vec<(Vec<u8>, Bytes)>> {
     let mut is_enabled = false;
-    let mut at = 0;
+    let mut auth_revision = 0;
     let mut settings = file.bucket(b"auth")?;
     while let Some((key, mut value)) = settings.as_mut().map(Cursor::next).transpose()?.flatten() {
         match &key[..] {
             b"authEnabled" => is_enabled = value == [1][..],
-            b"authRevision" if value.len() == 8 => at = value.get_u64(),
+            b"authRevision" if value.len() == 8 => auth_revision = value.get_u64(),
             _ => {}
         }
     }
     let mut fields = 0;
     let users = decode_all(file, "authUsers", |_, value| decode_bounded::<User>(value, &mut fields))?;
     let roles = decode_all(file, "authRoles", |_, value| decode_bounded::<Role>(value, &mut fields))?;
-    AuthStore::stored(is_enabled, at, users, roles).map_err(|what| corrupt(path, &what))
+    AuthStore::stored(is_enabled, auth_revision, users, roles).map_err(|what| corrupt(path, &what))
 }
 
 /// Decodes a user or role, and adds its number of fields to the running total `fields`. Fails before allocating if the value is too large

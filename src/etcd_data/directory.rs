@@ -50,7 +50,8 @@ const LOG: &str = "member/wal";
 /// The major and minor version of an etcd cluster.
 type Version = (u32, u32);
 
-/// The cluster version until all members have been seen. It says nothing about the release that runs.
+/// The placeholder that etcd records as the cluster version until it knows the versions of all members. It says nothing about the release
+/// in use.
 const UNDECIDED: Version = (3, 0);
 
 /// The oldest version that is converted. The log of etcd 3.4 has passwords in plain text, and its database does not record every applied
@@ -114,7 +115,9 @@ impl EtcdDirectory {
         }
 
         let RaftState { applied, term, alarms, members, configured, version } = RaftState::read(&path.join(DATABASE))?;
-        let log = EtcdLog::open(&wal, applied, Some(term).filter(|term| *term > 0 && members.members.len() > 1), alarms)?;
+        // Only a follower's database can be ahead of its WAL, and a single member is never a follower. The term is 0 before etcd 3.5.
+        let term_if_ahead = Some(term).filter(|term| *term > 0 && members.members.len() > 1);
+        let log = EtcdLog::open(&wal, applied, term_if_ahead, alarms)?;
         let (cluster_id, member_id) = log.ids();
         let mut etcd = EtcdDirectory {
             path: path.to_owned(),
@@ -131,12 +134,14 @@ impl EtcdDirectory {
             _lock: lock,
         };
 
+        // `read_tail` advances `etcd.version` from the database's version to the one at the end of the log.
         let stored_version = etcd.version;
         let v2_store = etcd.read_members(&configured)?;
         etcd.read_tail(v2_store)?;
 
-        // A directory that was restored and has never had a leader holds nothing but the snapshot, whichever release restored it.
+        // An old release shows in either version, or in a database that has applied entries but records no term.
         let is_old = [stored_version, etcd.version].iter().flatten().any(|version| *version < OLDEST) || (applied > 0 && term == 0);
+        // Term 1 is exempt: a restored directory that has never had a leader holds only the snapshot, whichever release restored it.
         if is_old && etcd.log.term() > 1 {
             etcd.refusals.push(
                 "it was written by etcd 3.4 or earlier: upgrade all members to etcd 3.5, and stop them once `/version` shows the cluster at \
@@ -153,6 +158,7 @@ impl EtcdDirectory {
     }
 
     /// Determines the members as of the database's last entry. Returns the v2 store at that entry, if this version of etcd uses one.
+    /// `configured` is [`RaftState::configured`].
     fn read_members(&mut self, configured: &[u64]) -> Result<Option<V2Store>> {
         let snap_dir = self.path.join(DATABASE).with_file_name("");
         let mut store = None;
@@ -165,6 +171,8 @@ impl EtcdDirectory {
             }
         }
 
+        // The v2 store's member list takes precedence over the database's. But the store is rebuilt from the WAL, so it cannot be trusted
+        // if the WAL lacks entries and the two lists differ.
         if let Some(listed) = store.as_ref().map(|store| &store.members).filter(|listed| !listed.members.is_empty()) {
             let stale: Vec<u64> = self.applied_members.members.keys().filter(|id| !listed.members.contains_key(id)).copied().collect();
             if self.log.is_behind()
@@ -177,6 +185,7 @@ impl EtcdDirectory {
             self.applied_members = listed.clone();
         }
 
+        // Cross-check the member list against Raft's configuration at the newest snapshot, and the changes proposed since.
         if let Some(snapshot) = self.log.snapshots().next() {
             let mut changes = Vec::new();
             for payload in self.log.changes_since(snapshot) {
@@ -293,6 +302,7 @@ impl EtcdDirectory {
     pub fn check_feasible(&self, wal_dir: Option<&Path>) -> Result<()> {
         let member = self.path.join(MEMBER);
         converted_log(&self.path, wal_dir)?;
+        // The new member is written below `parent`; see `replace_member`.
         let parent = if files::is_mount_point(&member) || member.is_symlink() { &member } else { &self.path };
         for dir in [parent, &member] {
             rustix::fs::access(dir, Access::WRITE_OK).map_err(|err| Error::io("write to", dir, err.into()))?;
@@ -320,6 +330,8 @@ impl EtcdDirectory {
         let is_in_place = files::resolved(data_dir) == files::resolved(&self.path);
         let place = if is_in_place { converted_log(data_dir, wal_dir)? } else { wal_dir.map_or(LogPlace::Default, LogPlace::Configured) };
         let wal_dir = place.separate_dir();
+
+        // `shared` is set if the new log goes into the directory that holds etcd's WAL. Old files then move to its subdirectory `aside`.
         let shared = wal_dir.filter(|wal| is_in_place && self.log.is_in(wal)).map(|wal| (wal, free_names(wal).1));
         if let Some((wal, aside)) = &shared {
             // A quorate log may already be here, left by an interrupted conversion or by a rollback to etcd.
@@ -346,6 +358,7 @@ impl EtcdDirectory {
     /// # Errors
     /// `Corrupt` if a file is damaged; `Failed` if there is no voter; `Io`.
     pub fn write(&self, dir: &mut DataDir, name: &str, progress: Option<&Progress>) -> Result<Converted> {
+        // The state consists of the members' attributes, the database's items, and finally the membership.
         let mut database = EtcdSnapshot::open(&self.path, false)?;
         let applied = log_id(self.log.applied_term(), self.log.applied_index());
         let seed = Seed::new(applied, self.applied_members.membership()?, self.log.term(), self.member_id);
@@ -358,6 +371,8 @@ impl EtcdDirectory {
         let cluster_id = self.cluster_id;
         let member_id = self.member_id;
         dir.set_identity(Identity { cluster_id, member_id, name: name.into(), joined: true, incarnation: environment::random().max(1) })?;
+
+        // Every WAL entry keeps its term and index. One without an effect, such as a rejected membership change, becomes a blank entry.
         let mut members = self.applied_members.clone();
         let mut entries = self.log.entries(None).map(|entry| {
             let (log_id, payload) = entry?;
@@ -371,6 +386,7 @@ impl EtcdDirectory {
             Ok(RaftEntry { log_id, payload })
         });
         write_log(dir.wal(), &seed, &mut entries)?;
+
         dir.claim_log()?;
         files::sync_dir(dir.member())?;
         Ok(Converted { revision, keys: database.count_keys(), alarms: self.log.alarms().len(), aside: None })

@@ -61,9 +61,11 @@ pub(crate) struct EtcdLog {
     metadata: Metadata,
     /// The greatest term in any record.
     term: u64,
-    /// The index and term of the entry that precedes `entries`, and the alarms at that entry.
+    /// The index and term of the database's last entry, which precedes `entries`.
     applied: (u64, u64),
+    /// The alarms that are active at that entry.
     alarms: Vec<AlarmMember>,
+    /// The entries that the database lacks, in order.
     entries: Vec<Location>,
     /// The membership changes and v2 requests up to the database's last entry, with their indexes.
     earlier: Vec<(u64, Location)>,
@@ -91,8 +93,10 @@ pub(crate) fn has_segments(dir: &Path) -> bool {
 }
 
 impl EtcdLog {
-    /// Finds the entries after index `after`. `alarms` are the alarms active at that index. `term` is the term of the entry at that index.
-    /// Pass it if the database may be ahead of the WAL, which can happen because a follower applies entries while it is still saving them.
+    /// Finds the entries after index `after`, the database's last entry. `alarms` are the alarms active at that index.
+    ///
+    /// `term` is the term of that entry. `Some` allows the database to be ahead of the WAL, which can happen because a follower applies
+    /// entries while it is still saving them. With `None`, a WAL that ends before `after` is corrupt.
     ///
     /// # Errors
     /// `Locked` while etcd writes the log, `Io` if it cannot be read, and `Corrupt` if it is damaged.
@@ -128,6 +132,7 @@ impl EtcdLog {
             log.scan(file, &mut crc)?;
         }
 
+        // `log.applied.1` is now the term that the WAL has at index `after`, or 0 if it has nothing there.
         if let Some(term) = term.filter(|term| log.committed < after && *term != log.applied.1) {
             // The WAL lacks the database's last entry, or has an older entry at that index.
             log.entries.clear();
@@ -305,12 +310,13 @@ impl EtcdLog {
         let Entry { kind, term, index, .. } = *entry;
         let location = Location { kind, term, ..location };
         self.observe(index, term);
+        // A gap starts a new run. Any other entry extends the run, or replaces its end.
         let start = if index > self.contiguous.end { index } else { self.contiguous.start.min(index) };
         self.contiguous = start..index.saturating_add(1);
 
         let after = self.applied.0;
         if index <= after {
-            // The database already contains this entry. Later entries that precede it in the WAL were replaced by it.
+            // The database already contains this entry. The entry replaces all those read so far that have the same or a higher index.
             self.entries.clear();
             while self.earlier.pop_if(|(earlier, _)| *earlier >= index).is_some() {}
             if kind == CONF_CHANGE || V2Request::parse(&entry.data).is_some() {
@@ -329,7 +335,7 @@ impl EtcdLog {
         Ok(())
     }
 
-    /// Notes the position of an entry or a snapshot.
+    /// Updates the highest index and term for an entry or a snapshot, and picks up the term of the database's last entry.
     fn observe(&mut self, index: u64, term: u64) {
         self.last = self.last.max(index);
         self.term = self.term.max(term);

@@ -53,6 +53,7 @@ pub(super) fn parse_json(json: &[u8]) -> Result<Value, String> {
     serde_json::from_slice(json).map_err(|err| err.to_string())
 }
 
+/// The member list. `members` includes the learners, and `removed` holds the ids that may never be used again.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct EtcdMembers {
     pub members: BTreeMap<u64, Member>,
@@ -81,8 +82,9 @@ impl EtcdMembers {
 
     /// The ids about which this list and Raft disagree. Raft's configuration was `base`, and `changes` were proposed since.
     ///
-    /// Which of the changes etcd accepted does not matter here: a member must at least have been proposed, and a missing member's removal
-    /// likewise. An added member that is among the `configured` ones was accepted.
+    /// It is unknown which of the changes etcd accepted, so only two cases count. A listed member is *surplus* if it is not in `base`, and
+    /// no change adds it. An unlisted member is *missing* if Raft had it, and no change removes it. Raft had the members of `base`, and the
+    /// added ones that are also in `configured`, its configuration according to the database.
     pub(super) fn disputed(&self, base: &Configuration, changes: &[ConfChange], configured: &[u64]) -> BTreeSet<u64> {
         let was_proposed = |id: u64, kinds: &[i32]| changes.iter().any(|change| change.member_id == id && kinds.contains(&change.kind));
         let base: BTreeSet<u64> = base.voters.iter().chain(&base.learners).copied().collect();
@@ -118,20 +120,20 @@ impl EtcdMembers {
         let json = serde_json::from_slice(&change.context).unwrap_or(Value::Null);
         let peer_urls = urls(&json, "peerURLs");
         let is_known = self.members.contains_key(&id);
-        let is_taken =
+        let is_url_taken =
             self.members.iter().any(|(other, member)| *other != id && member.peer_urls.iter().any(|url| peer_urls.contains(url)));
         let is_over_limit = change.kind == ADD_LEARNER && self.learners.len() >= max_learners;
 
         match change.kind {
             _ if self.removed.contains(&id) => return false,
             ADD | ADD_LEARNER if json["isPromote"] == true => return self.learners.remove(&id),
-            ADD | ADD_LEARNER if !is_known && !is_taken && !is_over_limit => self.insert(id, &json),
+            ADD | ADD_LEARNER if !is_known && !is_url_taken && !is_over_limit => self.insert(id, &json),
             REMOVE if is_known => {
                 self.members.remove(&id);
                 self.learners.remove(&id);
                 self.removed.insert(id);
             }
-            UPDATE if !is_taken => match self.members.get_mut(&id) {
+            UPDATE if !is_url_taken => match self.members.get_mut(&id) {
                 Some(member) => member.peer_urls = peer_urls,
                 None => return false,
             },

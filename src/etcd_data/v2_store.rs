@@ -10,8 +10,8 @@
 //! Up to 3.5, this is the member list that etcd uses. The copy in its database may still have the members from before a restore
 //! (etcd#20967), and may lack updates and promotions.
 //!
-//! Only the paths of the keys are tracked, in order to refuse a directory that has any. Conditions are not evaluated: a conditional write
-//! counts as done, and a conditional deletion as failed.
+//! quorate has no v2 API, so a directory with v2 keys is refused, and only their paths are tracked. Conditions are not evaluated. To err on
+//! the side of refusing, a conditional write counts as done, and a conditional deletion as failed.
 
 use std::collections::BTreeMap;
 use std::fs::File;

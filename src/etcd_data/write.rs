@@ -110,6 +110,7 @@ impl EtcdLogWriter {
         let mut record = Record { kind, crc: self.crc, data: data.into() }.encode_to_vec();
         let length = record.len() as u64;
         let padding = length.next_multiple_of(8) - length;
+        // The top byte of the length holds 0x80 plus the padding, if there is any.
         let head = if padding == 0 { length } else { length | (0x80 | padding) << 56 };
         record.resize((length + padding) as usize, 0);
         let written = self.file.write_all(&head.to_le_bytes()).and_then(|()| self.file.write_all(&record));

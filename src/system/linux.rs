@@ -54,7 +54,7 @@ pub(crate) fn evict(file: &File, offset: u64, len: u64) {
 
 /// Makes the kernel start writing a range, so that the disk works while the next one is copied.
 pub(crate) fn start_writeback(file: &File, offset: u64, len: u64) {
-    // An eviction starts writing the pages that are not yet on disk, and keeps them.
+    // When asked to evict dirty pages, the kernel starts writing them back, but leaves them in the cache.
     evict(file, offset, len);
 }
 
@@ -74,7 +74,8 @@ pub(crate) fn mount_id(path: &Path) -> Option<impl Eq + use<>> {
     Some((found.stx_dev_major, found.stx_dev_minor, found.stx_mnt_id))
 }
 
-/// Asks for no timestamps: once they have been read, the kernel keeps finer ones, and the next write has to update the inode.
+/// The device and inode of a path. Unlike `stat`, this asks for no timestamps: once they have been read, the kernel keeps finer ones, and
+/// the next write has to update the inode.
 pub(crate) fn device_and_inode(path: &Path) -> Result<(u64, u64), Errno> {
     let found = rustix::fs::statx(CWD, path, AtFlags::empty(), StatxFlags::INO)?;
     Ok((rustix::fs::makedev(found.stx_dev_major, found.stx_dev_minor), found.stx_ino))

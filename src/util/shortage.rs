@@ -1,9 +1,10 @@
-//! Shortages of file descriptors and threads, which the host's other work can cause at any time, and which pass.
+//! Temporary shortages of file descriptors and threads. The host program's other work can cause one at any time, and the system then
+//! refuses the calls that need a new descriptor or thread.
 //!
 //! | the refused call is needed for | then |
 //! |---|---|
 //! | a start | the start fails, and leaves nothing behind |
-//! | a write to the log or a flush of the state | it cannot be refused: the descriptors and threads are held from the start |
+//! | a write to the log or a flush of the state | this cannot happen: the descriptors and threads are held from the start |
 //! | the next segment of the log, or a step that cannot be undone | the step is repeated, and whatever needs it waits |
 //! | a backup, a rewrite, a snapshot or a connection | that operation fails with the system's error |
 //!
@@ -23,7 +24,8 @@ use crate::error::{Error, Result};
 /// The pause before a refused call is repeated.
 pub(crate) const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
-/// How long a shortage is reported after the last refusal. Callers that keep trying do so more often.
+/// How long the member's health shows a shortage after the last refused call. Retries come more often than this, so a lasting shortage
+/// shows without gaps.
 const REPORT_TIME: Duration = Duration::from_secs(3);
 
 /// Repeats an operation for as long as it fails because of a shortage.
@@ -53,7 +55,7 @@ pub(crate) fn if_usable<T>(read: Result<T>) -> Result<Option<T>> {
     }
 }
 
-/// A member's last refused call or full port, for its health.
+/// The last time that the system refused a call, or that a port was at its connection limit. The member's health reports it.
 #[derive(Debug, Default)]
 pub(crate) struct RecentShortage(Mutex<Option<(Instant, Error)>>);
 
@@ -65,13 +67,13 @@ impl RecentShortage {
         }
     }
 
-    /// Records that a connection was closed for lack of a place.
+    /// Records that a new connection was closed because of the connection limit or the memory limit.
     pub fn record_full_port(&self) {
         let cause = "a new connection was closed, because `max-connections` or `memory-limit` leaves no place for it";
         *lock(&self.0) = Some((Instant::now(), Error::Failed(cause.into())));
     }
 
-    /// The error of the last refusal, unless that was a while ago.
+    /// The last recorded error, unless it is older than [`REPORT_TIME`].
     pub fn current(&self) -> Option<Error> {
         lock(&self.0).as_ref().filter(|(at, _)| at.elapsed() < REPORT_TIME).map(|(_, error)| error.clone())
     }

@@ -14,12 +14,13 @@ use std::time::Duration;
 
 use tokio::time::sleep;
 
-/// The last part of a timeout, unless that is more than half of it.
+/// The length of a timeout's last part. A short timeout uses half of its length instead.
 const LAST_PART: Duration = Duration::from_secs(1);
 
 /// Completes `limit` after its first poll, or later if the process was paused at that time.
 pub(crate) async fn silence(limit: Duration) {
     let last_part = LAST_PART.min(limit / 2);
+    // The second sleep starts only when the process runs, which gives it time to read its sockets after a pause.
     sleep(limit - last_part).await;
     sleep(last_part).await;
 }

@@ -1,7 +1,8 @@
 //! Measures the time between polls, without most of a pause of this process.
 //!
-//! A loop that adds up how long a peer has failed it knows nothing about the time in which it did not run itself. So the loop polls at
-//! least once per [`LAP_MAX`], and a longer gap counts as only that much. For a single timeout, see [`silence`](super::silence).
+//! Some loops add up how long a peer has been failing. If this process is paused, that time says nothing about the peer, and must not count
+//! against it. Such a loop therefore polls at least once per [`LAP_MAX`], and a longer gap between two polls (a *lap*) counts as only that
+//! much. For a single timeout, see [`silence`](super::silence).
 
 use std::ops::Sub;
 use std::time::Duration;

@@ -3,8 +3,9 @@
 use std::fs;
 use std::path::Path;
 
-/// The files of cgroup v2 with the limits at which a process is killed, and those at which it is at least slowed.
+/// The cgroup v2 files with the limits at which a process is killed.
 const HARD_LIMITS: &[&str] = &["memory.max"];
+/// The cgroup v2 files with the limits at which a process is killed or throttled.
 const THROTTLING_LIMITS: &[&str] = &["memory.max", "memory.high"];
 
 /// cgroup v1 shows a missing limit as a number above this.
@@ -30,6 +31,7 @@ fn own_cgroup_limit(v2_files: &[&str]) -> Option<u64> {
 /// root, without the ancestors' names.
 fn cgroup_limit(groups: &str, root: &Path, v2_files: &[&str]) -> Option<u64> {
     let limits = groups.lines().filter_map(|line| {
+        // A line is `id:controllers:/group`. cgroup v2 lists no controllers.
         let (controllers, group) = line.split_once(':')?.1.split_once(":/")?;
         let files: &[&str] = match controllers {
             "" => v2_files,
