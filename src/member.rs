@@ -189,6 +189,7 @@ impl Member {
         let identity = network.transport.identity().clone();
         let ctx = MemberContext::new(network, options.clone(), machine.clone(), raft, wal, events.health.clone());
 
+        // From now on, watches and their queued events are charged to the memory pool for clients.
         machine.hub.count_in(options.budget.memory.clone());
 
         let leader = LeaderClient::new(ctx.clone());
@@ -384,7 +385,7 @@ impl Member {
     /// Stops the background tasks and rejects further requests.
     pub async fn stop(&self) {
         self.ctx.stop().await;
-        // A node's other ports go on using the budget.
+        // The budget outlives this member, because a node's other ports use it too. So stop charging the state's memory to it.
         self.options.budget.memory.set_state(0);
     }
 
@@ -412,7 +413,8 @@ impl Member {
         self.machine.store()
     }
 
-    /// Whether the Lock and Election services of all peers write an existing key again. `None` until they have all answered a ping.
+    /// Whether all peers run a release that writes the caller's key again when a Lock or Campaign call is repeated; the lock protocol in
+    /// `client/queue` may rely on that only then. `None` while no peer has denied it, but some have yet to answer a ping.
     pub fn do_peers_rewrite_queue_keys(&self) -> Option<bool> {
         let membership = self.machine.applied().membership;
         let answers = lock(&self.ctx.rewrites_queue_keys);

@@ -2,14 +2,14 @@
 //!
 //! Clients do not wait for this thread. Applied state is held in memory, and the entries that produced it are in the Raft log on disk. The
 //! thread's [loop](worker) writes the state to the storage, and syncs it so that the log can be purged up to the synced entry. It also runs
-//! compactions and frees their space.
+//! compactions and frees their space. One iteration of the loop is a *turn*.
 //!
 //! ```text
 //! apply -> tail (memory) --write_out--> storage --sync--> durable up to entry 900 -> the log before 900 can be purged
 //! ```
 //!
-//! While clients write, the thread is [throttled](crate::runtime::throttle). The [controller] raises the thread's share as its debt grows, and
-//! then slows the writers, so that freeing keeps pace with writing.
+//! While clients write, the thread is [throttled](crate::runtime::throttle): it runs only for a share of the time. As its pending work (its
+//! *debt*) grows, the [controller] raises that share, and then slows the writers, so that freeing keeps pace with writing.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard};
@@ -50,6 +50,7 @@ pub(crate) trait WriterEvents: Send + 'static {
     }
 }
 
+/// Requests for the thread's next turn. See the methods of [`BackgroundWriter`] that set them.
 #[derive(Default)]
 struct Requests {
     stop: bool,
@@ -60,15 +61,18 @@ struct Requests {
     defragment: Vec<oneshot::Sender<Result<()>>>,
 }
 
+/// The state that the thread shares with its handle.
 struct Control {
     current: Arc<Current>,
     clock: Clock,
     controller: Mutex<Controller>,
     requests: Mutex<Requests>,
     woken: Condvar,
+    /// Whether the thread has found the disk full.
     full: AtomicBool,
-    /// The value of the [appended bytes](crate::storage::history::History::appended_bytes) at which the room that was last measured is used
-    /// up, and whether it was reached. Writes check this themselves, because one turn is long enough for them to fill a nearly full disk.
+    /// The thread measures the free space once per turn, but writes can fill a nearly full disk within one turn. So each write compares the
+    /// [appended bytes](crate::storage::history::History::appended_bytes) with `appended_max`, at which the measured room is used up, and
+    /// sets `is_room_used_up` if they have reached it.
     appended_max: AtomicU64,
     is_room_used_up: AtomicBool,
     /// Whether the last turn has left work that it could continue at once.
@@ -192,7 +196,7 @@ impl BackgroundWriter {
         drop(controller);
 
         // Start a write that is due now, instead of at the thread's next poll.
-        if is_write_due && self.works_at().is_none() && !self.shared.full.load(Ordering::Relaxed) {
+        if is_write_due && self.current_turn().is_none() && !self.shared.full.load(Ordering::Relaxed) {
             self.poll();
         }
         admitted
@@ -206,7 +210,7 @@ impl BackgroundWriter {
     /// Whether the space quota has room for a request that costs `cost` bytes.
     pub fn check_quota(&self, cost: u64) -> Quota {
         let store = self.shared.current.get();
-        // Read this first, because a compaction lowers the bytes in use before it is reported.
+        // Read this before the bytes in use. Otherwise a compaction could complete in between, and the old size would be taken as final.
         let compacted = *self.shared.compacted.borrow();
         let needed = store.history().live_bytes().saturating_add(cost);
         let (_, requested_compaction) = store.revisions();
@@ -220,7 +224,7 @@ impl BackgroundWriter {
     }
 
     /// The bytes in use, without those that may be in use only because a read blocks a compaction.
-    pub fn settled_bytes(&self) -> u64 {
+    pub fn unblocked_bytes(&self) -> u64 {
         let in_use = self.shared.current.get().history().live_bytes();
         in_use.saturating_sub(lock(&self.shared.controller).blocked_bytes())
     }
@@ -244,15 +248,15 @@ impl BackgroundWriter {
 
     /// The number of the current turn (one iteration of the thread's loop), or `None` between turns. Turns are bounded, so a long turn
     /// indicates a slow disk.
-    pub fn works_at(&self) -> Option<u64> {
+    pub fn current_turn(&self) -> Option<u64> {
         let turns = self.shared.turns.load(Ordering::Relaxed);
         if turns % 2 == 1 { Some(turns) } else { None }
     }
 
-    /// Like [`works_at`](Self::works_at), but the number also grows with each task and each written batch of a turn. If it stops growing,
-    /// the disk has stalled.
+    /// Like [`current_turn`](Self::current_turn), but the number also grows with each task and each written batch of a turn. If it stops
+    /// growing, the disk has stalled.
     pub fn progress(&self) -> Option<u64> {
-        let turn = self.works_at()?;
+        let turn = self.current_turn()?;
         Some(turn + self.shared.tasks.load(Ordering::Relaxed) + self.shared.current.get().history().written_bytes())
     }
 

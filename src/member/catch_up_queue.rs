@@ -2,7 +2,7 @@
 //!
 //! A lagging stream reads the history in steps. The events of each step are then sent by a thread that also serves other requests. If a
 //! hundred streams read at once, a put would wait behind a hundred responses at each stage of its processing, so steps are read one at a
-//! time. Between steps, the queue waits only for streams that send on the member's own thread.
+//! time. Between steps, the queue yields, so that streams on the member's own thread can send. It does not wait for those on other threads.
 //!
 //! ```text
 //! queue a b c     read a | send a, other requests | read b | send b, other requests | ...

@@ -174,7 +174,7 @@ pub(super) struct MemberContext {
     is_shedding: AtomicBool,
     pub(super) admission: Admission,
     pub controls: NodeControls,
-    /// Whether each peer's Lock and Election services write an existing key again, by its last answer to a ping.
+    /// Whether each peer writes the caller's key again when a Lock or Campaign call is repeated, by its last answer to a ping.
     pub rewrites_queue_keys: Mutex<BTreeMap<u64, bool>>,
     /// The highest index that [`commit_and_apply`](Self::commit_and_apply) has passed to Raft.
     reported_commit: AtomicU64,
@@ -340,7 +340,7 @@ impl MemberContext {
     /// The shortage of file descriptors or threads that affects this member now, if any.
     pub fn shortage(&self) -> Option<Shortage> {
         let cause = self.wal.shortage().or_else(|| self.counters().shortage().current())?;
-        // A full port is reported too, but holds up no write.
+        // The cause may also be a port that has reached its connection limit, which holds up no write.
         let blocks_writes = cause.is_shortage() && (self.wal.is_starved() || self.store().history().is_behind());
         Some(Shortage { cause: cause.to_string(), blocks_writes })
     }
@@ -467,6 +467,7 @@ impl MemberContext {
             // known to match that leader's log.
             let is_from_leader =
                 |vote: &Vote| vote.committed && vote.leader_id.term == *committed.leader_id && vote.leader_id.voted_for != self.id();
+            // Skip it if the local log is far behind, or if another caller has already passed on this index.
             if let Some(vote) = self.vote()
                 && is_from_leader(&vote)
                 && committed.index < self.wal.log_state().next() + REPORTED_AHEAD_MAX

@@ -97,7 +97,7 @@ enum Finding {
     Confirmed(HashOutcome),
 }
 
-/// The mismatches that a leader has found in its term, and has yet to settle.
+/// The mismatches that a leader has found in its term, and that have neither been cleared nor led to an alarm.
 #[derive(Default)]
 struct OpenMismatches {
     suspects: Suspects,
@@ -122,11 +122,11 @@ impl CorruptionChecker {
     pub(super) fn follow_alarms(&self) {
         let machine = &self.ctx.machine;
         // If the other members are not a majority, the correct state is unknown: all members serve reads and reject writes, as in etcd.
-        let is_named = machine.is_corrupt(self.ctx.id()) && !machine.is_all_corrupt();
-        if is_named == self.ctx.quarantined.swap(is_named, Ordering::Relaxed) {
+        let must_quarantine = machine.is_corrupt(self.ctx.id()) && !machine.is_all_corrupt();
+        if must_quarantine == self.ctx.quarantined.swap(must_quarantine, Ordering::Relaxed) {
             return;
         }
-        if is_named {
+        if must_quarantine {
             let state = self.ctx.store().history().backend().path();
             tracing::error!(state = %state.display(), "this member's state differs from the majority's: refusing clients. {REMEDY}");
             // Idle watches must be cancelled too.
@@ -217,7 +217,7 @@ impl CorruptionChecker {
     }
 
     /// Waits until a check is due while this member is the leader.
-    async fn next_turn(&self, interval: Duration) {
+    async fn wait_until_due(&self, interval: Duration) {
         loop {
             tokio::time::sleep(interval).await;
             if self.ctx.leadership.is_leader() && self.ctx.leadership.has_peers() {
@@ -231,14 +231,14 @@ impl CorruptionChecker {
         let mut term = 0;
         let mut open = OpenMismatches::default();
         loop {
-            self.next_turn(self.ctx.options.corrupt_check_time).await;
+            self.wait_until_due(self.ctx.options.corrupt_check_time).await;
             if term != self.ctx.leadership.term() {
                 term = self.ctx.leadership.term();
                 open = OpenMismatches::default();
             }
 
             if let Some(comparison) = self.compare_newest(COMPARE_TIMEOUT).await {
-                self.settle(comparison, &mut open).await;
+                self.act_on(comparison, &mut open).await;
             }
         }
     }
@@ -250,7 +250,7 @@ impl CorruptionChecker {
         let mut term = 0;
         let mut open = OpenMismatches::default();
         loop {
-            self.next_turn(self.ctx.options.compact_hash_check_time).await;
+            self.wait_until_due(self.ctx.options.compact_hash_check_time).await;
             if term != self.ctx.leadership.term() {
                 term = self.ctx.leadership.term();
                 done = 0;
@@ -262,12 +262,12 @@ impl CorruptionChecker {
             for own in found.into_iter().rev().filter(|own| own.hashed > done) {
                 let comparison = self.compare(own, HashSource::Compaction(own.hashed), COMPARE_TIMEOUT).await;
                 let is_equal = comparison.verdict() == HashOutcome::Equal;
-                if self.settle(comparison, &mut open).await {
+                if self.act_on(comparison, &mut open).await {
                     done = own.hashed;
                     tracing::info!(revision = own.hashed, hash = own.hash, is_equal, "finished compaction hash check");
                     break;
                 }
-                // An older hash may precede the divergence, and must not clear its suspects.
+                // After a mismatch, do not go on to older hashes. They may predate the divergence, and would wrongly clear the suspects.
                 if !is_equal {
                     break;
                 }
@@ -276,7 +276,7 @@ impl CorruptionChecker {
     }
 
     /// Acts on the leader's comparison: raises alarms if a mismatch is confirmed. Returns false if the comparison should be made again.
-    async fn settle(&self, comparison: Comparison, open: &mut OpenMismatches) -> bool {
+    async fn act_on(&self, comparison: Comparison, open: &mut OpenMismatches) -> bool {
         let is_complete = comparison.skipped.is_empty();
         let finding = if comparison.verdict() == HashOutcome::Equal {
             open.suspects.record(&comparison);
@@ -332,6 +332,7 @@ impl CorruptionChecker {
                     tracing::info!("the hash mismatch did not recur: the members agree");
                     return Finding::Cleared;
                 }
+                // An undecided comparison makes this member a suspect too. If it has been cleared since, that finding is out of date.
                 None if !suspects.contains(self.ctx.id()) => finding = Finding::Unconfirmed,
                 None => {}
             }
@@ -359,6 +360,7 @@ impl CorruptionChecker {
         are_raised
     }
 
+    /// Hashes the history up to the newest revision, for which 0 stands.
     async fn hash_newest(&self, limit: Duration) -> Result<KvHash> {
         self.ctx.within(limit, self.hash(0)).await?
     }
@@ -380,7 +382,8 @@ impl CorruptionChecker {
             let answer = client.call(request, limit).await;
             let hash = match answer {
                 Err(status) => Err(status.message().to_owned()),
-                // This stands for a hash that differs from the own, and on which all such members agree.
+                // That member has applied the entries without reaching the revision, so it has diverged. The complement of this member's
+                // hash serves as its hash: that value differs from this member's, and is the same for all such members.
                 Ok(answer) if answer.lacks_revision => Ok(!own.hash),
                 Ok(answer) if !answer.skipped.is_empty() => Err(answer.skipped),
                 Ok(answer) if answer.compacted != own.compacted => {
@@ -425,13 +428,16 @@ impl CorruptionChecker {
         let revision = request.revision;
         let began = Instant::now();
         let machine = &self.ctx.machine;
+
+        // Wait for the requested revision.
         let mut has_entry = false;
         while self.ctx.store().revision() < revision {
             if began.elapsed() > REVISION_WAIT {
                 let skipped = format!("it has applied only revision {}", self.ctx.store().revision());
                 return Ok(HashResponse { skipped, lacks_revision: has_entry && !machine.is_halted(), ..HashResponse::default() });
             }
-            // The same entries lead to the same revision. Without them, this member only lags. The revision is read again afterwards.
+            // The same entries must lead to the same revision. So a member that has applied the requester's entries and still lacks the
+            // revision has diverged; any other only lags. The loop reads the revision again after this check, so the two cannot race.
             has_entry = request.index > 0 && machine.applied_log_id().is_some_and(|id| id.index >= request.index) && !machine.is_halted();
             self.ctx.pause(REVISION_POLL_INTERVAL).await?;
         }

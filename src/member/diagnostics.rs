@@ -26,12 +26,13 @@ impl Member {
         let mut is_first_step = true;
         loop {
             self.ctx.check_running()?;
-            // No writes pile up under NOSPACE, so the background writer would not revoke the pin.
+            // The scan's pin may block the compaction that would free space. The background writer revokes pins only once writes pile up,
+            // and none do under NOSPACE, so the scan has to give up by itself.
             if scan.delays_compaction() && self.local_health().has_alarm(AlarmType::Nospace) {
                 return Err(ApplyError::Compacted.into());
             }
 
-            // The detector cannot notice writes before its second observation.
+            // Throttle the scan while clients write. Assume that they do in the first step, because the detector needs two observations.
             let may_have_writes = writes.is_recent(self.machine.now(), self.store().revision()) || is_first_step;
             let share = if may_have_writes && !self.background().must_hurry_reads() { SHARE_MIN } else { 1.0 };
             is_first_step = false;

@@ -13,13 +13,13 @@
 //!   rarely split.
 //! - An election takes two syncs in a row, so all timeouts grow with the [disk latency](Fitness::election_timeout). Replies that arrive
 //!   late are still counted.
-//! - A member whose own process was paused measures the silence anew, because the leader may have been paused with it, and its messages may
-//!   be unread. It does so once for each silence, so a starved member still stands.
+//! - A member whose own process was paused restarts its timer, because the leader may have been paused too, or the leader's messages may be
+//!   unread. The timer restarts only once until a leader is heard again, so a member that is short of CPU time still stands.
 //! - An unfit member, or a leader that has just failed, lets the other members stand first. It still stands eventually, because it may be
 //!   the only member that can win.
 //!   The causes `behind`, `requests_failing` and `not_replicating` do not delay it, because the leader may be at fault.
 //! - The only voter refuses all candidates while it can lead itself, because it may be [outdated](super::membership::outdated).
-//! - A member at first refuses a candidate that it cannot call. It grants the vote eventually, for the same reason.
+//! - A member at first refuses a candidate that it cannot call. It grants the vote eventually, because no other may be able to win.
 //!
 //! # Invariants
 //! - Timers affect only how soon a leader is elected, not correctness. Reads are confirmed by a quorum, and a new leader extends all leases
@@ -112,6 +112,7 @@ impl Election {
         let started = Instant::now();
         let mut roles = self.ctx.leadership.roles();
         let mut links = self.ctx.network.transport.changes();
+        // A random extra wait, drawn anew after each candidacy, so that members rarely stand at the same moment.
         let mut spread = jitter(timeout / 4);
         let mut is_hurried = self.is_hurried.subscribe();
 
@@ -153,7 +154,7 @@ impl Election {
                 () = sleep_until(due.unwrap_or(started)), if due.is_some() => {}
             }
 
-            // A pause that is too short for this check is also too short to make an election due.
+            // If the wait took much longer than a tick, the process was paused. A shorter pause cannot make an election due.
             if slept.elapsed() > timeout / IDLE_POLLS + timeout / 4 {
                 let heard = self.ctx.leadership.heard();
                 lock(&self.state).record_pause(heard);
@@ -185,18 +186,22 @@ impl Election {
         let heard = self.ctx.leadership.heard();
         let wait = self.fitness.election_timeout() + spread;
         let due = match self.ctx.leadership.leader_lost().filter(|lost| Some(*lost) >= voted) {
+            // The leader is known to be gone, and this member has not voted since: stand at once.
             Some(lost) => lost,
+            // The only voter has no leader to wait for. It only spaces out its own candidacies.
             None if is_alone => voted.map_or(started, |voted| voted + wait),
             None if heard.max(voted).is_none() && *self.is_hurried.borrow() => started,
-            // Use a shorter wait after startup, because the cluster may have no leader yet.
+            // Otherwise wait from the last sign of a leader, vote or pause. If there was none since startup, use a shorter wait, because
+            // the cluster may have no leader yet.
             None => heard.max(voted).max(resumed).map_or(started + timeout * 3 / 8 + spread, |last| last + wait),
         };
 
+        // Let better candidates go first.
         let penalty = match problem {
             _ if is_alone => Duration::ZERO,
             Problem::None if self.ctx.controls.avoids_leading() => timeout,
             Problem::None => Duration::ZERO,
-            // Just enough to let fit members go first. After a stall of a shared disk there are none.
+            // The stall has ended, so wait only briefly. If all members share the disk that stalled, none of them is fit.
             _ if self.fitness.is_recovering() => timeout / 4,
             _ => UNFIT_TIMEOUTS * timeout,
         };
@@ -215,6 +220,7 @@ impl Election {
         if self.ctx.options.pre_vote || self.ctx.leadership.leader_lost().is_some() {
             self.pre_vote(before, last, is_due).await?;
         } else {
+            // The argument says whether openraft collects pre-votes first.
             self.ctx.raft.trigger().elect(false).await.map_err(Error::failed)?;
         }
 
@@ -236,7 +242,8 @@ impl Election {
         self.end_lease(vote).await?;
         self.ctx.raft.trigger().elect(true).await.map_err(Error::failed)?;
 
-        // openraft drops the round silently if it accepts an append, which also renews the vote's timestamp.
+        // openraft drops the round silently if it accepts an append. The append also renews the vote's timestamp, so a changed timestamp
+        // reveals that the round was dropped.
         let vote_time = async || self.ctx.raft.with_raft_state(|state| state.vote_last_modified()).await.map_err(Error::failed);
         let first_vote_time = vote_time().await?;
         let began = Instant::now();
@@ -254,8 +261,12 @@ impl Election {
                     if current != vote {
                         break;
                     }
+
+                    // Repeated requests must name the current end of the log.
                     *lock(&round.last) = last;
-                    // Although the leader was heard, an election is still due if this member cannot call it.
+
+                    // An election is still due if this member hears the leader but cannot call it. The leader's appends then make
+                    // openraft drop every round, so count the grants here, and start the real election.
                     let is_one_way = self.ctx.leadership.heard() > Some(began) && is_due();
                     if is_dropped && is_one_way && self.has_quorum(&round) && !round.abandon.is_cancelled() {
                         return self.ctx.raft.trigger().elect(false).await.map_err(Error::failed);
@@ -322,11 +333,15 @@ impl Election {
         let rank = (rpc.last_log_id, Reverse(candidate));
         let prefers_another = || self.supports_leader(candidate) || self.waits_for_reachable(candidate);
         if request.ask_only && !prefers_another() {
-            // Do this before any wait: the candidate's grant may be right behind its request, and would start this member's election.
+            // Do this before any wait. The other candidate's grant of this member's pre-vote may arrive right after its own request, and
+            // would start this member's election too.
             self.abandon_round_below(rank);
         }
 
         let (own_vote, last) = self.position().await?;
+
+        // Refuse if the candidate lacks entries that this member has lost, if this member is the only voter and can lead, or if it prefers
+        // another member outside a transfer. A pre-vote also needs a log that is as recent as this member's.
         let is_refused = self.fitness.lost_entries.is_missing(rpc.last_log_id)
             || (self.ctx.votes_alone() && self.fitness.problem().may_lead())
             || (!request.transfer && prefers_another())
@@ -335,6 +350,7 @@ impl Election {
             return Ok(VoteResponse { vote: Some(vote_to_proto(&own_vote)), granted: false, last: last.map(log_id_to_proto) });
         }
 
+        // openraft refuses all candidates during its leader lease. A transfer overrides the lease; otherwise end it first.
         if request.transfer {
             rpc.leadership_transfer_from = Some(own_vote);
             self.ctx.leadership.record_handover();
@@ -351,19 +367,20 @@ impl Election {
     }
 
     /// How long this member keeps supporting a leader, or a candidate that it voted for, after last hearing from it.
-    fn support(&self) -> Duration {
+    fn support_period(&self) -> Duration {
         self.fitness.election_timeout() * 3 / 4
     }
 
     /// Whether this member has a live leader other than the candidate. A leader steps down by itself when it has lost its quorum.
     fn supports_leader(&self, candidate: u64) -> bool {
         let leadership = &self.ctx.leadership;
-        let is_live = || leadership.leader_lost().is_none() && leadership.heard().is_some_and(|heard| heard.elapsed() < self.support());
+        let is_live =
+            || leadership.leader_lost().is_none() && leadership.heard().is_some_and(|heard| heard.elapsed() < self.support_period());
         leadership.is_leader() || (![NO_MEMBER, candidate].contains(&leadership.leader()) && is_live())
     }
 
     /// Whether this member cannot call the candidate, and another candidate may still win. Under a leader that it cannot call, this member
-    /// could serve no client. The case arises only without streams.
+    /// could serve no client. The case arises only with peers that use unary calls instead of streams.
     fn waits_for_reachable(&self, candidate: u64) -> bool {
         let transport = &self.ctx.network.transport;
         let leaderless = self.ctx.leadership.heard().unwrap_or_else(|| transport.epoch()).elapsed();
@@ -378,12 +395,13 @@ impl Election {
         }
     }
 
-    /// Whether a candidate may have this member's pre-vote. If so, this member lets it stand first, unless its own round outranks it.
+    /// Whether a candidate may have this member's pre-vote. If so, this member also delays its own candidacy, unless it is already
+    /// collecting pre-votes and outranks that candidate.
     fn yield_to(&self, rank: Rank, own_vote: Vote) -> bool {
         self.abandon_round_below(rank);
         let mut state = lock(&self.state);
         // Refuse the pre-vote, because the election in which this member last voted may still succeed.
-        if !own_vote.committed && state.voted.is_some_and(|voted| voted.elapsed() < self.support()) {
+        if !own_vote.committed && state.voted.is_some_and(|voted| voted.elapsed() < self.support_period()) {
             return false;
         }
         if state.round.as_ref().is_none_or(|round| round.abandon.is_cancelled()) {

@@ -145,11 +145,13 @@ impl Fitness {
         timeout + log_delay.saturating_mul(2).min(EXTENSION_TIMEOUTS_MAX * timeout)
     }
 
+    /// The report that this member sends to the others.
     fn condition(&self) -> Condition {
         let problem = self.problem();
         let Disks { log, state, .. } = *lock(&self.disks);
+        // A voter counts as reached if this member, as the leader, could count on it for a quorum. This member has no link to itself.
         let is_reached = |id: &u64| match self.ctx.network.transport.get(*id) {
-            // Such a link is too slow for leading, or the member cannot forward its clients' requests over it.
+            // A slow link is no good for leading, and over an interrupted link the voter could not forward its clients' requests.
             Some(link) if link.is_slower_than(self.ctx.options.election_timeout / 2) || link.is_interrupted() => false,
             Some(link) => link.is_connected() && completes_quorum(link.condition().unwrap_or_default().problem()),
             None => *id == self.ctx.id() && problem == Problem::None,
@@ -183,6 +185,7 @@ impl Fitness {
 
     // ---- The other members
 
+    /// The last condition that another member has sent.
     fn reported(&self, id: u64) -> Option<Condition> {
         self.ctx.network.transport.get(id)?.condition()
     }
@@ -214,7 +217,8 @@ impl Fitness {
     }
 }
 
-/// Whether a leader can count on a follower with this problem. One that has lost entries only needs a leader that can send them.
+/// Whether a leader can count on a follower with this problem to store entries. A follower that has lost entries only needs them sent
+/// again, and one with damaged data still appends to its log.
 fn completes_quorum(problem: Problem) -> bool {
     matches!(problem, Problem::None | Problem::LostEntries | Problem::Damaged)
 }

@@ -67,6 +67,7 @@ impl LeaderCheck {
         let checking = async {
             let (vote, membership) = self.established().await?;
             let entry = self.ctx.machine.exposed()?;
+            // This leader confirms itself, and so does the follower that asked, if it is in the same term.
             let witness = witness.filter(|witness| witness.term == vote.leader_id.term).map(|witness| witness.member);
             let confirmed = witness.into_iter().chain([self.ctx.id()]).collect();
 
@@ -110,14 +111,16 @@ impl LeaderCheck {
         let ask = |id: u64| self.ask(id, membership, vote).map(move |reply| (id, reply));
         let began = Instant::now();
         let fastest = lock(&self.fastest).clone().filter(|fastest| began < fastest.measured + self.ctx.options.heartbeat);
-        let first = fastest.as_ref().and_then(|fastest| fewest(&fastest.members, &confirmed, voter_sets));
-        let mut calls: FuturesUnordered<_> = first.iter().flatten().map(|id| ask(*id)).collect();
-        if let (Some(fastest), Some(_)) = (&fastest, &first) {
+        let asked_first = fastest.as_ref().and_then(|fastest| fewest(&fastest.members, &confirmed, voter_sets));
+        let mut calls: FuturesUnordered<_> = asked_first.iter().flatten().map(|id| ask(*id)).collect();
+        if let (Some(fastest), Some(_)) = (&fastest, &asked_first) {
             let late = began + 2 * fastest.round_trip + LATE_MARGIN;
             while let Ok(reply) = timeout_at(late, calls.next()).await {
                 match reply {
                     Some((id, Some(true))) => drop(confirmed.insert(id)),
+                    // The member no longer accepts this leader.
                     Some((_, Some(false))) => return false,
+                    // The call has failed, so ask the others.
                     Some((_, None)) => break,
                     // All of them have accepted, and they were chosen to complete a quorum.
                     None => return true,
@@ -128,7 +131,7 @@ impl LeaderCheck {
         // Ask all other voters, and rank them by the order of their replies. Late calls from above stay in flight, and still count.
         let asked = Instant::now();
         let mut members = Vec::new();
-        let is_new = |id: &u64| !confirmed.contains(id) && !first.iter().flatten().any(|first| first == id);
+        let is_new = |id: &u64| !confirmed.contains(id) && !asked_first.iter().flatten().any(|other| other == id);
         calls.extend(membership.voter_ids().filter(is_new).map(ask));
         while !is_quorum(&confirmed, voter_sets) {
             match calls.next().await {

@@ -38,6 +38,7 @@ struct Calls {
     /// Incremented when the calls are [forgotten](LeaderClient::forget_calls), so that those in flight are ignored when they end.
     generation: u64,
     in_flight: usize,
+    /// The outcomes of the calls that have ended since the last poll.
     ended: CallActivity,
 }
 

@@ -258,12 +258,13 @@ impl LeaderTracker {
     /// Returns when the transport lost its connection to the leader, unless the leader has been heard from since. A leader whose removal
     /// this member has applied also counts as lost.
     ///
-    /// Without streams, this member may receive a leader's messages but be unable to connect to it. Each failed dial then counts as a loss.
+    /// With unary calls instead of streams, this member may receive a leader's messages but be unable to connect to it. Each failed dial
+    /// then counts as a loss, except in the leader's first election timeout.
     pub(super) fn leader_lost(&self) -> Option<Instant> {
         let link = self.network.transport.get(self.leader())?;
         let heard = *lock(&self.heard);
-        let settled = *lock(&self.leader_since) + self.election_timeout;
-        let is_one_way = |failed: &Instant| *failed > settled && heard > Some(*failed);
+        let grace_end = *lock(&self.leader_since) + self.election_timeout;
+        let is_one_way = |failed: &Instant| *failed > grace_end && heard > Some(*failed);
         link.lost().filter(|lost| Some(*lost) >= heard).or_else(|| link.unreachable().filter(is_one_way))
     }
 
@@ -369,6 +370,7 @@ impl LeaderTracker {
     pub(super) fn round_trip(&self) -> Duration {
         let to = |id: u64| if id == self.id { Some(Duration::ZERO) } else { self.network.transport.get(id)?.round_trip() };
         let membership = self.raft.metrics().borrow_watched().membership_config.clone();
+        // `newest_of_quorum` finds the greatest value that a quorum reaches, so `Reverse` yields the round trip of the nearest quorum.
         let to_quorum = newest_of_quorum(membership.membership().get_joint_config(), |id| to(*id).map(Reverse));
         to(self.leader()).unwrap_or_default() + to_quorum.map_or(Duration::ZERO, |Reverse(round_trip)| round_trip)
     }

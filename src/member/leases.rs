@@ -95,9 +95,9 @@ impl LeaseKeeper {
 
     /// Promotes the lessor while this member leads, and demotes it otherwise.
     pub(super) fn update(&self, now: &RaftMetrics<TypeConfig>) {
-        let before = self.term.load(Ordering::Relaxed);
+        let previous_term = self.term.load(Ordering::Relaxed);
         // A new leader starts the clocks only once it has applied an entry of its term, and so knows all leases.
-        let leads = now.state == ServerState::Leader && (has_applied_own_term(now) || before == now.current_term);
+        let leads = now.state == ServerState::Leader && (has_applied_own_term(now) || previous_term == now.current_term);
         let term = if leads { now.current_term } else { 0 };
 
         // A quorum has acknowledged messages that were sent at or after this instant, so this member was still the leader then.
@@ -106,7 +106,7 @@ impl LeaseKeeper {
 
         // A long gap between two acknowledgements is an outage, during which clients could not renew their leases.
         let gap = confirmed.zip(*self.confirmed.borrow()).map_or(Duration::ZERO, |(now, before)| now - before);
-        if term != before {
+        if term != previous_term {
             self.restart_clocks(term);
         } else if gap > self.ctx.options.election_timeout {
             lock(&self.ctx.machine.lessor).postpone(gap);
@@ -118,6 +118,7 @@ impl LeaseKeeper {
     fn restart_clocks(&self, term: u64) {
         let mut lessor = lock(&self.ctx.machine.lessor);
         let deadlines = lessor.demote();
+        // Freeing the deadlines of many leases takes too long for this thread.
         if lessor.len() > STEP_LEASES {
             environment::spawn_blocking(&self.ctx.runtime, move || drop(deadlines));
         }
@@ -169,6 +170,8 @@ impl LeaseKeeper {
         loop {
             match self.try_renew(id, asked) {
                 Ok(Renewal::Renewed { ttl, clear_checkpoint: false }) => return Ok(ttl),
+                // The lease has a checkpoint, from which the next leader would resume. Clear it through the log before reporting the
+                // renewal.
                 Ok(Renewal::Renewed { .. }) => {
                     let checkpoint = LeaseCheckpoint { id, remaining_ttl: 0 };
                     self.proposer.propose(Command::of(Op::LeaseCheckpoint(checkpoint))).await?;
@@ -276,7 +279,8 @@ impl LeaseKeeper {
             return Ok(RenewResponse { not_leader: true, ..RenewResponse::default() });
         }
 
-        // A renewal that is retried alone may wait, for example until its checkpoint is cleared. Those of a batch never wait.
+        // A request without `ids` is a single renewal of `id`, which may wait, for example until its checkpoint is cleared. The renewals of
+        // a batch never wait: those that would have to are answered with `RETRY_ALONE`.
         if request.ids.is_empty() {
             return Ok(RenewResponse { ttl: self.renew(request.id).await?, ..RenewResponse::default() });
         }
@@ -325,10 +329,12 @@ impl LeaseKeeper {
     pub(super) async fn revoke_expired(self: Arc<Self>) {
         let machine = &self.ctx.machine;
         loop {
+            // A new leader starts the clocks of its leases in steps, so that other tasks can run in between.
             while lock(&machine.lessor).continue_promotion() {
                 tokio::task::yield_now().await;
             }
 
+            // Sleep until the next expiry or checkpoint, or until a grant may have brought that forward.
             let next = {
                 let lessor = lock(&machine.lessor);
                 lessor.next_expiry().into_iter().chain(lessor.next_checkpoint()).min()
@@ -352,7 +358,7 @@ impl LeaseKeeper {
                 continue;
             }
 
-            let (expired, stored, term) = {
+            let (expired, queued, term) = {
                 let mut lessor = lock(&machine.lessor);
                 let now = machine.expiry_time();
                 let term = self.term.load(Ordering::Relaxed);
@@ -360,14 +366,14 @@ impl LeaseKeeper {
                 let due = if lessor.next_checkpoint().is_some_and(|at| at <= now) { lessor.checkpoints_due(now) } else { Vec::new() };
                 let checkpoints: Vec<_> = due.into_iter().map(|(id, remaining_ttl)| LeaseCheckpoint { id, remaining_ttl }).collect();
 
-                // The checkpoints are queued before any of these leases can be renewed, because a renewal undoes the checkpoint. If the
-                // queue is full, the checkpoints are due again after another interval.
+                // Queue the checkpoints while the lessor is locked, so that they precede the command with which a renewal clears its
+                // checkpoint. If the queue is full, the checkpoints are due again after another interval.
                 let op = (!checkpoints.is_empty()).then_some(Op::LeaseCheckpoints(LeaseCheckpoints { term, checkpoints }));
-                let stored = op.and_then(|op| self.queue.try_enqueue(Command::of(op)).ok());
-                (expired, stored, term)
+                let queued = op.and_then(|op| self.queue.try_enqueue(Command::of(op)).ok());
+                (expired, queued, term)
             };
-            if let Some(stored) = stored
-                && let Err(err) = self.queue.outcome(stored, self.ctx.deadline()).await
+            if let Some(queued) = queued
+                && let Err(err) = self.queue.outcome(queued, self.ctx.deadline()).await
                 && !matches!(err, Error::Apply(ApplyError::NotLeader))
             {
                 tracing::warn!(error = %err, "failed to checkpoint the remaining time of leases");

@@ -3,7 +3,8 @@
 //! Entries are retained for a follower that is catching up, for the receiver of a snapshot, for continuous backups, and
 //! `snapshot-catchup-entries` of them for any member that is down. All of that ends at the [limit](retained_bytes_max): a member that lags
 //! further is sent a snapshot, which is then smaller than the log that it replaces. A damaged segment, and those before it, are never
-//! retained. A sole member keeps those entries too, so that a copy which takes its state first and its log later still starts.
+//! retained. A member without peers keeps `snapshot-catchup-entries` too: a file-level copy of its running directory may take the state
+//! first and the log later, and can start only if that log still reaches back to that state.
 //!
 //! ```text
 //! state durable up to 900, a follower at 700, the newest segments within the limit begin at 600  ->  purged up to 700
@@ -30,7 +31,7 @@ const RETAINED_BYTES_MIN: u64 = 128 << 20;
 /// The maximum size of the retained log. It grows with the state, because a follower needs the entries that are written while it receives
 /// and installs a snapshot. The history that such a snapshot pins does not count, or a slow transfer would raise its own limit.
 pub(super) fn retained_bytes_max(background: &BackgroundWriter) -> u64 {
-    scaled(RETAINED_BYTES_MIN) + 2 * background.settled_bytes()
+    scaled(RETAINED_BYTES_MIN) + 2 * background.unblocked_bytes()
 }
 
 /// Purges the log whenever the `durable` index of the state changes.
@@ -46,7 +47,9 @@ pub(super) async fn purge_log(ctx: Arc<MemberContext>, background: Arc<Backgroun
         was_damaged = is_damaged;
 
         let mut index = *durable.borrow_and_update();
-        // A fetched state may be ahead of the log, and is not synced again while the log catches up. Nor is an idle one after a start.
+        // `durable` changes only with a sync, so ask the state machine in two cases. A state that was fetched from a peer may be ahead of
+        // Raft, and is not synced again until the log has caught up. And a damaged segment must be purged even if the member has been idle,
+        // and so has not synced, since it started.
         let is_detached = !ctx.machine.follows_raft();
         if is_detached || is_damaged {
             index = ctx.machine.purgeable().log_id.map_or(0, |id| id.index);
@@ -62,7 +65,8 @@ pub(super) async fn purge_log(ctx: Arc<MemberContext>, background: Arc<Backgroun
         if is_disk_full {
             ctx.wal.drop_spares();
         }
-        // Deletes and compactions need room in the log too. The space comes back when the current segment is purged.
+        // Deletes and compactions need room in the log too, so borrow it from the state's reserve. It is returned when the current segment
+        // is purged.
         if let Some(bytes) = ctx.wal.urgently_needed_bytes() {
             background.make_room_for_log(bytes);
         }
@@ -79,8 +83,8 @@ pub(super) async fn purge_log(ctx: Arc<MemberContext>, background: Arc<Backgroun
 /// Purges the entries up to `durable` that no other member needs, and those that exceed `retained_bytes` even if one does.
 async fn purge(ctx: &MemberContext, durable: u64, retained_bytes: u64) {
     // openraft purges only up to its last snapshot, so the durable state is first registered as one.
-    let known = || ctx.raft.metrics().borrow_watched().snapshot.map_or(0, |id| id.index);
-    if known() < durable {
+    let registered = || ctx.raft.metrics().borrow_watched().snapshot.map_or(0, |id| id.index);
+    if registered() < durable {
         tracing::debug!(index = durable, "the state is durable, the log below it may be purged");
         if let Err(err) = ctx.raft.trigger().snapshot().await {
             return tracing::warn!(error = %err, "failed to report the durable state to openraft");
@@ -89,8 +93,9 @@ async fn purge(ctx: &MemberContext, durable: u64, retained_bytes: u64) {
         let wait = ctx.raft.wait(Some(POLL_INTERVAL));
         let _ = wait.metrics(|now| now.snapshot.is_some_and(|id| id.index >= durable), "openraft knows the durable state").await;
     }
-    let durable = durable.min(known());
+    let durable = durable.min(registered());
 
+    // Purge what no member and no backup needs, and in any case (`forced`) the durable entries that exceed the limit.
     let first_within_limit = if environment::has_fault(Fault::UnboundedLog) { 0 } else { ctx.wal.first_within(retained_bytes) };
     let forced = first_within_limit.saturating_sub(1).min(durable);
     let upto = unneeded(ctx, durable).min(ctx.machine.transfers.unneeded_by_backup()).max(forced);

@@ -1,7 +1,10 @@
 //! Runs long reads on the blocking pool, in steps of a few milliseconds each.
 //!
+//! An [`Allowance`] meters the work of a step: when it is used up, the read returns an error, and is called again to continue.
+//!
 //! A read's first step starts at once, so a get from the disk or a page of a list does not wait for long lists. Each further step waits in
-//! line for one of a few turns. A sort, a read-only Txn and the encoding of previous pairs keep their turn until they are done.
+//! line for one of a few permits, called *turns*. A sort, a read-only Txn and the encoding of previous pairs keep their turn until they
+//! are done.
 //!
 //! ```text
 //! lists a, b, c, d and e; page p      a b c d e p | a b c | d e a | b c d | ...
@@ -86,7 +89,7 @@ impl LongReads {
     ) -> Result<ControlFlow<T, Read<T>>> {
         let step = move || {
             let _turn = turn;
-            // The caller may have gone while the step was queued.
+            // Charging nothing fails if the read was cancelled while the step was queued.
             match allowance.charge(0).and_then(|()| read(&allowance)) {
                 Err(_) if allowance.needs_turn() => Ok(ControlFlow::Continue(read)),
                 outcome => outcome.map(ControlFlow::Break),

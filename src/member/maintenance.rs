@@ -49,7 +49,7 @@ const DISARM_FILL: f64 = 0.9;
 /// An alarm is not disarmed automatically before it has stood this long, so that the client that was refused can still list and disarm it.
 const ALARM_TIME_MIN: Duration = Duration::from_secs(5);
 
-/// The fill at which a node's default retention gives way; and how often that is checked.
+/// The fill beyond which [`compact_for_space`](Maintenance::compact_for_space) shortens the history; and how often that is checked.
 const COMPACTION_FILL: f64 = 0.75;
 const SPACE_POLL_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -146,6 +146,8 @@ impl Maintenance {
         let (newest, compacted) = self.ctx.store().revisions();
         self.background.compacted().wait_for(|done| *done >= compacted).await.map_err(|_| Error::Stopped)?;
 
+        // `count` leaves out the reclaimable keys. If it is below the bound, then only they fill the memory, and compacting one revision
+        // further frees them.
         if newest > compacted && self.memory.is_reached(&self.ctx) && memory::count(&self.ctx) < 1.0 {
             match self.compact(CompactionRequest { revision: compacted + 1, physical: true }).await {
                 Ok(_) | Err(Error::Apply(ApplyError::Compacted)) => {}
@@ -206,8 +208,9 @@ impl Maintenance {
         }
     }
 
-    /// Whether this member, whose quota has room, disarms the alarm of `owner`. If no space was freed, the alarm stands for as long as
-    /// the process that raised it is at work, because that would only raise it again.
+    /// Whether this member, whose quota has room, disarms the alarm that member `owner` has raised. `is_freed` means that usage has fallen
+    /// since then. Otherwise the alarm stands while the process that raised it is running and fit, because that process would only raise it
+    /// again.
     fn should_disarm(&self, owner: u64, is_freed: bool) -> bool {
         let is_leader = self.ctx.leadership.is_leader();
         let is_owner_fit = self.fitness.problem_of(owner).is_none();
@@ -216,7 +219,7 @@ impl Maintenance {
             // Only the owner knows that it was restarted, perhaps with a larger quota. An unfit follower may have an outdated state.
             (is_leader || is_owner_fit) && (is_freed || !self.has_raised_alarm.load(Ordering::Relaxed))
         } else {
-            // All members store the same data, so the leader can act for them.
+            // All members store the same data, so the leader can act for them. An owner without a condition is not connected.
             is_leader && (is_freed || !is_owner_fit || self.fitness.condition_of(owner).is_none())
         }
     }
@@ -236,11 +239,12 @@ impl Maintenance {
             // There is no time limit, because the client has its own deadline. Give up only if a stalled read blocks the compaction, or the
             // background writer has stopped.
             loop {
-                let step = self.ctx.store().last_blocking_step(wanted);
-                let is_blocked = || self.ctx.store().is_held(wanted) && self.ctx.store().last_blocking_step(wanted) == step;
+                // The step number grows whenever a read that blocks the compaction makes progress.
+                let step_before = self.ctx.store().last_blocking_step(wanted);
+                let is_stalled = || self.ctx.store().is_held(wanted) && self.ctx.store().last_blocking_step(wanted) == step_before;
                 match self.ctx.within(self.ctx.request_timeout(), done.wait_for(|done| *done >= wanted)).await {
                     Ok(_) => break,
-                    Err(Error::Timeout) if !is_blocked() && self.background.is_running() => {}
+                    Err(Error::Timeout) if !is_stalled() && self.background.is_running() => {}
                     Err(err) => return Err(err),
                 }
             }
@@ -251,11 +255,11 @@ impl Maintenance {
     /// As the leader, compacts old revisions as configured.
     pub async fn compact_automatically(self: Arc<Self>, auto: AutoCompaction) {
         // etcd's schedule: every five minutes in revision mode. In periodic mode once in each period or hour, with ten samples in between.
-        let (every, pause) = match auto {
+        let (poll_interval, compaction_interval) = match auto {
             AutoCompaction::Revision(_) => (Duration::from_secs(300), Duration::ZERO),
             AutoCompaction::Periodic(period) => {
-                let pause = period.min(Duration::from_secs(3600));
-                ((pause / 10).max(Duration::from_millis(100)), pause)
+                let interval = period.min(Duration::from_secs(3600));
+                ((interval / 10).max(Duration::from_millis(100)), interval)
             }
         };
         let mut due = Instant::now();
@@ -276,15 +280,16 @@ impl Maintenance {
             };
 
             if now >= due && self.compact_as_leader(revision).await {
-                due = now + pause;
+                due = now + compaction_interval;
             }
-            sleep(every).await;
+            sleep(poll_interval).await;
         }
     }
 
     /// As the leader, halves the retained history whenever the quota or the memory is getting full.
     pub async fn compact_for_space(self: Arc<Self>) {
-        // The least usage since the last such compaction. If current values fill the quota, a further one helps only after some growth.
+        // The lowest fill since this task last compacted. If current values fill the quota, compacting again helps only after some growth,
+        // so the threshold below rises to halfway between this fill and the limit.
         let mut least_used: f64 = 0.0;
         let mut is_still_full = false;
         loop {
@@ -300,7 +305,8 @@ impl Maintenance {
             let revision = newest - (newest - compacted) / 2;
             if needs_space && !self.is_compacting() && self.compact_as_leader(revision).await {
                 least_used = used;
-                // The large revisions may be the newest, and writes are refused until those are gone.
+                // If that has not freed enough, halve again without waiting. The large revisions may be the newest, and writes are refused
+                // until those are gone.
                 let _ = self.background.compacted().wait_for(|done| *done >= revision).await;
                 is_still_full = self.fill() > DISARM_FILL;
             }

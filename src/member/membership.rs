@@ -1,7 +1,8 @@
 //! Cluster membership: the [member list](directory) and changes to it.
 //!
 //! Any member accepts a change from a client and forwards it to the leader, which validates it as etcd does and appends it as one log
-//! entry. A change affects one member or one group of servers, and starts only after the previous change is committed.
+//! entry. A change affects one member or one group of servers, and starts only after the previous change is committed. *Servers* are the
+//! members of the embedded mode, and `Enlist` is the request that adds them.
 //!
 //! ```text
 //! add d (learner)     ->  Raft: learner          promote d  ->  Raft: voter, if d has the log
@@ -66,6 +67,7 @@ pub(crate) struct ClusterMembership {
     proposer: Arc<Proposer>,
     fitness: Arc<Fitness>,
     transfer: Arc<LeadershipTransfer>,
+    /// Held by the leader while it plans and appends a change.
     one_change: Mutex<()>,
     /// How long an added server may make no progress before it is removed again. Unlimited if unset.
     promotion_timeout: OnceLock<Duration>,
@@ -128,12 +130,13 @@ impl ClusterMembership {
     pub async fn remove_dead(&self, id: u64) -> Result<()> {
         let term = self.ctx.leadership.term();
         let leads = || self.ctx.leadership.is_leader() && self.ctx.leadership.term() == term;
-        let has_waited = self.wait_for_contact(&Enlist { replaces: vec![id], ..Enlist::default() }, leads).await?;
+        // Wait as long as for the replacement of a dead server.
+        let still_leads = self.wait_for_contact(&Enlist { replaces: vec![id], ..Enlist::default() }, leads).await?;
 
         if self.ctx.leadership.contact(&self.ctx.raft.metrics().borrow_watched(), id).recent {
             return Err(promotion::ineligible(promotion::reason::STILL_ALIVE, format!("member {id:x} is up")));
         }
-        if has_waited && self.change_in_term(Change::Remove(id), term).await? { Ok(()) } else { Err(ApplyError::NotLeader.into()) }
+        if still_leads && self.change_in_term(Change::Remove(id), term).await? { Ok(()) } else { Err(ApplyError::NotLeader.into()) }
     }
 
     /// Sets the URLs at which the other members reach a member.
@@ -203,8 +206,8 @@ impl ClusterMembership {
             if is_strict && !has_leader {
                 self.check_quorum_is_up().await?;
             }
-            let left = deadline.saturating_duration_since(Instant::now());
-            if left.is_zero() {
+            let remaining = deadline.saturating_duration_since(Instant::now());
+            if remaining.is_zero() {
                 return Err(Error::Timeout);
             }
 
@@ -212,10 +215,11 @@ impl ClusterMembership {
             let response = if self.ctx.leadership.is_leader() {
                 self.serve_change(request).await?
             } else {
-                let sending = self.leader.send(request, left);
+                let sending = self.leader.send(request, remaining);
                 match sending.await {
                     Sent::Done(response) => response,
                     Sent::Refused => ChangeResponse { index: 0, outcome: Some(Outcome::NotLeader(Nothing {})) },
+                    // A response without an outcome counts as unknown below.
                     Sent::Unknown => ChangeResponse::default(),
                 }
             };
@@ -247,7 +251,7 @@ impl ClusterMembership {
         }
     }
 
-    /// Whether this member, which has had notice of its removal, stops as removed.
+    /// Waits while the leader's [notice](departure) of this member's removal holds. Returns whether the member has then stopped as removed.
     async fn learns_of_removal(&self) -> bool {
         while self.is_leaving() && self.ctx.pause(LEADER_RETRY).await.is_ok() {}
         matches!(*self.ctx.health.borrow(), Health::Failed(Error::Removed))
@@ -318,6 +322,7 @@ impl ClusterMembership {
                     continue;
                 }
                 Err(Error::Apply(refusal @ (ApplyError::UnhealthyCluster | ApplyError::NotEnoughStarted))) => {
+                    // The count of healthy voters may be about to rise, as just after an election, so wait briefly before refusing.
                     if view.is_settling() && began.elapsed() < self.ctx.settling_timeout() {
                         self.ctx.pause(LEADER_RETRY).await?;
                         continue;
@@ -412,11 +417,11 @@ impl ClusterMembership {
         let metrics = self.ctx.raft.metrics();
         let now = metrics.borrow_watched();
         let membership = now.membership_config.membership();
-        let is_settled =
+        let is_change_complete =
             now.membership_config.log_id() == now.committed_membership_config.log_id() && membership.get_joint_config().len() == 1;
         let voters: Vec<u64> = membership.voter_ids().collect();
         // A leader that has removed itself leads until it is replaced, but leaves further changes to the next leader.
-        if !is_settled || !voters.contains(&self.ctx.id()) {
+        if !is_change_complete || !voters.contains(&self.ctx.id()) {
             return None;
         }
 

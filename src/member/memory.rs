@@ -51,8 +51,8 @@ impl StateBound {
             count(ctx);
         }
 
-        // Reclaiming needs a revision after the compacted one. Until there is one, ignore the reclaimable memory, so that one write can
-        // pass.
+        // `is_full` counts the reclaimable memory, and `fill` does not. Reclaiming needs a revision after the compacted one. Until there is
+        // one, ignore the reclaimable memory, so that one write can pass.
         let (newest, compacted) = ctx.store().revisions();
         if newest == compacted { ceiling.fill() >= 1.0 } else { ceiling.is_full() }
     }
@@ -77,6 +77,8 @@ pub(super) fn count(ctx: &MemberContext) -> f64 {
     let memory = &ctx.options.budget.memory;
     memory.set_state(state_bytes);
     let Some(ceiling) = &memory.ceiling else { return 0.0 };
+
+    // The state plus its reserve: for deleting all keys, or for a second state if that is larger.
     let has_peers = ctx.machine.applied().membership.membership().nodes().count() > 1;
     let for_deletion = deletion_bytes(ctx, store.keys()) + attached_bytes;
     let needed = |state_bytes: usize| state_bytes + for_deletion.max(if has_peers { state_bytes } else { 0 });

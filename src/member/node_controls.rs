@@ -11,8 +11,19 @@ use crate::proto::Divergence;
 use crate::telemetry::status::NodeWarning;
 use crate::util::sync::lock;
 
-/// Keeps the log of a stopping server open until it is dropped, within the server's timeout.
+/// A guard with which continuous backups read the last entries of a stopping server. The server keeps its log open until the guard is
+/// dropped, or its own timeout expires.
 pub(crate) type LastRead = oneshot::Sender<()>;
+
+/// The state of a request that the member's [arbiter](crate::recovery::arbiter) look for a successor in the backup store.
+#[derive(Default, PartialEq)]
+enum StoreCheck {
+    /// The member has no arbiter, so requests are ignored.
+    #[default]
+    NoArbiter,
+    Idle,
+    Pending,
+}
 
 /// All controls are off by default.
 #[derive(Default)]
@@ -25,8 +36,7 @@ pub(crate) struct NodeControls {
     /// Whether `divergence` stops the writes, so that requests need no lock.
     is_fenced: AtomicBool,
     divergence: Mutex<Option<Divergence>>,
-    /// `None` unless the member has an arbiter. Otherwise whether that has been asked to look for a successor in the backup store.
-    store_check: Mutex<Option<bool>>,
+    store_check: Mutex<StoreCheck>,
     writes_set_aside: Mutex<Option<String>>,
     login_warning: Mutex<Option<NodeWarning>>,
     listed_members: AtomicUsize,
@@ -81,23 +91,26 @@ impl NodeControls {
         lock(&self.divergence).clone()
     }
 
-    /// Whether the cluster has stopped its writes for another. It then writes nothing to the backup store either.
+    /// Whether the cluster has stopped its writes because it has diverged from another cluster. It then writes no backups either.
     pub fn is_fenced(&self) -> bool {
         self.is_fenced.load(Ordering::Acquire)
     }
 
     /// Asks the member's [arbiter](crate::recovery::arbiter), if it has one, to look for a successor in the backup store.
     pub fn request_store_check(&self) {
-        lock(&self.store_check).iter_mut().for_each(|is_pending| *is_pending = true);
+        let mut check = lock(&self.store_check);
+        if *check != StoreCheck::NoArbiter {
+            *check = StoreCheck::Pending;
+        }
     }
 
     pub fn is_store_check_pending(&self) -> bool {
-        *lock(&self.store_check) == Some(true)
+        *lock(&self.store_check) == StoreCheck::Pending
     }
 
-    /// For the arbiter: it follows this member, and has answered all requests.
+    /// Called by the arbiter after each check, and once when it attaches to this member, which enables requests.
     pub fn complete_store_check(&self) {
-        *lock(&self.store_check) = Some(false);
+        *lock(&self.store_check) = StoreCheck::Idle;
     }
 
     /// Reports the writes that a former member in this directory had, and that the cluster lacks.
@@ -127,19 +140,19 @@ impl NodeControls {
         self.listed_members.load(Ordering::Relaxed)
     }
 
-    /// Asks to read the log once the stopping server has answered its last call.
+    /// Asks to read the log during shutdown. The receiver yields the guard once the server has answered its last call.
     pub fn request_last_read(&self) -> oneshot::Receiver<LastRead> {
-        let (sender, turn) = oneshot::channel();
+        let (sender, receiver) = oneshot::channel();
         *lock(&self.last_reader) = Some(sender);
-        turn
+        receiver
     }
 
-    /// Grants that request, if there is one, and waits until the reader is done.
+    /// Hands the guard to the caller of [`request_last_read`](Self::request_last_read), if any, and waits until the guard is dropped.
     pub async fn grant_last_read(&self) {
         let Some(reader) = lock(&self.last_reader).take() else { return };
-        let (turn, done) = oneshot::channel();
-        if reader.send(turn).is_ok() {
-            let _ = done.await;
+        let (guard, dropped) = oneshot::channel();
+        if reader.send(guard).is_ok() {
+            let _ = dropped.await;
         }
     }
 

@@ -75,11 +75,11 @@ impl DriftWarnings {
 /// - Whether the peer's release rewrites the key of a repeated Lock or Campaign call. The lock protocol in `client/queue` relies on
 ///   that rewrite only once every member has reported it.
 pub(super) async fn ping_members(ctx: Arc<MemberContext>, on_applied: impl Fn(u64)) {
-    let mut last = 0;
+    let mut last_pinged = 0;
     let mut drift_warnings = DriftWarnings::default();
     let mut initial_peers = ctx.options.initial_peers.iter().cycle();
     loop {
-        // A member that joined may have been removed without being notified.
+        // Sleep while there are no peers. A member that joined keeps polling instead, because it may have been removed without notice.
         if !ctx.identity.joined {
             ctx.leadership.peers().await;
         }
@@ -89,9 +89,9 @@ pub(super) async fn ping_members(ctx: Arc<MemberContext>, on_applied: impl Fn(u6
         // so it can never commit that membership.
         let membership = ctx.raft.metrics().borrow_watched().membership_config.membership().clone();
         let others = || membership.nodes().filter(|(id, _)| **id != ctx.id());
-        let Some((&id, member)) = others().find(|(id, _)| **id > last).or_else(|| others().next()) else {
-            // A member that was removed before it received any entries knows only its configured peers. The last member of a cluster skips
-            // this check: another node may have taken over a removed member's address.
+        let Some((&id, member)) = others().find(|(id, _)| **id > last_pinged).or_else(|| others().next()) else {
+            // There is no member to ping. A member that was removed before it received any entries knows only its configured peers, so ask
+            // those. The last member of a cluster does not ask: another node may have taken over a removed member's address.
             if ctx.identity.joined
                 && membership.get_node(&ctx.id()).is_none()
                 && let Some(url) = initial_peers.next()
@@ -101,7 +101,7 @@ pub(super) async fn ping_members(ctx: Arc<MemberContext>, on_applied: impl Fn(u6
             }
             continue;
         };
-        last = id;
+        last_pinged = id;
 
         let client = ctx.network.client(id, member);
         // Connect first, so that the round-trip time excludes connection setup.
@@ -152,9 +152,11 @@ pub(super) async fn report_silent_members(ctx: Arc<MemberContext>) {
             ctx.leadership.leads().await;
             continue;
         }
+        // A new leader has not heard from any member yet.
         if leads_since.get_or_insert_with(Instant::now).elapsed() <= ctx.options.election_timeout {
             continue;
         }
+
         let metrics = ctx.raft.metrics();
         let now = metrics.borrow_watched();
         let membership = now.membership_config.membership();

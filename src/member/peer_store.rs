@@ -46,6 +46,7 @@ impl PeerStore {
         let write = move || store.write();
         let writing = ctx.clone();
         ctx.spawn(async move {
+            // `outlast` retries while the process is short of file descriptors or threads.
             if let Err(err) = outlast(|| async { writing.blocking(write.clone()).await? }).await {
                 tracing::warn!(error = %err, "failed to store the addresses of the other members");
             }

@@ -135,8 +135,8 @@ impl ProposalQueue {
         self.push(command, bytes, reserved)
     }
 
-    /// Whether a command of `bytes` has to wait for a disk, given the `pending` bytes of the commands before it. The log's queue could
-    /// overflow, because with other voters, commits do not wait for this member's log.
+    /// Whether a command of `bytes` has to wait for a disk, given the `pending` bytes of the commands before it. The log's disk is checked
+    /// too: other voters can commit without this member, so nothing else would keep its queue of log writes from overflowing.
     fn is_disk_backlogged(&self, bytes: usize, pending: usize) -> bool {
         let store = self.ctx.store();
         let history = store.history();
@@ -194,6 +194,7 @@ impl ProposalQueue {
     pub async fn run(self: Arc<Self>) {
         while let Some((mut batch, in_flight)) = self.commands.next(|| self.ctx.leadership.round_trip()).await {
             let bytes = batch.iter().map(|(_, caller)| caller.size()).sum();
+            // While a handover is expected, this leader is paced like a follower.
             if self.pacer.pace(bytes, self.is_handover_expected.load(Ordering::Relaxed)).await.is_err() {
                 return;
             }
@@ -211,7 +212,7 @@ impl ProposalQueue {
             let proposal = Proposal::new(commands);
             if has_many_ops(proposal.commands()) {
                 let shared = proposal.clone();
-                // If this fails, the log encodes the proposal itself.
+                // Encode a long proposal off Raft's thread; the proposal caches the result. If this fails, the log encodes it instead.
                 let _ = self.ctx.blocking(move || shared.encoded()).await;
             }
 

@@ -86,14 +86,16 @@ impl Proposer {
         self.finish(self.enqueue(command))
     }
 
-    /// Like [`propose_own`](Self::propose_own), but refused where clients should use another member.
+    /// Like [`propose_own`](Self::propose_own), for a client's command. It is refused if this member is a learner, is leaving, or sheds its
+    /// clients.
     pub(super) fn propose(&self, command: Command) -> impl Future<Output = Result<Reply>> + Send + '_ {
         self.finish(self.begin(command))
     }
 
-    /// Like [`propose`](Self::propose), and [claims](crate::state::mvcc::claims) the response of a Txn or a DeleteRange.
+    /// Like [`propose`](Self::propose), for a Txn or a DeleteRange whose response may be large. The leader does not send such a response.
+    /// Instead this member [claims](crate::state::mvcc::claims) it: it keeps the response that it computes when it applies the command.
     pub(super) async fn propose_claimed(&self, command: Command) -> Result<Reply> {
-        // Lower ids have other meanings.
+        // The ids up to `FROM_ETCD` are reserved as markers; see `raft::apply`.
         let id = environment::random().max(FROM_ETCD + 1);
         let claim = self.ctx.machine.claims.claim(id);
         let pending = self.begin(Command { id, ..command })?;
@@ -112,7 +114,7 @@ impl Proposer {
         self.finish(Ok(Pending::Slow(Box::pin(outcome)))).await
     }
 
-    /// The first half of [`propose`](Self::propose).
+    /// The first half of [`propose`](Self::propose): checks and queues the command. Pass the result to [`finish`](Self::finish).
     pub(super) fn begin(&self, command: Command) -> Result<Pending<'_>> {
         self.ctx.admission.check()?;
         self.ctx.leadership.check_voter()?;
@@ -151,6 +153,7 @@ impl Proposer {
         }
     }
 
+    /// Waits for the outcome of a command, and converts it for the client.
     pub(super) async fn finish(&self, pending: Result<Pending<'_>>) -> Result<Reply> {
         let outcome = self.outcome(pending?).await;
         if matches!(outcome, Err(Error::Timeout | Error::Apply(ApplyError::TimeoutLeaderFail))) {
@@ -167,19 +170,20 @@ impl Proposer {
         let _call = self.ctx.admission.admit()?;
         let mut backoff = LEADER_BACKOFF;
         while Instant::now() < deadline {
+            // Submit a copy, and keep the command for a retry. A long command is copied on the blocking pool.
             let is_long = has_many_ops(std::slice::from_ref(&command));
             let clone = move || (command.clone(), command);
-            let attempt;
-            (attempt, command) = if is_long { Box::pin(self.ctx.blocking(clone)).await? } else { clone() };
+            let copy;
+            (copy, command) = if is_long { Box::pin(self.ctx.blocking(clone)).await? } else { clone() };
 
             if self.ctx.leadership.is_leader() {
-                match self.queue.propose(attempt, deadline).await {
+                match self.queue.propose(copy, deadline).await {
                     // This member is transferring leadership or has lost its quorum: nothing was appended.
                     Err(Error::Apply(ApplyError::NotLeader)) => {}
                     outcome => return outcome,
                 }
             } else {
-                match self.forward(attempt, deadline).await? {
+                match self.forward(copy, deadline).await? {
                     Reply::NotLeader(_) => {}
                     Reply::Unknown(_) => return Err(ApplyError::TimeoutLeaderFail.into()),
                     Reply::Refused(text) => return Err(refusal(&text).into()),
@@ -204,7 +208,8 @@ impl Proposer {
             },
         };
 
-        // A batch must fit both the request limit and the response limit, so charge the command for whichever it uses more of.
+        // A batch must fit both the request limit and the response limit, so charge the command for whichever it uses more of. The division
+        // scales the response to the batch's size limit.
         let answer = response_bytes(&command, self.ctx.options.max_request_bytes).min(RESPONSE_BYTES);
         let size = bytes.max(answer / (RESPONSE_BYTES / COMMANDS.batch_size));
         let wait = self.forwarded.push(command, size, Some(reserved))?;
@@ -267,16 +272,17 @@ impl Proposer {
         let deadline = self.ctx.deadline();
 
         let mut queued = Vec::with_capacity(request.commands.len());
-        let mut has_room = true;
+        let mut may_wait = true;
         for command in request.commands {
             let enqueued = match self.checked_forwarded(command).await {
                 Err(refused) => Err(refused),
-                Ok(command) if has_room => self.queue.enqueue(command, deadline).await,
-                // No time is left to wait: the other outcomes must be reported before the deadline.
+                Ok(command) if may_wait => self.queue.enqueue(command, deadline).await,
+                // An earlier command has found no room, and may have waited until the deadline. Wait no more, so that the other outcomes
+                // are reported in time.
                 Ok(command) => self.queue.try_enqueue(command),
             };
             if matches!(enqueued, Err(Error::Apply(ApplyError::TooManyRequests))) {
-                has_room = false;
+                may_wait = false;
             }
             queued.push(enqueued);
         }

@@ -73,17 +73,18 @@ impl RaftService {
         }
     }
 
-    /// Waits until the request's entries are due, and the log has room for them.
+    /// Waits until pacing lets the request's entries through, and the log has room for them.
     async fn admit(&self, request: &AppendRequest) -> Result<Appending<'_>> {
         let len = if request.entries.is_empty() { 0 } else { request.encoded_len() };
 
-        // Without streams a heartbeat is an empty append. It may overtake waiting entries, unless it refers to one of them.
+        // A peer that uses unary calls sends its heartbeats as empty appends. Those may overtake waiting entries, unless they refer to one.
         let is_independent = len == 0 && request.previous.map(log_id_from_proto).is_none_or(|id| self.ctx.wal.log_id(id.index).is_some());
         let _turn = if is_independent { None } else { Some(self.admission.lock().await) };
 
         // A backlogged member does not wait here, because it rejects the entries below.
         if len > 0 && self.fitness.backlog().is_none() {
-            self.pacer.pace(len, true).await?;
+            let is_following = true;
+            self.pacer.pace(len, is_following).await?;
         }
         if len > 0 {
             self.protect_reserve(request)?;
@@ -104,13 +105,14 @@ impl RaftService {
         Ok(Appending(&self.appending_bytes, len))
     }
 
-    /// Refuses puts if the disk is full and the cluster does not need this member to commit.
+    /// Refuses puts if the disk is full and the cluster does not need this member to commit. That keeps the disk's reserved space for the
+    /// deletes and compactions that free space.
     fn protect_reserve(&self, request: &AppendRequest) -> Result<()> {
         if !self.fitness.is_disk_full() {
             self.late_put_bytes.store(0, Ordering::Relaxed);
             return Ok(());
         }
-        // The leader keeps proposing puts until it knows.
+        // Report the full disk at once, because the leader keeps proposing puts until it knows.
         self.fitness.announce();
 
         let mut late_bytes = self.late_put_bytes.load(Ordering::Relaxed);

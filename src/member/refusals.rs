@@ -5,7 +5,7 @@
 //!
 //! | refusal | stops this member if |
 //! |---|---|
-//! | removed | this member knows the peer's incarnation, which the peer has checked first, so they share a history; or as in the next row |
+//! | removed | it has applied its removal, or shares a history with the peer; otherwise as in the next row |
 //! | another data directory | this member holds no data, or the voters that do not refuse it are no quorum |
 //! | a copy | this member has no leader. The peer has just had a response from the other process |
 //!
@@ -52,10 +52,12 @@ impl Refusals {
     pub fn handle(&self, by: u64, reason: &str) -> bool {
         let ctx = &self.ctx;
         let id = ctx.id();
-        // After a restart, the leader needs a moment to find this member again.
+        // The epoch is this member's start. After a restart, the leader needs a moment to find this member again.
         let has_waited_for_leader = ctx.network.transport.epoch().elapsed() >= 2 * ctx.options.election_timeout;
 
         if reason == REMOVED {
+            // An incarnation identifies a member's data directory. If this member's state records the peer's, it has sent that with its
+            // call, and the peer has checked it before refusing. So the two share a history.
             let members = lock(&ctx.machine.members);
             let is_certain = members.is_removed(id) || members.incarnation(by).is_some();
             drop(members);
@@ -71,7 +73,8 @@ impl Refusals {
                  empty data directory"
             )));
         } else if has_cause(id, DUPLICATE, reason) && !ctx.leadership.has_leader() && has_waited_for_leader {
-            // The process that a leader talks to is the original, even if a restarted peer has met the copy first.
+            // Two processes run as this member. The one that a leader talks to is the original, even if a restarted peer has met the copy
+            // first. This one has no leader, so it stops.
             ctx.fail(Error::Failed(reason.to_owned()));
         } else {
             return false;
@@ -101,6 +104,7 @@ impl Refusals {
         refusers.insert(by);
 
         let others = membership.voter_ids().filter(|id| !refusers.contains(id)).collect();
+        // Term 0 holds only the initial membership, which no leader has written.
         let is_empty = ctx.machine.applied_log_id().is_none_or(|id| *id.leader_id == 0);
         is_empty || membership.get_node(&ctx.id()).is_none() || !is_quorum(&others, membership.get_joint_config())
     }

@@ -8,7 +8,14 @@
 //! ```
 //!
 //! A *trial* reads a peer's whole state without storing it. The log and the vote are never touched, so the member counts towards the quorum
-//! throughout. `raft/machine/gate.rs` describes the switch.
+//! throughout. `raft/machine/gate.rs` describes the switch. A state may be:
+//!
+//! | term | meaning |
+//! |---|---|
+//! | paused | committed entries are not applied for now, and are replayed from the log later |
+//! | halted | paused and unusable: it holds a part of an entry, or its files were removed (*discarded*) |
+//! | blocked | unable to continue from the log: halted, or it needs a damaged entry |
+//! | stuck | it occupies space that it cannot free: blocked but not discarded, or on a full disk with nothing left to free |
 //!
 //! # Invariants
 //! - A damaged state that still applies entries stays until its replacement is verified, and serves all that it can read. Its clients are
@@ -114,7 +121,7 @@ impl StateRepair {
             }
             self.ctx.next_tick(POLL_INTERVAL).await;
 
-            // The time runs only while there is a source for which the state may be discarded.
+            // A stuck state is discarded only after `STUCK_TIME`. That timer runs only while some peer could supply a replacement.
             let discard_for = in_turn(self.sources_to_discard_for().await, failures);
             stuck_since = if discard_for.is_some() { Some(stuck_since.unwrap_or_else(Instant::now)) } else { None };
             if Instant::now() < retry_at {
@@ -131,7 +138,7 @@ impl StateRepair {
             let is_unusable = machine.is_blocked() || self.ctx.store().history().damage().first().is_some();
             let outcome = match discard_for {
                 Some(source) if stuck_since.is_some_and(|since| since.elapsed() >= STUCK_TIME) => self.discard(&source).await,
-                // A snapshot from the leader repairs the state as well.
+                // Do not fetch a state while the leader offers a snapshot, which repairs the state as well.
                 None if is_unusable && !self.receiver.is_offered() => self.repair(in_turn(self.sources(), failures), &member_dir).await,
                 _ => continue,
             };
@@ -161,7 +168,7 @@ impl StateRepair {
             let condition = self.fitness.condition_of(id)?;
             let is_sound = match condition.problem() {
                 Problem::None | Problem::DiskFull => !condition.is_lagging,
-                // Its cache may still hold the damaged data, and a blocked member has nothing to lose.
+                // A damaged peer may still have an intact copy in its cache. That is worth a try only if this member has nothing to lose.
                 Problem::Damaged => machine.is_blocked(),
                 _ => false,
             };
@@ -178,6 +185,7 @@ impl StateRepair {
         if self.ctx.machine.is_blocked() { !self.ctx.machine.is_discarded() } else { self.background.is_stuck() }
     }
 
+    /// The sources whose state would justify removing this member's state first. Empty unless the state is stuck.
     async fn sources_to_discard_for(&self) -> Vec<RepairSource> {
         let mut suitable = Vec::new();
         if self.is_stuck() {
@@ -193,7 +201,9 @@ impl StateRepair {
     /// Whether it is safe and necessary to remove the state, and the source's state would then fit.
     async fn may_discard_for(&self, source: &RepairSource) -> bool {
         let state_bytes = source.condition.state_bytes;
-        if state_bytes == 0 || !self.is_stuck() || !self.fitness.is_quorum_with(false, is_fit) {
+        let is_size_known = state_bytes != 0;
+        let are_others_a_fit_quorum = || self.fitness.is_quorum_with(false, is_fit);
+        if !is_size_known || !self.is_stuck() || !are_others_a_fit_quorum() {
             return false;
         }
 
@@ -202,7 +212,7 @@ impl StateRepair {
         let helps = self.ctx.blocking(move || {
             let space = backend.space();
             let own_bytes = backend.disk_bytes();
-            // A state that was just fetched must never qualify, however full the disk stays.
+            // Require a clear gain. Otherwise a state that was just fetched would be discarded again if the disk stayed full.
             let is_larger = own_bytes > state_bytes.saturating_add(state_bytes / 4 + GAIN_BYTES_MIN);
             let is_necessary = if is_blocked { !fits(state_bytes, space.free_bytes) } else { is_larger };
 
@@ -214,9 +224,9 @@ impl StateRepair {
 
     /// Removes the state, if the source proves that it can supply another.
     async fn discard(&self, source: &RepairSource) -> Result<(), FetchError> {
-        let least = self.ctx.machine.required_index();
-        self.wait_for_commit(source, least).await;
-        source.client.verify_snapshot(least).await?;
+        let min_index = self.ctx.machine.required_index();
+        self.wait_for_commit(source, min_index).await;
+        source.client.verify_snapshot(min_index).await?;
 
         // The trial may have taken minutes.
         if !self.may_discard_for(source).await || self.ctx.leadership.is_leader() {
@@ -252,8 +262,8 @@ impl StateRepair {
     }
 
     async fn reload(&self) -> Result<()> {
-        // A turn that began before the halt may still write.
-        while self.background.works_at().is_some() {
+        // Wait for the background writer, because a turn that began before the halt may still write.
+        while self.background.current_turn().is_some() {
             sleep(BACKLOG_POLL_INTERVAL).await;
         }
 
@@ -277,10 +287,11 @@ impl StateRepair {
         }
 
         self.pause();
-        let least = machine.required_index();
-        self.wait_for_commit(source, least).await;
+        let min_index = machine.required_index();
+        self.wait_for_commit(source, min_index).await;
 
-        let (file, last) = source.client.fetch_snapshot(member_dir.checked_path()?, least, &|| false).await?;
+        let never_give_up = || false;
+        let (file, last) = source.client.fetch_snapshot(member_dir.checked_path()?, min_index, &never_give_up).await?;
         let prepared = self.receiver.prepare(file.path().to_owned(), last).await;
         // Remove the file whether or not the state could be built.
         self.ctx.blocking(move || drop(file)).await?;
@@ -289,7 +300,8 @@ impl StateRepair {
         let store = prepared.store().clone();
         // This member may have won an election that began before the pause.
         let may_install = !self.ctx.leadership.is_leader();
-        let is_installed = may_install && machine.install(prepared, false).await.inspect_err(|err| self.ctx.fail(err.clone()))?;
+        let is_from_raft = false;
+        let is_installed = may_install && machine.install(prepared, is_from_raft).await.inspect_err(|err| self.ctx.fail(err.clone()))?;
         if !is_installed {
             machine.retire(store);
             return Ok(());

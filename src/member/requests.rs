@@ -6,6 +6,11 @@
 //! txn    handled like a range if it is read-only, otherwise like a put
 //! ```
 //!
+//! # The memory of a read
+//! A large read asks its [`Ticket`] for memory. `cover` asks for memory that the read needs. If that is denied, the ticket is *short*: the
+//! read drops all that it holds, waits, and starts over. `cover_spare` asks for memory that only makes the read faster, and a denial just
+//! selects the slower way.
+//!
 //! # Invariants
 //! - A request that is rejected here has changed nothing. State-dependent checks run in the applier, identically on every member.
 //! - Reads and checks that exceed the inline limits of a Range run on the blocking pool, because the calling thread may be Raft's.
@@ -51,7 +56,8 @@ use crate::util::sync::{lock, read};
 const CHUNK_BYTES: usize = 1 << 20;
 const SCARCE_CHUNK_BYTES: usize = 64 << 10;
 
-/// A scan for a single pair does not wait for this much memory. Locks find their predecessors that way, and it is freed at once.
+/// A scan with a limit of one pair may use this much memory without waiting. Locks find their predecessor in the queue with such a scan,
+/// and the memory is freed at once.
 const QUEUE_SCAN_BYTES: usize = 1 << 20;
 
 /// The result of a Range. `pin` pins its revision, and is `None` if nothing remains to be fetched.
@@ -74,6 +80,7 @@ impl RangeAnswer {
         self.result.hits.iter().map(|hit| hit.len).sum()
     }
 
+    /// The memory for the list of hits, the values that are already read, and the largest chunk that may be encoded.
     fn memory_bytes(&self) -> usize {
         let hits = &self.result.hits;
         let held: usize = hits.iter().filter(|hit| hit.kv.is_some()).map(|hit| hit.len).sum();
@@ -81,7 +88,7 @@ impl RangeAnswer {
         size_of_val::<[Hit]>(hits) + held + chunk.min(self.pair_bytes())
     }
 
-    /// Charges the answer to the ticket; `None` if that is short.
+    /// Charges the answer's memory to the ticket. Returns `None` if the ticket is denied that memory.
     fn charged_to(mut self, ticket: &mut Ticket) -> Option<RangeAnswer> {
         self.result.hits.shrink_to_fit();
         if self.pair_bytes() <= SMALL_BYTES {
@@ -89,7 +96,7 @@ impl RangeAnswer {
         }
 
         if !ticket.cover_spare(self.memory_bytes()) {
-            // The values are read a second time instead of being held.
+            // Memory is scarce, so use small chunks, and drop the values. They are read again when their chunk is encoded.
             self.chunk_bytes = SCARCE_CHUNK_BYTES;
             if self.result.hits.len() > 1 && self.pair_bytes() > SCARCE_CHUNK_BYTES {
                 self.result.hits.iter_mut().for_each(|hit| hit.kv = None);
@@ -101,7 +108,7 @@ impl RangeAnswer {
     }
 }
 
-/// A Range after the step that the calling thread takes: its answer, or the rest of its scan.
+/// A Range after the step that the calling thread takes. `Ok` is its answer. `Err` is no failure, but the scan that remains to be done.
 type StartedRange = Result<RangeAnswer, Box<(RangeScan, Pin)>>;
 
 /// Extracts the response of the given kind from a reply, and sets this member's header.
@@ -147,12 +154,14 @@ impl Member {
         self.ctx.check_writable()?;
         self.check_txn_memory(&request)?;
 
+        // A range at an old revision has to visit (walk) its keys during apply, on every member. Refuse a Txn that would visit too many.
         if txn::has_walks(&request) {
             // Counting keys is expensive, so check permissions first.
             self.users.check(|auth| auth.check_txn(&caller, &request, &lock(&self.machine.lessor))).await?;
             let store = self.store();
             if !txn::has_short_walks(&request, &store) {
                 let check = move |allowance: &Allowance| {
+                    // The check cannot be interrupted, so it first waits for its turn among the long reads.
                     allowance.require_turn()?;
                     txn::check_walks(&request, &store)?;
                     Ok(std::mem::take(&mut request))
@@ -322,7 +331,7 @@ impl Member {
         }
     }
 
-    /// Reads a validated Range: immediately if it is short and small, otherwise through the returned future.
+    /// Reads a validated Range. The inner `Ok` is the answer of a short and small read. Any other read returns a future as the inner `Err`.
     fn read_range<'a>(
         &'a self,
         request: &'a RangeRequest,
@@ -374,9 +383,9 @@ impl Member {
     ) -> Result<Option<RangeAnswer>> {
         let bytes = scan.working_bytes(pin.store());
         if !ticket.cover_spare(bytes + HOLD_BYTES) {
-            // A few keys may well have a small result, which must not wait.
-            let free_bytes = if request.limit == 1 { QUEUE_SCAN_BYTES } else { SMALL_BYTES };
-            if bytes > free_bytes && !ticket.cover(bytes + 2 * SCARCE_CHUNK_BYTES) {
+            // Memory is scarce, so the scan holds few values. It waits only if it needs much memory even without them.
+            let exempt_bytes = if request.limit == 1 { QUEUE_SCAN_BYTES } else { SMALL_BYTES };
+            if bytes > exempt_bytes && !ticket.cover(bytes + 2 * SCARCE_CHUNK_BYTES) {
                 return Ok(None);
             }
             scan = scan.holding(SMALL_BYTES);

@@ -7,8 +7,9 @@
 //! | a segment of the log | it is purged as soon as the state includes its entries |
 //! | `identity`, or another small file | it is written again |
 //!
-//! A pass without findings also clears the record of earlier damage, which a compaction may have removed. Such a pass reads the values
-//! through the page cache too, as the finder did. Damage to the history's structure is never cleared, because a pass does not check that.
+//! A pass that finds nothing also clears the record of earlier damage, because a compaction may have removed the damaged data. While such a
+//! record exists, a pass reads the values through the page cache too, because the damaged copy may be only there. Damage to the history's
+//! structure is never cleared, because a pass does not check the structure.
 //!
 //! While the state is known to be damaged, a pass begins every ten minutes, and skips the log unless it finds the state intact.
 
@@ -99,7 +100,7 @@ impl Scrubber {
     async fn pass(&self, was_upgraded: bool) -> Result<()> {
         // This result is returned last, so that a failure here does not keep the data from being verified.
         let verified = self.scrub_small_files(was_upgraded).await;
-        // The state precedes the log, because the log must not be purged early in favour of a damaged state.
+        // Verify the state first. A damaged log segment is purged in reliance on the state, so the state must be known to be intact.
         self.scrub_state().await?;
         self.scrub_log().await?;
         verified
@@ -113,7 +114,7 @@ impl Scrubber {
         let peer_store = self.peer_store.clone();
 
         let scrubbed = self.ctx.with_dir(move |member| {
-            // The files of a disk that was mounted late differ from this member's without being damaged.
+            // Fail if another disk has been mounted at the path since startup. Its files differ from this member's without being damaged.
             let wal = wal_dir.checked_path()?;
 
             dir::scrub_identity(member, &identity, is_upgraded)?;
@@ -128,7 +129,7 @@ impl Scrubber {
     async fn scrub_state(&self) -> Result<()> {
         // A strong reference would keep the files of a replaced store.
         let store = Arc::downgrade(&self.ctx.store());
-        let findings = self.ctx.store().history().damage().count();
+        let findings_before = self.ctx.store().history().damage().count();
         let mut cursor = ScrubCursor::default();
         cursor.reads_cache = self.ctx.store().history().damage().first().is_some();
 
@@ -139,6 +140,7 @@ impl Scrubber {
             Ok((more, cursor.bytes))
         };
 
+        // A `suspect` is a defect in sled's own files, possibly in unused space. A rewrite either removes it, or fails if data is affected.
         if let Some(error) = self.paced(cursor, step).await?.suspect {
             tracing::warn!(%error, "the state's database may be damaged; rewriting it");
             let rewritten = self.background.defragment().await;
@@ -148,7 +150,7 @@ impl Scrubber {
             rewritten?;
         }
 
-        store.upgrade().ok_or(Error::Stopped)?.history().damage().clear(findings);
+        store.upgrade().ok_or(Error::Stopped)?.history().damage().clear(findings_before);
         Ok(())
     }
 

@@ -60,7 +60,7 @@ pub(crate) struct SnapshotReceiver {
     incoming: Mutex<Option<IncomingSnapshot>>,
     /// When the leader last sent a chunk, or asked whether it may.
     offered: std::sync::Mutex<Option<Instant>>,
-    /// Held while this member fetches a state by itself. The disk need not have room for the leader's snapshot as well.
+    /// Held while this member fetches a state by itself. The leader's snapshot is refused meanwhile, because both may not fit on the disk.
     pub(super) fetching: Mutex<()>,
 }
 
@@ -86,6 +86,7 @@ enum Progress {
 
 impl IncomingSnapshot {
     fn is_installing(&self) -> bool {
+        // `has_changed` fails if the installing task has ended without an outcome.
         matches!(&self.progress, Progress::Installing(done) if done.borrow().is_none() && done.has_changed().is_ok())
     }
 }

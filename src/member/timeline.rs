@@ -1,5 +1,5 @@
-//! Gives the cluster's [timeline](crate::raft::timeline) its id, before its first backup. A timeline that an earlier release has named
-//! lacks the voters' peer URLs; proposing its name a second time fills them in.
+//! *Names* the cluster's [timeline](crate::raft::timeline) before its first backup, which means committing an id for it. Until then the id
+//! is 0. A timeline that an earlier release has named lacks the voters' peer URLs; proposing its name a second time fills them in.
 //!
 //! # Invariants
 //! - A backup never fails because the id is missing: it may be needed most when the cluster cannot commit.
@@ -58,6 +58,7 @@ impl Member {
     async fn propose_timeline(&self) -> Result<()> {
         self.reads.barrier().await?;
         let mut own = self.timeline();
+        // A timeline that is already named can lack only its URLs.
         if own.id != 0 {
             if !own.peer_urls.is_empty() {
                 return Ok(());
@@ -65,6 +66,7 @@ impl Member {
             own.add_peer_urls(self.voter_urls().into_keys());
             return self.proposer.propose_own(command(Change::Name(own), Vec::new())).await.map(drop);
         }
+
         let Some(mut others) = self.timelines_of_peers().await else {
             tracing::info!("the cluster's timeline gets its id once all members are upgraded");
             return Ok(());
@@ -79,7 +81,8 @@ impl Member {
         // Ignore peers that have not applied the fork yet.
         others.retain(|other| other.parent == own.parent);
 
-        // Only a member that was restored beside the backup store knows which backups the restore has replaced.
+        // Merge the peers' ancestry, because only a member that was restored with access to the backup store knows which backups the
+        // restore has replaced.
         own.predecessors.extend(others.iter().flat_map(|other| &other.predecessors));
         for other in &others {
             own.forks = forks::merged(&[&own.forks, &other.forks]);

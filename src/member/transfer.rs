@@ -44,7 +44,7 @@ struct Confirmation {
 }
 
 impl Confirmation {
-    /// Records a pause of this process. The count goes on, so that a starved leader without a quorum still steps down.
+    /// Records a pause of this process. `polls` is not reset, so that a leader without a quorum steps down even if it is paused repeatedly.
     fn record_pause(&mut self) {
         self.resuming = RESUMING_POLLS;
     }
@@ -52,7 +52,7 @@ impl Confirmation {
     /// Records a poll with the `reason` of its verdict, if it has one. Returns whether the leader should act.
     fn poll(&mut self, reason: Option<Reason>, is_disk_measured_full: bool) -> bool {
         let required = match reason {
-            // A pause cannot cause this verdict, and no put succeeds until the handover.
+            // Act at once: a measured full disk is no false alarm, and no put succeeds until the handover.
             Some(Reason::Unfit(Problem::DiskFull)) if is_disk_measured_full => 1,
             Some(Reason::FewerReached) => FEWER_REACHED_POLLS,
             Some(Reason::NoQuorum | Reason::NoCommit) if self.resuming > 0 => RESUMING_POLLS,
@@ -125,7 +125,8 @@ impl LeadershipTransfer {
             let Some(to) = transferee else {
                 if reason == Reason::Removed {
                     tracing::info!(reason = why, "this leader steps down");
-                    // This fails only if Raft has stopped, which `Member` reports.
+                    // openraft lets a removed leader step down when it refreshes its state. This fails only if Raft has stopped, which
+                    // `Member` reports.
                     let _ = self.ctx.raft.trigger().refresh_server_state(None, None).await;
                 } else {
                     tracing::warn!(reason = why, "this leader steps down");

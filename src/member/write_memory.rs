@@ -30,11 +30,13 @@ impl Member {
         }
 
         let store = self.store();
-        let bytes = if store.estimate(|estimate| estimate.add_txn(request)).is_some() {
+        let is_quick_to_measure = store.estimate(|estimate| estimate.add_txn(request)).is_some();
+        let bytes = if is_quick_to_measure {
             result_bytes(request, &store, &Allowance::default())?
         } else {
             let request = request.clone();
             let measure = move |allowance: &Allowance| {
+                // The measurement cannot resume after an interruption, so once it has its turn, it runs to the end.
                 allowance.lift_in_turn();
                 result_bytes(&request, &store, allowance)
             };

@@ -41,7 +41,7 @@ const LIMIT_BYTES_MIN: u64 = 16 << 20;
 
 const LOG_LIMIT_BYTES: u64 = 256 << 20;
 
-/// Compacted data may exceed the quota by the quota itself, but at least by this much.
+/// While a compaction runs, the bytes in use may exceed the quota by an *overdraft*: the quota itself, but at least this much.
 const OVERDRAFT_BYTES_MIN: u64 = 64 << 20;
 
 /// A write is charged at most this much, so that no write waits longer than two seconds for its predecessor.
@@ -120,7 +120,7 @@ pub(super) struct Controller {
     /// Whether the member buffers twice as many unwritten bytes as a leader does.
     is_following: bool,
     log: u64,
-    /// The bytes that were admitted beyond the rate, and the time up to which the rate has been deducted.
+    /// The leaky bucket of [`admit`](Self::admit): the admitted bytes that have yet to drain, and the time of the last draining.
     owed: f64,
     paid_at: Duration,
     /// The delay that the last write was told to wait, and the total time that writes have waited.
@@ -191,6 +191,7 @@ impl Controller {
     }
 
     pub fn debt(&self, debt: Debt) -> u64 {
+        // The debts of compaction and waste are capped by the bytes that clients have written since; see the module's invariants.
         match debt {
             Debt::Unwritten => self.unwritten,
             Debt::Compaction => self.compaction_lag().min(self.observed.appended.saturating_sub(self.blocked_until)),
@@ -275,13 +276,14 @@ impl Controller {
         self.blocked_bytes() > self.limit(Debt::Compaction)
     }
 
-    /// Whether such reads must fail, because writes would be refused otherwise.
+    /// Whether the reads that block a compaction must fail, because writes would be refused otherwise.
     pub fn must_abort_reads(&self) -> bool {
         let Observation { in_use, free, .. } = self.observed;
         let is_overdrawn = self.quota.is_some_and(|quota| in_use > quota.saturating_add(overdraft(quota) / 2));
         self.must_hurry_reads() && (is_overdrawn || free < scaled(LIMIT_BYTES))
     }
 
+    /// The bytes that were written since the oldest unfinished compaction was requested.
     fn compaction_lag(&self) -> u64 {
         self.compactions.front().map_or(0, |(_, appended)| self.observed.appended.saturating_sub(*appended))
     }

@@ -315,7 +315,7 @@ fn blocking_read_is_revoked_when_space_runs_out() {
         writer.finish().unwrap();
         compact(&store);
         background.wake();
-        wait_for("the write", || store.history().unwritten_bytes() == 0 && background.works_at().is_none());
+        wait_for("the write", || store.history().unwritten_bytes() == 0 && background.current_turn().is_none());
         assert_eq!(background.check_quota(0), Quota::Available, "after {written} MiB");
         written += 1;
     }
@@ -372,7 +372,7 @@ fn long_turn_shows_its_progress() {
     let resumer = Box::new(resumer);
 
     is_held.recv_timeout(TIMEOUT).unwrap();
-    let turn = background.works_at().unwrap();
+    let turn = background.current_turn().unwrap();
     let at_sync = background.progress().unwrap();
     assert_eq!(background.progress(), Some(at_sync));
 
@@ -383,6 +383,6 @@ fn long_turn_shows_its_progress() {
 
     resumer.send(()).unwrap();
     is_held.recv_timeout(TIMEOUT).unwrap();
-    assert_eq!(background.works_at(), Some(turn));
+    assert_eq!(background.current_turn(), Some(turn));
     assert!(background.progress() > Some(after_batch));
 }

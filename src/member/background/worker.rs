@@ -24,8 +24,8 @@
 //! damaged data continue, and a failed write is retried as on a full disk. Any other failure is fatal: the member stops.
 //!
 //! # When descriptors or threads are short
-//! A write rarely needs a new one. If it is refused, the write is retried as on a full disk, but puts are accepted until the changes in
-//! memory reach their limit.
+//! A write rarely needs a new file descriptor or thread. If the system refuses one, the write is retried as on a full disk, but puts are
+//! accepted until the changes in memory reach their limit.
 //!
 //! # When a rewrite fails
 //! The live files are not affected, so a failed rewrite neither causes requests to be refused nor stops the member, whether it ran out of
@@ -103,11 +103,11 @@ pub(super) struct Worker {
     /// Whether something was written since the last sync.
     dirty: bool,
     /// Whether the last write found the disk full.
-    is_refused: bool,
+    hit_full_disk: bool,
     /// Whether the last write was refused a descriptor or a thread.
-    is_short: bool,
+    hit_shortage: bool,
     /// Whether the last write has failed because of damage.
-    is_unwritable: bool,
+    hit_damage: bool,
     /// Whether the last turn has left waste to reclaim.
     is_reclaiming: bool,
     /// The space that the storage reserves for deleting all keys.
@@ -121,13 +121,14 @@ pub(super) struct Worker {
     /// No automatic rewrite starts before this time.
     paused_until: Duration,
     /// Whether compaction has made dead-record marks that are not written yet.
-    unwritten: bool,
+    has_unwritten_marks: bool,
+    /// Whether the storage has failed for good. No task runs after that.
     failed: bool,
     /// Detects client writes by watching the store's revision.
     activity: IdleDetector,
     /// The times of the last sync and of the last write.
-    synced: Duration,
-    written: Duration,
+    synced_at: Duration,
+    written_at: Duration,
     /// The bytes that the history had written at the last sync.
     synced_bytes: u64,
 }
@@ -139,26 +140,26 @@ impl Worker {
             backend: store.history().backend().clone(),
             store,
             events,
-            synced: (shared.clock)(),
+            synced_at: (shared.clock)(),
             shared,
             counters,
             dirty: false,
-            is_refused: false,
-            is_short: false,
-            is_unwritable: false,
+            hit_full_disk: false,
+            hit_shortage: false,
+            hit_damage: false,
             is_reclaiming: false,
             deletion_bytes: 0,
             waiting: Vec::new(),
             rewrite_began: None,
             compaction_began: None,
             paused_until: Duration::ZERO,
-            unwritten: false,
+            has_unwritten_marks: false,
             failed: false,
             activity: IdleDetector::default(),
-            written: Duration::ZERO,
+            written_at: Duration::ZERO,
             synced_bytes: 0,
         };
-        // The log has yet to be replayed, and may hold a large delete.
+        // Size the reserve before the first turn, because the log is about to be replayed, and may hold a large delete.
         worker.size_reserve();
         worker.report_room(&worker.backend.space());
         worker
@@ -229,16 +230,16 @@ impl Worker {
         self.switch_store();
         let rewrite_requested = !defragment.is_empty();
         self.waiting.extend(defragment);
+        // A halted store must not be written. Wait for its replacement.
         if self.events.is_halted() {
             self.end_rewrite(&Err(Error::behind()));
             return (!stop).then_some(FULL_RETRY);
         }
 
-        let mut busy = !stop && self.attempt(Worker::compact);
-        if stop || rewrite_requested || self.is_sync_due() {
-            self.attempt(|worker| worker.write(true, stop));
-        } else if self.is_write_due(wake) {
-            self.attempt(|worker| worker.write(false, stop));
+        let mut busy = !stop && self.run_task(Worker::compact);
+        let must_sync = stop || rewrite_requested || self.is_sync_due();
+        if must_sync || self.is_write_due(wake) {
+            self.run_task(|worker| worker.write(must_sync, stop));
         }
         if stop {
             return None;
@@ -248,11 +249,11 @@ impl Worker {
         if let Some(bytes) = log_bytes {
             self.backend.lend_reserve(bytes);
         }
-        busy |= self.attempt(|worker| worker.collect(step_bytes));
+        busy |= self.run_task(|worker| worker.collect(step_bytes));
         yield_if_throttled();
-        self.is_reclaiming = self.attempt(|worker| worker.reclaim(step_bytes));
+        self.is_reclaiming = self.run_task(|worker| worker.reclaim(step_bytes));
         busy |= self.is_reclaiming;
-        busy |= self.attempt(|worker| worker.rewrite(step_bytes));
+        busy |= self.run_task(|worker| worker.rewrite(step_bytes));
 
         self.shared.is_busy.store(busy, Ordering::Relaxed);
         self.report();
@@ -270,7 +271,7 @@ impl Worker {
     }
 
     /// Runs a task unless the storage has failed. Returns whether the task has more to do at once.
-    fn attempt(&mut self, task: impl FnOnce(&mut Worker) -> Result<bool>) -> bool {
+    fn run_task(&mut self, task: impl FnOnce(&mut Worker) -> Result<bool>) -> bool {
         let more = if self.failed { Err(Error::Stopped) } else { task(self) };
         self.shared.tasks.fetch_add(1, Ordering::Relaxed);
         more.unwrap_or_else(|err| {
@@ -281,32 +282,29 @@ impl Worker {
 
     /// Whether the last write has failed for a cause that may pass.
     fn must_reopen(&self) -> bool {
-        self.is_refused || self.is_short
+        self.hit_full_disk || self.hit_shortage
     }
 
     fn is_idle(&self) -> bool {
         let has_compacted = self.store.compaction_done() >= self.store.revisions().1;
-        has_compacted && !self.dirty && !self.unwritten && self.waiting.is_empty() && self.store.history().stats().tail_bytes == 0
+        has_compacted && !self.dirty && !self.has_unwritten_marks && self.waiting.is_empty() && self.store.history().stats().tail_bytes == 0
     }
 
     fn is_sync_due(&self) -> bool {
         let stats = self.store.history().stats();
-        let elapsed = self.now().saturating_sub(self.synced);
+        let elapsed = self.now().saturating_sub(self.synced_at);
         // The log can grow without changing the state much, as with transactions whose compares fail.
         let is_log_large = elapsed >= POLL_INTERVAL && self.shared.controller().debt(Debt::Log) > 0;
         let is_large = (stats.written_bytes + stats.tail_bytes).saturating_sub(self.synced_bytes) >= scaled(SYNC_BYTES);
-        if self.must_reopen() || self.is_unwritable {
-            self.is_write_due(false)
-        } else {
-            is_log_large || is_large || elapsed >= SYNC_INTERVAL
-        }
+        if self.must_reopen() || self.hit_damage { self.is_write_due(false) } else { is_log_large || is_large || elapsed >= SYNC_INTERVAL }
     }
 
-    /// Dead-record marks are written at once, because the next round of compaction waits for that write.
+    /// Whether to write now. `is_requested` means that the thread was woken to write. Dead-record marks are written at once, because the
+    /// next round of compaction waits for that write.
     fn is_write_due(&self, is_requested: bool) -> bool {
         let history = self.store.history();
-        let elapsed = self.now().saturating_sub(self.written);
-        if self.must_reopen() || self.is_unwritable {
+        let elapsed = self.now().saturating_sub(self.written_at);
+        if self.must_reopen() || self.hit_damage {
             return elapsed >= FULL_RETRY;
         }
         is_requested || elapsed >= WRITE_INTERVAL || history.pending_dead_records() > 0 || history.unwritten_bytes() >= WRITE_BYTES
@@ -325,10 +323,10 @@ impl Worker {
 
         self.shared.controller().reset();
         self.dirty = false;
-        self.is_refused = false;
-        self.is_short = false;
-        self.is_unwritable = false;
-        self.unwritten = false;
+        self.hit_full_disk = false;
+        self.hit_shortage = false;
+        self.hit_damage = false;
+        self.has_unwritten_marks = false;
         self.synced_bytes = 0;
         self.paused_until = Duration::ZERO;
     }
@@ -340,9 +338,9 @@ impl Worker {
         let is_full = self.report_room(&space);
 
         let requested = self.store.revisions().1;
-        self.unwritten &= history.pending_dead_records() > 0 || self.must_reopen();
+        self.has_unwritten_marks &= history.pending_dead_records() > 0 || self.must_reopen();
         // A compaction is complete only when all its dead-record marks are written.
-        let compacted = if self.unwritten { *self.shared.compacted.borrow() } else { self.store.compaction_done() };
+        let compacted = if self.has_unwritten_marks { *self.shared.compacted.borrow() } else { self.store.compaction_done() };
         let observation = Observation {
             appended: history.appended_bytes(),
             in_use: history.live_bytes(),
@@ -355,7 +353,7 @@ impl Worker {
 
         let mut controller = self.shared.controller();
         controller.observe(observation);
-        // On a full disk nothing is written, so the controller sees no debt.
+        // The controller aborts reads only once writes have piled up behind them. On a full disk none do, so abort the reads at once.
         let must_abort_reads = controller.must_abort_reads() || (is_full && observation.is_blocked);
         drop(controller);
         if must_abort_reads && self.store.revoke_pins(requested) {
@@ -374,7 +372,7 @@ impl Worker {
         let history = self.store.history();
         let room = space.room_bytes.saturating_sub(history.unwritten_bytes());
         let room_min = if self.shared.full.load(Ordering::Relaxed) { RESUME_BYTES } else { RESUME_BYTES / 2 };
-        let is_full = self.is_refused || space.is_low || room < room_min;
+        let is_full = self.hit_full_disk || space.is_low || room < room_min;
         self.set_full(is_full, &"only reserved space is left");
 
         // The log may be on the same disk, and grows by as much as the state.
@@ -388,8 +386,9 @@ impl Worker {
         let for_live_keys = self.store.deletion_bytes();
         // The worst case is that all unwritten bytes are tombstones of the shortest key, which cost the most for their size in memory.
         let tombstones_max = self.store.history().unwritten_bytes().div_ceil(RECORD_OVERHEAD);
-        let most = if self.is_refused { u64::MAX } else { for_live_keys + tombstones_max * deletion_cost(0) };
-        self.deletion_bytes = self.deletion_bytes.clamp(for_live_keys, most);
+        // After a write has found the disk full, the reserve does not shrink at all.
+        let reserve_max = if self.hit_full_disk { u64::MAX } else { for_live_keys + tombstones_max * deletion_cost(0) };
+        self.deletion_bytes = self.deletion_bytes.clamp(for_live_keys, reserve_max);
         self.backend.reserve_for_deletion(self.deletion_bytes);
     }
 
@@ -404,12 +403,13 @@ impl Worker {
         }
     }
 
-    /// Writes the applied changes, and syncs if `sync` is set. If the last write found the disk full, the storage is reopened first.
+    /// Writes the applied changes, and syncs if `sync` is set. `is_last` marks the write before the thread stops. If the previous write
+    /// found the disk full, the storage is reopened first.
     fn write(&mut self, sync: bool, is_last: bool) -> Result<bool> {
         let outcome = self.try_write(sync, is_last);
-        self.is_unwritable = false;
+        self.hit_damage = false;
         if let Err(err @ Error::Corrupt { .. }) = &outcome {
-            self.is_unwritable = true;
+            self.hit_damage = true;
             self.dirty = true;
             self.events.failed(err.clone());
         }
@@ -418,7 +418,7 @@ impl Worker {
 
     fn try_write(&mut self, sync: bool, is_last: bool) -> Result<()> {
         let began = self.now();
-        self.written = began;
+        self.written_at = began;
         if self.must_reopen() {
             // The failed handle refuses further writes; a reopened handle may find space.
             self.backend.reopen()?;
@@ -427,14 +427,14 @@ impl Worker {
         // Write only once per turn. Later changes wait for the next turn, because small batches are expensive, in syncs and in bytes.
         let has_written = self.store.history().write_out()?;
         self.dirty |= has_written || self.must_reopen();
-        self.is_refused = false;
-        self.is_short = false;
+        self.hit_full_disk = false;
+        self.hit_shortage = false;
 
         let syncs = sync && self.dirty;
         let applied = if syncs { self.store.history().sync()? } else { None };
         if sync {
             self.dirty = false;
-            self.synced = self.now();
+            self.synced_at = self.now();
             self.synced_bytes = self.store.history().stats().written_bytes;
         }
 
@@ -460,12 +460,12 @@ impl Worker {
         }
 
         if err.is_disk_full() {
-            self.is_refused = true;
+            self.hit_full_disk = true;
             self.set_full(true, &err);
         } else if err.is_shortage() {
             self.counters.shortage().record(&err);
             self.dirty = true;
-            if !std::mem::replace(&mut self.is_short, true) {
+            if !std::mem::replace(&mut self.hit_shortage, true) {
                 tracing::warn!(error = %err, "failed to write the state; retrying");
             }
         } else if matches!(err, Error::Corrupt { .. }) {
@@ -496,7 +496,7 @@ impl Worker {
             self.compaction_began.get_or_insert(step_began);
             self.shared.compaction_steps.observe(self.now().saturating_sub(step_began));
             self.counters.compacted_keys.add(removed as u64);
-            self.unwritten |= removed > 0;
+            self.has_unwritten_marks |= removed > 0;
             steps += usize::from(removed > 0);
             yield_if_throttled();
         }
@@ -512,9 +512,10 @@ impl Worker {
         }
 
         let space = self.backend.space();
-        if self.is_refused || space.free_bytes.saturating_add(space.reserve_bytes) < 2 * FULL_COLLECT_BYTES as u64 {
+        if self.hit_full_disk || space.free_bytes.saturating_add(space.reserve_bytes) < 2 * FULL_COLLECT_BYTES as u64 {
             return Ok(false);
         }
+        // While waste is being reclaimed, repack nothing, but report that there is more to do.
         Ok(self.is_reclaiming || history.collect(FULL_COLLECT_BYTES)?)
     }
 

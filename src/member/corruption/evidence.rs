@@ -50,16 +50,16 @@ impl Comparison {
     /// Determines which members' hashes differ from that of a majority of the voters.
     pub fn verdict(&self) -> HashOutcome {
         let Comparison { voters, hashes, .. } = self;
-        let mut holders: BTreeMap<u32, usize> = BTreeMap::new();
+        let mut voters_by_hash: BTreeMap<u32, usize> = BTreeMap::new();
         for (id, hash) in hashes {
-            *holders.entry(*hash).or_default() += usize::from(voters.contains(id));
+            *voters_by_hash.entry(*hash).or_default() += usize::from(voters.contains(id));
         }
-        if holders.len() <= 1 {
+        if voters_by_hash.len() <= 1 {
             return HashOutcome::Equal;
         }
 
         let missing = voters.iter().filter(|id| !hashes.contains_key(id)).count();
-        match holders.into_iter().max_by_key(|(_, count)| *count) {
+        match voters_by_hash.into_iter().max_by_key(|(_, count)| *count) {
             Some((right, count)) if count * 2 > voters.len() => {
                 HashOutcome::Wrong(hashes.iter().filter(|(_, hash)| **hash != right).map(|(id, _)| *id).collect())
             }
@@ -68,7 +68,7 @@ impl Comparison {
         }
     }
 
-    /// Whether this comparison says nothing about a member.
+    /// Whether this comparison says nothing about a member: it gave no hash, or there was no other hash to compare it with.
     fn leaves_open(&self, member: u64) -> bool {
         self.skipped.contains(&member) || (self.hashes.len() == 1 && self.hashes.contains_key(&member))
     }
@@ -87,7 +87,8 @@ impl Suspects {
         self.0.contains_key(&member)
     }
 
-    /// Adds a comparison. Returns its verdict, as far as that confirms an earlier mismatch.
+    /// Adds a comparison, and updates the suspects. Returns the verdict if it confirms an earlier mismatch. `Wrong` then lists only the
+    /// members that have failed twice. A verdict without a majority is confirmed only if all compared members have failed twice.
     pub fn record(&mut self, comparison: &Comparison) -> Option<HashOutcome> {
         let verdict = comparison.verdict();
         let failed = match &verdict {
@@ -95,6 +96,8 @@ impl Suspects {
             HashOutcome::Wrong(wrong) => wrong.clone(),
             HashOutcome::Undecided | HashOutcome::NoMajority => comparison.hashes.keys().copied().collect(),
         };
+
+        // Comparing the cached hashes of one compaction a second time proves nothing new.
         let is_independent = |earlier: &HashSource| *earlier == HashSource::Recomputed || *earlier != comparison.source;
         let has_failed_before = |id: &u64| self.0.get(id).is_some_and(is_independent) || has_fault(Fault::UnpinnedHashes);
         let confirmed: Vec<u64> = failed.iter().copied().filter(has_failed_before).collect();

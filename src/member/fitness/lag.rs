@@ -7,6 +7,7 @@ use std::time::Duration;
 
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct LagDetector {
+    /// The index of the picked entry, and how long it has waited so far.
     target: u64,
     waited: Duration,
     /// The wait for the previous target. It keeps a member that advances, but stays far behind, from looking current at each new target.

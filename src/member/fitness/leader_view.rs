@@ -34,17 +34,22 @@ impl Fitness {
         let membership = now.membership_config.membership();
         let Quorums { has_quorum, can_commit } = self.quorums(&now, tenure);
         let Disks { log, state, .. } = *lock(&self.disks);
+
         let followers = membership.voter_ids().filter(|voter| *voter != id && self.is_ready(&now, *voter)).map(|voter| {
             let condition = self.reported(voter).unwrap_or_default();
             Follower { id: voter, matched: self.known_log(&now, voter), condition }
         });
         let followers = followers.filter(|follower| !self.ctx.machine.is_corrupt(follower.id)).collect();
+
         let is_listed = |membership: &StoredMembership| membership.membership().get_node(&id).is_some();
         let reports = || membership.voter_ids().filter(|voter| *voter != id).filter_map(|voter| Some((voter, self.reported(voter)?)));
+        // Pairs of a voter and a leader that has recently failed to serve it.
         let failures = reports()
             .chain([(id, own.clone())])
             .flat_map(|(voter, report)| report.failed_leaders.into_iter().map(move |failed| (voter, failed)));
-        // A quicker entry causes no lag, and a slower one may hang on this member's disk.
+
+        // An entry excuses this leader's lag only if applying it takes this long. A quicker entry causes no lag, and a slower one suggests
+        // that this member's disk hangs.
         let long_entry_durations = self.ctx.options.election_timeout..2 * self.ctx.request_timeout();
         LeaderView {
             has_other_quorum: reports().any(|(_, report)| {
@@ -81,7 +86,8 @@ impl Fitness {
         self.ctx.leadership.contact(now, id).recent && self.known_log(now, id) + LAG_MAX >= now.last_log_index.unwrap_or(0)
     }
 
-    /// The index up to which a follower is known to have this leader's log. A leader whose appends never arrive has only the report.
+    /// The index up to which a follower is known to have this leader's log. If this leader's appends never arrive, the follower has
+    /// acknowledged nothing, so the commit index that it reports counts too.
     fn known_log(&self, now: &RaftMetrics<TypeConfig>, id: u64) -> u64 {
         matched(now, id).max(self.reported(id).map_or(0, |condition| condition.committed))
     }

@@ -23,6 +23,7 @@ impl Fitness {
             self.lost_entries.clear_if_caught_up().await;
             self.announce();
             let is_joining = self.ctx.identity.joined && !self.ctx.leadership.is_member();
+            // Without peers there is no other member to take over, so forget all findings and sleep.
             if !self.ctx.leadership.has_peers() && !is_joining {
                 *lock(&self.disks) = Disks::default();
                 self.service.reset();
@@ -30,14 +31,15 @@ impl Fitness {
                 self.ctx.leadership.peers().await;
             }
 
-            // A link that comes or goes changes the voters that this member reaches, and the others learn that at once.
+            // Wait for the next poll. Meanwhile announce each change of a link at once, because it changes which voters this member
+            // reaches.
             let mut tick = std::pin::pin!(self.ctx.next_tick(period));
             while tokio::select! { biased; () = &mut tick => false, _ = links.changed() => true } {
                 self.announce();
             }
 
             let log_at = self.ctx.wal.waits_at();
-            let state_at = self.background.works_at();
+            let state_at = self.background.current_turn();
             let state_progress = self.background.progress();
             {
                 let mut disks = lock(&self.disks);
@@ -54,8 +56,9 @@ impl Fitness {
     }
 
     fn findings(&self) -> Findings {
-        let is_named = self.reported(self.ctx.leadership.leader()).is_some_and(|leader| leader.not_replicating.contains(&self.ctx.id()));
-        Findings { election_timeout: self.slowest_election_timeout(), is_starved: is_named && self.problem() == Problem::None }
+        // The leader lists the followers that respond but acknowledge no entries.
+        let is_stalled = self.reported(self.ctx.leadership.leader()).is_some_and(|leader| leader.not_replicating.contains(&self.ctx.id()));
+        Findings { election_timeout: self.slowest_election_timeout(), is_starved: is_stalled && self.problem() == Problem::None }
     }
 
     /// The problems that the members report, and the followers whose replication has stalled.
@@ -71,7 +74,8 @@ impl Fitness {
         let problems = membership.nodes().map(|(&id, _)| {
             let reported = if id == self.ctx.id() { own.clone() } else { self.reported(id).unwrap_or_default() };
 
-            // A follower's silence is a matter for elections, and a transfer in progress is no stall.
+            // As the leader, time how long a lagging follower stays at the same index. A silent follower does not count, because the check
+            // for a quorum covers it. Nor does a follower that is receiving a large append or a snapshot.
             let lags = now.state == ServerState::Leader && id != self.ctx.id() && matched(&now, id) < now.last_log_index.unwrap_or(0);
             let waits = lags && !self.is_receiving(id) && self.ctx.leadership.contact(&now, id).recent;
             lock(&self.replication).entry(id).or_default().poll(waits.then(|| matched(&now, id)), period, timeout);
@@ -89,7 +93,7 @@ impl Fitness {
         problems.filter(|(_, problem)| ![Problem::None, Problem::Stopping, Problem::Corrupt].contains(problem)).collect()
     }
 
-    /// Whether a large append or a snapshot to a follower is making progress. Without streams, any snapshot is assumed to.
+    /// Whether a large append or a snapshot to a follower is making progress. Unary calls show no progress, so there any snapshot counts.
     fn is_receiving(&self, id: u64) -> bool {
         let Some(link) = self.ctx.network.transport.get(id) else { return false };
         let timeout = self.ctx.options.election_timeout;

@@ -17,12 +17,12 @@ const DECAY: u32 = 4;
 const SUSPECT_TIMEOUTS: u32 = 10;
 const SUSPECT_DOUBLINGS_MAX: u32 = 6;
 
-/// The waits beyond which requests count as failing.
+/// The waits without an answer beyond which requests count as failing.
 #[derive(Clone, Copy)]
 pub(super) struct WaitLimits {
-    /// Without a large transfer in progress.
+    /// The limit while no large transfer is in progress that would explain the wait.
     pub stalled: Duration,
-    /// In any case.
+    /// The limit even during such a transfer.
     pub total: Duration,
 }
 
@@ -31,6 +31,7 @@ pub(super) struct WaitLimits {
 pub(super) struct FailureDetector {
     /// Whether a poll has seen a request waiting since the last answer. That first poll adds no time, because the request may be new.
     has_waited: bool,
+    /// The waits since the last answer, which are measured against the [`WaitLimits`] of the same names.
     stalled: Duration,
     total: Duration,
     /// How much longer the requests count as failing. A few answers between two stalls do not end the failure.
@@ -66,6 +67,7 @@ pub(super) struct Suspects(BTreeMap<u64, Suspect>);
 
 #[derive(Debug, Default)]
 struct Suspect {
+    /// The term of the last failure. A failure in a further term doubles the time for which the leader is remembered.
     term: u64,
     doublings: u32,
     since_failure: Duration,
@@ -74,6 +76,7 @@ struct Suspect {
 impl Suspects {
     /// Records a poll. `failing` is the leader that currently fails this member, and its term.
     pub fn poll(&mut self, failing: Option<(u64, u64)>, period: Duration, election_timeout: Duration) {
+        // Keep an entry beyond its period, so that a leader which fails again soon continues with its doubled period.
         self.0.retain(|_, suspect| {
             suspect.since_failure += period;
             suspect.since_failure < 2 * remembered(SUSPECT_DOUBLINGS_MAX, election_timeout)
@@ -85,6 +88,7 @@ impl Suspects {
         }
     }
 
+    /// The leaders whose last failure is still remembered.
     pub fn ids(&self, election_timeout: Duration) -> Vec<u64> {
         let current = self.0.iter().filter(|(_, suspect)| suspect.since_failure < remembered(suspect.doublings, election_timeout));
         current.map(|(id, _)| *id).collect()

@@ -24,6 +24,7 @@ impl Fitness {
     pub fn problem(&self) -> Problem {
         let Disks { log, state, .. } = *lock(&self.disks);
         let timeout = self.ctx.options.election_timeout;
+        // An overdue entry is this member's own backlog only if it has received the commit. Otherwise the leader may be at fault.
         let has_entry = |index: u64| self.ctx.raft.metrics().borrow_watched().local_committed.is_some_and(|id| id.index >= index);
         // Tolerate a longer stall without a backlog, because clients wait for the state disk only once many writes have accumulated.
         let state_limit = if self.ctx.store().history().is_behind() { timeout } else { STALL_TIMEOUTS * timeout };
@@ -49,7 +50,7 @@ impl Fitness {
         let is_log_stalled = log.current() >= limit;
         let is_state_stalled = state_steps.current() >= limit;
 
-        // Four problems count only while no more serious reason not to lead hides them.
+        // The rows that compare `leading` take their problem from the other list, so they hold only if it is the most serious one there.
         let leading = self.problem();
         let own = first_that_holds([
             (leading == Problem::Rebuilding, Problem::Rebuilding),

@@ -6,7 +6,8 @@
 //! ```
 //!
 //! # Invariants
-//! - A follower never refuses entries for the sake of its reserve while the cluster needs it to commit. A delete may follow them.
+//! - A follower never refuses entries for the sake of its reserve while the cluster needs it to commit. A delete that frees space may
+//!   follow them in the log.
 
 use openraft::async_runtime::watch::WatchReceiver;
 
@@ -47,17 +48,23 @@ fn takes_puts(condition: &Condition) -> bool {
 impl Fitness {
     /// Whether the voters that this member reaches are a quorum only with one whose disk is full.
     pub fn is_quorum_full(&self) -> bool {
-        if self.is_quorum_with(!self.is_disk_full(), takes_puts) || !self.is_quorum_with(true, |_| true) {
+        let is_quorum_connected = || self.is_quorum_with(true, |_| true);
+        let has_quorum_with_room = self.is_quorum_with(!self.is_disk_full(), takes_puts);
+        if has_quorum_with_room || !is_quorum_connected() {
             return false;
         }
+
+        // A voter may also fail to take puts for another reason, such as lag, so check that a disk really is full.
         let stored = self.ctx.raft.metrics().borrow_watched().membership_config.clone();
         self.is_disk_full() || stored.voter_ids().any(|id| self.condition_of(id).as_ref().is_some_and(is_full))
     }
 
-    /// Whether this member may refuse entries that need space, because the other voters can commit without it.
+    /// Whether this member may refuse entries that need space, because the other voters can commit without it. `are_committed` says that
+    /// those entries are already committed.
     pub(in crate::member) fn may_refuse_puts(&self, are_committed: bool) -> bool {
-        self.is_quorum_with(false, |condition| match condition.problem() {
-            // That member still accepts deletes and compactions, unless it has refused these entries too.
+        let counts_self = false;
+        self.is_quorum_with(counts_self, |condition| match condition.problem() {
+            // A full voter can still commit the deletes and compactions that follow, provided that it has not refused these entries too.
             Problem::DiskFull => are_committed && !condition.is_lagging,
             _ => takes_puts(condition),
         })

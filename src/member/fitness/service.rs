@@ -41,10 +41,11 @@ pub(super) struct Service {
 struct State {
     term: u64,
     lag: LagDetector,
-    /// A follower's kinds of forwarded calls. A leader uses the first detector for the entries of its log.
+    /// On a follower, one detector for each kind of call to the leader. A leader uses only the first, for its own uncommitted entries.
     requests: [FailureDetector; CALL_KINDS],
     /// The index that this member had committed at the last poll.
     committed: u64,
+    /// The current leader, while it fails to serve this member.
     failing_leader: Option<u64>,
     suspects: Suspects,
 }
@@ -91,7 +92,8 @@ impl Service {
         self.ctx.set_shedding(false);
     }
 
-    /// Returns whether entries or requests are waiting, so that the next poll should come soon.
+    /// Updates the detectors, and starts or stops shedding clients. Returns whether entries or requests are waiting, so that the next poll
+    /// should come soon.
     pub fn poll(&self, findings: Findings, period: Duration) -> bool {
         let ctx = &self.ctx;
         let leadership = &ctx.leadership;
@@ -102,11 +104,13 @@ impl Service {
         };
         let leader = leadership.leader();
         let term = leadership.term();
-        // The leader may be missing from an outdated membership.
+
+        // Add the leader explicitly, because this member's membership may be too old to list it.
         let links: Vec<_> =
             leadership.presumed_voters().into_iter().chain([leader]).filter_map(|id| ctx.network.transport.get(id)).collect();
         let peers: Vec<Condition> =
             links.iter().filter(|link| link.is_connected()).map(|link| link.condition().unwrap_or_default()).collect();
+
         let is_leader = leadership.is_leader();
         let timeout = ctx.options.election_timeout;
         let is_transferring = links.iter().filter(|link| is_leader || link.id() == leader).any(|link| link.has_transferred_within(timeout));
@@ -114,6 +118,7 @@ impl Service {
             leader != 0 && (is_leader || leadership.heard().is_some_and(|heard| heard.elapsed() < findings.election_timeout));
         let applied = ctx.machine.applied_log_id().map_or(0, |id| id.index);
 
+        // Start over in a new term, and while no leader is heard: those waits are not the current leader's fault.
         let mut state = lock(&self.state);
         let is_new_term = std::mem::replace(&mut state.term, term) != term;
         if is_new_term {
@@ -124,10 +129,12 @@ impl Service {
             state.requests = Default::default();
         }
 
+        // Measure the lag behind the newest commit that any member is known to have.
         let announced = self.announced_commit.load(Ordering::Relaxed);
         let cluster_commit = peers.iter().map(|peer| peer.committed).fold(committed.max(announced), u64::max);
         state.lag.poll(applied, cluster_commit, period);
 
+        // A leader sends no calls to itself, so its uncommitted entries count as waiting requests, and a commit counts as an answer.
         let own_log = CallActivity { is_waiting: last > committed, has_answer: state.committed != committed };
         state.committed = committed;
         let activities = if is_leader { [own_log, CallActivity::default()] } else { self.leader.take_activity() };
@@ -139,11 +146,13 @@ impl Service {
             detector.poll(activity, is_transferring, period, limits);
         }
 
+        // Report a leader that fails this member, and remember it unless it is this member itself.
         let fails = hears_leader && (findings.is_starved || state.requests.iter().any(FailureDetector::is_failing));
         state.failing_leader = (fails && !has_fault(Fault::OutcomesIgnored)).then_some(leader);
         let suspect = if is_leader { None } else { state.failing_leader.map(|leader| (leader, term)) };
         state.suspects.poll(suspect, period, timeout);
 
+        // Shed clients only if some peer is current enough to serve them.
         let is_behind = state.lag.lag() >= ctx.request_timeout();
         drop(state);
         let sheds = is_behind && peers.iter().any(|peer| !peer.is_lagging) && !has_fault(Fault::NoShedding);

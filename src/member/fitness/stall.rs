@@ -16,10 +16,12 @@ const LATENCY_TIMEOUTS: u32 = 2;
 
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct StallDetector {
+    /// Where the work was waiting at the last poll, and for how long it has been waiting there.
     position: Option<u64>,
     current: Duration,
+    /// The longest recent wait, which [decays](DECAY) slowly. It keeps a member unfit for a while after a stall.
     remembered: Duration,
-    /// The longest wait of the last [`LATENCY_TIMEOUTS`], and the time since it ended.
+    /// The longest wait of the last [`LATENCY_TIMEOUTS`], and the time since it ended. It extends the election timeout.
     latency: Duration,
     latency_age: Duration,
 }
@@ -30,6 +32,7 @@ impl StallDetector {
         self.current = if position.is_some() && position == self.position { self.current + period } else { Duration::ZERO };
         self.remembered = self.remembered.saturating_sub(period / DECAY).max(self.current).min(REMEMBERED_TIMEOUTS_MAX * election_timeout);
         self.position = position;
+
         self.latency_age += period;
         if self.current >= self.latency || self.latency_age > LATENCY_TIMEOUTS * election_timeout {
             self.latency = self.current;

@@ -108,6 +108,7 @@ impl LeaderView {
         // An unfit leader hands over only to a follower that does not share its problem.
         let problem = self.condition.problem();
         let transferee = self.best(|follower| match problem {
+            // The leader is fit, or the cause may lie with another member.
             Problem::None | Problem::NotReplicating | Problem::Behind | Problem::RequestsFailing => false,
             Problem::LogStalled => is_faster(follower.condition.log_delay_ms, self.log_wait) && self.can_replace(follower),
             Problem::StateStalled => self.has_faster_state_disk(follower),

@@ -5,7 +5,7 @@
 //!
 //! ```text
 //! the leader leaves    it hands over to a voter that stays, and that one goes on with the change
-//! a follower leaves    the leader gives it notice. It refuses new calls as not executed, finishes the others, and then responds
+//! a follower leaves    the leader gives it notice. The follower refuses new calls, finishes those in flight, and then responds
 //! ```
 //!
 //! # Invariants
@@ -35,14 +35,14 @@ impl ClusterMembership {
         let leaving: Vec<u64> = current.voter_ids().filter(|id| next.get_node(id).is_none()).collect();
 
         if leaving.contains(&self.ctx.id()) {
-            // A voter that has just been promoted comes last.
+            // Prefer a voter of the old set to one that this same change has just promoted.
             let is_new = |id: &u64| current.get_joint_config().first().is_some_and(|voters| !voters.contains(id));
             let is_able = |id: &u64| self.fitness.problem_of(*id).is_none() && self.transfer.check_transferee(*id).is_ok();
             let hand_over = async {
                 loop {
                     match next.voter_ids().filter(is_able).min_by_key(is_new) {
                         Some(to) => return self.transfer.move_leader(to).await,
-                        // A new leader has yet to hear from the others.
+                        // No voter is ready yet, for example because this leader is new and has not heard from them.
                         None => self.ctx.pause(LEADER_RETRY).await?,
                     }
                 }

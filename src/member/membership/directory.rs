@@ -62,7 +62,8 @@ impl ClusterMembership {
 
     /// Lists the members for another member, or for a node that is about to join.
     pub async fn serve_members(&self, request: MembersRequest) -> Result<MembersResponse> {
-        // Before the first user is created, the directory is closed to releases that would serve it without authentication.
+        // The sender is about to create the first user. Mark the data directory, so that releases which would serve it without
+        // authentication refuse to open it.
         if request.users_follow {
             self.ctx.with_dir(dir::upgrade).await?;
         }
@@ -75,7 +76,8 @@ impl ClusterMembership {
         let members = self.members().1;
         let applied = Some(self.ctx.machine.applied_log_id().map_or(0, |id| id.index));
         let is_disk_full = self.fitness.is_disk_full();
-        // Encoded messages merge when they are concatenated.
+
+        // Add the backup settings to the encoded condition: concatenating two protobuf messages merges them.
         let backups = Condition { backups: self.ctx.counters().backups.setup().clone(), ..Condition::default() };
         let condition = Some([&self.ctx.network.transport.encoded_condition()[..], &backups.encode_to_vec()].concat().into());
 
@@ -149,15 +151,17 @@ impl ClusterMembership {
         loop {
             let membership = machine.applied().membership;
             let votes = is_voter(membership.membership(), id);
-            let belongs = membership.membership().get_node(&id).is_some_and(|member| votes || !member.voter_to_be);
-            if !belongs || membership.nodes().count() == 1 {
+            let has_final_role = membership.membership().get_node(&id).is_some_and(|member| votes || !member.voter_to_be);
+            // Wait until this member is listed and awaits no promotion, and until there are peers.
+            if !has_final_role || membership.nodes().count() == 1 {
                 if metrics.changed().await.is_err() {
                     return;
                 }
                 continue;
             }
 
-            // A leader that runs an earlier release drops the `knows_users` field. The other members then ask this member directly.
+            // A leader that runs an earlier release drops the `knows_users` field. So after one proposal, ignore that field, or this loop
+            // would never end. The other members then ask this member directly.
             let matches_otherwise = |known: &MemberAttributes| MemberAttributes { knows_users: own.knows_users, ..known.clone() } == own;
             let is_published = |known: &MemberAttributes| *known == own || (is_proposed && matches_otherwise(known));
             if lock(&machine.members).attributes(id).is_some_and(is_published) {

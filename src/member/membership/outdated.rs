@@ -1,11 +1,11 @@
 //! Detects outdated data of a sole voter: the cluster has since gained other voters, but the machine was rolled back.
 //!
-//! Any other voter with old data needs a peer to be elected, and catches up from it. A sole voter would elect itself, and start a second
-//! history. So it must be stopped before Raft runs, on evidence from outside its log.
+//! A voter that has other voters in its log needs one of them to be elected, and catches up from it. A sole voter would elect itself, and
+//! start a second history. So it must be stopped before Raft runs, on evidence from outside its log: see [`OtherVotersAt`].
 //!
-//! If no such evidence arrives in time, it must at least never follow the cluster's leader. It may have reused a term of the history that
-//! it has lost, so that its entries have the ids of other entries. Raft would take the two logs for equal, and the states would differ for
-//! good.
+//! If no such evidence arrives in time, the member must at least never follow the real cluster's leader: see [`check_leader`]. By electing
+//! itself, it may have reused a term of the history that it has lost, so that different entries in the two logs have the same term and
+//! index. Raft would take the logs for equal, and the states would differ for good.
 
 use openraft::async_runtime::watch::WatchReceiver;
 
@@ -21,7 +21,8 @@ use crate::runtime::environment::{Fault, has_fault};
 pub(crate) struct OtherVotersAt(pub u64);
 
 impl OtherVotersAt {
-    /// Checks the latest membership in the log of member `id`, which is at `index`.
+    /// Checks the latest membership in the log of member `id`, which is at `index`. The log is outdated if that membership makes the member
+    /// the only voter, although the cluster had other voters at a later index.
     ///
     /// # Errors
     /// `Failed` if the log is outdated.
@@ -51,27 +52,39 @@ pub(in crate::member) fn check_leader(ctx: &MemberContext, leader: &Vote) -> Res
         return Ok(());
     }
 
-    let is_committed = is_only_voter(ctx.raft.metrics().borrow_watched().committed_membership_config.membership(), ctx.id());
+    // `votes_alone` refers to the latest membership in the log, which may not be committed yet.
+    let is_sole_voter_committed = is_only_voter(ctx.raft.metrics().borrow_watched().committed_membership_config.membership(), ctx.id());
     let last_term = ctx.wal.log_state().last.map_or(0, |last| last.term);
-    if ctx.vote().is_some_and(|own| is_of_lost_history(leader, &own, last_term, is_committed)) {
+    if ctx.vote().is_some_and(|own| is_of_lost_history(leader, &own, last_term, is_sole_voter_committed)) {
         ctx.fail(outdated(ctx.id()));
         return Err(outdated(ctx.id()));
     }
     Ok(())
 }
 
-/// Whether a leader cannot exist in the history of a sole voter, which has cast `own` vote, and whose log ends in `last_term`.
+/// Whether `leader` must come from a history that this member, a sole voter, has lost. `own` is this member's vote, and `last_term` is the
+/// term of its last log entry. `is_sole_voter_committed` says whether the membership that makes it the sole voter is committed.
 ///
-/// One other leader is possible: the member that is removing itself, until that is committed. It needs this member's vote for each term,
-/// and has appended an entry of that term by the time of the commit.
-fn is_of_lost_history(leader: &Vote, own: &Vote, last_term: u64, is_committed: bool) -> bool {
+/// A sole voter can have another leader in only one case: the cluster had two voters, and the other one is removing itself. That member
+/// may lead until its removal is committed. Such a leader passes two checks:
+///
+/// - This member has voted for it, because it could not be elected otherwise. A leader of an earlier term than `own` is exempt: its
+///   message may just be late, and Raft rejects it anyway.
+/// - If the removal is committed, this member's log has reached the leader's term, because a leader commits only by replicating an entry
+///   of its own term.
+fn is_of_lost_history(leader: &Vote, own: &Vote, last_term: u64, is_sole_voter_committed: bool) -> bool {
     let term = leader.leader_id.term;
-    let lacks_own_vote = term >= own.leader_id.term && (term, leader.leader_id.voted_for) != (own.leader_id.term, own.leader_id.voted_for);
-    // A response of a learner may have made this member adopt the leader's vote without granting it.
-    lacks_own_vote || (is_committed && term > last_term)
+    let has_voted_for_leader = (term, leader.leader_id.voted_for) == (own.leader_id.term, own.leader_id.voted_for);
+    let was_elected_without_own_vote = term >= own.leader_id.term && !has_voted_for_leader;
+
+    // The first check is not enough: this member may have adopted the leader's vote from a learner's response, without ever granting it.
+    let was_elected_after_removal = is_sole_voter_committed && term > last_term;
+    was_elected_without_own_vote || was_elected_after_removal
 }
 
 impl ClusterMembership {
+    /// Checks the log of this running member against evidence of other voters.
+    ///
     /// # Errors
     /// As [`OtherVotersAt::check`].
     pub fn check_current(&self, others: OtherVotersAt) -> Result<()> {

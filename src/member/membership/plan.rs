@@ -34,6 +34,7 @@ pub(super) struct MembershipView {
     pub at: Option<LogId>,
     pub membership: Membership,
     pub leader: u64,
+    /// The index of the leader's last log entry.
     pub last: u64,
     pub members: BTreeMap<u64, MemberStatus>,
     pub max_learners: usize,
@@ -49,10 +50,12 @@ pub(super) enum Plan {
 }
 
 impl MembershipView {
+    /// Counts the voters as clients see them, including those that await automatic promotion.
     fn count_voters(&self, which: impl Fn(&MemberStatus) -> bool) -> usize {
         self.members.values().filter(|member| member.voter && which(member)).count()
     }
 
+    /// The members that vote in Raft now.
     pub fn voters(&self) -> BTreeSet<u64> {
         self.membership.voter_ids().collect()
     }
@@ -61,7 +64,8 @@ impl MembershipView {
         self.membership.nodes().map(|(&id, member)| (id, member.clone())).collect()
     }
 
-    /// Whether a voter may be up but not counted yet: it is about to publish itself, or to respond to a new leader for the first time.
+    /// Whether a voter may be up but not counted yet. It either responds and has yet to publish itself, or has acknowledged nothing to this
+    /// leader, which may be new.
     pub fn is_settling(&self) -> bool {
         self.count_voters(|member| if member.active { !member.started } else { member.matched == 0 }) > 0
     }
@@ -103,6 +107,7 @@ impl MembershipView {
     }
 
     /// Validates a change. Returns the affected member and the entry to append. New members get ids from `new_id`.
+    /// With `strict`, a change that might cost the quorum is rejected.
     pub fn plan(&self, change: &Change, new_id: &mut dyn FnMut() -> u64, strict: bool) -> Result<(u64, Plan)> {
         match change {
             Change::Add(add) => {
@@ -120,6 +125,7 @@ impl MembershipView {
 
                 let member = Member { peer_urls: add.peer_urls.clone(), voter_to_be: !add.learner, ..Member::default() };
                 self.check_size(id, &member)?;
+                // A new voter that would raise the quorum starts as a learner. `voter_to_be` has it promoted later.
                 let votes = !add.learner && self.has_room_for_voter();
                 let plan = self.with(|voters, members| {
                     voters.extend(votes.then_some(id));
@@ -161,8 +167,8 @@ impl MembershipView {
                 if self.members.get(id).is_some_and(|member| member.voter) {
                     return Err(ApplyError::MemberNotLearner.into());
                 }
-                // A learner in a group is promoted only with its group. Unlike in etcd, a learner that is down is never ready, however much
-                // of the log it has: promoting it would reduce fault tolerance.
+                // A learner in a group (`enlisted` is not 0) is promoted only with its group. Unlike in etcd, a learner that is down is
+                // never ready, however much of the log it has: promoting it would reduce fault tolerance.
                 if member.enlisted != 0 || !self.is_in_sync(*id) || (strict && !self.is_active(*id)) {
                     return Err(ApplyError::LearnerNotReady.into());
                 }

@@ -1,4 +1,5 @@
-//! Automatic promotion of learners: individually if they were added as voters, or as a group if they were added as servers.
+//! Automatic promotion of learners: individually if they were added as voters, or as a group if they were added as servers, the
+//! members of the embedded mode.
 //!
 //! Servers join as learners, and are promoted in a single change once all of them have the log. A cluster thus grows from one server to
 //! three without ever having two, where the loss of either server would stop the cluster. Likewise, a replaced server leaves in the same
@@ -10,14 +11,16 @@
 //! [a b d]       c, in place of d             [a b d] to [a b c]; then [a b c], and d is removed
 //! ```
 //!
-//! The replacement of a dead server is promoted as soon as it runs, provided that the other voters can commit without it. Its vote can then
-//! elect one of them if the leader is lost while it catches up, which the dead server's cannot. If it stalls after that, it is not removed,
-//! because its place would be empty: [`stalled_voters`](ClusterMembership::stalled_voters) reports it, so that it can be replaced. A
-//! single server that fills a vacancy is promoted early too.
+//! The replacement of a dead server is promoted as soon as it runs, provided that the other voters can commit without it. If the leader is
+//! lost while the replacement catches up, the replacement's vote can then help to elect another, whereas the dead server's could not. If
+//! the replacement stalls after its promotion, it is not removed, because its place would be empty:
+//! [`stalled_voters`](ClusterMembership::stalled_voters) reports it, so that it can be replaced in turn. A single server that fills a
+//! vacancy is promoted early too.
 //!
-//! The intent is stored in the membership: each learner records its group and the members it replaces. This record is written by the entry
-//! that adds the learners, so any leader can continue after a leader change or a restart. Any leader also completes a joint membership.
-//! Only the timer that detects a learner without progress ([`StallTimers`]) restarts with each new leader.
+//! The intent is stored in the membership. A learner that was added as a voter has `voter_to_be`. A learner that was added as a server
+//! records its group in `enlisted` (0 for none), and the members it `replaces`. This record is written by the entry that adds the learners,
+//! so any leader can continue after a leader change or a restart. Any leader also completes a joint membership. Only the timer that detects
+//! a learner without progress ([`StallTimers`]) restarts with each new leader.
 //!
 //! # The leader's loop
 //! [`promote_learners`](ClusterMembership::promote_learners) polls the membership, and checks in this order:
@@ -167,7 +170,7 @@ impl MembershipView {
         for Enlisted { peer_urls, node } in new {
             let urls = checked_urls(peer_urls)?;
 
-            // A node that was rolled back to a client may take the place of its own dead member.
+            // A node must not be a member twice, unless it replaces its own dead member, as after it was rolled back to a client.
             let is_same_node = |(id, member): &(&u64, &Member)| member.node == *node && (!replaces.contains(id) || self.is_active(**id));
             if let Some((&id, _)) = members.iter().find(is_same_node) {
                 return Err(ineligible(reason::ALREADY_MEMBER, format!("the node at {} is {}", urls.join(", "), self.name(id))));
@@ -175,8 +178,8 @@ impl MembershipView {
 
             // The address of a dead server may have been reused by another node, or by the same machine with a new disk.
             let is_dead = |id: &u64| replaces.contains(id) || self.members.contains_key(id) && !self.is_active(*id);
-            let is_there = |(id, member): &(&u64, &Member)| !is_dead(id) && member.peer_urls.iter().any(|url| urls.contains(url));
-            if let Some((&id, _)) = members.iter().find(is_there) {
+            let holds_address = |(id, member): &(&u64, &Member)| !is_dead(id) && member.peer_urls.iter().any(|url| urls.contains(url));
+            if let Some((&id, _)) = members.iter().find(holds_address) {
                 let what = format!("{} is the address of {}; remove that member first", urls.join(", "), self.name(id));
                 return Err(ineligible(reason::ADDRESS_TAKEN, what));
             }
@@ -265,7 +268,8 @@ impl MembershipView {
             return up.first().or(down.first()).copied();
         }
 
-        // With a voter down, the first of the two would be needed for every commit before it has the log.
+        // Without a learner that has the log, promote one of two running learners; the other follows in the next step. That needs all
+        // voters to be up, or every commit would wait for the promoted learner to catch up.
         let second = if self.count_active(&voters) == voters.len() { up.get(1) } else { None };
         up.iter().find(|id| self.is_in_sync(**id)).or(second).copied()
     }
@@ -317,23 +321,23 @@ impl ClusterMembership {
 
     /// Promotes learners whenever this member leads.
     pub(in crate::member) async fn promote_learners(self: Arc<Self>) {
-        let mut stalled = StallTimers::default();
+        let mut timers = StallTimers::default();
         loop {
             self.ctx.next_tick(POLL_INTERVAL).await;
             if !self.ctx.leadership.is_leader() || !is_changing(self.ctx.raft.metrics().borrow_watched().membership_config.membership()) {
-                stalled = StallTimers::default();
+                timers = StallTimers::default();
                 self.ctx.leadership.leads().await;
                 continue;
             }
 
             let _one = self.one_change.lock().await;
-            if let Err(err) = self.promotion_step(&mut stalled).await {
+            if let Err(err) = self.promotion_step(&mut timers).await {
                 tracing::warn!(error = %err, "failed to promote learners; will retry");
             }
         }
     }
 
-    async fn promotion_step(&self, stalled: &mut StallTimers) -> Result<()> {
+    async fn promotion_step(&self, timers: &mut StallTimers) -> Result<()> {
         self.leave_joint().await?;
         let Some(view) = self.view() else { return Ok(()) };
 
@@ -347,7 +351,7 @@ impl ClusterMembership {
 
         let Some(step) = view.added_servers_step() else { return Ok(()) };
         let added: Vec<u64> = added_servers(&view.membership).into_keys().collect();
-        let stalled = self.find_stalled(stalled, &view, &added);
+        let stalled = self.find_stalled(timers, &view, &added);
         let reason = match step {
             Step::Remove(reason) => reason,
             _ if !stalled.is_empty() => format!("{} has made no progress for {:?}", hex_list(&stalled), self.promotion_timeout()),
@@ -361,6 +365,7 @@ impl ClusterMembership {
             }
         };
 
+        // The group cannot be promoted, so remove all of its learners.
         let plan = view.with(|_, members| members.retain(|id, _| !added.contains(id)))?;
         if self.append_within_timeout(plan, view.at).await? {
             tracing::warn!(
@@ -389,12 +394,14 @@ impl ClusterMembership {
 
     fn find_stalled(&self, timers: &mut StallTimers, view: &MembershipView, servers: &[u64]) -> Vec<u64> {
         let progress = servers.iter().map(|&id| {
-            // A transfer in flight is no progress by itself, because one that has stalled is started again.
+            // Count the completed steps of a snapshot, not the fact that one is in flight: a transfer that has stalled is just started
+            // again.
             let snapshot_steps = self.ctx.counters().peers.get(id).map_or(0, |peer| peer.snapshot_steps());
             let matched = view.members.get(&id).map_or(0, |member| member.matched);
             let has_log = view.is_in_sync(id) && view.is_active(id);
             if has_log && view.voters().contains(&id) {
-                // A learner with the log waits for its group. A voter has only to apply it, so further entries are no progress.
+                // A learner with the log only waits for its group, so it is never stalled. A voter with the log is still lagging because it
+                // has not applied the log. Further entries do not help with that, so report constant progress, which lets its timer run.
                 return (id, 0, false);
             }
             (id, matched + snapshot_steps, has_log)
