@@ -14,6 +14,7 @@
 //! | [`network`], [`rpc`] | clients of the other members; Raft's messages, and pipelined appends |
 //! | [`commit_notice`] | delays the appends that only announce a commit |
 //! | [`transfer`] | snapshots from one member to another |
+//! | [`timeline`], [`log_summary`] | the cluster's ancestry across restores; the writes in one copy of its data |
 //! | [`restored`] | the initial state of a cluster that is restored from a backup |
 //! | `seed` | writes the state and log of a stopped member, for a restore or a conversion from etcd |
 //! | `log_dump` | prints the log, for `quorate log` |

@@ -55,7 +55,8 @@ impl Alarms {
         raised.map(|&(alarm, member_id)| AlarmMember { member_id, alarm }).collect()
     }
 
-    /// Returns the members with a quota alarm, each with whether the usage at the time was higher than `in_use`, or is unknown.
+    /// Returns the members with a quota alarm, each with whether space has been freed since: `in_use` is below the usage at which the alarm
+    /// was raised. An unknown earlier usage counts as freed.
     pub fn raised_by_quota(&self, in_use: u64) -> impl Iterator<Item = (u64, bool)> {
         self.by_quota.iter().map(move |(member, then)| (*member, then.is_none_or(|then| in_use < then)))
     }
@@ -76,6 +77,7 @@ impl Alarms {
         let id = request.member_id;
         let member = AlarmMember { member_id: id, alarm: request.alarm };
         let mut changes = Vec::new();
+
         match action {
             AlarmAction::Get => return Ok((self.list(alarm), changes)),
             // etcd accepts a request with alarm type `None` and does nothing.
@@ -88,11 +90,12 @@ impl Alarms {
                     changes.push((member_name(META_QUOTA, id), Some(Bytes::new())));
                 }
             }
-            // A client has disarmed the quota's alarm meanwhile, and may have raised it again.
+            // The quota disarms only its own alarms. A client may have disarmed this one meanwhile, and raised it again.
             AlarmAction::Deactivate if by_quota && !self.by_quota.contains_key(&id) => return Ok((Vec::new(), changes)),
             AlarmAction::Deactivate if !self.raised.remove(&(request.alarm, id)) => return Ok((Vec::new(), changes)),
             AlarmAction::Deactivate => changes.push((alarm_name(&member), None)),
         }
+
         // The quota no longer owns an alarm that a client has raised or that was disarmed.
         let ends_quota_ownership = !by_quota || action == AlarmAction::Deactivate;
         if ends_quota_ownership && alarm == AlarmType::Nospace && self.by_quota.remove(&id).is_some() {

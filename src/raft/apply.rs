@@ -11,6 +11,10 @@
 //! commit  : records 2 and 3, lease 5 gone, applied = 17
 //! ```
 //!
+//! A command's `id` is usually 0. The values [`BY_QUOTA`], [`TTL_IS_FINAL`] and [`FROM_ETCD`] are markers. Any other id means that the
+//! proposing member has [claimed](crate::state::mvcc::claims) the response: that member keeps its own copy, so the others need not build a
+//! large one.
+//!
 //! # Invariants
 //! - A command's outcome depends only on the state and the command. An [`ApplyError`] is an outcome. Any other error, such as an unreadable
 //!   record, is a fault: the member replaces its state or stops, because it would otherwise diverge. The one exception to determinism is a
@@ -88,6 +92,7 @@ impl StateMachine {
 
     /// As [`apply_entry`](Self::apply_entry), but drops the commands after the one that writes `last_revision`. Only a restore may do that.
     pub(crate) fn apply_until(&self, entry: &RaftEntry, wants_outcomes: bool, last_revision: Option<i64>) -> Result<Vec<Outcome>> {
+        // A reader may see the entry's effects before it counts as applied, so the read index must cover it from now on.
         self.expose(entry.log_id);
         let began = self.now();
 
@@ -107,7 +112,8 @@ impl StateMachine {
         Ok(outcomes)
     }
 
-    /// Passes each command of an entry to `apply`, unless it exceeds the entry's limits.
+    /// Passes each command of an entry to `apply`, unless it exceeds the entry's limits. A [`Tally`] sums up the entry's work and the size
+    /// of its responses.
     fn apply_commands(
         &self,
         commands: &[internal::Command],
@@ -218,6 +224,7 @@ impl StateMachine {
                 *lock(&self.cluster_version) = Some(version);
                 Ok(Reply::ClusterVersion(Nothing {}))
             }
+            // A change of the timeline poses as member attributes, so that earlier releases ignore it.
             Some(command::Op::MemberAttributes(_)) if let Some(timeline) = &command.timeline => Ok(self.change_timeline(timeline, term)),
             Some(command::Op::MemberAttributes(attributes)) => {
                 let membership = lock(&self.applied).membership.clone();
@@ -315,7 +322,8 @@ impl StateMachine {
         Ok(Reply::LeaseCheckpoint(Nothing {}))
     }
 
-    /// Runs a write request, and passes its changes to the lessor and the watchers.
+    /// Runs a write request, and passes its changes to the lessor and the watchers. `request` gets the store's writer, and a test for
+    /// whether a lease exists.
     fn write<T>(
         &self,
         tally: &mut Tally,
@@ -323,6 +331,7 @@ impl StateMachine {
         request: impl FnOnce(&mut Writer<'_>, &dyn Fn(i64) -> bool) -> Result<T>,
     ) -> Result<T> {
         let store = self.store();
+        // A `sparing` writer drops its events if there are many, to save memory. They are then published in steps.
         let mut writer = pause.map_or_else(|| store.begin(), |pause| store.begin_in_steps(pause)).sparing();
         let response = request(&mut writer, &|id| lock(&self.lessor).contains(id));
         writer.tally.end_txn();
@@ -348,7 +357,8 @@ impl StateMachine {
         pause: Pause<'_>,
         request: impl FnOnce(&mut Writer<'_>, &dyn Fn(i64) -> bool) -> Result<T>,
     ) -> Result<T> {
-        let bytes_max = if id == 0 || self.claims.contains(id) { usize::MAX } else { UNCLAIMED_BYTES_MAX };
+        let is_claimed_elsewhere = id != 0 && !self.claims.contains(id);
+        let bytes_max = if is_claimed_elsewhere { UNCLAIMED_BYTES_MAX } else { usize::MAX };
         let before = tally.pair_bytes;
         let response = self.write(tally, pause, |writer, leases| {
             writer.limit_pairs(bytes_max);
@@ -357,6 +367,7 @@ impl StateMachine {
         if tally.pair_bytes - before > bytes_max { Err(ApplyError::TimeoutLeaderFail.into()) } else { Ok(response) }
     }
 
+    /// Finishes a long write, and calls `pause` between the steps of updating the lessor and the watchers.
     fn finish_in_steps(&self, writer: Writer<'_>, store: &Store, pause: &dyn Fn()) {
         self.are_keys_moving.store(true, Ordering::SeqCst);
         let committed = writer.finish();
@@ -371,19 +382,19 @@ impl StateMachine {
         }
     }
 
-    /// Moves keys between leases; see [`Committed::leases`](crate::state::mvcc::Committed::leases).
+    /// Moves keys between leases, where 0 stands for no lease; see [`Committed::leases`](crate::state::mvcc::Committed::leases).
     fn move_keys(&self, moves: &[(Bytes, i64, i64)]) {
         if moves.is_empty() {
             return;
         }
         let mut lessor = lock(&self.lessor);
-        for (key, left, joined) in moves {
-            if *left != 0 {
-                lessor.detach(*left, key);
+        for (key, old_lease, new_lease) in moves {
+            if *old_lease != 0 {
+                lessor.detach(*old_lease, key);
             }
             // Copy the key, because it is a slice of the request or of the whole entry, and would keep that buffer alive while attached.
-            if *joined != 0 && lessor.attach(*joined, Bytes::copy_from_slice(key)).is_err() {
-                tracing::error!(lease = *joined, "a key was attached to a lease that does not exist");
+            if *new_lease != 0 && lessor.attach(*new_lease, Bytes::copy_from_slice(key)).is_err() {
+                tracing::error!(lease = *new_lease, "a key was attached to a lease that does not exist");
             }
         }
     }
@@ -521,7 +532,7 @@ impl RaftStateMachine<TypeConfig> for Applier {
                 responder.send(outcomes);
             }
 
-            // A member that catches up may have any number of short entries at hand.
+            // Yield from time to time, because a member that catches up may have any number of short entries at hand.
             if inline_ops >= INLINE_OPS {
                 inline_ops = 0;
                 tokio::task::yield_now().await;
@@ -540,8 +551,10 @@ impl RaftStateMachine<TypeConfig> for Applier {
         };
         let revision = prepared.store().revision();
         let index = meta.last_log_id.map_or(0, |id| id.index);
-        // The member may have fetched a newer state by itself.
-        let is_installed = self.machine.install(*prepared, true).await.map_err(to_io)?;
+
+        // The snapshot is not installed if the member has fetched a newer state by itself. Raft's position advances either way.
+        let is_from_raft = true;
+        let is_installed = self.machine.install(*prepared, is_from_raft).await.map_err(to_io)?;
         self.machine.set_raft_position(Position { log_id: meta.last_log_id, membership: meta.last_membership.clone() });
         if is_installed {
             self.machine.resume();

@@ -35,10 +35,12 @@ type Request = AppendEntriesRequest<TypeConfig>;
 /// Passes on the requests for one member, except for the notices that a following request replaces.
 pub(super) fn coalesce(requests: impl Stream<Item = Request> + Unpin) -> impl Stream<Item = Request> + Unpin {
     let mut requests = requests.fuse();
+    // The notice that is being held back, and the timer that releases it.
     let mut held: Option<Request> = None;
     let mut timer: Option<Pin<Box<Sleep>>> = None;
     // The time of the first notice since the last entries.
     let mut noticed: Option<Instant> = None;
+    // How many notices in a row were followed by entries within `DELAY`.
     let mut steady: u32 = 0;
 
     stream::poll_fn(move |cx| {

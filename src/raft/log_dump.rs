@@ -68,10 +68,10 @@ const READ_BYTES: usize = 1 << 20;
 pub fn print(wal_dir: &Path, from: u64, json: bool, out: &mut impl Write) -> Result<()> {
     let wal_dir = &locate(wal_dir)?;
     let mut next = from;
-    let mut is_begun = false;
+    let mut has_header = false;
     let mut tries = TRIES;
     loop {
-        match attempt(wal_dir, &mut next, &mut is_begun, json, out) {
+        match print_remaining(wal_dir, &mut next, &mut has_header, json, out) {
             // The next attempt continues after the last printed entry.
             Err(Error::Corrupt { .. } | Error::Io { .. }) if tries > 1 && wal_dir.is_dir() => tries -= 1,
             done => return done,
@@ -91,16 +91,19 @@ fn locate(wal_dir: &Path) -> Result<PathBuf> {
     if inside.exists() { Ok(inside) } else { log_dir::last_used(&member) }
 }
 
-fn attempt(wal_dir: &Path, next: &mut u64, is_begun: &mut bool, json: bool, out: &mut impl Write) -> Result<()> {
+/// Opens the log, and prints it from index `next` on. Updates `next` and `has_header`, so that a retry prints nothing twice.
+fn print_remaining(wal_dir: &Path, next: &mut u64, has_header: &mut bool, json: bool, out: &mut impl Write) -> Result<()> {
     let (wal::Recovered { state, .. }, log) = wal::dump(wal_dir)?;
     let committed = state.committed.as_ref().and_then(|bytes| internal::LogId::decode(bytes.as_ref()).ok()).map_or(0, |id| id.index);
+
     let mut line = String::new();
-    if !json && !*is_begun {
+    if !json && !*has_header {
         let range =
             if state.first < state.next() { format!("entries {} to {}", state.first, state.next() - 1) } else { "no entries".into() };
         line = format!("# {range}; known to be committed up to index {committed}\n");
     }
-    *is_begun = true;
+    *has_header = true;
+
     loop {
         let entries = log.entries(*next..u64::MAX, READ_BYTES)?;
         if entries.is_empty() {
@@ -118,6 +121,7 @@ fn attempt(wal_dir: &Path, next: &mut u64, is_begun: &mut bool, json: bool, out:
             *next = index + 1;
         }
     }
+
     printed(out.write_all(line.as_bytes()))?;
     printed(out.flush())
 }

@@ -52,7 +52,7 @@ impl LogSummary {
         let has_started_empty = timeline.parent.is_none() && timeline.first_revision == 0;
         let first_revision = if has_started_empty { 1 } else { timeline.first_revision };
 
-        // The state at entry 1 of a restored cluster has only its parent's writes.
+        // The state has no write of its own if it is still at entry 1 of a restored cluster, or still at its first revision.
         let is_as_restored = timeline.parent.is_some() && applied.is_some_and(|applied| applied.index <= 1);
         let is_unchanged = is_as_restored || (revision != 0 && revision == first_revision);
         LogSummary {
@@ -71,18 +71,20 @@ impl LogSummary {
     /// The log summary of a server with this log. The entries that an `earlier` result covers are not read again. Blocks on the disk.
     pub(crate) fn of_log(cluster_id: u64, timeline: &Timeline, log: &Wal, revision: i64, earlier: Option<&LogSummary>) -> LogSummary {
         let state = log.log_state();
+        // The purged entries can no longer be examined, so summarize them like a state without a log.
         let purged = LogSummary::of_state(cluster_id, timeline, state.purged.map(LogEnd::of), revision);
         let committed = state.committed.clone().and_then(|bytes| internal::LogId::decode(bytes).ok()).map_or(0, |id| id.index);
         let end = state.last.map(LogEnd::of);
 
+        // Search backwards for the newest entry that may be a write.
         let find_last_write = || {
             for index in (state.first..state.next()).rev() {
                 let id = log.log_id(index).map(LogEnd::of);
                 if let Some(earlier) = earlier.filter(|earlier| id.is_some() && earlier.end == id) {
                     return earlier.last_write;
                 }
-                let is_harmless = log.entries(index..index + 1, usize::MAX).is_ok_and(|read| read.first().is_some_and(|it| !is_write(it)));
-                if !is_harmless || state.next() - index > EXAMINED_MAX {
+                let is_no_write = log.entries(index..index + 1, usize::MAX).is_ok_and(|read| read.first().is_some_and(|it| !is_write(it)));
+                if !is_no_write || state.next() - index > EXAMINED_MAX {
                     return id.or(end);
                 }
             }
@@ -96,7 +98,7 @@ impl LogSummary {
         self.end.is_some_and(|end| end.index > 1)
     }
 
-    /// Whether this is a copy of the given timeline. A timeline without an id may be any of its cluster.
+    /// Whether this is a copy of the given timeline. The id 0, of a timeline that is not named yet, matches any timeline of its cluster.
     pub(crate) fn is_on(&self, cluster_id: u64, timeline: u64) -> bool {
         self.cluster_id == cluster_id && (self.timeline == timeline || self.timeline == 0 || timeline == 0)
     }

@@ -1,5 +1,5 @@
-//! The times of [long entries](super::apply). Every member spends about as long on one, and then on writing its changes. So a leader that
-//! lags for that reason gains nothing by a handover.
+//! Tracks how long [long entries](super::apply) keep this member busy. Every member spends about as long on applying such an entry, and
+//! then on writing its changes. So a leader that lags for that reason gains nothing by a handover.
 //!
 //! # Caveats
 //! - An entry that is long because of this member's watches counts too, although the other members do not have that work.
@@ -12,10 +12,12 @@ const WRITE_FACTOR: u32 = 2;
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct LongEntryTimes {
+    /// When the entry that is being applied began.
     running_since: Option<Duration>,
-    /// The duration of the entry whose changes may be the last to be written, and the time until which that may take.
-    took: Duration,
+    /// The estimated time by which the changes of all finished entries are written.
     written_by: Duration,
+    /// How long it took to apply the entry that determines `written_by`.
+    took: Duration,
 }
 
 impl LongEntryTimes {

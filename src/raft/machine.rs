@@ -94,7 +94,7 @@ pub(crate) struct StateMachine {
     installed: Option<LogId>,
     /// Stores that were replaced. Each is kept until its last reader is done.
     retired: Mutex<Vec<RetiredStore>>,
-    /// The responses to this member's own proposals that may be large. They outlast a snapshot's replacement of the store.
+    /// The responses to this member's own proposals that may be large. They are kept when a snapshot replaces the store.
     pub claims: Claims,
     pub(super) long_entry_thread: Mutex<Option<Arc<JobThread>>>,
     gate: Gate,
@@ -233,6 +233,7 @@ impl StateMachine {
     pub(super) fn replace(&self, prepared: PreparedState) {
         let PreparedState { store, loaded } = prepared;
         let LoadedState { lessor, alarms, auth, members, cluster_version, position, .. } = loaded;
+
         // This lock is held until the store is replaced, so that the new permissions never apply to the old keys.
         let mut users = write(&self.auth);
         let leases = std::mem::replace(&mut *lock(&self.lessor), lessor);
@@ -246,6 +247,7 @@ impl StateMachine {
         *lock(&self.cluster_version) = cluster_version;
         let old = self.current.replace(store.clone());
         drop(users);
+
         self.hub.replace(&store);
         *lock(&self.durable) = position.clone();
         // Set the position last, because a reader waiting for this position proceeds as soon as it is set.
@@ -305,11 +307,12 @@ impl StateMachine {
 
     /// As [`begin_snapshot`](Self::begin_snapshot), in a running member. Must be called in the task that applies Raft's entries.
     pub async fn begin_live_snapshot(self: &Arc<Self>) -> Result<SnapshotStart> {
-        // The repair of a halted state may hold it for minutes.
+        // Check before `hold`, because the repair of a halted state may keep that lock for minutes.
         if self.is_halted() {
             return Err(Error::behind());
         }
         let _held = self.hold().await;
+        // A snapshot copies all leases, which takes too long for this thread if there are many.
         if lock(&self.lessor).len() <= STEP_LEASES {
             return self.begin_snapshot();
         }

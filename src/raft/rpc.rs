@@ -152,11 +152,13 @@ impl MemberClient {
     fn append(&self, route: &Route, method: Method, request: AppendRequest) -> BoxFuture<'static, AppendReply> {
         let client = self.clone();
         let vote = request.vote;
+        // The follower may show this commit to its readers before this leader applies it, so the read index must cover it from now on.
         if let (Some(machine), Some(committed)) = (&self.network.machine, request.committed) {
             machine.expose(log_id_from_proto(committed));
         }
 
         let previous = request.previous.map(log_id_from_proto);
+        // The entry up to which the member's log matches if the call succeeds.
         let last = request.entries.last().and_then(|entry| entry.id).map(log_id_from_proto).or(previous);
         let drops_late = self.sends_heartbeats && environment::has_fault(Fault::LateRepliesDropped);
         let limit = if drops_late { self.network.election_timeout / 10 } else { self.reply_limit() };
@@ -181,13 +183,14 @@ impl MemberClient {
             let entry = result.as_ref().ok().copied().flatten();
             client.network.record_reply(id, Acknowledged { term, replied: Instant::now(), entry });
 
-            // If a heartbeat caused the conflict, the member already knows that it lacks the entry which that heartbeat named.
-            let is_unreported = |had: &LogId| Some(*had) > previous || (Some(*had) == previous && method == Method::Append);
+            // A conflict at or before an entry that the member has acknowledged means that it has lost that entry. The member must be told,
+            // unless this request was a heartbeat that named that very entry.
+            let is_unreported = |acked: &LogId| Some(*acked) > previous || (Some(*acked) == previous && method == Method::Append);
             if result.is_err()
                 && let Some(lost) = client.network.acknowledged(id, term).and_then(|known| known.entry).filter(is_unreported)
             {
-                // The member has lost entries. Send a heartbeat now, because only a heartbeat informs the member of the loss, and
-                // openraft's later heartbeats will no longer name the lost entries.
+                // Only a heartbeat informs the member of a loss. Send one now, because openraft's later heartbeats will no longer name the
+                // lost entries.
                 let heartbeat = AppendRequest { vote, previous: Some(log_id_to_proto(lost)), ..AppendRequest::default() };
                 let notify = client.link.call(Method::Heartbeat, heartbeat, client.reply_limit());
                 Box::pin(notify).await.map_err(|err| unreachable(id, &err.into()))?;

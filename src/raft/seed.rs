@@ -82,6 +82,7 @@ pub(crate) fn write_state(
         }
         Ok(item)
     };
+
     // A second thread writes one batch while the next is read.
     std::thread::scope(|threads| {
         let (filled, batches) = mpsc::sync_channel(0);
@@ -92,6 +93,7 @@ pub(crate) fn write_state(
         let read = copy_items(history, source, &applied, next, filled);
         writer.join().unwrap_or_else(|_| Err(Error::Failed("the thread writing the restored state panicked".into()))).and(read)
     })?;
+
     for (name, value) in finish()? {
         history.put_meta(name, Some(value));
     }
@@ -102,6 +104,7 @@ pub(crate) fn write_state(
     files::sync_tree(path)
 }
 
+/// Adds the items to the history in memory, and signals `filled` after each batch, so that the other thread writes it.
 fn copy_items(
     history: &History,
     source: &Path,

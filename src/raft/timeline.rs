@@ -4,7 +4,7 @@
 //! The cluster id cannot identify a timeline, because members that lose their disks and start with the same flags get the same id again.
 //!
 //! ```text
-//! bootstrap            no id, no parent
+//! bootstrap            no id (stored as 0), no parent
 //! first backup         id 5e0c…                          the timeline is named through the log
 //! restore or force     no id, parent 5e0c… at r900       all members derive this from the same backup or entry
 //! first backup         id 91ab…, parent 5e0c… at r900
@@ -119,7 +119,8 @@ impl Timeline {
     /// Applies a change in the entry at `index` of `term`, at which the store has `revision`. Returns the metadata to store, if any.
     pub(super) fn apply(&mut self, change: &TimelineChange, revision: i64, term: u64, index: u64) -> Option<StoredChange> {
         *self = match change.change.as_ref()? {
-            // A name that release 0.1.4 has proposed lacks the forks and the first revision.
+            // The first name wins, unless it was proposed for another parent, before a fork. Keep the own forks and first revision, because
+            // a name that release 0.1.4 has proposed lacks them.
             Change::Name(named) if self.id == 0 && (self.parent.is_none() || self.parent == named.parent) => {
                 Timeline { first_revision: named.first_revision.max(self.first_revision), ..named.clone() }.with_forks(&self.forks)
             }
@@ -128,6 +129,7 @@ impl Timeline {
                 Timeline { peer_urls: named.peer_urls.clone(), ..self.clone() }
             }
             Change::Name(_) => return None,
+            // Despite its name, this command serves all cases of `Branching`.
             Change::ForcedFrom(cluster_id) => {
                 self.branch(TimelinePoint::at_entry(*cluster_id, self.id, revision, index), term, &change.forks)
             }
@@ -143,6 +145,7 @@ impl Timeline {
         match branching {
             Branching::Forced => {
                 first_revision = point.revision;
+                // Complete the command's fork with the timeline and the revision that this state has.
                 for parent in forks.iter_mut().filter(|fork| fork.is_ancestor) {
                     *parent = Fork { timeline: self.id, revision: point.revision, ..*parent };
                 }
@@ -168,8 +171,8 @@ impl Timeline {
             return None;
         }
 
-        let left = self.peer_urls.extract_if(.., |url| before.contains_key(url) && !after.contains_key(url));
-        self.former_urls.extend(left);
+        let removed = self.peer_urls.extract_if(.., |url| before.contains_key(url) && !after.contains_key(url));
+        self.former_urls.extend(removed);
         self.former_urls.retain(|url| !after.contains_key(url));
         self.former_urls.drain(..self.former_urls.len().saturating_sub(FORMER_URLS_MAX));
 

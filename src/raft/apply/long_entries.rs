@@ -51,7 +51,7 @@ impl StateMachine {
                 }
                 None => {
                     let _held = self.hold().await;
-                    // The gate may have closed meanwhile.
+                    // The state may have been paused while this task waited to hold it.
                     if self.follows_raft() { Some(self.apply_long(entry, wants_outcomes).await) } else { None }
                 }
             };
@@ -62,6 +62,7 @@ impl StateMachine {
             }
         }
 
+        // The state is paused, or has just halted. Raft moves on without it, and the entry takes effect with the repair.
         self.pass(entry);
         Ok(vec![Err(ApplyError::TimeoutLeaderFail); commands_of(entry).len()])
     }
@@ -112,7 +113,8 @@ impl StateMachine {
         are_few.then_some(fan_out.deliveries)
     }
 
-    /// The thread for long entries, which starts with the first one. They may take much memory, which only one thread should keep.
+    /// The thread for long entries, which starts with the first one. Long entries may take much memory, which the allocator then keeps for
+    /// the thread, so they all run on the same one. `None` in a simulation, or if the thread cannot be started.
     fn long_entry_thread(&self) -> Option<Arc<JobThread>> {
         let mut thread = lock(&self.long_entry_thread);
         if thread.is_none() && !environment::is_simulated() {
@@ -136,6 +138,7 @@ impl StateMachine {
             let pause = || runtime.iter().for_each(wait_for_turn_of);
             let mut ops = 0;
             machine.apply_commands(proposal.commands(), wants_outcomes, None, |command, tally| {
+                // A long command pauses by itself. Short commands get a pause whenever they add up to a step.
                 let short_ops = machine.short_ops(std::slice::from_ref(command));
                 ops += short_ops.unwrap_or(0);
                 if ops > STEP_KEYS {
@@ -145,9 +148,10 @@ impl StateMachine {
                 machine.apply(command, term, tally, if short_ops.is_none() { Some(&pause) } else { None })
             })
         };
+
         lock(&self.long_entry_times).begin(began);
         let outcomes = match self.long_entry_thread() {
-            // A thread of the pool waits, so that a shutdown waits too.
+            // Wait for the result on the blocking pool, because a shutdown waits for that pool, and so for this entry.
             Some(thread) => on_blocking_thread(move || thread.submit(apply).recv().map_err(Error::failed)?).await,
             None => on_blocking_thread(apply).await,
         };

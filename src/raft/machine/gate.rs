@@ -94,7 +94,8 @@ impl StateMachine {
         Ok(())
     }
 
-    /// Pauses the state until it includes the entry at `index`, after an `error` has kept that entry from it.
+    /// Pauses the state because of an `error` in reading or applying the entry at `index`. Only a state that includes that entry can
+    /// resume.
     ///
     /// # Errors
     /// `error`, unless it is damage that a peer's state can repair.
@@ -112,7 +113,7 @@ impl StateMachine {
         self.applied_log_id().map_or(0, |id| id.index).max(self.gate.failed_index.load(Ordering::SeqCst))
     }
 
-    /// Whether the next entry from Raft is applied.
+    /// Whether the next entry from Raft is applied: the state is not paused, and is neither behind nor ahead of Raft.
     pub fn follows_raft(&self) -> bool {
         !self.is_paused() && lock(&self.gate.passed).is_none()
     }
@@ -149,6 +150,7 @@ impl StateMachine {
         if self.is_blocked() || self.applied_log_id() < position.log_id {
             return false;
         }
+        // This clears `passed` if the state has caught up. If the state is ahead, entries keep passing until Raft reaches it.
         self.set_raft_position(position);
         self.gate.is_closed.store(false, Ordering::SeqCst);
         true
@@ -175,8 +177,10 @@ impl StateMachine {
         }
         let backend = prepared.store().history().backend().clone();
         let activate = move || backend.activate();
+        // Switch on disk first. `outlast` retries while the process is short of file descriptors or threads.
         outlast(|| on_blocking_thread(activate.clone()).inspect_err(|error| self.counters.shortage().record(error))).await?;
 
+        // Raft's position defaults to the state's, so save it across the replacement.
         let position = self.raft_position();
         self.replace(prepared);
         self.set_raft_position(position);

@@ -42,13 +42,14 @@ impl StateMachine {
 
         let machine = self.clone();
         let prepared = on_blocking_thread(move || machine.load_again(options, read_log)).await?;
-        self.switch_to(prepared, false).await
+        let is_from_raft = false;
+        self.switch_to(prepared, is_from_raft).await
     }
 
     fn load_again(&self, options: HistoryOptions, read_log: impl Fn(Range<u64>) -> Result<Vec<RaftEntry>>) -> Result<PreparedState> {
         let backend = self.store().history().backend().clone();
         backend.reopen()?;
-        // Loading reads through the page cache, and would miss damage below it.
+        // Verify the files on the disk itself, because loading reads through the page cache, and would miss damage below it.
         let mut cursor = ScrubCursor::default();
         while backend.scrub(&mut cursor)? {}
         // Sync first: opening a history assumes that everything it reads is durable.
@@ -60,6 +61,7 @@ impl StateMachine {
             Ok::<_, Error>((Arc::new(store), saved, attached))
         };
 
+        // Bring the files up to date, through a state that clients cannot see.
         let (store, saved, attached) = open()?;
         let lessor = lock(&self.lessor).fresh();
         let private = StateMachine::new(store, saved, attached, lessor, self.clock.clone(), Duration::MAX, Arc::default())?;
@@ -68,7 +70,8 @@ impl StateMachine {
         drop(private);
 
         let (store, saved, attached) = open()?;
-        // The database may have loaded from the page cache. The member stays unfit until the scrubber has rewritten it.
+        // The scrub has found a defect in sled's own files, which may have loaded only thanks to the page cache. Record it, so that the
+        // member stays unfit until the scrubber has rewritten them.
         if let Some(error) = &cursor.suspect {
             store.history().damage().report(error);
         }

@@ -76,10 +76,9 @@ impl Fork {
         Fork { term, index, revision, is_ancestor: true, ..Fork::replacing(cluster_id, timeline, consent) }
     }
 
-    /// The claim that a new timeline inherits when it replaces the holder of this claim without containing the holder's writes.
+    /// This claim as a new timeline inherits it. If B claims A, and C replaces B without containing B's writes, then C claims A too.
     ///
-    /// Consent to lose all writes of the earlier timeline carries over. Consent to lose only its suffix does not, because the new timeline
-    /// may lack more than that suffix.
+    /// Consent to lose all of A's writes carries over. Consent to lose only A's suffix does not, because C may lack more than that suffix.
     pub(crate) fn inherited(&self) -> Fork {
         let consent = if self.consent() == Consent::LostSuffix { Consent::None } else { self.consent() };
         Fork::replacing(self.cluster_id, self.timeline, consent)
@@ -122,18 +121,31 @@ pub(crate) fn family(cluster_id: u64, forks: &[Fork]) -> impl Iterator<Item = u6
     forks.iter().filter(|fork| fork.is_claim()).map(|fork| fork.cluster_id).chain([cluster_id])
 }
 
-/// The part of the [family](family) that an operator has stated. It excludes the claim of the most recent self-restore, and the claims that
-/// were inherited through that self-restore.
+/// The part of the [family](family) that an operator has stated.
+///
+/// In a *self-restore*, servers restore a backup without an operator. So the claim of the most recent self-restore is excluded, and so are
+/// all older claims, which were inherited through it. If an operator restores C of the module's example as E, with `--rejoin`, then E's
+/// family is A B C E, and its stated family is C E.
 pub(crate) fn stated_family(cluster_id: u64, forks: &[Fork]) -> Vec<u64> {
+    // The newest forks come first, so collect the claims up to the first self-restore.
     let mut stated: Vec<Fork> = Vec::new();
-    // The newest forks come first, so collect them up to the first self-restore: an automatic fork from an ancestor outside the family so
-    // far. An automatic fork from a cluster within the family only means that this cluster has changed its timeline.
     for fork in forks.iter().filter(|fork| fork.is_claim()) {
-        if fork.is_ancestor && fork.kind() == ForkKind::Automatic && family(cluster_id, &stated).all(|id| id != fork.cluster_id) {
-            // Forks from before the self-restore may already be in `stated`, because a later restore moves every timeline that it finds in
-            // the backup store to the front. Remove them again. An older ancestor has a lower revision, because revisions rise across
-            // restores. A fork that is not from an ancestor stays only if an operator has made it.
-            stated.retain(|it| if it.is_ancestor { it.revision >= fork.revision } else { it.kind() != ForkKind::Automatic });
+        // A cluster that begins a new timeline while it runs also makes an automatic fork, but from its own cluster id.
+        let is_from_further_cluster = family(cluster_id, &stated).all(|id| id != fork.cluster_id);
+        let is_self_restore = fork.is_ancestor && fork.kind() == ForkKind::Automatic && is_from_further_cluster;
+
+        if is_self_restore {
+            // The order is not exact: a restore moves the forks from all timelines that it finds in the backup store to the front. So
+            // `stated` may hold claims that are older than the self-restore, and those have to go.
+            stated.retain(|claim| {
+                if claim.is_ancestor {
+                    // Revisions rise across restores, so an older ancestor has a lower one.
+                    claim.revision >= fork.revision
+                } else {
+                    // The age of this claim is unknown, so it stays only if an operator has made it.
+                    claim.kind() != ForkKind::Automatic
+                }
+            });
             break;
         }
         stated.push(*fork);

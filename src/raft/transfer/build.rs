@@ -60,9 +60,10 @@ impl StateBuilder {
         let decoder = Decoder::for_transfer(BufReader::with_capacity(READ_BYTES, file), path)?;
         let header = decoder.header();
         check(header, cluster_id, last).map_err(|what| Error::Format { path: path.to_owned(), what })?;
+
         let applied = internal::Applied { log_id: Some(log_id_to_proto(last)), revision: header.revision };
         let backend = machine.store().history().backend().create_replacement()?;
-        // Nothing reads this history before it is opened again.
+        // Use no cache, because nothing reads this history before `finish` opens it again.
         let options = HistoryOptions { cache_bytes: 1, ..HistoryOptions::default() };
         let (history, _) = History::open(backend.clone(), options, &mut |_, _| Ok(()))?;
         Ok(StateBuilder { path: path.to_owned(), decoder, backend, history, applied: applied.encode_to_vec().into(), last })
@@ -93,6 +94,7 @@ impl StateBuilder {
                 }
             }
         }
+
         if !more {
             self.history.put_meta(META_INSTALLED, Some(log_id_to_proto(self.last).encode_to_vec().into()));
         }
@@ -110,8 +112,10 @@ impl StateBuilder {
         if decoder.summary().is_none() {
             return Err(Error::Failed(format!("the snapshot {} was not read to its end", path.display())));
         }
+
         history.sync()?;
         drop(history);
+
         let mut attached = Vec::new();
         let (store, saved) = Store::open(backend, options, &mut |lease, key| attached.push((lease, key)))?;
         let prepared = machine.prepare(Arc::new(store), saved, attached)?;

@@ -69,9 +69,10 @@ pub(crate) struct EtcdSnapshotWriter {
     sum: Sha256,
     /// The metadata buckets that remain to be written.
     metadata: VecDeque<Bucket>,
+    /// Pins the snapshot's revision.
     pin: Pin,
     compacted: i64,
-    /// Keeps the history pinned until the writer is dropped.
+    /// Pins the history from the last compaction on, until the writer is dropped.
     floor: Pin,
     meta: Vec<(&'static str, Vec<u8>)>,
     /// The next revision to write.
@@ -98,15 +99,18 @@ impl EtcdSnapshotWriter {
     pub fn new(start: SnapshotStart, raft: &RaftMetadata<'_>) -> Result<EtcdSnapshotWriter> {
         let buckets = metadata_buckets(&start.metas, raft.members, raft.removed).map_err(Error::Failed)?;
         let stats = start.pin.store().history().stats();
+        // The file's size must be known up front. In bbolt, each record has a revision key in place of the history's own overhead.
         let history = BucketSize {
             entries: stats.live_records,
             bytes: stats.live_bytes + (REVISION_BYTES as u64) * stats.live_records - RECORD_OVERHEAD * stats.live_records,
             longest_key: REVISION_BYTES,
         };
+
         let meta = meta(&start, raft);
         let meta_size = BucketSize::of(meta.iter().map(|(name, value)| (name.as_bytes(), &value[..])));
         let sizes = buckets.iter().map(|(_, entries)| BucketSize::of(entries.iter().map(|(key, value)| (&key[..], &value[..]))));
         let bolt = BoltWriter::new(sizes.chain([history, meta_size]));
+
         let SnapshotStart { pin, floor, compacted, .. } = start;
         Ok(EtcdSnapshotWriter {
             bolt,
@@ -147,9 +151,11 @@ impl EtcdSnapshotWriter {
             Progress::End if self.bolt.finish_step(STEP_BYTES)? => self.progress = Progress::Finished,
             Progress::End | Progress::Finished => {}
         }
+
+        // Emit only whole chunks, until the end.
         let mut chunks = VecDeque::new();
-        let least = if self.is_finished() { 1 } else { CHUNK };
-        while self.bolt.written() >= least {
+        let bytes_min = if self.is_finished() { 1 } else { CHUNK };
+        while self.bolt.written() >= bytes_min {
             let chunk = self.bolt.take(CHUNK);
             self.sum.update(&chunk);
             chunks.push_back(chunk);
@@ -184,17 +190,18 @@ impl EtcdSnapshotWriter {
         let end = Revision { main: self.pin.at() + 1, sub: 0 };
         let EtcdSnapshotWriter { bolt, pin, compacted, next, .. } = self;
         let mut bytes = 0;
-        let mut is_last = true;
+        let mut is_scan_complete = true;
         pin.store().history().scan(*next, end, &mut |revision, record| {
             if pin.store().is_kept(*compacted, revision, record)? {
                 bolt.put(&revision_key(revision.main, revision.sub, record.tombstone), &record.bytes);
             }
             *next = Revision { main: revision.main, sub: revision.sub + 1 };
             bytes += record.bytes.len();
-            is_last = bytes < STEP_BYTES;
-            Ok(is_last)
+            is_scan_complete = bytes < STEP_BYTES;
+            Ok(is_scan_complete)
         })?;
-        if is_last {
+
+        if is_scan_complete {
             self.bolt.finish_bucket("key");
             self.meta.iter().for_each(|(name, value)| self.bolt.put(name.as_bytes(), value));
             self.bolt.finish_bucket("meta");
@@ -248,6 +255,7 @@ fn metadata_buckets(
         }
     }
     alarms.sort();
+
     let settings = [("authEnabled", vec![u8::from(auth.is_enabled())]), ("authRevision", auth.revision().to_be_bytes().to_vec())];
     let users = auth.user_names().into_iter().filter_map(|name| {
         let user = auth.user(&name)?.encode_to_vec();
@@ -257,6 +265,7 @@ fn metadata_buckets(
         let role = auth.role(&name)?.encode_to_vec();
         Some((name.into_bytes(), role))
     });
+
     let members = members.iter().map(|member| {
         let mut value = json!({ "id": member.id, "peerURLs": member.peer_urls });
         if member.is_learner {
@@ -272,6 +281,7 @@ fn metadata_buckets(
     members.sort();
     let mut removed: Vec<_> = removed.iter().map(|id| (format!("{id:x}").into_bytes(), b"removed".to_vec())).collect();
     removed.sort();
+
     Ok(vec![
         ("alarm", alarms.into()),
         ("auth", settings.into_iter().map(|(name, value)| (name.as_bytes().to_vec(), value)).collect()),

@@ -73,6 +73,7 @@ impl MemberClient {
 
             let request = GetSnapshotRequest { id, offset, is_sha256_optional: true };
             let response = self.call(request, CHUNK_TIMEOUT).await;
+            // A good chunk continues the loop. A failure yields its reason, and whether to give up on this member at once.
             let (why, is_final) = match response {
                 Ok(chunk) if !chunk.refused.is_empty() => (chunk.refused, true),
                 Ok(chunk) if crc32c(&chunk.bytes) == chunk.crc32c => {
@@ -101,7 +102,7 @@ impl MemberClient {
                     continue;
                 }
                 Ok(_) => ("a snapshot chunk failed its checksum".into(), false),
-                // A member that is down is retried only after all others have been tried.
+                // If even the first call fails, the member is probably down, so let the caller try the others first.
                 Err(status) => (status.message().to_owned(), status.code() == Code::FailedPrecondition || offset == 0),
             };
 

@@ -74,6 +74,7 @@ impl MemberClient {
         let trailer = match self.check_accepts_snapshots().await {
             Ok(trailer) => trailer,
             Err(status) => {
+                // Release the pins, and wait for the member. Then fail, so that openraft starts over with a current snapshot.
                 drop(start);
                 let peer = format!("{:x}", self.id());
                 tracing::warn!(peer, error = status.message(), "a member needs a snapshot; it is sent when the member accepts one");
@@ -95,11 +96,13 @@ impl MemberClient {
         let mut snapshot = OutgoingSnapshot::new(identity.cluster_id, identity.member_id, start, trailer).map_err(internal)?;
         let index = snapshot.last.map_or(0, |id| id.index);
         tracing::info!(peer, id = %format_args!("{id:x}"), index, revision, "sending a snapshot");
+
         tokio::select! {
             biased;
             status = self.network.until_abandoned(snapshot.last) => return Err(status),
             sent = self.put_chunks(id, vote.leader_id.term, &mut snapshot) => sent?,
         }
+
         let size = snapshot.next_offset();
         let vote = self.install(id, vote, &snapshot).await?;
         counters.snapshots_sent.inc();
@@ -170,6 +173,9 @@ impl MemberClient {
             if !refused.is_empty() {
                 return Err(Failure::Temporary(Status::unavailable(refused)));
             }
+
+            // `have` is the number of bytes that the member has stored. If it lacks just this chunk, the chunk can be sent again. Earlier
+            // chunks are no longer kept, so their loss ends the transfer.
             if have == range.start {
                 return Err(Failure::Temporary(Status::data_loss("a chunk arrived damaged or out of order")));
             }

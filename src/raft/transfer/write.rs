@@ -36,16 +36,17 @@ const CHECKSUM_BYTES: usize = 32;
 pub(crate) struct SnapshotWriter {
     encoder: Encoder,
     metas: btree_map::IntoIter<Vec<u8>, Bytes>,
+    /// Pins the snapshot's revision.
     pin: Pin,
     compacted: i64,
-    /// Keeps the history pinned until the writer is dropped.
+    /// Pins the history from the last compaction on, until the writer is dropped.
     floor: Pin,
     /// The next revision to write.
     next: Revision,
     /// The latest chunk. It is held back because the final chunk ends with the checksum, which must be split off into its own chunk.
     last: Bytes,
     finished: bool,
-    /// The [pieces](Self::piece) that may still be in flight, oldest first.
+    /// The [pieces](Self::piece) that may still be in flight, oldest first. They are kept so that their buffers can be reused.
     pieces: VecDeque<Bytes>,
 }
 
@@ -96,7 +97,8 @@ impl SnapshotWriter {
     /// # Errors
     /// As [`step`](Self::step).
     pub fn piece(&mut self, bytes: usize) -> Result<Bytes> {
-        // The allocator returns buffers of this size to the kernel, and fresh pages cost more than the encoding.
+        // Reuse the oldest piece's buffer once it has been sent. The allocator would return a buffer of this size to the kernel, and fresh
+        // pages cost more than the encoding.
         let unused = self.pieces.pop_front_if(|oldest| oldest.is_unique()).and_then(|oldest| oldest.try_into_mut().ok());
         let mut piece = unused.unwrap_or_else(|| BytesMut::with_capacity(bytes + STEP_BYTES));
         piece.clear();
@@ -122,6 +124,7 @@ impl SnapshotWriter {
     fn encode_step(&mut self) -> Result<VecDeque<Bytes>> {
         let mut chunks = VecDeque::new();
         let mut bytes = 0;
+        // The metadata comes first.
         for (key, value) in self.metas.by_ref() {
             self.encoder.push(&Item::Meta { key: key.into(), value })?;
             bytes += take_chunks(&mut self.encoder, &mut self.last, &mut chunks);
@@ -129,6 +132,8 @@ impl SnapshotWriter {
                 return Ok(chunks);
             }
         }
+
+        // Then the records, from where the previous step has stopped.
         let end = Revision { main: self.pin.at() + 1, sub: 0 };
         let SnapshotWriter { encoder, pin, compacted, next, last, .. } = self;
         pin.store().history().scan(*next, end, &mut |revision, record| {
@@ -146,6 +151,8 @@ impl SnapshotWriter {
         if bytes >= STEP_BYTES {
             return Ok(chunks);
         }
+
+        // All records are encoded. Finish, with the checksum in a chunk of its own.
         self.encoder.finish();
         take_chunks(&mut self.encoder, &mut self.last, &mut chunks);
         let sum = self.last.split_off(self.last.len().saturating_sub(CHECKSUM_BYTES));
