@@ -548,7 +548,7 @@ impl Status {
         let revision = self.store.as_ref()?.header.as_ref()?.revision;
         let at = self.endpoints();
         let is_quota_near = self.space().is_some_and(|(used, quota)| quota.is_some_and(|it| percent(used, it) >= SPACE_WARNING_PERCENT));
-        let is_memory_near = self.health.low_memory.is_some_and(|low| low.ceiling.is_some());
+        let is_memory_near = self.health.low_memory.and_then(|low| low.ceiling).is_some_and(|(_, used)| used >= SPACE_WARNING_PERCENT);
         let quota_setting = if self.role == NodeRole::Member { "--quota-backend-bytes" } else { "KV_QUOTA_BYTES" };
         let more_quota = format!("raise `{quota_setting}`");
         let more_memory = format!("give the servers more memory, and raise `{}` and any ceiling", self.memory_setting());

@@ -166,6 +166,7 @@ fn full_store_is_blamed_on_the_limit_that_is_near() {
     assert_eq!(title(990, None), "The quota is used up");
     assert_eq!(title(10, Some(85)), "The memory for keys, revisions and leases is used up");
     assert_eq!(title(10, None), "The store is full");
+    assert_eq!(title(10, Some(30)), "The store is full", "the pool is low, but the ceiling is far");
 }
 
 #[test]
