@@ -1,5 +1,8 @@
 //! Administration of a cluster from any program that has the nodes' configuration, such as `quorate node`.
 //!
+//! Each call finds a node at its peer port, and asks it to *present* itself: to name its role, its cluster and that cluster's servers. The
+//! response includes a *ticket*, a single-use value that the actual request carries so that it cannot be replayed.
+//!
 //! ```no_run
 //! # async fn list() -> Result<(), quorate::Error> {
 //! use quorate::embed::{EmbedConfig, admin::Admin};
@@ -58,7 +61,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// How long the names in `JOIN` may take to resolve. After that they are dialed by name.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long the servers must report redundancy without a break: the time that they need to notice a failure and to tell each other.
+/// How long the servers must report redundancy without a break. They need this long to notice a failure and to tell each other.
 const REDUNDANCY_HOLD: Duration = Duration::from_secs(3);
 
 /// Servers poll each other every second, so an older report is from a server that is down.
@@ -98,7 +101,7 @@ impl NodeSummary {
         let report = listed.report.unwrap_or_default();
         Some(NodeSummary {
             id: NodeId(wire::from_id(&who.node)?).to_string(),
-            // An id of 0 is absent. Releases up to 0.1.4 have the id only in the report.
+            // An id of 0 means that the field was not set. Releases up to 0.1.4 have the id only in the report.
             member_id: [listed.member, report.member].into_iter().find(|id| listed.is_member && *id != 0),
             name: who.name,
             role: if listed.is_member { Role::Server } else { Role::Client },
@@ -127,7 +130,7 @@ enum Request {
 pub struct Admin {
     dialer: Dialer,
     addresses: Vec<String>,
-    /// The peer URL that a node with this configuration has on this machine.
+    /// The peer URL of the node on this machine, as derived from the configuration. `None` if it cannot be derived.
     local: Option<String>,
     /// The digest of the configuration's `JOIN`; empty without a configuration.
     join_digest: Bytes,
@@ -168,11 +171,13 @@ impl Admin {
         }
         let admin = Admin::with(security.dialer, config.join_urls(), None);
 
+        // If the address cannot be derived from `JOIN`, use the listening address, or else the source address of the default route.
         let detected = || {
             let ip = config.listen_ip.filter(|ip| !ip.is_unspecified()).or_else(|| source_ip(INTERNET))?;
             config.clone().with_advertise_ip(ip).peer_url().ok()
         };
-        // The same digest as in the nodes' reports. The number of servers is fixed at 0, so that only the entries count.
+        // Each node reports this digest of its `JOIN`, so it identifies the nodes of this deployment. The number of servers is fixed at 0,
+        // so that only the entries count.
         let join_digest = wire::id(JoinList::new(config.join.clone(), 0).id);
         let local = config.peer_url().ok().or_else(detected).map(|url| url.to_string());
         Ok(Admin {
@@ -263,6 +268,7 @@ impl Admin {
     }
 
     async fn drain_and_wait(&self, name: &str) -> Result<()> {
+        // If `name` is not a valid address, the empty string matches no node's address.
         let address = address(name, self.peer_port).unwrap_or_default();
         let mut nodes = self.nodes().await?;
         nodes.retain(|node| node.name == name || node.id == name || node.address == address);
@@ -274,6 +280,7 @@ impl Admin {
 
         let id = NodeId(u128::from_str_radix(&node.id, 16).unwrap_or_default());
         let silent = || ineligible(UNREACHABLE, format!("{name} does not answer at {}; replace a server that is down", node.address));
+        // A drain is sent to the node itself, which then arranges for its replacement.
         self.send_to_node(self.dialer.url(&node.address), id, Kind::Drain(Hello {})).await.ok_or_else(silent)??;
 
         let deadline = Instant::now() + self.drain_timeout;
@@ -338,8 +345,8 @@ impl Admin {
         self.send_to_server(&Request::Command(Kind::Resume(Hello {}))).await.map(drop)
     }
 
-    /// Fetches a single-use [ticket](super::bootstrap::admin) from one node, and sends the node a command with it. `None` if that node does
-    /// not answer at the URL, so nothing was sent.
+    /// Fetches a single-use [ticket](super::bootstrap::admin) from one node, and sends the node a command with it. Returns `None`, without
+    /// sending the command, if no node of a cluster answers at the URL.
     async fn send_to_node(&self, url: String, node: NodeId, command: Kind) -> Option<Result<Outcome>> {
         let mut client = self.dialer.client(url);
         let reply = client.request(Some(node), &NodeRequest::Present { from: None }).await.ok()?;
@@ -377,8 +384,8 @@ impl Admin {
                     let servers = known.servers.into_iter().map(|server| server.peer_url);
                     next.extend(servers.filter(|server| seen.len() < ADDRESSES_MAX && seen.insert(server.clone())));
                     match standing {
-                        // The search continues only past a server that is not ready. After any other outcome the request may have taken
-                        // effect, or another server would refuse it too.
+                        // Try the next address only if this server is not ready. After any other outcome the request may have taken effect,
+                        // or another server would refuse it too.
                         NodeStanding::Server => match send(&mut client, who.node, ticket, request).await {
                             Err(Error::Ineligible { reason, what }) if reason == reason::NOT_READY => what,
                             outcome => return outcome,
@@ -394,7 +401,8 @@ impl Admin {
         Err(Error::Unavailable(tried.join("; ")))
     }
 
-    /// The peer URLs at which a search begins: the records of the pools in `JOIN`, and its entries.
+    /// The peer URLs at which a search begins: first the DNS records of each name in `JOIN` that stands for several machines (a *pool*),
+    /// then the entries of `JOIN` themselves.
     async fn first_urls(&self, lookup_timeout: Duration) -> Vec<String> {
         let entries: Vec<String> = self.addresses.iter().map(|url| host_port(url).to_owned()).collect();
         let records = records::resolve(&entries, lookup_timeout).await.of_pools(&entries);
@@ -410,7 +418,7 @@ impl Admin {
     }
 }
 
-/// The first reason in a server's list why the cluster is not redundant yet.
+/// The first reason why the cluster is not redundant yet, according to the nodes that a server has listed.
 fn first_pending(nodes: &[ListedNode]) -> Option<String> {
     if !nodes.iter().any(|listed| listed.is_member) {
         return Some("a server does not know the members yet".into());
@@ -430,8 +438,9 @@ fn pending(listed: &ListedNode) -> Option<String> {
     match report {
         None => Some(format!("server {name} does not answer")),
         Some(_) if !listed.votes => Some(format!("server {name} does not vote yet")),
-        // Releases up to 0.1.2 report no session, and have no reconciler to assess the cluster.
+        // A session id of 0 marks a release up to 0.1.2. Such a server does not assess the cluster, so it is enough that it answers.
         Some(report) if report.session == 0 => None,
+        // Each running server assesses the cluster, and describes the remaining work in `pending`.
         Some(report) => match &report.assessment {
             Some(assessment) => Some(assessment.pending.clone()).filter(|pending| !pending.is_empty()),
             None => Some(format!("the server of {name} does not run")),
@@ -443,7 +452,8 @@ fn pending(listed: &ListedNode) -> Option<String> {
 async fn send(client: &mut NodeClient, to: NodeId, ticket: u128, request: &Request) -> Result<Outcome> {
     let (request, command) = match request.clone() {
         Request::Change(order) => (NodeRequest::Order { ticket, order }, None),
-        // A command travels in the extension of a `Present`. A release that does not know it responds without an outcome.
+        // A command travels in the extension (the optional fields) of a `Present`. A release that predates commands ignores the extension,
+        // and responds without an outcome.
         Request::Command(kind) => (NodeRequest::Present { from: None }, Some(Command { ticket: wire::id(ticket), kind: Some(kind) })),
     };
     let reply = client.exchange(REQUEST_TIMEOUT, Some(to), &request, Extension { command, ..Extension::default() }).await;

@@ -15,7 +15,8 @@
 //! - A change of leader takes less than [`OUTAGE_TIMEOUT`], so it causes `Degraded` but never `ReadOnly`.
 //! - A flapping network leaves the state unchanged: an occasional good probe prevents `ReadOnly`, and an occasional bad probe prevents
 //!   `ReadWrite`.
-//! - Time without probes, as while the process is paused, is no outage. So one bad probe after a pause causes only `Degraded`.
+//! - Time without probes, as while the process is paused, does not count as an outage. So one bad probe after a pause causes only
+//!   `Degraded`.
 //! - Latency below the probe's timeout changes nothing; slow servers are logged.
 
 use std::time::{Duration, SystemTime};
@@ -61,7 +62,7 @@ pub enum Access {
 }
 
 impl Access {
-    /// Whether the host is told not to write. It may while the store is only degraded.
+    /// Whether the embedding program is told not to write. `Degraded` still allows writes.
     pub(crate) fn refuses_writes(self) -> bool {
         matches!(self, Access::Starting | Access::ReadOnly)
     }
@@ -170,7 +171,7 @@ pub(crate) struct Tracker {
     pub reason: String,
     /// The number of good probes in a row.
     good: u32,
-    /// Measures the time between two updates.
+    /// Measures the time between two updates, without most of any pause of the process. The result is the *observed* time.
     stopwatch: Stopwatch<Duration>,
     /// The observed time since the last good probe; initially, since the start of tracking.
     since_good: Duration,
@@ -193,8 +194,9 @@ impl Tracker {
         }
     }
 
-    /// Whether no write can succeed, so that clients need not try. This is stricter than `ReadOnly`: a full store still accepts deletes and
-    /// rejects other writes itself, and a store that has just responded may accept writes before it counts as [recovered](RECOVERED).
+    /// Whether no write can succeed, so that clients need not try. This is stricter than `ReadOnly`, which also holds in two cases where a
+    /// write may succeed: a full store still accepts deletes, and a store that answers again accepts writes before it counts as
+    /// [recovered](RECOVERED).
     pub fn is_lost(&self) -> bool {
         self.access == Access::ReadOnly && self.since_certain >= OUTAGE_TIMEOUT
     }

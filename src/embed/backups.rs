@@ -1,4 +1,4 @@
-//! A node's backups: on request on any node, and on a schedule on the leader.
+//! A node's backups: on request on any node, and on a schedule on the leader. In this module, *the store* is the backup store.
 //!
 //! All nodes may have the same configuration: `KV_BACKUP_STORE=/mnt/backups`, `KV_BACKUP_SCHEDULE="0 */12 * * *"`. At noon each server
 //! checks whether it is the leader, and the leader makes a backup of its own state. Clients back up only on request.
@@ -16,9 +16,10 @@
 //! # Invariants
 //! - An unreachable, full or slow store causes only a failed backup and a log line. The store does not delay the start, occupies at most
 //!   [`THREADS`] threads of the node's pool, and delays shutdown by no more than [`CANCEL_TIMEOUT`].
-//! - `newestAt` and the age cover only the node's own cluster; backups of a former cluster in the same store do not count.
+//! - In the health report, `newestAt` and `ageSeconds` cover only the node's own cluster; backups of a former cluster in the same store do
+//!   not count.
 //! - A node reports a backup as missed only if it should be in the node's own store.
-//! - A cluster that started empty beside the backups of another warns of them, and never removes them.
+//! - If a cluster starts empty while the store has another cluster's backups, it warns of those backups, and never removes them.
 //!
 //! # Caveats
 //! - A new leader makes up for a backup that it does not find in its store. So a backup may be made twice, if the leader changes during
@@ -66,15 +67,16 @@ impl NodeBackups {
     /// Starts the backups, on the current runtime.
     ///
     /// # Errors
-    /// `Config`, or a shortage.
+    /// `Config`, or a shortage of file descriptors or threads.
     pub fn start(client: Client, config: &BackupConfig, counters: Arc<Counters>, node: NodeSite) -> Result<NodeBackups> {
         let backups = Backups::of_node(client, config.clone(), counters.clone(), node)?;
         Ok(NodeBackups { backups, counters, misspelled: config.likely_mistake() })
     }
 
-    /// The problems that no failed or missed backup shows.
+    /// Warnings about the store that would not show up as a failed or missed backup.
     pub fn warnings(&self) -> Vec<NodeWarning> {
-        // Backups are stranded if they belong to another cluster, beside which this cluster has started empty.
+        // Backups are *stranded* if they belong to another cluster, and this cluster has started empty instead of restoring them. `found`
+        // is the most serious other problem of the store.
         let [stranded, found] = self.counters.backups.store_problems();
         let store = self.misspelled.clone().or(found).or_else(|| self.backups.pruning_failure());
         stranded.map(NodeWarning::StrandedBackups).into_iter().chain(store.map(NodeWarning::BackupStore)).collect()

@@ -29,14 +29,15 @@
 //! has promised not to accept it. Plain majorities may share only one node, so a single wiped disk could bootstrap a second cluster; the
 //! model in `tests/embed/bootstrap.rs` finds that execution.
 //!
-//! *A name with several records* stands for all of them. Nodes may see different records, so the table does not apply: a bootstrap needs
-//! every record that any participant sees, and at least `KV_SERVERS` nodes. Two clusters can then form only if two groups of that size have
-//! no record in common.
+//! *A DNS name with several address records* stands for all of those addresses. Nodes may see different records, so the table does not
+//! apply: a bootstrap needs every record that any participant sees, and at least `KV_SERVERS` nodes. Two clusters can then form only if two
+//! groups of that size have no record in common.
 //!
 //! *Bootstrap terminates* within a few seconds once enough of the listed nodes can reach each other. *Every node of a cluster reports that
 //! cluster when asked*, so one running node is enough for a new node to join, even if their lists differ. If nodes of two clusters respond,
 //! the new node joins neither cluster and reports both, with their JOIN entries. It keeps doing so after a restart, even if one of the
-//! clusters is then unreachable. A node that has joined never forgets its cluster, even when it stops being a server.
+//! clusters is then unreachable. A node that has joined keeps its cluster, even when it stops being a server. It starts over as a new node
+//! only if another cluster has replaced its own, or if its directory turns out to be a copy.
 //!
 //! *After the bootstrap* any number of listed nodes may lose their disks. The remaining nodes announce the cluster to every entry of the
 //! list, and an empty node listens for `KV_BOOTSTRAP_DELAY` before it proposes or promises. The model in `tests/embed/bootstrap/life.rs`

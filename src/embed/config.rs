@@ -205,7 +205,8 @@ pub struct EmbedConfig {
     /// Where backups are stored, and when the leader makes them. Should be the same on all nodes. `None` disables backups.
     pub backup: Option<BackupConfig>,
     /// Whether nodes that would bootstrap an empty cluster restore the latest state in the store of `backup` instead (`KV_RESTORE=auto`).
-    /// In any doubt they wait. It has no effect on a node that has or finds a cluster. [`Node::start`](super::Node::start) refuses it.
+    /// They wait if they cannot tell that a restore is safe. It has no effect on a node that has or finds a cluster.
+    /// [`Node::start`](super::Node::start) refuses it.
     pub auto_restore: bool,
     /// Limits and timeouts of this node's server, if it runs one. The node itself sets names, addresses, directories (including `wal_dir`),
     /// members and certificate files, so these fields have no effect here: `name`, `data_dir`, `wal_dir`, `listen_client_urls`,
@@ -218,9 +219,9 @@ pub struct EmbedConfig {
     /// A function that runs at the start of each thread of the node and of its server. The hook in [`server`](Self::server) takes
     /// precedence for the server's threads, and applies to all if this is `None`.
     pub thread_hook: Option<crate::config::ThreadHook>,
-    /// The settings that keep the reading of an earlier release, each with a warning. See [`compat`].
+    /// The settings that are still parsed as an earlier release parsed them, each with a warning. See [`compat`].
     pub(crate) misread: Vec<(&'static str, String)>,
-    /// A warning for each unknown `KV_*` variable, and for each setting of a protection that has no effect.
+    /// A warning for each unknown `KV_*` variable, and for each variable that asks in vain for encryption, backups or a login.
     pub(crate) unknown: Vec<String>,
     /// Set only in tests.
     pub(crate) interceptor: Option<std::sync::Arc<dyn crate::api::intercept::TestHooks>>,
@@ -355,7 +356,7 @@ impl EmbedConfig {
         }
     }
 
-    /// See [`paths`].
+    /// Makes all paths absolute, because files are opened again later, when the working directory may have changed; see [`paths`].
     pub(super) fn resolve_paths(&mut self) {
         paths::resolve(self.wal_dir.iter_mut().chain([&mut self.data_dir]));
         for files in [&mut self.tls, &mut self.peer_tls, &mut self.etcd_tls] {
@@ -513,8 +514,8 @@ impl EmbedConfig {
         Ok(())
     }
 
-    /// Whether the node's server listens on all addresses, and so has to share its port with the local endpoint. The system passes
-    /// connections to the more specific address.
+    /// Whether the node's server listens on all addresses, and so has to share its port with the local endpoint, which serves the mirror on
+    /// loopback. The system passes connections to the more specific address.
     pub(super) fn shares_client_port(&self) -> bool {
         self.backend == Backend::Embedded && !self.mirror.is_empty() && self.listening_ip().is_ok_and(|ip| ip.is_unspecified())
     }
@@ -528,6 +529,7 @@ impl EmbedConfig {
     pub(super) fn member(&self) -> Config {
         let neutral = Config::default();
         let (client_transport_security, peer_transport_security) = tls::planes(self);
+        // Only the default retention may be shortened to stay within the quota.
         let has_default_retention =
             self.server.auto_compaction_mode == AutoCompactionMode::Revision && self.server.auto_compaction_retention == REVISIONS_KEPT;
         Config {
@@ -605,6 +607,7 @@ impl EmbedConfig {
         self.advertise_ip.map_or(Ok(()), |ip| self.check_ip(ip))
     }
 
+    /// The configured address, or else the source address of the route to the first reachable IP address in `JOIN`. Names are skipped.
     fn known_ip(&self) -> Option<IpAddr> {
         let address = |entry: &String| {
             let (host, port) = host_and_port(entry, self.peer_port).ok()?;

@@ -8,11 +8,15 @@
 //!
 //! The [prober](crate::embed::probe::nodes) sends the requests, and the [peer port](super::peer_port) serves them.
 //!
-//! A *view* lists the cluster's servers. A *twin* is a second process with a node's id, which runs on a copy of its directory.
+//! A *report* is a node's description of itself, and a *view* lists the cluster's servers. The *record* holds the facts that each node
+//! stores outside the Raft log, such as the CA and the removed nodes. A node without a cluster is *unbound*.
+//!
+//! A *run* is one start of a node. If a node's directory is copied, two runs have its id at the same time. They are *twins*, and the one
+//! that keeps the id is the *holder*.
 //!
 //! # Invariants
-//! - A record is accepted only from a server.
-//! - A new run of a node is recorded only once the node's last known URL has been asked; see [`copies`].
+//! - The record is accepted only from a server.
+//! - A new run of a node is accepted only after a check that no twin answers at the node's last known URL; see [`copies`].
 
 use self::copies::{consider_accusation, meet_twin, other_process_of, twin_at};
 use self::foreign::{adopt_verdicts, meet_foreign, merge_older_clusters};
@@ -36,9 +40,9 @@ pub(super) mod start_check;
 pub(super) enum Sender {
     /// Another node of this cluster.
     Peer,
-    /// A copy of the node that runs at this peer URL.
+    /// A copy of another node. The string is the peer URL of the holder.
     Duplicate(String),
-    /// This node itself or a copy of it, a removed node, or a node of another cluster.
+    /// This node itself or a copy of it, a removed node, or a node of another cluster. Also any sender while this node has no cluster.
     Other,
 }
 
@@ -73,6 +77,7 @@ pub(in crate::embed) async fn absorb(node: &NodeContext, Reply { response, exten
     if extension.is_node_removed {
         return node.depart(Departure::Evicted);
     }
+    // Adopt the server's clock for the rotation of the CA, so that all nodes take each step of it together.
     if node.certificates.is_some() && extension.authority_time_ms != 0 {
         node.log_failure("store the cluster record", node.record.follow_clock(extension.authority_time_ms, node.role()).await);
     }
@@ -96,16 +101,19 @@ pub(in crate::embed) async fn absorb(node: &NodeContext, Reply { response, exten
         && let Some(log_summary) = extension.report.as_ref().and_then(|report| report.profile.as_ref()?.log_summary.as_ref())
         && !log_summary.forks.is_empty()
     {
+        // For the sake of release 0.1.5, a sender lists the clusters that it does not claim in `separate`. Fold that list into the forks.
         let received = log_summary.clone().without_separate().forks;
         let merge = |file: &mut RecordFile| file.forks = forks::merged(&[&file.forks, &received]);
         node.log_failure("store the cluster record", node.record.update_file(merge).await);
     }
 
-    // A server with a leader speaks for a quorum, which may therefore declare this node's data obsolete.
+    // This node's server has failed because its data was rolled back or lost. The responder's leader proves that a quorum runs without it,
+    // so the node can give up that data.
     if extension.has_leader && node.server.is_outdated() {
         node.depart(Departure::Outdated);
     }
-    // An outdated server must depart as `Outdated` instead, so that its data is never deleted.
+    // A server whose member was removed becomes a client. If its data is outdated, it must depart as `Outdated` instead, so that the data
+    // is never deleted.
     if extension.is_member_removed && node.role() == Role::Server && !is_outdated_by(node, known) {
         node.depart(Departure::Replaced);
     }
@@ -124,7 +132,8 @@ pub(in crate::embed) async fn absorb(node: &NodeContext, Reply { response, exten
 
 // ---- On both sides
 
-/// Records contact with another node, which belongs to `cluster`.
+/// Handles a request or a response from the node `who`, which belongs to `cluster`, and returns its relation to this node. The report and
+/// the view of a peer are stored. An unbound node instead passes the view to its bootstrap, which may join that cluster.
 pub(super) async fn observe(
     node: &NodeContext,
     who: &NodeInfo,

@@ -1,4 +1,5 @@
-//! The state of a node as one report: for the host's own health page, and for the node's dedicated health port, `KV_HEALTH_PORT`.
+//! The state of a node as one report: for the health page of the host (the program that embeds the node), and for the node's dedicated
+//! health port, `KV_HEALTH_PORT`.
 //!
 //! | path | |
 //! |---|---|
@@ -67,9 +68,9 @@ pub(super) struct Report {
     foreign_clusters: watch::Receiver<Vec<ForeignCluster>>,
     pub replacement: ReplacementStatus,
     pub client_status: ClientStatus,
-    /// The pool that the local endpoint and the server share.
+    /// The memory budget for requests, which the server shares with the local endpoint (the node's etcd port on loopback).
     memory: Arc<ClientMemory>,
-    /// The shortages of the local endpoint and of the health port.
+    /// The last time that the local endpoint or the health port ran short of descriptors, threads or connections.
     own_ports: Arc<RecentShortage>,
     facts: Mutex<NodeFacts>,
 }
@@ -92,6 +93,7 @@ pub(super) struct NodeFacts {
     /// The progress of the bootstrap, once it has begun.
     pub progress: Option<watch::Receiver<BootstrapProgress>>,
     pub node: Weak<NodeContext>,
+    /// Sends the calls of the node's client either to its own server or to the other servers.
     pub router: Option<Arc<Router>>,
     pub mirror: Option<Mirror>,
     /// The warning about a switched backend.
@@ -100,6 +102,7 @@ pub(super) struct NodeFacts {
     pub server_failure: Option<String>,
     /// Set while this node is due to replace the dead server on its machine.
     pub succession: Option<Succession>,
+    /// The validity periods of the certificate files.
     pub expiries: Vec<Expiry>,
 }
 
@@ -319,6 +322,7 @@ impl Report {
         is_pending
     }
 
+    /// The health checks of this node's server; `None` if the node has no server, or does not use it.
     fn checks(&self) -> Option<Arc<dyn Checks>> {
         // While the node's client is routed to the other servers, the node's health is checked like that of a client.
         let facts = lock(&self.facts);
@@ -329,13 +333,13 @@ impl Report {
 
 impl Checks for Report {
     fn local_health(&self) -> LocalHealth {
-        // A client's only obstacle is the outcome of its last probe, which `read` reports.
+        // A client has no local problems to report. Its health is the outcome of its last probe, which `read` returns.
         self.checks().map(|server| server.local_health()).unwrap_or_default()
     }
 
     fn redundancy(&self) -> Result<(), String> {
         let NodeFacts { role, cluster, node, .. } = self.facts();
-        // An external etcd does not depend on the nodes.
+        // A node that has started without a cluster uses an external etcd, whose redundancy does not depend on the nodes.
         if role.is_some() && cluster.is_none() {
             return Ok(());
         }
@@ -376,6 +380,7 @@ impl StatusSource for Report {
                 return status;
             }
 
+            // No server runs here, so the status is assembled from the answers of the other servers.
             let role = match (role, cluster) {
                 (None, _) => NodeRole::Starting,
                 (_, None) => NodeRole::EtcdClient,

@@ -1,7 +1,12 @@
 //! The steps that cannot be undone, of nodes and of standalone members, and the evidence that each needs. This module has no code.
 //!
 //! An empty, old or unreadable directory proves nothing, because its disk may be late, rolled back or copied. So a step needs the word of a
-//! quorum, of the listed nodes, or of an operator. On less than that a node only waits or refuses, and says why. A new step gets a row here.
+//! quorum, of the listed nodes, or of an operator. On less than that a node only waits or refuses, and says why. A new step gets a row
+//! here.
+//!
+//! To *set data aside* is to move it out of use without deleting it. *The list* is `JOIN`, or the initial members of a standalone cluster.
+//! *The store* is the backup store, in which a running cluster renews a heartbeat. A successor's *predecessor* is the cluster that it
+//! replaces, and a *side* is one of several diverged histories.
 //!
 //! | step | evidence | module |
 //! |---|---|---|
@@ -54,7 +59,7 @@
 //! # Caveats
 //! - Silence counts as consent where a first start or a restart must work without the others: at a bootstrap, at the first start of a
 //!   standalone member (as in etcd), at the restart of a sole server, and at the first start of a recovered cluster.
-//! - A self-restore takes a cluster for lost if it reaches no listed node, and sends no heartbeat to the store. If it returns with
-//!   further writes, the two have diverged.
+//! - A self-restore assumes that the old cluster is lost if that cluster reaches no listed node, and sends no heartbeat to the store. If
+//!   the old cluster returns with further writes, the two clusters have diverged.
 //! - A majority of the servers that is rolled back together is a quorum, and its word counts.
 //! - Clocks decide which of two clusters is the older. That stops writes, and deletes nothing.

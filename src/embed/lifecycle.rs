@@ -6,11 +6,15 @@
 //! open the directory ──> join or bootstrap ──> start the server, if the role is server ──> serve ──> close
 //! ```
 //!
-//! The [`parts`] of a role are opened anew for each role. The [`outputs`] and the local [`endpoint`] outlive them, so the host keeps one
-//! client. An unsupervised node loops back to the first step only during startup; after that it reports a failure instead.
+//! The *host* is the program that embeds the node. The [`parts`] of a role (directory, peer port and server) are opened anew for each role.
+//! The [`outputs`] (the host's client and channels) and the local [`endpoint`] outlive them, so the host keeps one client.
+//!
+//! A *supervised* node, from `Node::supervise`, changes its role and retries failures by itself. An unsupervised node loops back to the
+//! first step only during startup; after that it reports a failure instead.
 //!
 //! A task that finds that the node cannot keep its role records a [`Departure`]. The supervisor then ends the role, and stores the
-//! departure, which takes effect when the directory is opened again.
+//! departure, which takes effect when the directory is opened again. For example, a node is *superseded* if another cluster has replaced
+//! its own, *outdated* if its server's data was rolled back or lost, and *displaced* if the path of its directory now leads elsewhere.
 //!
 //! # Invariants
 //! - Everything that was opened is closed, even if startup fails halfway.
@@ -100,6 +104,7 @@ pub(super) async fn run(mut config: EmbedConfig, control: &Control, started: &mu
         ));
     }
 
+    // All clones of the configuration share one cache of the backup store.
     if let Some(backup) = &mut config.backup {
         backup.cache = StoreCache::shared();
     }
@@ -135,7 +140,8 @@ pub(super) async fn run(mut config: EmbedConfig, control: &Control, started: &mu
         limit: ShutdownLimit::default(),
     };
 
-    // An unsupervised start times out by cancelling `late`. Its future is not dropped, because its resources must be closed in order.
+    // An unsupervised start times out by cancelling `late`. The supervisor's future is not dropped, because its resources must be closed in
+    // order.
     let timer = async {
         if !control.is_supervised {
             sleep(start_timeout).await;
@@ -169,7 +175,7 @@ pub(super) async fn run(mut config: EmbedConfig, control: &Control, started: &mu
 enum RoleEnd {
     Stopped,
     Changed,
-    /// A new cluster is staged in the directory, and takes the place of the old one once the parts are closed.
+    /// A recovery has staged a new cluster in a subdirectory. It takes the place of the old one once the parts are closed.
     Recovered,
     Failed(Error),
 }
@@ -373,6 +379,7 @@ impl Supervisor<'_> {
             }
             () = self.control.stop.cancelled() => return Err(Error::Stopped),
         }
+        // Meeting another cluster during that wait may have recorded a departure. It counts only if the server's log confirms it.
         let is_superseded = node.is_superseded() && node.confirm_superseded().await;
         if is_superseded || *node.departure.borrow() == Some(Departure::Displaced) {
             return self.depart(&node).await;
@@ -411,7 +418,8 @@ impl Supervisor<'_> {
     async fn join(&mut self, parts: &mut NodeParts, config: &EmbedConfig) -> Result<Option<RoleEnd>> {
         let node = parts.node.clone();
         let mut self_restore = SelfRestore::new(&node, config, parts.dir.clone());
-        // The self-restore returns only if the backup store has changed since this node restored from it.
+        // With `KV_RESTORE=auto`, `self_restore` restores the backup store when the bootstrap asks for that. It returns only if the store
+        // has changed since that restore.
         let mut has_store_changed = false;
         let mut moved = None;
         tokio::select! {
@@ -430,7 +438,8 @@ impl Supervisor<'_> {
         if let Some(ip) = moved {
             return Ok(Some(self.move_to(ip).await));
         }
-        // If the departure is withdrawn, open the parts again, because it may have cut the join short.
+        // If the server's log does not confirm that the node is superseded, the departure is withdrawn. It may already have cut the join
+        // short, so open the parts again.
         if node.is_superseded() && !node.confirm_superseded().await {
             return Ok(Some(RoleEnd::Changed));
         }
@@ -456,6 +465,7 @@ impl Supervisor<'_> {
             }
 
             parts.start_backups(&self.config, outputs).await?;
+            // A server that listens on loopback has the endpoint's address, and serves in its place while it runs.
             if parts.server.is_none() || !endpoint::is_taken_by_server(&self.config) {
                 match self.open_endpoint().await {
                     // The error is fatal only during the first start, and even then not if the node's server is down.
@@ -525,7 +535,8 @@ impl Supervisor<'_> {
             self.wait_for_verdict(node).await;
         }
 
-        // A server leaves for a successor only if the verdict also holds for its final log, so it is closed first.
+        // A server leaves for a successor only if the verdict also holds for its final log, so it is closed first. Only a server has an
+        // arbiter, which makes that verdict.
         if node.is_superseded() && node.recovery.arbiter().is_some() {
             outputs.withdraw_server();
             parts.close_server(&self.config).await?;
@@ -559,6 +570,7 @@ impl Supervisor<'_> {
         }
 
         outputs.withdraw_server();
+        // An abandoned cluster is a restored one that must never serve. That was logged once, and makes every start of its server fail.
         if node.recovery.abandoned().is_none() {
             tracing::error!(error = %err, "this node's server has failed: the node uses the other servers, and retries");
         }
@@ -590,6 +602,8 @@ impl Supervisor<'_> {
     /// recorded. The timeout aborts a state transfer only during the first start, while the host is waiting.
     async fn start_server(&mut self, parts: &mut NodeParts) -> Result<()> {
         if parts.node.role() == Role::Client {
+            // A client only needs a certificate. Use the stored one, or else wait briefly. If none arrives, start anyway: the polls keep
+            // asking.
             let is_restored = parts.node.certificates.as_ref().is_some_and(|certificates| certificates.restore(&parts.node.record));
             if !is_restored {
                 let _ = timeout(CERTIFICATE_WAIT, parts.wait_for_certificate(&self.config, &self.late)).await;
@@ -601,7 +615,8 @@ impl Supervisor<'_> {
             self.close_endpoint().await;
         }
 
-        // `cancel` ends the wait for other nodes. `abort` also ends a state transfer that is making progress.
+        // The start is interrupted in two stages. `cancel` ends the wait for other nodes. `abort` also ends a state transfer that is making
+        // progress.
         let abort = self.late.child_token();
         let cancel = abort.child_token();
         let is_host_waiting = self.is_host_waiting();
@@ -685,6 +700,7 @@ async fn store_departure(node: &NodeContext, departure: Departure) -> Result<()>
             tracing::error!("this node's directory is a copy of another node's: it sets its data aside, and joins as a new node");
             node.record.update_file(|file| file.copy_of = wire::id(node.me().node.0)).await
         }
+        // There is nothing to store, because the directory is no longer at its path.
         Departure::Displaced => Ok(()),
         Departure::Evicted => {
             let lifetime = node.certificates.as_ref().map_or(Duration::ZERO, |certificates| certificates.lifetime);

@@ -9,8 +9,9 @@
 //! # }
 //! ```
 //!
-//! Any node accepts such a change; a client forwards it to a server. The server checks that the change is possible (see below), and writes
-//! it to the Raft log. From then on the current leader carries it out, even if servers restart in the meantime:
+//! The *host* is the program that embeds a node. Any node accepts such a change from its host; a client forwards it to a server. The server
+//! checks that the change is possible (see below), and writes it to the Raft log. From then on the current leader carries it out, even if
+//! servers restart in the meantime:
 //!
 //! ```text
 //! request       the Raft log                the nodes that are promoted
@@ -26,12 +27,12 @@
 //!
 //! # Automatic changes
 //! With [`EmbedConfig::replace_after`](super::EmbedConfig::replace_after) the leader makes such a change itself, once a server has been
-//! silent or missing for that long. In any case it promotes a node that appears on the machine of a silent server, and moves supervised
-//! servers to spread them over zones. `reconcile/reconciler.rs` has the rules.
+//! silent or missing for that long. Even without that setting, the leader promotes a node that appears on the machine of a silent server.
+//! It also swaps supervised servers for clients, to spread the servers over zones. `reconcile/reconciler.rs` has the rules.
 //!
-//! Growing raises the number of servers that the cluster keeps. Removing a live server lowers it, if that leaves one or three, but never
-//! below an explicit `KV_SERVERS`. A server beyond that number is removed without a replacement when it is drained, or has been silent
-//! for `replace_after`.
+//! Growing raises the number of servers that the cluster keeps. Removing a live server lowers the number if one or three servers remain,
+//! but never below an explicit `KV_SERVERS`. A server beyond that number is removed without a replacement when it is drained, or has been
+//! silent for `replace_after`.
 //!
 //! # Which nodes are eligible
 //! Eligibility is checked before anything is changed. A refusal is an [`Error::Ineligible`] with one of these reasons:
@@ -57,8 +58,8 @@
 //! # Invariants
 //! - Growing from one server to three never passes through two voters, and replacing a dead server never passes through four.
 //! - Promotion bootstraps nothing: see [`bootstrap`](super::bootstrap).
-//! - A server that was replaced sets its data aside, and continues as a client. A node that an operator has removed refuses to start, and
-//!   its certificate is refused; it can join again with an empty directory.
+//! - A server that was replaced moves its data to `removed-<time>/`, and continues as a client. A node that an operator has removed refuses
+//!   to start, and its certificate is refused; it can join again with an empty directory.
 //!
 //! # Caveats
 //! - Removing one server of three leaves two, and neither of them may fail; the log warns of it. Replacing the server is better.

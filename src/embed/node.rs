@@ -1,4 +1,5 @@
-//! [`Node`]: the host's handle to a running node. The node itself runs on a thread of its own; see `lifecycle`.
+//! [`Node`]: the handle through which the *host*, the program that embeds a node, uses it. The node itself runs on a thread of its own; see
+//! `lifecycle`.
 
 use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
@@ -110,6 +111,7 @@ impl Node {
     async fn start_thread(mut config: EmbedConfig, is_supervised: bool) -> Result<Node> {
         config.validate()?;
         config.resolve_paths();
+        // All ports of the node count against the same limits of memory and connections, in every role.
         config.server.share_budget();
 
         let control = Arc::new(Control { is_supervised, ..Control::default() });
@@ -357,6 +359,7 @@ impl Node {
     }
 
     async fn request(&self, request: HostChange) -> Result<()> {
+        // A running node lacks a cluster id only if its store is an external etcd.
         if self.cluster_id().is_none() {
             return Err(not_embedded());
         }

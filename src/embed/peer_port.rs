@@ -1,10 +1,14 @@
 //! Serves the requests at a node's peer port: [exchanges](super::exchange), the bootstrap, and operators' commands.
 //!
+//! An exchange begins with a *poll*: a `Present` request in which a node names itself and its cluster. If the nodes share a token, each
+//! message has a *seal*, an HMAC that proves knowledge of the token. The *record* is the cluster record: the CAs, the removed nodes, and
+//! other facts that each node stores outside the Raft log.
+//!
 //! # Invariants
 //! - Nothing is acted on before the seal is verified. With the cluster's own CA, the sealed message must also carry the key and the id
 //!   that the TLS handshake has proved, so it cannot be relayed or sent in another node's name.
 //! - The CA's key is sent only to a server, over TLS.
-//! - A removed node is told of its removal, and otherwise learns no more than it could learn without presenting its id.
+//! - A removed node is told of its removal. Beyond that, it learns only what an anonymous request would reveal.
 
 use std::sync::Arc;
 use std::time::SystemTime;
@@ -60,6 +64,8 @@ fn check_not_removed(node: &NodeContext, sender: NodeId, request: &NodeRequest, 
     Ok(())
 }
 
+/// Handles one request. `identity` is the sender's id and key from the TLS handshake; `None` unless the connection uses TLS with the
+/// cluster's own CA.
 async fn serve(node: &NodeContext, envelope: &Envelope, identity: Option<NodeIdentity>) -> Result<Envelope, Status> {
     let token = node.dialer.token_of(envelope);
     let admitted = wire::open_request(token, node.me().node, envelope).and_then(|(request, extension)| {
@@ -76,6 +82,7 @@ async fn serve(node: &NodeContext, envelope: &Envelope, identity: Option<NodeIde
         }
     })?;
 
+    // An extension holds the optional fields of a message. `theirs` came with the request, and `extension` goes out with the response.
     let mut extension = Extension { key: node.dialer.key(), ..Extension::default() };
     if let NodeRequest::Present { from: Some((cluster, who)) } = &request {
         serve_poll(node, who, *cluster, &theirs, identity.as_ref(), &mut extension).await;
@@ -84,6 +91,7 @@ async fn serve(node: &NodeContext, envelope: &Envelope, identity: Option<NodeIde
         extension.outcome = Some(commands::execute(node, command, identity.as_ref()).await);
     }
 
+    // An `Order` is an operator's change of the membership. The bootstrap's driver answers all other requests, even after the bootstrap.
     let mut response = match request {
         NodeRequest::Order { ticket, order } => {
             let outcome = async {
@@ -95,10 +103,14 @@ async fn serve(node: &NodeContext, envelope: &Envelope, identity: Option<NodeIde
         request => node.driver.request(request).await?,
     };
 
+    // A ticket is a single-use value that an operator must fetch, and send back with an order or a command, so that the request cannot be
+    // replayed. The driver does not know the current ticket, so it is filled in here.
     if let NodeResponse::Present { ticket, .. } = &mut response {
         *ticket = node.admin.ticket();
     }
     extension.report = Some(node.report());
+    // These `records` are the DNS records of this node's `JOIN`, and are unrelated to the cluster record. They tell a bootstrap which nodes
+    // its quorum must include, so a node that already has a cluster (`known`) sends none.
     extension.records = node.known().is_none().then(|| node.driver.seen.borrow().clone());
     Ok(wire::response(token, envelope, &response, &extension))
 }
@@ -109,7 +121,7 @@ fn log_refusal(node: &NodeContext, sender: Option<NodeId>, error: &str) {
     }
 }
 
-/// Records the poll of a node that belongs to `cluster`, and fills in the `response`.
+/// Handles a poll from the node `who`, which belongs to `cluster`, and fills in the `response`.
 async fn serve_poll(
     node: &NodeContext,
     who: &NodeInfo,
@@ -124,8 +136,12 @@ async fn serve_poll(
     }
 
     let view = theirs.view.clone().and_then(wire::known_from).filter(|view| view.decision.cluster == cluster);
+    // A twin is another process with this node's id: one of the two runs on a copy of the other's directory. The session, which is random
+    // for each start, tells a twin from this node's own poll.
     let is_twin = who.node == node.me().node && theirs.report.as_ref().is_none_or(|report| report.session != node.driver.session);
-    // A twin is another process with this node's id. Its request may be old, so ask it back: only a response proves that it is running now.
+    // `is_checking` means that this server has moved, or has found a twin at its own URL, and has not yet ruled out that it is the copy.
+    // Only then may it have to yield its id to the twin. The twin's request may be old, so ask the twin back: only a response proves that
+    // it is running now.
     if is_twin
         && node.report().is_checking
         && let Some(twin) = identify(node, &who.peer_url).await.filter(|twin| twin.who.node == who.node)
@@ -137,19 +153,22 @@ async fn serve_poll(
     response.has_leader = node.server.has_leader();
     match sender {
         Sender::Peer => {}
+        // The sender is a copy of another node. Tell it the URL of the `holder`, the process that keeps their common id.
         Sender::Duplicate(holder) => return response.holder = holder,
+        // The sender is not another node of this cluster: it is foreign or has this node's id, or this node has no cluster yet.
         Sender::Other => return,
     }
 
     let servers = node.roster.recent_servers();
     response.servers = servers.iter().take(wire::SERVERS_MAX).map(|server| wire::node_to(&server.who)).collect();
 
-    // Only a server speaks for the cluster.
+    // Only a server speaks for the cluster. A sender without a report runs an early release, which would not read the fields below.
     let (Role::Server, Some(report)) = (node.role(), &theirs.report) else { return };
     response.nodes = node.roster.count_recent() as u32;
     response.authority_time_ms = unix_ms(node.record.authority_time());
     response.is_member_removed = node.member().is_some_and(|member| lock(&member.machine.members).is_removed(report.member));
 
+    // The rest may hand out private keys or a certificate. So from here on, `identity` is set only if its key is entitled to its node id.
     let identity = match identity {
         Some(identity) if owns_id(node, identity).await => Some(identity),
         Some(_) => return log_refusal(node, Some(who.node), "another key is pinned to the node's id, or no more keys can be pinned"),
@@ -171,8 +190,9 @@ async fn serve_poll(
     }
 }
 
-/// Whether a key belongs to its node. For a node that was created without TLS, the first key that it presents in a sealed message is
-/// pinned to its id.
+/// Whether the key in `identity` is entitled to the node id in it. An id that is derived from the key needs no further proof. A node that
+/// was created without TLS has a random id, so the first key that it presents in a sealed message is *pinned*: stored in the record as the
+/// only key for that id.
 async fn owns_id(node: &NodeContext, identity: &NodeIdentity) -> bool {
     let is_pinned = || node.record.get(|record| record.is_pinned(NodeId(identity.node), &identity.key));
     if tls::is_derived(identity.node) || is_pinned() {

@@ -12,7 +12,8 @@
 //! | [`reconciler`], [`failures`] | the decisions |
 //! | [`server`], [`status`] | observing and acting through a server; the figures of replacements |
 //!
-//! Every server runs the reconciler, so a follower that is cut from another follower reports that, although the leader reaches both.
+//! The *assessment* describes the work that remains, and whether the cluster is at risk. Only the leader takes steps, but every server
+//! makes an assessment. So a broken link between two followers is reported even if the leader reaches both.
 //!
 //! # Invariants
 //! - One step is in flight at a time, and the observations continue meanwhile.

@@ -1,5 +1,8 @@
 //! The embedded mode's side of a [recovery](crate::recovery): `quorate node recover`, and the self-restore.
 //!
+//! A *source* is data from which a node could rebuild the cluster, and a *side* is one history of that data. Data that is *set aside* has
+//! been moved out of use, but not deleted. The command takes these steps:
+//!
 //! ```text
 //! operator                          nodes
 //! survey, of every known node  -->  each reports its server, the data that it has set aside, and its backups
@@ -19,7 +22,8 @@
 //! | [`self_restore`] | the same work without an operator, when no node of the cluster is left |
 //!
 //! # Invariants
-//! - Only an operator starts a recovery, because a partition looks like a loss.
+//! - Only an operator replaces a cluster that has lost its quorum, because a partition looks like a loss. The self-restore runs only where
+//!   the nodes would otherwise bootstrap an empty cluster.
 //! - No data is deleted. The chosen node keeps its former content in `old-<time>/`, and the others in `removed-<time>/`.
 //! - Two operators get one cluster if a node with data answers both: either both choose the same node, or the answering node's promise
 //!   blocks one of the two recoveries.

@@ -86,6 +86,7 @@ impl Security {
         // Opening the files here produces errors that name the variables.
         options.connector = if options.tls.is_empty() { None } else { Some(tls::connector(names, &options.tls)?) };
 
+        // The rest is for the peer port. With the cluster's own CA, `use_own_ca` fills in its TLS later, once the node has read its key.
         let (acceptor, connector) = match config.backend {
             Backend::Embedded if !config.tls.is_empty() => {
                 // An error names the variable that the file came from: KV_PEER_TLS_* if that is set, otherwise KV_TLS_*.
@@ -143,6 +144,7 @@ pub(super) fn ignore_stale_tls_mode(config: &mut EmbedConfig, security: &mut Sec
         tracing::warn!("ignored KV_TLS_MODE=prepare, because the cluster has finished its move to TLS; unset it, and KV_PLAINTEXT");
         config.tls_mode = TlsMode::Required;
         config.plaintext = false;
+        // Once TLS is required, short tokens are no longer accepted.
         security.dialer.older_tokens = older_tokens(config);
     }
     is_stale

@@ -44,9 +44,11 @@ impl Admin {
     pub(crate) async fn client_ports(&self) -> Result<(Vec<Url>, RemoteOptions)> {
         let listed = self.send_to_server(&Request::Command(Kind::List(Hello {}))).await?.nodes;
         let mut voters: Vec<_> = listed.into_iter().filter(|node| node.votes).collect();
+        // The most recently heard servers come first, because they are the most likely to answer.
         voters.sort_by_key(|node| node.last_contact_ms_ago.unwrap_or(u64::MAX));
         let urls: Vec<Url> = voters.into_iter().filter_map(|node| node.who?.client_url.parse().ok()).collect();
 
+        // `dialer.tls` is set if the cluster has its own CA. During a move to TLS, a certificate is needed as soon as any server uses TLS.
         if let Some(tls) = &self.dialer.tls
             && (tls.is_required() || urls.iter().any(Url::is_tls))
         {
@@ -62,7 +64,7 @@ impl Admin {
     pub(crate) async fn statuses(&self, deadline: Instant) -> Vec<(String, Result<Value, String>)> {
         let mut answers: BTreeMap<String, Result<Value, String>> = BTreeMap::new();
         let mut requests = FuturesUnordered::new();
-        // The entries of JOIN are asked at once, without waiting for the lookup of their records.
+        // The entries of JOIN are asked at once, without waiting for the lookup of their DNS records.
         requests.push(async { Found::Nodes(self.addresses.clone()) }.boxed_local());
         requests.push(self.first_urls(QUICK_LOOKUP_TIMEOUT).map(Found::Nodes).boxed_local());
         requests.push(async { Found::Nodes(Vec::from_iter(self.local_url(&BTreeSet::new()).await)) }.boxed_local());
@@ -73,6 +75,7 @@ impl Admin {
                 Found::Nodes(urls) => {
                     for url in urls {
                         if answers.len() < ADDRESSES_MAX && !answers.contains_key(&url) {
+                            // This placeholder marks the URL as asked, and remains if the deadline passes first.
                             answers.insert(url.clone(), Err("no answer in time".into()));
                             // A separate request finds further servers, because the status may be delayed by servers that are down.
                             requests.push(self.servers_known_to(url.clone()).map(Found::Nodes).boxed_local());
@@ -85,6 +88,7 @@ impl Admin {
         answers.into_iter().collect()
     }
 
+    /// The peer URLs of the servers that the node at `url` knows. A failure is ignored here, because `status_of` reports it.
     async fn servers_known_to(&self, url: String) -> Vec<String> {
         match self.dialer.client(url).request(None, &NodeRequest::Present { from: None }).await.map(|reply| reply.response) {
             Ok(NodeResponse::Present { known, .. }) => known.servers.into_iter().map(|server| server.peer_url).collect(),

@@ -1,4 +1,7 @@
 //! Surveys all nodes of a cluster for a recovery.
+//!
+//! A *survey* asks each node for its state, and optionally for its *sources*: the data from which it could rebuild the cluster, such as its
+//! server's log or a backup. A node that belongs to no cluster is *unbound*.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -40,8 +43,9 @@ pub(super) struct Census {
     pub failures: BTreeMap<String, String>,
     /// Warnings about the failed addresses at which a node answered, but did not complete its survey.
     incomplete: Vec<String>,
-    /// When the last answer arrived. The survey's age is measured from then, and not from its start: a second survey can skip the wait for
-    /// silent nodes, but would have to wait for a slow backup store again.
+    /// When the last answer arrived. A survey that has aged since then is repeated, which is quick because the silent nodes are skipped.
+    /// Measuring the age from the start would also repeat a survey that has waited for a slow backup store, and the repetition would be
+    /// just as slow.
     last_answer: Option<Instant>,
 }
 
@@ -71,16 +75,18 @@ impl Census {
         self.answers.values().map(|(url, answer)| (url.clone(), answer.who.clone()))
     }
 
-    /// Treats the nodes of other deployments as unreachable. The nodes whose `JOIN` list has this digest define the deployment; if there
-    /// are none, no node is dismissed.
+    /// Treats the nodes of other deployments as unreachable. The nodes whose `JOIN` list has this digest define the operator's deployment.
+    /// If no such node has answered, all answers are kept.
     fn dismiss_strangers(&mut self, join_digest: &[u8], scope: &Scope) {
-        // `listed` yields the answers with this `JOIN` list. `familiar` has the ids of their clusters, and of the clusters that those
-        // replace. `stored` has the ids of the clusters of which they have data.
+        // `listed` yields the answers of the nodes with this `JOIN` list. `familiar` has the ids of their clusters, and of the clusters
+        // that those have replaced.
         let family = |answer: &Answer| [answer.replaced_clusters(), &[answer.cluster()]].concat();
         let listed = || self.answers().filter(|answer| !join_digest.is_empty() && answer.report.join_digest == join_digest);
         let familiar: Vec<u64> = listed().flat_map(family).collect();
 
-        // Apply the same rule as the nodes: a self-restored cluster with another list counts only if this deployment's backup store has it.
+        // A cluster that has restored itself from a copy of this deployment's backups, such as a staging cluster, claims to be a successor
+        // too. As on the nodes, that claim counts only if the listed nodes have data of that cluster. `stored` has the ids of the clusters
+        // in their sources.
         let stored: Vec<u64> =
             listed().flat_map(Answer::sources).filter_map(|source| Some(source.log_summary.as_ref()?.cluster_id)).collect();
         let is_foreign_self_restore = |answer: &Answer| {
@@ -108,6 +114,7 @@ impl Census {
         warnings
     }
 
+    /// Decides from the answers what the recovery has to do. `keep` is the operator's choice between diverged histories.
     pub fn decide(&self, keep: Option<&str>) -> Result<Decision> {
         if self.answers.is_empty() {
             let unbound = self.unbound.iter().map(|url| format!("{url}: it belongs to no cluster"));
@@ -131,8 +138,8 @@ impl Admin {
     pub(super) async fn survey_sources(&self, urls: Vec<String>, silent: &BTreeSet<String>) -> Census {
         let first = self.survey(urls, silent, &Scope::Sources { damaged: Vec::new() }).await;
 
-        // Ask the nodes again if their answers have aged during the wait for the silent ones. Also ask again if any source is damaged, and
-        // name that source, so that the nodes which share the store need not each fail on the same backup.
+        // Ask the nodes again if their answers have aged during the wait for the silent ones. Also ask again if a node has found a damaged
+        // backup. The second request names that backup, so that the other nodes which share the store can skip it.
         let damaged: Vec<String> = first.answers().flat_map(|answer| &answer.survey).flat_map(|survey| survey.damaged.clone()).collect();
         if damaged.is_empty() && first.last_answer.is_none_or(|at| at.elapsed() < ANSWER_AGE_MAX) {
             return first;
@@ -197,7 +204,8 @@ impl Admin {
         match scope {
             Scope::States => ask(&mut client, SurveyRequest::default(), client::REQUEST_TIMEOUT).await.unwrap_or_else(Surveyed::Silent),
             Scope::Sources { damaged } => {
-                // A request with the usual timeout comes first, so that a hung node does not get the long timeout for reading its sources.
+                // Reading the sources needs a long timeout. First check with the usual timeout that the node answers at all, so that a hung
+                // node does not delay the survey for that long.
                 if let Err(status) = client.request(None, &NodeRequest::Present { from: None }).await {
                     return Surveyed::Silent(status.message().to_owned());
                 }

@@ -1,7 +1,9 @@
 //! The operator's side of a [recovery](crate::embed::recovery): the plan, and the transport through which the [driver] reaches the nodes.
 //!
-//! A *side* is one history of the data: there are several if clusters have diverged. The *builder* is the node that is chosen to build a
-//! new cluster from its data.
+//! A *side* is one history of the data: there are several if clusters have diverged. A *source* is data from which a node could rebuild the
+//! cluster, such as its server's log or a backup. The *builder* is the node that is chosen to build a new cluster from its source. A
+//! *survey* asks the nodes for their state and their sources, and a `Census` holds the answers. A node that belongs to no cluster is
+//! *unbound*.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -24,7 +26,7 @@ use crate::recovery::plan::{Action, Choice, Plan};
 use crate::recovery::report::{Outline, RecoverySide, RecoverySource};
 use crate::runtime::executor::with_runtime;
 
-/// Maximum URLs in one invitation. The rest follow in the next.
+/// Maximum URLs in one invitation, which asks a server to announce the new cluster at those URLs. The rest follow in the next invitation.
 const INVITED_MAX: usize = 256;
 
 /// How long a node may take from leaving its old cluster to joining the new one.
@@ -51,7 +53,8 @@ pub struct Rebuild {
 /// The result of [`Admin::plan_recovery`], to be shown to the operator.
 #[derive(Clone, Debug)]
 pub struct RecoveryPlan {
-    /// The plan, and the watch for signs in the backup store that the old cluster still runs. `None` if the recovery has already begun.
+    /// The plan, and a `Watch`, which tells from repeated reads of the backup store whether the old cluster still writes to it. `None` if
+    /// the recovery has already begun.
     planned: Option<(NodePlan, Watch)>,
     /// The name of the side that the operator has chosen, if any.
     keep: Option<String>,
@@ -64,7 +67,7 @@ pub struct RecoveryPlan {
     unbound: BTreeSet<String>,
 }
 
-/// The recovery that a command follows.
+/// The recovery whose progress a command tracks. It may have been started by this command, or by another operator.
 #[derive(Clone, Debug)]
 struct Subject {
     /// The Raft ids of the clusters that have answered.
@@ -86,7 +89,8 @@ impl Subject {
         }
     }
 
-    /// Follows a recovery that has already begun. Returns the plan if none has.
+    /// Returns the plan if no recovery has begun yet. Otherwise records the builder or the cluster of the recovery in progress, so that
+    /// this command tracks it, and returns `None`.
     fn adopt(&mut self, decision: Decision) -> Option<NodePlan> {
         match decision {
             Decision::Planned(planned) => return Some(*planned),
@@ -96,8 +100,8 @@ impl Subject {
         None
     }
 
-    /// The error of a builder that has given up, or was restarted during its work. `None` while it works, after it has succeeded, and if it
-    /// does not answer.
+    /// Returns an error if the builder has given up, or was restarted during its work. Returns `None` if the builder is still working, has
+    /// succeeded, or does not answer.
     fn failure(&self, census: &Census) -> Option<Error> {
         let builder = self.builder?;
         // Look the builder up by its URL, because it gets a new id when it installs the new cluster.
@@ -169,7 +173,8 @@ pub struct Recovered {
 
 impl Admin {
     /// Finds out how a cluster that has lost its quorum, or has diverged, can be recovered, and changes nothing. It asks every node that is
-    /// known to `JOIN` or to another node, and compares their servers, the data that they have set aside, and their backups.
+    /// known to `JOIN` or to another node, and compares the data of their servers, the data that they have kept from former servers, and
+    /// their backups.
     ///
     /// # Errors
     /// `Unavailable` if no node answers. `Ineligible` with one of these reasons:
@@ -258,7 +263,7 @@ impl Admin {
         urls
     }
 
-    /// Sends a command that needs a ticket to one node.
+    /// Sends a command to one node, after fetching the single-use ticket that protects the command against replay.
     async fn command_at(&self, url: &str, node: NodeId, command: Kind) -> Result<()> {
         let silent = || ineligible(UNREACHABLE, format!("the node at {url} has stopped answering; run the command again"));
         self.send_to_node(url.to_owned(), node, command).await.ok_or_else(silent)?.map(drop)
@@ -299,7 +304,8 @@ impl Nodes<'_> {
 }
 
 impl Transport for Nodes<'_> {
-    // Longer than a node's promise to support one builder, so that the command can wait for a promise to another builder to expire.
+    // Before a rebuild, each node promises to support only one builder for a while. This timeout is longer, so that the command can wait
+    // for a promise to another builder to expire.
     const STALL_TIMEOUT: Duration = Duration::from_secs(90);
 
     /// The survey, and the number of servers that the cluster had.
@@ -316,7 +322,7 @@ impl Transport for Nodes<'_> {
         subject.nodes.extend(census.nodes());
 
         if let Some((NodePlan { node: Some(planned), .. }, _)) = &plan.planned {
-            // Another operator's order has made the planned node the server of a new cluster.
+            // If the planned node is already in the new cluster, another operator has started the same recovery.
             if census.answers().any(|node| node.who.peer_url == planned.peer_url && subject.has_joined(node)) {
                 return Ok(None);
             }
@@ -335,14 +341,15 @@ impl Transport for Nodes<'_> {
         let (chosen_url, _) = &census.answers[&chosen];
         self.subject.former.extend(census.answers().map(Answer::cluster));
 
+        // A side with a quorum needs no rebuild. It only commits the `resolution`, which lists the timelines that it replaces.
         if choice.action == Action::Keep {
             self.admin.command_at(chosen_url, chosen, Kind::Keep(choice.resolution.clone())).await?;
             self.subject.kept = Some(head.log_summary.cluster_id);
             return Ok(());
         }
 
-        // All operators collect promises in the same order, so one of two concurrent commands is refused before they can block each other.
-        // Only nodes with a source can be chosen, so only those are asked.
+        // Collect each node's promise to support only the chosen builder. All operators ask in the same order, so one of two concurrent
+        // commands is refused before they can block each other. Only nodes with a source can be chosen, so only those are asked.
         for (url, answer) in census.answers.values() {
             if answer.sources().next().is_some() {
                 self.admin.command_at(url, answer.who.node, Kind::Promise(wire::id(chosen.0))).await?;
@@ -354,11 +361,11 @@ impl Transport for Nodes<'_> {
         Ok(())
     }
 
-    /// Also tells the new cluster to invite the nodes that have not joined yet.
+    /// Polls the nodes, and tells a server of the new cluster to invite those that have not joined yet.
     async fn observe(&mut self) -> Result<Observation> {
         let subject = &self.subject;
 
-        // The missing nodes are left out, because each would delay every round.
+        // Ask only the nodes that have answered before, because a silent node would delay every round.
         let census = self.admin.survey(subject.nodes.keys().cloned().collect(), &BTreeSet::new(), &Scope::States).await;
         if let Some(failure) = subject.failure(&census) {
             return Err(failure);

@@ -1,9 +1,12 @@
 //! Restores a backup into a node's directory, as the first server of a new cluster. An operator does that offline; a running node
 //! [stages](stage) the new content itself during a [recovery](crate::embed::recovery).
 //!
-//! A node's directory has the node's state (`kv-state.json`) and, on a server, its data (`server/`). A restore recreates both: the state is
-//! that of a bootstrap with this node as the only founder, and the data is that of a member of the new cluster, filled from the backup. The
-//! node is therefore already bound, and can start without any other node.
+//! A node's directory has the node's state (`kv-state.json`) and, on a server, its data (`server/`). A restore recreates both: the state
+//! says that this node has bootstrapped the new cluster as its only server, and the data is filled from the backup. The node therefore
+//! already belongs to a cluster, and can start without any other node.
+//!
+//! The node's *record* (`cluster-record`) holds the facts that are kept outside the Raft log, such as the cluster's origin and its CA. To
+//! *stage* content is to write it to a subdirectory, from which it is later moved into place.
 //!
 //! ```text
 //! the cluster is lost; all nodes are stopped
@@ -50,8 +53,8 @@ use crate::storage::replace::{Parts, RESTORING};
 use crate::telemetry::status::unix_ms;
 use crate::util::shortage::if_usable;
 
-/// Maximum clusters that a restored one replaces, through repeated recoveries. Beyond it the nodes of the oldest no longer join by
-/// themselves.
+/// Maximum former clusters that a restored cluster remembers; each recovery adds to the list. Beyond it, the nodes of the oldest clusters
+/// no longer join by themselves.
 const ADOPTED_MAX: usize = 64;
 
 /// The content of a node's directory.
@@ -117,6 +120,7 @@ pub fn restore_with(file: impl AsRef<Path>, config: &EmbedConfig, options: &Rest
         // A client has no server files, so it keeps its cluster's forks in its record.
         let recorded_forks = if_usable(record_file::read(data_dir))?.flatten().unwrap_or_default().forks;
         let previous = former_cluster(data_dir)?.map(|cluster_id| Previous::read(&member, cluster_id, &recorded_forks)).transpose()?;
+        // With `--rejoin` the new cluster is a successor, which the old nodes join. Otherwise it is a copy, which replaces no cluster.
         let takeover = if options.rejoin { Takeover::rejoin(previous) } else { Takeover::copy() };
         let mut restored = stage(file.as_ref(), &config, options, RecordFile::default(), &takeover)?;
         owner.give(&working);
@@ -185,9 +189,9 @@ pub(in crate::embed) fn stage(
     let mut adopts = record.origin.take().map(|origin| origin.adopts).unwrap_or_default();
     if options.rejoin {
         let forks = staged_server(data_dir).verdicts()?.and_then(|file| file.timeline).unwrap_or_default().forks;
-        // A fork claims a cluster if the new timeline replaces that cluster. Release 0.1.5 recorded a copy's fork from its parent as if it
-        // were a claim. So only a manual restore adopts every claimed cluster; any other restore adopts those that a recovery has decided
-        // on, whose `decision` is not 0.
+        // A fork claims a cluster if the new timeline replaces that cluster. Release 0.1.5 also recorded a claim when it restored a mere
+        // copy, so a claim alone is not reliable. Only an operator's manual restore therefore adopts every claimed cluster. Any other
+        // restore adopts a cluster only if a recovery has decided to replace it, which a nonzero `decision` shows.
         let claimed = forks.iter().rev().filter(|fork| fork.is_claim() && (takeover.is_manual() || fork.decision > 0));
         // The lost clusters come last, because release 0.1.4 expects the backup's cluster at the end of the list.
         for cluster_id in claimed.map(|fork| fork.cluster_id).chain(lost_clusters(data_dir, &server)?) {
@@ -223,7 +227,8 @@ pub(in crate::embed) fn discard_staged(data_dir: &Path) {
     let _ = PARTS.discard(data_dir);
 }
 
-/// A cluster that a node has staged without an operator. It takes effect only if the bootstrap chooses it.
+/// A cluster that a node has staged without an operator (`KV_RESTORE=auto`). The node proposes it in the bootstrap, and it takes effect
+/// only if the bootstrap chooses it.
 pub(in crate::embed) struct Candidate {
     pub decision: Decision,
     pub source: RestoreSource,
@@ -251,6 +256,7 @@ pub(in crate::embed) fn finish_interrupted(data_dir: &Path) -> Result<()> {
     }
     let _lock = lock_dir(data_dir)?;
 
+    // The old state file is moved first. So if there is a state file, the directory is not in the middle of the moves.
     if let Some((_, state)) = state_file::read(data_dir)? {
         match (state, candidate(data_dir)?) {
             (NodeState::Bound { known, .. }, Some(Candidate { decision, source })) if known.decision == decision => {

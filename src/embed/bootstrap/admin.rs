@@ -1,5 +1,8 @@
 //! The queue of membership changes for this node's server, and the tickets that guard operators' requests.
 //!
+//! A *ticket* is a random single-use value. An operator fetches it with a `Present` request, and sends it back with the `Order` for a
+//! change:
+//!
 //! ```text
 //! Present                 -> ..., ticket 4f...
 //! Order{ticket 4f.., ..}  -> carried out by the server, then Ordered; the ticket is used up

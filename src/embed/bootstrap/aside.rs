@@ -1,5 +1,9 @@
 //! The copies of data that a node has set aside, in `removed-<time>/`.
 //!
+//! A node *sets data aside* when it must stop using it: it moves the data into such a directory, called a *copy* here, instead of deleting
+//! it. If a quorum has merely replaced the node's server, the copy holds only the server's data. If the node has left its cluster or its
+//! server was outdated, the copy also has the node's state file.
+//!
 //! # Invariants
 //! - A copy is deleted only after a quorum of the same cluster has replaced this node's server several more times.
 //! - A copy with a state file may be the last remaining data of its cluster, and is never deleted. Neither is a copy whose identity cannot
@@ -42,8 +46,8 @@ pub(super) fn move_to_staging(dir: &Path, entries: &[&str]) -> Result<()> {
 }
 
 /// Turns the staged data, if there is any, into the newest copy, and deletes the copies that it makes obsolete. Returns the new copy.
-/// `logs` is the separate log directory, if any, which holds the log of each copy, and `server` is the name of the server's data within a
-/// copy.
+/// `logs` is `KV_WAL_DIR`, if set: each copy then keeps its log in a directory of the same name there. `server` is the name of the server's
+/// directory within a copy.
 pub(super) fn keep_staged(dir: &Path, logs: Option<&Path>, server: &str) -> Result<Option<PathBuf>> {
     if !dir.join(STAGING).exists() {
         return Ok(None);
@@ -63,6 +67,7 @@ pub(super) fn keep_staged(dir: &Path, logs: Option<&Path>, server: &str) -> Resu
         rename_within(&root.join(STAGING), &root.join(name(&time)))?;
     }
 
+    // Delete only the oldest copies of servers that the same cluster has replaced.
     let cluster_of = |time: &NaiveDateTime| replacing_cluster(&dir.join(name(time)), server);
     if let Some(cluster) = cluster_of(&time) {
         let newest_first = older.iter().rev().filter(|time| cluster_of(time) == Some(cluster));
@@ -75,12 +80,13 @@ pub(super) fn keep_staged(dir: &Path, logs: Option<&Path>, server: &str) -> Resu
 }
 
 /// The former servers of the node `node` from which a cluster can be recovered: those that a quorum, a restore or a successor has replaced.
-/// Servers that were copied or outdated are left out, because they may have forked from their cluster without a new timeline.
+/// A server whose directory was cloned from another node or rolled back is left out, because its log may have diverged from the cluster's
+/// without a new timeline.
 ///
 /// # Errors
 /// `Io`.
 pub(crate) fn former_servers(dir: &Path, logs: Option<&Path>, node: NodeId) -> Result<Vec<ServerDir>> {
-    // A restore leaves the log where it was.
+    // A restore moves the directory's former content to `old-<time>/`. It leaves a separate log where it was, so no `wal_dir` is given.
     let restored_over = list_with_prefix(dir, OLD)?.into_iter();
     let mut servers: Vec<ServerDir> =
         restored_over.map(|(time, copy)| ServerDir { name: format!("{OLD}{time}"), path: copy.join(NODE_SERVER), wal_dir: None }).collect();
@@ -88,11 +94,13 @@ pub(crate) fn former_servers(dir: &Path, logs: Option<&Path>, node: NodeId) -> R
     for (time, copy) in list_with_prefix(dir, ASIDE)? {
         let Some(state) = if_usable(state_file::read(&copy))? else { continue };
         let name = format!("{ASIDE}{time}");
+        // A separate log is named after its node's id, which changes when the node starts over.
         let owner = state.as_ref().map_or(node, |(owner, _)| *owner);
         let wal_dir = logs.map(|logs| logs.join(&name).join(owner.to_string()));
 
         let server = ServerDir { name, path: copy.join(NODE_SERVER), wal_dir };
-        // A copy without a state file is from a server that a quorum has replaced. A server that has yielded has left for a successor.
+        // A copy without a state file is from a server that a quorum has replaced. `has_yielded` means that the server has left its cluster
+        // to join a successor.
         if state.is_none() || server.verdicts()?.is_some_and(|file| file.has_yielded) {
             servers.push(server);
         }

@@ -1,4 +1,7 @@
 //! Requests to another node's peer port.
+//!
+//! If the nodes share a token, each message is *sealed*: it carries an HMAC under that token. Each message also has an *extension*, the
+//! optional fields that later releases have added, such as the sender's report about itself.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -25,7 +28,8 @@ pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for a request over an open connection. After that the request counts as lost and is resent.
 pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Maximum size of a response. Larger responses are rejected. The largest valid response is the node list from a full roster.
+/// Maximum size of a response. Larger responses are rejected. The largest valid response is the list of all nodes that a server can
+/// remember.
 const MESSAGE_BYTES_MAX: usize = 16 << 20;
 
 /// The URL of a node's port, `host:port`.
@@ -146,7 +150,8 @@ impl NodeClient {
         Box::pin(async move {
             let extension = Extension { key: self.dialer.key(), ..extension };
 
-            // Try each token once, beginning with the one that was used last. The current token follows the last of the older ones.
+            // Try each token once, beginning with the one that was used last. The order is cyclic: the current token, then the older ones.
+            // The last attempt is the call after the loop.
             let older_tokens = self.dialer.older_tokens.len();
             for _ in 0..older_tokens {
                 match self.call(limit, to, request, &extension).await {
@@ -184,6 +189,7 @@ impl NodeClient {
             self.channel = self.dialer.channel(&self.seen);
         }
 
+        // The other node has read its clock between `asked` and `answered`, which bounds the offset. Without all three times, assume none.
         let their_clock = extension.report.as_ref().and_then(|report| report.clock_ms);
         let clock_offset_ms = match (asked, their_clock, wall_clock_ms()) {
             (Some(asked), Some(theirs), Some(answered)) => drift_ms(asked, theirs, answered),

@@ -7,6 +7,10 @@
 //!
 //! A node that has no cluster is *unbound*, and *greets* the entries of `JOIN`: it sends them `Hello`, to learn which nodes are there. The
 //! driver keeps running once the node is bound, to respond to nodes that are searching for the cluster.
+//!
+//! *Records* are the DNS records of the names in `JOIN`. A name with records for several machines is a *pool*, and each of those records
+//! becomes an entry of the list. With `KV_RESTORE=auto` the nodes restore their backup store instead of starting empty; the driver decides
+//! when and where, and another task does the work.
 
 use std::collections::BTreeSet;
 use std::sync::Mutex;
@@ -58,7 +62,7 @@ pub(crate) enum BootstrapProgress {
     Bound(Role, ClusterView),
     /// An operator has removed the node.
     Removed,
-    /// Another node at an entry of the list runs on a copy of this directory, and keeps the id.
+    /// A process at an entry of the list has this node's id, because one of the two directories is a copy. This node gives up the id.
     Copied,
     /// The driver has failed.
     Failed(Error),
@@ -91,7 +95,7 @@ enum Input {
     Learn(ClusterView),
     /// See [`Driver::announced`].
     Announced(ClusterView),
-    /// A change of this node's role, and the channel that signals that it is on disk.
+    /// A change of this node's role, and a channel that is signalled once the change is on disk.
     Change(fn(&mut PaxosNode) -> Vec<Effect>, oneshot::Sender<Result<()>>),
 }
 
@@ -104,14 +108,15 @@ pub(crate) struct Driver {
     pub promotion: Option<PromotionGrant>,
     /// This node's identity and addresses, as sent to other nodes.
     pub me: NodeInfo,
-    /// Random for each start. It distinguishes this node from a copy.
+    /// Random for each start. It distinguishes this process from another one that runs on a copy of its directory.
     pub session: u64,
     /// The DNS records of `JOIN`.
     pub records: watch::Receiver<Records>,
     /// The records that this node reports to others while it belongs to no cluster.
     pub seen: watch::Receiver<SeenRecords>,
-    /// This node's progress in a self-restore, and the work that the bootstrap needs next.
+    /// This node's findings in its backup store, and its progress in restoring from it. The task that restores sets them.
     pub restore: watch::Sender<LocalRestore>,
+    /// The work that the bootstrap needs from that task next.
     pub restore_task: watch::Receiver<RestoreTask>,
     stop: CancellationToken,
     task: Mutex<Option<JoinHandle<()>>>,
@@ -231,6 +236,7 @@ impl Driver {
 
     /// Reports that this node's server has become a voter after its promotion.
     pub async fn votes(&self) {
+        // A failed save is ignored: the change takes effect anyway, and is made again after the next start.
         let _ = self.change(PaxosNode::votes).await;
     }
 
@@ -247,7 +253,7 @@ impl Driver {
     /// # Errors
     /// As [`demote`](Self::demote).
     pub async fn evict(&self) -> Result<()> {
-        // Called twice, because the first call only turns a promoted node back into a client.
+        // `removed` is called twice: on a promoted node the first call only turns it back into a client. Otherwise the second does nothing.
         self.change(|paxos| [paxos.removed(), paxos.removed()].concat()).await
     }
 
@@ -298,7 +304,7 @@ struct JoinEntry {
     greeting: Greeting,
     /// Whether this node greets the entry at all. In a large pool most nodes greet only a few entries.
     is_greeted: bool,
-    /// The node's view of its backup store, in its last response.
+    /// The findings that the entry's node has last reported about its backup store.
     restore: Option<RestoreReport>,
 }
 
@@ -427,6 +433,8 @@ impl Core {
             return;
         }
 
+        // `seen` stays empty unless the list is open, which means that its entries are DNS records. It is computed again while it is empty,
+        // because another node's response may have opened the list.
         if self.records.has_changed().unwrap_or(false) || self.seen.borrow().addresses.is_empty() {
             let seen = self.join.seen(&self.records.borrow_and_update(), records::is_of_this_machine);
             self.join.has_changed |= seen != *self.seen.borrow();
@@ -466,6 +474,7 @@ impl Core {
             }
         }
         self.verdict = InitialState::of(&participants);
+        // The mandate limits which proposals this node may make and support, so that no empty cluster takes the place of a restore.
         self.paxos.set_mandate(self.verdict.mandate(&me, local.staged.as_ref()));
 
         // A node that is not known to be listed, or that cannot bootstrap, does not access the store.
@@ -484,7 +493,8 @@ impl Core {
         if self.paxos.bound().is_some() {
             return;
         }
-        // Any node may be chosen for a restore, and all nodes have to know which, so all entries are greeted if there is a backup.
+        // If there is a backup, any node may be chosen to restore it, and all nodes have to know which. So all entries are greeted then, as
+        // they are in a fixed or short list.
         let has_source = |report: &Option<RestoreReport>| report.as_ref().is_some_and(|report| report.source.is_some());
         let has_backup = has_source(&self.restore.borrow().report) || self.entries.iter().any(|entry| has_source(&entry.restore));
         if has_backup || !self.paxos.is_open() || self.entries.len() <= FULL_MESH_MAX {
@@ -496,8 +506,8 @@ impl Core {
         // A conflict ends only when the conflicting entries respond differently, so all entries are greeted while it lasts.
         let has_conflict = self.paxos.clusters().len() > 1 || self.paxos.read_only_cluster().is_some();
         for (entry, is_selected) in self.entries.iter_mut().zip(greetings::select(&outcomes, self.session)) {
-            // Keep greeting an entry that has reported other records than this node sees: only another request to that entry can remove
-            // them from the list.
+            // Keep greeting an entry that has reported DNS records which differ from this node's. Those records stay in the list until a
+            // later request to that entry removes them.
             entry.is_greeted = is_selected || has_conflict || self.join.has_other_records(&entry.address, &self.seen.borrow());
         }
     }
@@ -581,9 +591,11 @@ impl Core {
 
         // The update may have moved the entry, or dropped it.
         let Some(at) = self.entries.iter().position(|entry| entry.address == address) else { return Ok(()) };
+        // The placement (zone, eligibility and priority) decides which nodes are proposed as servers.
         self.paxos.set_placement(at, extension.report.as_ref().map(Into::into).unwrap_or_default());
         if let (NodeResponse::Bound { known, .. }, Some(report)) = (&response, &extension.report) {
-            // A cluster refuses writes once it has met an older cluster. This node must wait for the older cluster instead of joining.
+            // A cluster refuses writes once it has met an older cluster with the same `JOIN`: `older_clusters` lists those that had a
+            // quorum, and `claims` the others. This node must wait for the older cluster instead of joining.
             let is_read_only = !report.older_clusters.is_empty() || !report.claims.is_empty();
             self.paxos.set_read_only(at, known.decision.cluster, is_read_only);
         }
@@ -649,6 +661,7 @@ impl Core {
         let errors: Vec<Option<&str>> = self.entries.iter().map(|entry| entry.error.as_deref()).collect();
         let greeted: Vec<bool> = self.entries.iter().map(|entry| entry.is_greeted).collect();
         let mut text = waiting_for(&self.paxos, &errors, &greeted);
+        // If enough nodes are up, the restore is the only reason for the wait, and its description replaces the list of missing nodes.
         let restore = if *self.restore_task.borrow() == RestoreTask::Idle { None } else { self.verdict.description() };
         let cause = if restore.is_some() && self.paxos.has_enough_nodes() { WaitCause::Restore } else { WaitCause::Other };
         if let Some(restore) = &restore {

@@ -1,7 +1,8 @@
-//! Derives the acceptors of a bootstrap from `JOIN`, its [records](super::records), and the records that other nodes see. Pure logic.
+//! Derives the acceptors of a bootstrap from `JOIN`, its [DNS records](super::records), and the DNS records that other nodes see. Pure
+//! logic.
 //!
 //! The configured list applies as it is, unless it has a pool (a name for several machines) or fewer entries than servers. The list is then
-//! *open*: its entries are all records that this node, or any node at those records, can see. See [`OpenList`].
+//! *open*: its entries are the records that this node sees, plus those that the nodes at these addresses report. See [`OpenList`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -39,7 +40,8 @@ impl JoinEntries {
         }
     }
 
-    /// Records the DNS records in an entry's answer. `answer` is `None` if the request has failed.
+    /// Stores the DNS records in an entry's answer. `answer` is `None` if the request has failed. In an answer, `addresses` has all records
+    /// that the node sees, and `own` has those of its own machine.
     pub fn note(&mut self, entry: &str, answer: Option<SeenRecords>) {
         match answer {
             Some(seen) if self.answered.get(entry) == Some(&seen) => {}
@@ -72,7 +74,7 @@ impl JoinEntries {
         self.answered.get(entry).is_some_and(|theirs| !theirs.addresses.is_empty() && theirs.addresses != seen.addresses)
     }
 
-    /// The records that this node reports to others; none unless the list is open.
+    /// The records that this node reports to others; none unless the list is open. `is_own` says whether an address is on this machine.
     pub fn seen(&mut self, records: &Records, is_own: impl Fn(&str) -> bool) -> SeenRecords {
         self.is_open |= records.has_pool(&self.configured);
         if !self.is_open {

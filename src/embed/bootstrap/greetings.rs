@@ -1,8 +1,9 @@
 //! Decides which entries of a long list a waiting node greets (sends `Hello` to), and how often. Pure logic.
 //!
 //! If all nodes greeted each other, the cost of waiting would grow with the square of the fleet. But only a proposer has to hear from all
-//! entries, and an open list needs all of them anyway. So in a large pool the nodes greet the first few entries that answer, and only the
-//! nodes at those entries greet every entry and can propose. Greetings also back off while their outcome stays the same.
+//! entries. And if the list is a *pool* (a DNS name for many machines), a bootstrap needs all entries anyway, so it does not matter which
+//! node proposes. So in a large pool the nodes greet the first few entries that answer, and only the nodes at those entries greet every
+//! entry and can propose. Greetings also back off while their outcome stays the same.
 //!
 //! To Paxos, a greeting that is not sent is a lost message, so nothing here affects its safety.
 
@@ -22,8 +23,8 @@ const WITNESSES: usize = 4;
 /// The first pause between two greetings. It doubles while their outcome stays the same.
 const PAUSE_MIN: Duration = Duration::from_millis(200);
 
-/// How much the longest pause grows with each step of the list's stretch, the factor by which timeouts scale with the list's length. An
-/// answer stays fresh for more than twice the longest pause.
+/// The longest pause is this, multiplied by the list's *stretch* minus one. The stretch is the factor by which timeouts grow with the
+/// list's length. Paxos trusts an answer for more than twice the longest pause, so answers do not expire between greetings.
 const PAUSE_PER_STEP: Duration = Duration::from_millis(600);
 
 /// The outcome of the last request to an entry.
@@ -70,7 +71,8 @@ pub(super) fn select(outcomes: &[Outcome], seed: u64) -> Vec<bool> {
     let leading = working.nth(PROPOSERS - 1).map_or(outcomes.len(), |(at, _)| at + 1);
     let is_proposer = outcomes[..leading].contains(&Outcome::Own);
 
-    // The witnesses are evenly spaced, and the seed spreads the nodes' greetings over the pool.
+    // Once a cluster has answered, a few more entries are greeted as witnesses, to notice a second cluster. They are evenly spaced, and the
+    // seed makes different nodes choose different witnesses.
     let has_cluster = outcomes.contains(&Outcome::Bound);
     let stride = outcomes.len().div_ceil(WITNESSES);
     let is_witness = |at: usize| has_cluster && at % stride == seed as usize % stride;

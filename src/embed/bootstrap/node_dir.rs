@@ -12,7 +12,8 @@
 //! # Invariants
 //! - The node's files are written only to the directory that it has [locked](LockedDir).
 //! - The state file is written last, so a directory that has one is complete. Server data without a state file is rejected.
-//! - Data is set aside by renaming it, and an interrupted move is completed at the next start. See [`aside`] for its deletion.
+//! - Data that the node must stop using is *set aside* instead of deleted. It is *staged* in a temporary directory, which is then renamed
+//!   to `removed-<time>/`. An interrupted move is completed at the next start. See [`aside`] for its deletion.
 
 use std::path::{Path, PathBuf};
 
@@ -193,8 +194,8 @@ fn create(dir: &LockedDir, record: &RecordFile, options: &DirOptions) -> Result<
 fn resume(dir: &LockedDir, node: NodeId, state: NodeState, options: &DirOptions) -> Result<(NodeId, NodeState)> {
     let path = dir.path();
     let file = record_file::read(path)?.unwrap_or_default();
-    // A node that has to leave only records that in the file, and its data is moved here. It leaves if another cluster has replaced its
-    // own, or if the directory is a copy of another node's.
+    // A running node that has to leave its cluster only notes that in its record file. Its data is moved here, when the directory is opened
+    // again. A node leaves if a successor has replaced its cluster, or if its directory is a copy of another node's.
     let is_superseded = state.known().zip(from_id(&file.successor)).is_some_and(|(known, next)| known.decision.cluster != next);
     let is_copy = from_id(&file.copy_of) == Some(node.0);
 
@@ -204,7 +205,8 @@ fn resume(dir: &LockedDir, node: NodeId, state: NodeState, options: &DirOptions)
             tracing::warn!(%cluster, "an operator has removed this node from the cluster; it can join again once its data directory is moved away");
             return Err(Error::Removed);
         }
-        // Releases up to 0.1.1 left a replaced server without a view of its cluster.
+        // The record does not list this node as removed, so a release up to 0.1.1 wrote this state when the node's server was replaced. The
+        // state has no list of servers, so the node can only rejoin as a new node.
         NodeState::Removed { .. } => return start_over(dir, node, &state, file, options),
         _ if is_superseded || is_copy => return start_over(dir, node, &state, file, options),
         NodeState::Bound { role: Role::Client, .. } => path.join(SERVER).exists(),
@@ -216,8 +218,8 @@ fn resume(dir: &LockedDir, node: NodeId, state: NodeState, options: &DirOptions)
     };
 
     if has_former_server {
-        // An outdated server may have accepted writes that the cluster never got. A state file in the copy keeps `aside` from
-        // ever deleting it.
+        // A server is outdated if its directory was rolled back, and may then have accepted writes that the cluster never got. Add a state
+        // file to its data, because `aside` never deletes data that has one.
         let stored = identity_in(&path.join(SERVER).join("member"));
         if matches!(stored, Ok(Some(found)) if found.member_id == file.outdated_member) {
             // With no entries, this only moves the log and creates the staging directory.

@@ -12,9 +12,10 @@
 //! exhaustive model and the simulation (`tests/embed/bootstrap.rs`) run this same code.
 //!
 //! # One decision
-//! The value decided is a [`Decision`]. The acceptors are the nodes that answer at the addresses of the JOIN list; any of them may propose.
-//! A node that belongs to a cluster answers every request with that cluster, and takes no part in bootstrapping another cluster, because
-//! joining takes precedence.
+//! The value decided is a [`Decision`]: a cluster id, and the *founders*, which are the cluster's first servers. The acceptors are the
+//! nodes that answer at the addresses of the JOIN list; any of them may propose. A node is *unbound* until it belongs to a cluster, and
+//! *bound* from then on. A bound node answers every bootstrap request with its cluster, and takes no part in bootstrapping another cluster,
+//! because joining takes precedence.
 //!
 //! ```text
 //! a: Prepare(ballot)          ->  b, c: Promise, with what each has accepted before
@@ -68,7 +69,7 @@ pub const HELLO_TICKS: u64 = 2;
 /// Ticks after which a node that does not answer no longer counts as ready.
 pub const FRESH_TICKS: u64 = 15;
 
-/// The number of entries for each step of a list's [stretch](PaxosNode::stretch).
+/// Timeouts are multiplied by the list's [stretch](PaxosNode::stretch), which grows by one for each this many entries.
 const ENTRIES_PER_STEP: usize = 8;
 
 /// An action for the driver to execute. See the [module docs](self) for the contract.
@@ -107,7 +108,7 @@ pub struct PaxosNode {
     own_again: BTreeSet<usize>,
     /// Set if the entries are DNS records, which change over time; see `open_list`.
     open: Option<OpenList>,
-    /// The last response of each entry without a cluster, by its index in the list.
+    /// The last response of each entry whose node has no cluster, by the entry's index in the list.
     entries: BTreeMap<usize, EntryAnswer>,
     clusters: KnownClusters,
     policy: BootstrapPolicy,
@@ -219,8 +220,8 @@ impl PaxosNode {
         self.open.is_none() && !self.own_again.is_empty()
     }
 
-    /// The state that the outcome can depend on. The omitted fields affect only when a step is tried, and the exhaustive model tries every
-    /// step at all times.
+    /// The fields that can affect which decision is made, by which the exhaustive model recognizes equivalent states. The omitted fields
+    /// affect only when a step is tried, and the exhaustive model tries every step at all times.
     #[doc(hidden)]
     pub fn essence(&self) -> impl std::hash::Hash + '_ {
         (&self.me.node, &self.state, self.own, self.round, &self.proposal, self.serves, self.clusters.essence(), self.may_bootstrap())
@@ -257,6 +258,7 @@ impl PaxosNode {
 
     fn apply_response(&mut self, at: usize, response: NodeResponse) -> Vec<Effect> {
         if response.who() == self.me.node {
+            // This node has reached itself, so the entry is one of its own addresses.
             if *self.own.get_or_insert(at) != at {
                 self.own_again.insert(at);
             }
@@ -335,7 +337,8 @@ impl PaxosNode {
         effects
     }
 
-    /// Handles a view of a cluster from one of its nodes.
+    /// Handles a view of a cluster (its decision and its current servers) from one of its nodes. An unbound node joins that cluster. A
+    /// bound node stores the view if it is newer than its own, and reports a conflict if it is of another cluster.
     pub fn learn(&mut self, known: ClusterView) -> Vec<Effect> {
         match &mut self.state {
             NodeState::Unbound(_) => self.bind(known),

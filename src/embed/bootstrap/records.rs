@@ -22,7 +22,7 @@ use crate::config::source_ip;
 /// How long a record is kept after the last answer that contained it.
 const RECORD_LIFETIME: Duration = Duration::from_secs(10);
 
-/// The pause between two lookups of a name, while the node belongs to no cluster and afterwards.
+/// The pause between two lookups of a name: `SEARCH_INTERVAL` while the node belongs to no cluster, and `INTERVAL` afterwards.
 const SEARCH_INTERVAL: Duration = Duration::from_secs(1);
 const INTERVAL: Duration = Duration::from_secs(10);
 
@@ -63,7 +63,7 @@ fn drop_loopback<T>(addresses: &mut Vec<T>, is_loopback: impl Fn(&T) -> bool) {
 }
 
 impl Records {
-    /// Records the outcome of a lookup.
+    /// Stores the outcome of a lookup.
     pub fn note(&mut self, now: Instant, entry: &str, answer: Result<Vec<SocketAddr>, String>) {
         let name = self.0.entry(entry.to_owned()).or_default();
         name.error = answer.as_ref().err().cloned();

@@ -45,7 +45,8 @@ pub(super) fn waiting_for(paxos: &PaxosNode, errors: &[Option<&str>], greeted: &
     }
 
     let mut text = format!("{ready} of {} nodes are ready to bootstrap a cluster", paxos.needed());
-    // In a large pool only the nodes at the first entries greet all entries, so the other nodes cannot tell which are missing.
+    // If `JOIN` resolves to many machines, only the nodes at the first entries ask all others. Any other node cannot tell which are
+    // missing, so it refers to the first entry that has not failed.
     let greets_all = !greeted.contains(&false);
     if !greets_all {
         let proposer = list.entries.iter().zip(errors).find(|(_, error)| error.is_none()).map_or("", |(entry, _)| entry);

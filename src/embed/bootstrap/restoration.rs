@@ -1,5 +1,5 @@
-//! Decides from the nodes' views of their backup stores whether a bootstrap waits, starts empty, or restores, and which node restores.
-//! Pure logic; `recovery::self_restore` does the work.
+//! Decides whether a bootstrap waits, starts empty or restores, and which node restores. Each node with `KV_RESTORE=auto` reports its
+//! *source*: the latest state in its backup store. Pure logic; `recovery::self_restore` does the work.
 //!
 //! | the listed nodes that answer report | outcome |
 //! |---|---|

@@ -3,7 +3,8 @@
 //! A server of an older cluster with the same `JOIN` may be the last survivor of the real store, or a machine that was forgotten. This
 //! cluster cannot tell which, so it refuses writes only while it keeps hearing from that server. Such a temporary block is a *claim*; it is
 //! unrelated to a successor's claim in a [recovery](crate::recovery). Nodes pass claims on in their reports, because the server may reach
-//! only some of them. An older cluster with a quorum goes into the [record](super::record) instead, for good.
+//! only some of them. An older cluster with a quorum is stored in the [cluster record](super::record) instead, and blocks the writes until
+//! an operator *dismisses* it with `quorate node resume`.
 //!
 //! # Invariants
 //! - Passing a claim on shortens it, so nodes cannot keep it alive among themselves.
@@ -33,8 +34,8 @@ impl Claims {
         self.extend(now, cluster, LIFETIME);
     }
 
-    /// Assumes that the clusters which made claims earlier are still running, until their next poll is due. Such a claim does not spread,
-    /// because [`merge`](Self::merge) subtracts its whole duration.
+    /// Called when this node's server starts. Assumes that the clusters which made claims earlier are still running, until their next poll
+    /// is due. Such a claim does not spread, because [`merge`](Self::merge) subtracts its whole duration.
     pub fn presume(&self, now: Instant, claimants: &[bytes::Bytes]) {
         for cluster in claimants.iter().filter_map(|cluster| wire::from_id(cluster)) {
             self.extend(now, cluster, REQUEST_TIMEOUT);

@@ -1,7 +1,10 @@
 //! The state that a node's tasks share, created anew each time the node starts in a role.
 //!
-//! In a node's [`Report`], a `member` id of 0 means that the node is a client. Only a server has an *arbiter*, which decides what the
-//! server does when it meets another cluster; see [`recovery`](crate::recovery).
+//! A node describes itself in a [`Report`], which it sends with each poll and response. In a report, a `member` id of 0 means that the node
+//! is a client. The *roster* holds the last report of each other node, and the *record* holds the facts about the cluster that are stored
+//! outside the Raft log, such as its CA.
+//!
+//! Only a server has an *arbiter*, which decides what the server does when it meets another cluster; see [`recovery`](crate::recovery).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::pending;
@@ -39,7 +42,8 @@ use crate::recovery::lifecycle::{self, Facts, Step};
 use crate::telemetry::status::StatusSource;
 use crate::util::log_limiter::LogLimiter;
 
-/// The number of a pool's records that a client polls. The node id selects them, so that the load is spread.
+/// How many addresses a client polls if a DNS name in `JOIN` stands for many machines (a *pool*). The node id selects them, so that the
+/// load is spread.
 const CLIENT_RECORDS: usize = 5;
 
 /// Maximum nodes that a warning names.
@@ -72,7 +76,7 @@ pub(in crate::embed) struct NodeContext {
     /// The nodes of clusters from which this one has diverged. They may be missing from `JOIN`, and a recovery has to find them.
     pub rivals: Roster,
     pub admin: AdminRequests,
-    /// Whether the node was drained. It outlives a change of role.
+    /// Whether the node was drained, and so must not be a server. The flag outlives a change of role.
     pub is_drained: Arc<AtomicBool>,
     /// Whether this node is a client whose disk has no room for a server.
     pub is_disk_full: AtomicBool,
@@ -85,8 +89,10 @@ pub(in crate::embed) struct NodeContext {
     /// The parts of this node's report that never change.
     static_report: Report,
     pub server: LocalServer,
+    /// Tracks whether this node's directory may be a copy of another node's.
     pub identity: IdentityCheck,
     pub reachability: Reachability,
+    /// The older clusters without a quorum that block this cluster's writes for as long as their servers are heard from.
     pub claims: Claims,
     pub recovery: RecoveryState,
     pub server_setting: ServerSetting,
@@ -151,6 +157,7 @@ impl NodeContext {
         &self.driver.me
     }
 
+    /// This node's cluster and its servers; `None` until the node has joined a cluster.
     pub fn known(&self) -> Option<ClusterView> {
         self.driver.known()
     }
@@ -200,7 +207,7 @@ impl NodeContext {
 
     // ---- The other nodes
 
-    /// The peer URLs of the entries of `JOIN`, and of the records of its pools.
+    /// The peer URLs of the entries of `JOIN`, and of the DNS records of its pools.
     pub fn join_urls(&self) -> Vec<String> {
         let mut records = self.driver.records.borrow().of_pools(&self.join);
         if self.role() == Role::Client {
@@ -233,8 +240,8 @@ impl NodeContext {
         self.non_members().into_iter().filter(|contact| contact.is_recent() && contact.report.member == 0).collect()
     }
 
-    /// The nodes that are neither members nor removed, whether or not they are up. A former server that has not yet reported as a client is
-    /// included only if it was heard from recently and no other node has since appeared at its address.
+    /// The nodes that are neither members nor removed, whether or not they are up. A former server may not have reported as a client yet.
+    /// It is included only if it was heard from recently, and no other node has since appeared at its address.
     pub fn non_members(&self) -> Vec<Contact> {
         let members = self.member_nodes();
         let all = self.roster.select(|_| true);
@@ -276,6 +283,7 @@ impl NodeContext {
 
     /// This node's description of itself.
     pub fn report(&self) -> Report {
+        // Older clusters and claims stop this cluster's writes. Leave out those that an operator has dismissed with `quorate node resume`.
         let (mut origin, older_clusters): (_, Vec<Bytes>) =
             self.record.get(|record| (record.origin.clone(), record.undismissed_clusters().cloned().collect()));
         let is_ineligible = self.static_report.is_ineligible || self.is_drained.load(Ordering::Relaxed);
@@ -314,7 +322,8 @@ impl NodeContext {
         }
     }
 
-    /// Describes the writes that this node has set aside, and that the cluster with this profile lacks.
+    /// Describes the writes that exist only in data which this node has set aside (moved out of use), and that the cluster with this
+    /// profile lacks. `None` if there are none, or if an operator has acknowledged their loss.
     pub fn writes_set_aside(&self, profile: &ServerProfile) -> Option<String> {
         let suffixes = self.recovery.rebuilder.sources.unacknowledged_suffixes(profile.log_summary.as_ref()?)?;
         Some(format!("on node {}, {suffixes}", self.me().name))
@@ -351,7 +360,8 @@ impl NodeContext {
     /// writes since the departure was recorded. Returns whether the node still has to leave; if not, the departure is cleared.
     pub async fn confirm_superseded(&self) -> bool {
         let Some(arbiter) = self.recovery.arbiter() else { return true };
-        // After a meeting only the log is left to check, so the future for the peers' answers is never awaited.
+        // The departure came from a meeting with the other cluster, so only the log is left to check. The arbiter does not ask the peers
+        // again, and never awaits the `pending()` that stands for their answers.
         let leaves = matches!(arbiter.decide(Facts::after_meeting(lifecycle::Subject::Node), pending()).await, Step::SetAside(_));
         if !leaves {
             self.departure.send_if_modified(|current| current.take_if(|it| matches!(it, Departure::Superseded(_))).is_some());
@@ -359,8 +369,7 @@ impl NodeContext {
         leaves
     }
 
-    /// Records a departure. The first departure is kept, except that any departure overrides `Replaced`, and `Evicted` overrides all
-    /// others.
+    /// Sets the departure. The first departure is kept, except that any departure overrides `Replaced`, and `Evicted` overrides all others.
     pub fn depart(&self, departure: Departure) {
         self.departure.send_if_modified(|current| {
             let overrides = current.is_none_or(|current| current == Departure::Replaced) || departure == Departure::Evicted;
@@ -424,6 +433,8 @@ impl NodeContext {
 
     fn update_trust(&self, certificates: &Certificates) {
         certificates.tls.set_trust(self.trust());
+        // End the connections that are no longer trusted. A node that polls regularly knows the token and would get a new certificate
+        // anyway, so it keeps its connections unless it was removed.
         certificates.tls.revoke_untrusted(|node| self.roster.get(NodeId(node)).is_some_and(|contact| contact.is_recent()));
         certificates.tls.set_members(self.member_nodes().into_iter().map(|(member, node)| (member, node.0)).collect());
     }

@@ -1,5 +1,8 @@
 //! The ledger in the [cluster record](super::record): the credentials that operators were given, and the revocations that are still needed.
 //!
+//! *Credentials* are a client certificate from the cluster's CA. Each node stores a copy of the ledger, and the nodes merge their copies.
+//! Each CA has a *generation* number, which grows with each rotation.
+//!
 //! # Invariants
 //! - Merging is commutative and idempotent, and never undoes a revocation.
 //! - An entry stays until its certificate has expired.
@@ -25,11 +28,11 @@ pub(in crate::embed) const ENTRIES_MAX: usize = 4 * ISSUED_MAX;
 /// From this size on, expired entries are dropped. Until then, a wrong clock cannot cause a revocation to be forgotten.
 const PRUNE_THRESHOLD: usize = 1024;
 
-/// Credentials with a lifetime up to this are meant to expire, and are not reported.
+/// Credentials with a lifetime up to this are meant to expire, so their expiry causes no warning.
 const TEMPORARY_LIFETIME: Duration = Duration::from_secs(7 * 24 * 3600);
 
 impl Record {
-    /// The credentials that are accepted until they expire, with their ids.
+    /// The credentials that are not revoked and whose CA is still trusted, with their ids. Some of them may have expired.
     pub(in crate::embed) fn unrevoked_credentials(&self, authority_time: SystemTime) -> impl Iterator<Item = (&String, &Credentials)> {
         let oldest = self.trusted_authorities(authority_time).first().map_or(0, |authority| authority.generation);
         // Check the removed nodes too, because an earlier release records a revocation only there.
@@ -50,8 +53,8 @@ impl Record {
             let [valid_from, valid_until, last_created] =
                 [entry.created_ms, entry.expires_ms, last_created_ms].map(|ms| SystemTime::UNIX_EPOCH + Duration::from_millis(ms));
             let expiry = Expiry { name: entry.name.clone(), valid_from, valid_until };
-            // Unnamed credentials may have unrelated holders, so newer ones count as a renewal only if they were issued after this warning
-            // began.
+            // Skip credentials that were renewed. Named credentials are renewed by any with the same name that expire later. Unnamed ones
+            // may belong to unrelated users, so later ones count only if they were issued after this warning began.
             if last_id != *id && (!entry.name.is_empty() || expiry.needs_renewal(last_created)) {
                 return None;
             }

@@ -3,7 +3,8 @@
 //!
 //! Each run of a node has a random session. Two runs of one node at the same time are *twins*, and the twin that keeps the id is the
 //! *holder*. A node that appears with another session has restarted, moved or been copied. Only a response from its last known URL tells
-//! these cases apart. The URL may be the same, because a copy advertises the DNS name of its original:
+//! these cases apart. The URL may be the same, because a copy advertises the DNS name of its original. In the example, n2' is a new run of
+//! the node n2, and .2 and .9 are addresses:
 //!
 //! ```text
 //! n2' to n1: "I am n2, at .9"    n1 asks .2, where it knows n2      another run of n2: n1 ignores n2', and names the holder
@@ -11,11 +12,11 @@
 //! n2' has moved, or finds n2 at its own URL; it first asks the servers and JOIN, and starts its server only if it is not a copy
 //! ```
 //!
-//! A copy stores the verdict, sets its data aside, and joins as a new node. Members guard their links in the same way; see
-//! [`crate::net::peer`].
+//! A copy notes on disk that it is one, moves its data out of use, and joins as a new node. Here *copy* always means a copied directory.
+//! Members guard their links in the same way; see [`crate::net::peer`].
 //!
 //! # Invariants
-//! - Nothing that a copy sends is recorded, and it gets neither the cluster record nor a certificate.
+//! - Nothing that a copy sends is stored, and it gets neither the cluster record (the CA and other shared facts) nor a certificate.
 //! - A server that has a leader never counts as a copy. So two running clusters, one cloned from the other, leave each other alone.
 //!
 //! # Caveats
@@ -88,7 +89,7 @@ pub(in crate::embed) struct Accused<'a> {
 }
 
 impl Accused<'_> {
-    /// Whether the node believes the accusation of a server that has a leader.
+    /// Whether the node believes the accusation. The accuser is `server`, which must have a leader.
     ///
     /// A client always does, because it has nothing to lose. A server that has a leader never does. Any other server believes an accuser at
     /// a known address. An unknown address may belong to a clone of the whole cluster, so it counts only if this server was replaced, which
@@ -111,7 +112,7 @@ pub(in crate::embed) struct IdentityCheck {
 }
 
 impl IdentityCheck {
-    /// Whether this server has moved or lost its URL, and has yet to find out whether it is a copy.
+    /// Whether this server has yet to find out whether it is a copy. It has to if it has moved, or if a twin answers at its own URL.
     pub fn is_checking(&self, view: &ClusterView, me: &NodeInfo) -> bool {
         !self.is_checked.load(Ordering::Relaxed) && (has_moved(view, me) || self.is_url_taken.load(Ordering::Relaxed))
     }

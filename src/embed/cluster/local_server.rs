@@ -12,7 +12,7 @@ pub(in crate::embed) struct LocalServer(Mutex<State>);
 /// The reason that a node's server does not run.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(in crate::embed) enum Failure {
-    /// Its data is gone, or older than its member.
+    /// Its data is gone, or was rolled back to a state that the cluster has left behind.
     Outdated,
     Other,
 }
@@ -68,7 +68,7 @@ impl LocalServer {
         lock(&self.0).failure = Some(failure);
     }
 
-    /// The reconciler's last assessment; `None` unless the member runs.
+    /// The reconciler's last assessment of how far the servers are from their desired state; `None` unless the member runs.
     pub fn assessment(&self) -> Option<Assessment> {
         lock(&self.0).assessment.clone()
     }
@@ -93,7 +93,8 @@ impl LocalServer {
     }
 
     /// Whether the member has just failed because the node's directory is too old for it. Unlike [`Failure::Outdated`], this is set only
-    /// while a supervised node waits to hear that the other servers have a leader, which lets it set its data aside.
+    /// while a supervised node waits to hear that the other servers have a leader, which allows it to move its data out of use and become a
+    /// client.
     pub fn is_outdated(&self) -> bool {
         lock(&self.0).is_outdated
     }

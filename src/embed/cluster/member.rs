@@ -1,9 +1,10 @@
 //! The server of a node: its configuration and ids, derived from the bootstrap decision.
 //!
-//! Member and cluster ids are derived from the peer URLs and the cluster's token, by the scheme of the first release ([`IdScheme::Sha256`]
-//! explains why). The token is the id of the bootstrap decision, which is unique. So the derived ids are unique too, and every founder can
-//! compute the ids of all founders. A wiped node cannot obtain its predecessor's member id at the same address: its node id is not a
-//! founder's, so it becomes a client. A server that was promoted later has a random member id, which the membership maps to its node id.
+//! Member and cluster ids are derived from the peer URLs and the cluster's token (etcd's `initial-cluster-token`, not `KV_TOKEN`), by the
+//! scheme of the first release ([`IdScheme::Sha256`] explains why). The token is the id of the bootstrap decision, which is unique. So the
+//! derived ids are unique too, and every *founder* (a server that the decision names) can compute the ids of all founders. A wiped node
+//! cannot obtain its predecessor's member id at the same address: its node id is not a founder's, so it becomes a client. A server that was
+//! promoted later has a random member id, which the membership maps to its node id.
 
 use std::collections::BTreeMap;
 
@@ -72,7 +73,7 @@ pub(in crate::embed) fn promotion(config: &EmbedConfig, grant: &PromotionGrant, 
 /// The member id of a node whose role is server; `None` if it was promoted and its data is unreadable.
 ///
 /// # Errors
-/// A shortage.
+/// A shortage of file descriptors or threads.
 pub(in crate::embed) fn member_id(dir: &NodeDir, promotion: Option<&PromotionGrant>, decision: &Decision) -> Result<Option<u64>> {
     if let Some(grant) = promotion {
         return Ok(Some(grant.member));
@@ -81,7 +82,8 @@ pub(in crate::embed) fn member_id(dir: &NodeDir, promotion: Option<&PromotionGra
     Ok(stored.or_else(|| founder_id(decision, decision.founders.iter().find(|founder| founder.node == dir.node())?)))
 }
 
-/// The log index at which the view lists a server other than `own`; 0 if it lists none.
+/// A log index at which the cluster had a voter other than `own`, according to the view; 0 if the view lists none. The server uses it to
+/// detect that its directory was rolled back to a time when it was the only voter.
 pub(in crate::embed) fn other_voters(view: &ClusterView, own: NodeId) -> OtherVotersAt {
     OtherVotersAt(if view.servers.iter().any(|server| server.node != own) { view.as_of } else { 0 })
 }
@@ -101,7 +103,8 @@ pub(in crate::embed) fn server_config(
     let names = names(&known.decision);
     let wrong = |what| Err(Error::Format { path: dir.server(), what });
     let others: Vec<&NodeInfo> = known.servers.iter().filter(|server| server.node != me.node).collect();
-    // If the only founder has lost its data, it would bootstrap the cluster again, although the other servers have the data.
+    // A sole founder needs no other vote to start empty. If the cluster has grown since, that would create a second cluster, so such a
+    // founder must not start without its data.
     let needs_data = known.decision.founders.len() == 1 && !others.is_empty() && promotion.is_none();
 
     // `stored` is `Ok(None)` if the server has no data. `joined_as` is the member's name, if the data shows that it joined a running
@@ -138,7 +141,7 @@ pub(in crate::embed) fn server_config(
     member.initial_cluster_token = token(&known.decision);
 
     let initial_cluster;
-    // A founder that was replaced may have been promoted since.
+    // A founder that was replaced may have been promoted since. It then has a new member id, and is configured like any promoted node.
     let is_promoted = promotion.is_some() || joined_as.is_some();
     if let Some((own, name)) = names.iter().find(|(founder, _)| founder.node == me.node && !is_promoted) {
         member.name.clone_from(name);

@@ -10,7 +10,8 @@
 //! | poll of any other address | 10 s | 160 s |
 //! | latency of each server | 2 s | 160 s |
 //!
-//! Slowed clients also align their polls to common [instants](crate::util::timetable::POLL_SLOT).
+//! The *followed* server is the one that a client polls for changes of the cluster. Slowed clients also align their polls to common
+//! [instants](crate::util::timetable::POLL_SLOT), so that a server wakes up once for many of them.
 //!
 //! # Invariants
 //! - A client probes at the full rate while the store is unhealthy, and polls at the full rate while it reaches no server.

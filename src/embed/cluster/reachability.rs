@@ -1,4 +1,5 @@
-//! The prober's findings that the rest of a node needs: a vacant `JOIN`, a refused token, and the pace of the polls.
+//! The results of polling other nodes that the rest of a node needs: whether `JOIN` is *vacant* (leads to no node of this cluster), whether
+//! the servers refuse this node's token, and by how much to slow the polls in a large cluster.
 
 use std::sync::Mutex;
 use std::time::Duration;

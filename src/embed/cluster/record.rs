@@ -1,5 +1,6 @@
 //! The cluster record: the cluster's origin, its CA, the nodes that were removed, the [credentials](super::credentials), and the older
-//! clusters that it has discovered.
+//! clusters that it has discovered. An older cluster with the same `JOIN` list stops this cluster's writes, until an operator *dismisses*
+//! it with `quorate node resume`.
 //!
 //! Nodes need these facts before they can reach the store, and the CA's key must stay out of backups. So the record is not in the Raft log.
 //! Every node stores a copy in `cluster-record`, and [merges](Record::merge) a server's copy into its own when their digests
@@ -12,7 +13,8 @@
 //! - Among servers, merging is commutative and idempotent, so their copies converge whatever the order of messages.
 //! - A node reports the digest of the copy on its disk. A change counts as stored once a majority of the servers reports it.
 //! - Only servers have the CA's private key.
-//! - A rotation of the CA is timed by the fastest clock among the servers, so that all nodes take each step together.
+//! - A CA is an *authority* in the code. Its rotation is timed by the fastest clock among the servers, so that all nodes take each step
+//!   together.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Mutex;
@@ -48,7 +50,8 @@ const RETIREMENT_DELAY: Duration = Duration::from_secs(30);
 /// Differences from a server's clock below this are ignored.
 const CLOCK_TOLERANCE_MS: i64 = 2000;
 
-/// Maximum removed nodes. When full, the oldest removal moves to the ledger, which keeps it until the node's certificates have expired.
+/// Maximum removed nodes. When full, the oldest removal moves to the ledger of credentials and revocations, which keeps it until the node's
+/// certificates have expired.
 const REMOVED_MAX: usize = 1024;
 
 /// Maximum pinned keys. Beyond it, further nodes that were created without TLS get no certificate, and need an empty directory.
@@ -127,6 +130,7 @@ impl Record {
     fn digest(&self) -> RecordDigest {
         let hash = |bytes: Vec<u8>| Bytes::copy_from_slice(&Sha256::digest(bytes));
         let mut public = self.public();
+        // The ledger has its own hash, because releases up to 0.1.2 drop it, and must still arrive at the same hash for the rest.
         let ledger = public.ledger.take().unwrap_or_default();
         RecordDigest { record: hash(public.encode_to_vec()), ledger: hash(ledger.encode_to_vec()) }
     }
@@ -175,7 +179,8 @@ impl Record {
     /// Removes a node, or revokes credentials. `lifetime` is the lifetime of the nodes' certificates.
     pub(in crate::embed) fn remove_node(&mut self, node: NodeId, now: SystemTime, lifetime: Duration) {
         self.removed_nodes.entry(node.to_string()).or_insert(unix_ms(now));
-        // An entry in the ledger already has its expiry, and keeps it.
+        // The revocation must outlast the id's certificates. If the id is in the ledger, that entry already has their expiry, and a
+        // lifetime of zero does not shorten it.
         let lifetime = if self.ledger_entry(node).is_some() { Duration::ZERO } else { lifetime.max(LIFETIME) };
         self.ledger.get_or_insert_default().insert(node.to_string(), Credentials::revocation(unix_ms(now), lifetime));
         self.trim();
@@ -264,7 +269,7 @@ impl RecordStore {
         lock(&self.current).certificate.clone()
     }
 
-    /// The older clusters that have made a [claim](super::claims), and were not dismissed.
+    /// The older clusters without a quorum that have ever [blocked this cluster's writes](super::claims), and were not dismissed.
     pub fn claimants(&self) -> Vec<Bytes> {
         let mut claimants = lock(&self.current).claimants.clone();
         self.get(|record| claimants.retain(|cluster| !record.dismissed_clusters.contains(cluster)));

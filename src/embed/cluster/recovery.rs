@@ -1,7 +1,8 @@
 //! A node's part in a [recovery](crate::embed::recovery): its promise, its sources and orders, and the verdicts of its server.
 //!
-//! A *source* is data from which the node could rebuild the cluster, and an *order* is an operator's request to do so. The [`Arbiter`]
-//! decides what the node's server does when it meets another cluster, and stores those verdicts.
+//! A *source* is data from which the node could rebuild the cluster, and an *order* is an operator's request to do so. Before an order,
+//! each node *promises* to support only the chosen node, so that two operators cannot start two recoveries. The [`Arbiter`] decides what
+//! the node's server does when it meets another cluster, and stores those verdicts.
 
 use std::sync::atomic::AtomicU32;
 use std::sync::{Arc, Mutex, OnceLock};

@@ -1,7 +1,8 @@
 //! How servers find each other again after they have moved, even if all have moved at once or have exchanged their addresses.
 //!
 //! A server that moves changes its address in the membership ([`sync`](crate::embed::membership::sync)), which requires a quorum. Until
-//! then the servers learn each other's addresses from their polls of the entries of `JOIN`, and from the clients at those entries:
+//! then the servers learn each other's addresses from their polls of the entries of `JOIN`, and from the clients at those entries. In the
+//! example, a' is the new address of the server a:
 //!
 //! ```text
 //! a, b, c are restarted at a', b', c'; JOIN has d, a client
@@ -13,8 +14,8 @@
 //! # Invariants
 //! - A reported address is only a hint, and is not stored: it is tried in addition to the address in the membership, until the membership's
 //!   address changes.
-//! - Hints are accepted only from nodes of the same cluster, in messages that are sealed with the shared token if there is one; and a node
-//!   found at an address has to be the expected member, as on every connection between members.
+//! - Hints are accepted only from nodes of the same cluster, in messages that are authenticated by the shared token, if there is one. The
+//!   process at a hinted address still has to be the expected member, as on every connection between members.
 
 use crate::embed::bootstrap::paxos::NodeInfo;
 use crate::embed::cluster::context::NodeContext;

@@ -1,4 +1,4 @@
-//! The nodes of the cluster that this node has heard from, with their last reports.
+//! The nodes of the cluster that this node has heard from, with their last *reports*: their descriptions of themselves.
 //!
 //! Every node polls every server, so a server's roster has all running nodes within a poll interval. The roster is not persisted.
 //! A second roster holds the nodes of diverged clusters.
@@ -45,6 +45,7 @@ impl Contact {
     }
 
     fn is_recent_at(&self, now: Instant) -> bool {
+        // A client of a large cluster polls less often, and reports by how much.
         now - self.last < Slowdown { steps: self.report.slowdown_steps }.stretch(RECENT)
     }
 }

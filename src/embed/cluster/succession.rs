@@ -22,8 +22,8 @@ pub(in crate::embed) struct Succession {
 }
 
 impl Succession {
-    /// The succession that is due for a supervised node which has just joined its cluster. `None` if the node may not become a server,
-    /// already is a full server, or matches no server by id, or by name.
+    /// The succession that is due for a supervised node which has just joined its cluster. `None` if the node may not become a server, if
+    /// it is a server whose promotion is complete, or if no server has its id or its name.
     pub fn due(node: &NodeContext, config: &EmbedConfig) -> Option<Succession> {
         let is_full_server = node.role() == Role::Server && node.driver.promotion.is_none();
         if !config.eligible || is_full_server {
@@ -56,6 +56,7 @@ impl Succession {
 
         // Once the member runs, wait until it votes, has the data, and the member that it replaces is gone.
         if let Some(member) = node.member() {
+            // A member publishes itself once it has caught up.
             let members = member.membership.members().1;
             let Some(own) = members.get(&node.server.id()) else { return true };
             return !own.votes || !own.published || own.member.replaces.iter().any(|replaced| members.contains_key(replaced));

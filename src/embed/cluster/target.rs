@@ -1,8 +1,8 @@
 //! The number of servers that a cluster should have.
 //!
-//! It is the configured number, until the cluster is grown beyond that or shrunk by an operator. The servers then store a
-//! [`ServerTarget`], which holds until `KV_SERVERS` changes, and pass it on in their reports. It is not a part of the cluster record, whose
-//! digest must be the same in servers of earlier releases.
+//! It is the configured number, until the cluster is grown beyond that or shrunk by an operator. The servers then store a [`ServerTarget`],
+//! which holds until `KV_SERVERS` changes, and pass it on in their reports. The target is kept out of the cluster record, the other facts
+//! that nodes share. Servers compare a hash of that record, which earlier releases must be able to reproduce.
 //!
 //! # Invariants
 //! - The number is never below an explicit `KV_SERVERS`.
@@ -22,6 +22,7 @@ impl ServerSetting {
         self.0.unwrap_or(0) as u32
     }
 
+    /// A target of `voters` servers, as of the membership at the log index `as_of`.
     fn target(self, voters: usize, as_of: u64) -> ServerTarget {
         ServerTarget { servers: voters as u32, as_of, setting: self.encoded(), is_recovering: false }
     }
@@ -34,8 +35,8 @@ impl ServerSetting {
         stored.max(self.0).unwrap_or(auto).min(SERVERS_MAX)
     }
 
-    /// The target to store if the voters have reached the desired number, or have grown beyond it. `as_of` is the log index of that
-    /// membership.
+    /// The target to store if the voters have reached the desired number, or have grown beyond it; otherwise `None`. `founders` is the
+    /// number of servers that the cluster began with. `as_of` is the log index of that membership.
     pub fn after_change(
         self,
         stored: Option<ServerTarget>,

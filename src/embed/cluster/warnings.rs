@@ -1,5 +1,7 @@
 //! Derives a node's warnings about its cluster: missing redundancy, duplicates, clocks, tokens, plain text, and a `JOIN` that leads
 //! nowhere.
+//!
+//! Most of them come from the *roster*, which holds the last report of each other node. A `member` id of 0 in a report marks a client.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
@@ -25,8 +27,8 @@ const TROUBLED_CLIENTS_MAX: usize = 32;
 
 pub(in crate::embed) const UNASSESSED: &str = "no server has reported the state of the cluster";
 
-/// The reconciler's assessment: a server's own, or for a client the latest that a server has reported. `None` if it is not known, as
-/// while the node starts, or with servers of an earlier release.
+/// The assessment of how far the servers are from their desired state. A server makes its own, and a client uses the latest that a server
+/// has reported. `None` if it is not known, as while the node starts, or with servers of an earlier release.
 pub(in crate::embed) fn assessment(node: &NodeContext) -> Option<Assessment> {
     let at_risk = |pending: &str| Some(Assessment { pending: pending.into(), is_at_risk: true, ..Assessment::default() });
     if node.role() == Role::Server {
@@ -84,7 +86,7 @@ fn tls_warning(node: &NodeContext) -> Option<String> {
     Some(format!("the move to TLS is not finished, so plain text is still accepted by {names}"))
 }
 
-/// Describes an older cluster that has stopped this cluster's writes before, and whose [claim](super::claims) has expired.
+/// Describes an older cluster that has stopped this cluster's writes before, but has not been heard from for [a while](super::claims).
 fn claimant_warning(node: &NodeContext) -> Option<String> {
     if node.read_only_reason().is_some() {
         return None;
@@ -118,7 +120,8 @@ pub(super) fn summarize(mut known: Vec<Contact>) -> Clients {
     Clients { known: known.len(), answering: known.iter().filter(|client| client.is_recent()).count(), troubled: troubled.collect() }
 }
 
-/// The writes that any client has set aside. Servers report them too, because `quorate status` does not ask every client.
+/// Describes writes that the cluster lacks, and that a client still has in the data of its former server. Servers repeat this warning,
+/// because `quorate status` does not ask every client.
 fn set_aside_by_client(node: &NodeContext) -> Option<String> {
     let mut holders = node.roster.select(|it| it.is_recent() && it.report.member == 0 && !it.report.writes_set_aside.is_empty());
     holders.pop().map(|contact| contact.report.writes_set_aside)

@@ -24,7 +24,7 @@ impl EmbedConfig {
         if config.backend == Backend::Embedded && (data_dir.is_some() || config.join.is_empty()) {
             config.join_stored_servers()?;
         }
-        // An operator's shell may have only the key file of the backups.
+        // An operator's shell may set the backups' key file without a backup store. Drop such settings, which would fail the validation.
         config.backup.take_if(|backup| backup.dir.as_os_str().is_empty());
         config.validate()?;
         Ok(config)

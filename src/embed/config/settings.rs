@@ -1,7 +1,8 @@
 //! Reads an [`EmbedConfig`] from variables and files. Both sources use the same table of settings.
 //!
 //! A byte order mark, whitespace and quotes around a value are [removed](unquoted), and YAML's conversions do not apply: `01` stays `01`.
-//! Earlier releases read values differently; [`Former`] says where their reading still applies.
+//! Earlier releases kept those characters, and applied the conversions. Their result is a value's *former reading*, and [`Former`] says
+//! where it still applies.
 
 use std::net::IpAddr;
 use std::path::Path;
@@ -345,7 +346,7 @@ impl EmbedConfig {
         // A number such as `1e9` is valid only after YAML's conversion.
         let read = (setting.read)(self, value).or_else(|hint| if former == typed { Err(hint) } else { (setting.read)(self, former) });
         read.map_err(|hint| {
-            // A secret may have been given in the place of its file.
+            // The value of a `_FILE` setting is hidden too, because an operator may have put the secret there by mistake.
             let is_secret = SECRETS.contains(&setting.name.trim_end_matches("_FILE"));
             Error::Config(match is_secret {
                 true => format!("{spelled} cannot be used; {hint}"),
@@ -419,6 +420,7 @@ fn token_file(path: &Path) -> Read<Token> {
     // A file that is not text is a binary secret.
     let secret = text.as_deref().map_or(&bytes[..], |text| unquoted(text).as_bytes());
     let mut token = token(secret)?;
+    // Nodes of earlier releases use the undecoded bytes as their secret, so that is accepted too.
     token.set_former(bytes.trim_ascii());
     Ok(token)
 }

@@ -12,8 +12,8 @@ pub(in crate::embed) const NODES: FileNames = FileNames { ca: "KV_TLS_CA", cert:
 pub(in crate::embed) const PEERS: FileNames = FileNames { ca: "KV_PEER_TLS_CA", cert: "KV_PEER_TLS_CERT", key: "KV_PEER_TLS_KEY" };
 pub(in crate::embed) const ETCD: FileNames = FileNames { ca: "TLS_ETCD_CA", cert: "TLS_ETCD_CLIENT_CERT", key: "TLS_ETCD_CLIENT_KEY" };
 
-/// Minimum token length when the token is used to obtain certificates. Anyone who can reach a node can record a sealed message and test
-/// guesses against it.
+/// Minimum token length when the token is used to obtain certificates. Anyone who can reach a node can record a message with the token's
+/// HMAC, and test guesses against it.
 const TOKEN_BYTES_MIN: usize = 24;
 
 /// The files that are set, with their variables.
@@ -144,8 +144,8 @@ fn validate_token(config: &EmbedConfig) -> Result<()> {
     Ok(())
 }
 
-/// The tokens that are accepted beside the current one: the previous token, and both tokens as earlier releases read them. With TLS from
-/// the token, those that are too short for it are left out: no node of such a cluster can be using them.
+/// The tokens that are accepted beside the current one: the previous token, and both tokens as earlier releases read them. If the cluster
+/// requires TLS from its own CA, tokens below `TOKEN_BYTES_MIN` are left out, because no node of such a cluster can be using them.
 pub(in crate::embed) fn older_tokens(config: &EmbedConfig) -> Vec<Token> {
     let bytes_min = if config.uses_own_ca() && config.is_tls() { TOKEN_BYTES_MIN } else { 1 };
     let tokens = [config.token.former(), config.previous_token.clone(), config.previous_token.former()];

@@ -12,7 +12,8 @@ pub(super) fn warning<'a>(name: &str, value: &str, settings: impl Iterator<Item 
     Some(format!("ignored the unknown setting {}{suggestion}", name.escape_debug()))
 }
 
-/// The warning for a variable that asks for encryption, backups or a login, but is empty, or is one of a standalone member.
+/// The warning for a variable that asks for encryption, backups or a login, but has no effect: either it is empty, or only a standalone
+/// member reads it.
 pub(super) fn protection_warning(name: &str, is_set: bool) -> Option<String> {
     match name.strip_prefix("ETCD_") {
         None if name == "KV_BACKUP_KEY_FILE" && !is_set => Some(format!("{name} is empty, so it does not encrypt backups")),

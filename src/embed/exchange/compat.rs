@@ -1,4 +1,5 @@
-//! Stands in for the reports that releases 0.1.0 and 0.1.1 do not send, and for fields that the reports of later ones lack.
+//! Stands in for the reports (a node's description of itself) that releases 0.1.0 and 0.1.1 do not send, and for fields that the reports of
+//! later ones lack.
 
 use crate::embed::bootstrap::paxos::{ClusterView, NodeInfo};
 use crate::embed::cluster::context::NodeContext;
@@ -27,8 +28,10 @@ pub(super) fn has_quorum(server: &Report) -> bool {
     server.assessment.as_ref().is_some_and(|assessment| assessment.pending != RELEASED_NO_QUORUM)
 }
 
-/// The profile in a report. Releases up to 0.1.4 send only the clusters that theirs replaces.
+/// The profile in a report. Releases up to 0.1.4 send no profile, only the ids of the clusters that their cluster replaces, so a stand-in
+/// is built from those ids.
 pub(super) fn profile(who: &NodeInfo, view: Option<&ClusterView>, report: &Report) -> ServerProfile {
+    // For the sake of release 0.1.5, a sender lists the clusters that it does not claim in `separate`. Fold that list into the forks.
     let received = |profile: ServerProfile| ServerProfile { log_summary: profile.log_summary.map(LogSummary::without_separate), ..profile };
     report.profile.clone().map(received).unwrap_or_else(|| {
         let cluster_id = view.and_then(|view| raft_cluster_id(&view.decision)).unwrap_or(0);

@@ -1,4 +1,8 @@
 //! Applies the [rules for copies](identity) to the messages of other nodes.
+//!
+//! A *run* is one start of a node, and has a random *session* id. If a node's directory is copied, two runs have its id at the same time.
+//! They are *twins*, and the one that keeps the id is the *holder*. A node that names the holder in a response *accuses* the requester of
+//! being a copy.
 
 use std::time::Duration;
 
@@ -11,7 +15,8 @@ use crate::embed::cluster::identity::{self, Accused, Run};
 use crate::proto::node::{Extension, Report};
 use crate::proto::recovery::ServerProfile;
 
-/// How long a node's previous address has to answer. The sender of the poll that is being checked waits only a little longer.
+/// How long a node's previous address has to answer. It must be shorter than the timeout of a poll, because the poll's sender waits for
+/// this check.
 pub(super) const HOLDER_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// Handles a response which says that another process has this node's id.
@@ -57,7 +62,7 @@ pub(super) async fn other_process_of(node: &NodeContext, sender: Run<'_>, view: 
     let contact = node.roster.get(sender.who.node);
     let is_new_run = match &contact {
         Some(contact) => contact.report.session != sender.session,
-        // The roster is empty after this node's restart, and the first message with a server's id may come from a copy.
+        // This node has not heard from the sender since its own start, so even the first message with a server's id may come from a copy.
         None => node.role() == Role::Server && node.is_server(sender.who.node),
     };
 

@@ -1,6 +1,12 @@
 //! Handles the messages of other clusters' nodes.
 //!
-//! In a report, a `member` id of 0 means that the sender is a client. The verdict `Apart` means that neither cluster affects the other.
+//! Two clusters of one family are handled by the [rule](crate::recovery::rule), which compares their log summaries and yields a verdict. A
+//! server's *arbiter* applies the rule, and stores the verdicts. The verdict `Apart` means that neither cluster affects the other.
+//!
+//! Otherwise, an older cluster with the same `JOIN` list stops this cluster's writes. If the older cluster has no quorum, that block is a
+//! *claim*, which expires when its servers fall silent.
+//!
+//! A *report* is a node's description of itself. A `member` id of 0 in it means that the sender is a client.
 
 use futures_util::future::join_all;
 use tokio::time::Instant;
@@ -25,6 +31,8 @@ pub(super) async fn apply_rule(node: &NodeContext, ours: &ClusterView, cluster: 
         return Verdict::Apart;
     }
 
+    // A cluster that has restored itself from a copy of the other's backups, such as a staging cluster, only looks like a successor. Unless
+    // the two list each other, they are strangers if the restored one has no backups in the original's store.
     let are_listed = are_listed_together(&node.report(), report);
     if !are_listed && node.recovery.rebuilder.sources.is_foreign_self_restore(&own, theirs).await {
         return Verdict::Apart;
@@ -48,8 +56,9 @@ pub(super) async fn apply_rule(node: &NodeContext, ours: &ClusterView, cluster: 
     verdict
 }
 
-/// Whether two nodes count as listing each other: they have the same JOIN list, and the younger cluster was restored. A younger cluster
-/// that has started empty becomes read-only instead; see [`meet_foreign`].
+/// Whether two nodes count as listing each other, in which case the rule applies even if their clusters are not of one family. They do if
+/// they have the same JOIN list, and the younger cluster was restored. A younger cluster that has started empty becomes read-only instead;
+/// see [`meet_foreign`].
 fn are_listed_together(own: &Report, theirs: &Report) -> bool {
     let younger = own.origin.iter().chain(&theirs.origin).max_by_key(|origin| (origin.created_ms, origin.is_restored));
     own.join_digest == theirs.join_digest && younger.is_some_and(|origin| origin.is_restored)
@@ -60,7 +69,7 @@ fn verdict_of(own: Option<&LogSummary>, theirs: &ServerProfile) -> Verdict {
 }
 
 /// Whether one of this client's servers answers, and would not join the successor. The client then stays too, because the successor may
-/// lack writes, and the host must not see older data before an operator has chosen it.
+/// lack writes, and the embedding program must not see older data before an operator has chosen it.
 async fn has_staying_server(node: &NodeContext, ours: &ClusterView, successor: &ServerProfile) -> bool {
     let asked: Vec<_> = ours.servers.iter().map(|server| identify(node, &server.peer_url)).collect();
     let mut found = join_all(asked).await.into_iter().flatten();
@@ -84,8 +93,9 @@ pub(super) async fn adopt_verdicts(node: &NodeContext, report: &Report) {
     }
 }
 
-/// Handles a node of another cluster. If the two clusters are of one family, the rule decides. If the other is an older cluster with
-/// the same JOIN list, this node's cluster becomes read-only: for good only if the older one has a quorum.
+/// Handles a node of another cluster. If the two clusters are of one family, the rule decides. If the other is an older cluster with the
+/// same JOIN list, this node's cluster becomes read-only. If the older cluster has a quorum, that lasts until an operator resumes the
+/// writes. Otherwise it lasts while the older cluster's servers are heard from.
 pub(super) async fn meet_foreign(
     node: &NodeContext,
     ours: &ClusterView,
@@ -137,7 +147,7 @@ pub(super) async fn merge_older_clusters(node: &NodeContext, report: &Report) {
     }
 }
 
-/// Stops the writes, and stores the claimants, so that a warning outlasts their claims.
+/// Stops the writes. Also stores the ids of the claiming clusters, so that a warning remains after their claims have expired.
 async fn apply_claims(node: &NodeContext) {
     node.apply_record();
 

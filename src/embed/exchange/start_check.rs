@@ -1,10 +1,14 @@
 //! Asks the other nodes before a server starts from a directory that may be a copy, or outdated.
 //!
-//! That concerns a server that has moved or lost its URL, and a sole server, which needs no vote to accept writes. Any other server only
-//! asks whether a recovery has replaced its cluster, because a majority that returns together would accept writes too. The wait is short,
-//! and silence lets the server start: a restart needs no network.
+//! Two kinds of server get the full check. A server may be a copy if it has moved, or if another process with its id answers at its own
+//! URL; such a server reports `is_checking`. A sole server may have been rolled back, and needs no vote to accept writes.
 //!
-//! The [lifecycle](crate::recovery::lifecycle) orders these checks, and adds those of the backup store.
+//! Any other server only asks whether a recovery has replaced its cluster, because a majority that returns together would accept writes
+//! too. The wait is short, and silence lets the server start: a restart needs no network.
+//!
+//! The [lifecycle](crate::recovery::lifecycle) orders these checks, and adds those of the backup store. The server's *arbiter* runs them,
+//! and decides by the recovery *rule* what to do about other clusters. A node that has to leave its role records a *departure*. A cluster's
+//! *predecessor* is the cluster that it was restored to replace.
 
 use std::collections::BTreeSet;
 use std::future::{pending, ready};
@@ -39,9 +43,11 @@ const SUCCESSOR_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a node that has left its cluster waits for the successor alone, before it considers other clusters.
 const SUCCESSOR_WAIT: Duration = Duration::from_secs(15);
 
-/// Records a departure if this node is a copy, and stores any newer view. `is_restart` says whether the view is from the disk.
+/// Records a departure if this node is a copy, and stores any newer view of the servers. `is_restart` says that the node already belonged
+/// to its cluster when it opened its directory.
 pub(in crate::embed) async fn run(node: &NodeContext, config: &EmbedConfig, is_restart: bool) {
-    // A name, or an address that is forwarded, may lead to another machine.
+    // This node's URL may lead to another machine if it has a DNS name or a forwarded address. Check whether another run of this node, a
+    // twin, answers there.
     let is_indirect = config.advertise_name.is_some() || config.listen_ip.is_some();
     let own = Run { who: node.me(), session: node.driver.session };
     if node.role() == Role::Server && is_indirect && twin_at(node, &own.who.peer_url, own).await.is_some() {
@@ -77,14 +83,14 @@ pub(in crate::embed) async fn run(node: &NodeContext, config: &EmbedConfig, is_r
         Peers { is_removed: node.departure.borrow().is_some() && !node.is_superseded(), ..Peers::default() }
     };
 
-    // `confirm_successor` has already checked the predecessor. The resulting step is dropped, because the node learns of it in other ways:
-    // a departure is recorded, or the server of an abandoned cluster fails to start.
+    // `confirm_successor` has already checked the predecessor. The arbiter's result is dropped, because it takes effect in other ways:
+    // either a departure is recorded, or the cluster is marked as abandoned, so that its server fails to start.
     match node.recovery.arbiter().filter(|_| is_restart && is_server) {
         Some(arbiter) => drop(arbiter.decide(Facts { predecessor: Some(Activity::Stopped), ..Facts::new(Subject::Node) }, peers).await),
         None => drop(peers.await),
     }
 
-    // A copy keeps reporting that it is checking, so that no other copy yields to it.
+    // A copy keeps reporting `is_checking`. Otherwise it would look like the original, and another process might give up the id to it.
     if node.departure.borrow().is_none() {
         node.identity.set_checked();
     }
@@ -149,6 +155,7 @@ pub(in crate::embed) async fn confirm_successor(node: &NodeContext, show: impl F
         // Skip the search for a successor in the store, which `run` does after the join.
         let facts = Facts { has_read_store: true, ..Facts::new(Subject::Node) };
         let peers = async {
+            // A rollback is a restore over a directory of the cluster that it replaces. It is abandoned if that cluster still serves.
             if arbiter.profile().log_summary.is_some_and(|own| own.forks.iter().any(|fork| fork.kind() == ForkKind::Rollback)) {
                 arbiter.check_rollback(&former_servers(node, &known).await, Subject::Node).await;
             }
@@ -162,8 +169,8 @@ pub(in crate::embed) async fn confirm_successor(node: &NodeContext, show: impl F
     }
 }
 
-/// The profiles of the servers that a restored node can find. They may all be outside `JOIN` by now, so it also asks those that its former
-/// directory and the answering nodes name.
+/// The profiles of the servers that a restored node can find. The servers may all be outside `JOIN` by now. So the node also asks the
+/// voters that its former data lists, and the servers that the answering nodes know.
 async fn former_servers(node: &NodeContext, known: &ClusterView) -> Vec<ServerProfile> {
     let mut urls = known_urls(node, known);
     urls.extend(node.recovery.rebuilder.sources.former_voter_urls().await);
@@ -177,15 +184,16 @@ async fn former_servers(node: &NodeContext, known: &ClusterView) -> Vec<ServerPr
     found.iter().filter_map(Identified::profile).collect()
 }
 
-/// For a node that has left for a successor, and has not reached it: returns another cluster, once only that answers at `JOIN`. The
-/// successor may have been lost or replaced in its turn.
+/// Finds another cluster for a node that has left its own for a successor, but cannot reach that successor, which may itself have been lost
+/// or replaced. Returns the id of a cluster that answers at `JOIN` while the successor does not. Never returns on a node that awaits no
+/// successor.
 pub(in crate::embed) async fn other_successor(node: &NodeContext) -> u128 {
     let Some(awaited) = from_id(&node.record.file().successor) else { return pending().await };
     loop {
         sleep(SUCCESSOR_WAIT).await;
         let mut found: Vec<Identified> = ask_around(node, node.join_urls().into_iter().collect()).collect().await;
 
-        // A cluster with another list that replaces none is a stranger at a reused address.
+        // Ignore a cluster that has another `JOIN` list and replaces no cluster: it is a stranger at a reused address.
         let join_digest = node.report().join_digest;
         let replaces_another = |report: &Report| report.origin.as_ref().is_some_and(|origin| !origin.adopts.is_empty());
         found.retain(|it| it.report.as_ref().is_none_or(|report| report.join_digest == join_digest || replaces_another(report)));
@@ -201,6 +209,7 @@ pub(in crate::embed) async fn other_successor(node: &NodeContext) -> u128 {
 
 /// Polls the servers and `JOIN`. Addresses at which no other node answers are tried again for `retry_for`.
 async fn ask_all(node: &NodeContext, known: &ClusterView, retry_for: Duration) {
+    // Give the names in `JOIN` a moment to resolve, so that their DNS records are polled too.
     let mut records = node.driver.records.clone();
     let _ = timeout(HOLDER_TIMEOUT, records.wait_for(|records| records.has_looked_up(&node.join))).await;
     let urls = known_urls(node, known);

@@ -108,6 +108,7 @@ fn replacement(detected: IpAddr, has_moved: bool, node: &NodeContext) -> Option<
 
     // Collect the source addresses of the routes to the other nodes. The node stays as it is if any route still uses `detected`.
     let servers = node.known().into_iter().flat_map(|known| known.servers).map(|server| host_port(&server.peer_url).to_owned());
+    // Only IP addresses are used, so nothing is resolved here. If the address is lost, the route to the internet is the last resort.
     let others: Vec<String> = servers.chain(node.driver.records.borrow().expand(&node.join)).collect();
     let others = others.iter().filter_map(|address| address.parse::<SocketAddr>().ok()).filter(|address| address.ip() != detected);
     let sources: Vec<IpAddr> = others.chain(is_lost.then_some(INTERNET)).filter_map(source_ip).collect();
@@ -134,7 +135,8 @@ async fn resolve(names: &[String], before: Option<IpAddr>, has_data: bool) -> Ip
             }
         }
 
-        // A name that does not resolve may belong to another machine that starts later.
+        // No name leads to another machine, so use the fallbacks from the module docs. Loopback counts only if all names have resolved,
+        // because any other name may belong to a machine that starts later.
         let internet = || if has_data { source_ip(INTERNET) } else { None };
         let local = if are_all_resolved { loopback } else { None };
         if let Some(own) = before.or(local).or_else(internet) {

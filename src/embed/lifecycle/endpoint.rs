@@ -29,6 +29,7 @@ pub(super) fn is_taken_by_server(config: &EmbedConfig) -> bool {
 /// `Io` for the port; `Config` for a certificate file.
 pub(in crate::embed) async fn open(config: &EmbedConfig, own_ca: Option<&NodeTls>, proxy: Proxy) -> Result<ProxyPorts> {
     let address = config.endpoint_address();
+    // The proxy takes its limits and TLS settings from a server configuration. It has no peer port.
     let mut server = config.member();
     if config.backend == Backend::Etcd {
         server.client_transport_security = security_of_etcd(config, &server)?;
@@ -44,7 +45,8 @@ pub(in crate::embed) async fn open(config: &EmbedConfig, own_ca: Option<&NodeTls
         None => None,
     };
 
-    // Clients verify the advertised host against the certificate.
+    // Clients verify the advertised host against the certificate. So advertise `localhost` if the certificate lists that name, but not the
+    // IP address.
     let certificate = server.client_transport_security.cert_file.as_ref();
     let needs_name = certificate.is_some_and(|file| tls::lists_only_localhost(file, address.ip()));
     let host = if needs_name { format!("localhost:{}", address.port()) } else { address.to_string() };

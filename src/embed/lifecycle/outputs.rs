@@ -1,4 +1,5 @@
-//! The state that a node shares with its host: one client, and the watch channels. This state outlives every change of role.
+//! The state that a node shares with its host (the program that embeds it): one client, and the watch channels. This state outlives every
+//! change of role.
 //!
 //! The client's *router* sends each call to this node's server or to the other servers. Its *gate* fails calls at once while the probes
 //! show that they cannot succeed.
@@ -72,12 +73,13 @@ pub(super) struct Outputs {
     others: watch::Sender<Vec<String>>,
     /// `others`, parsed.
     other_urls: watch::Sender<Vec<Url>>,
-    /// This node's URL, followed by `other_urls`. It is for the calls at the local endpoint that have no in-process form.
+    /// This node's URL, followed by `other_urls`. It is for the calls that the local endpoint forwards without decoding them, which need a
+    /// socket even to reach this node's server.
     own_first_urls: watch::Sender<Vec<Url>>,
     router: OnceLock<Arc<Router>>,
-    /// Shared by all remote clients, so that sessions and watches end when the store is replaced.
+    /// Shared by all remote clients, so that sessions and etcd watches end when the store is replaced.
     epochs: Epochs,
-    /// The node and the cluster for which the router's remote client was created.
+    /// The TLS key and the cluster id with which the router's remote clients were created.
     connected_as: Mutex<Option<(Option<KeyUse>, Option<u64>)>>,
     /// The servers to probe; `None` before the client is connected, and after the node has stopped.
     targets: watch::Sender<Option<ProbeTargets>>,
@@ -165,8 +167,8 @@ impl Outputs {
         });
 
         let endpoints = self.others.subscribe();
-        // The first probe waits for the start of the server, unless the host is already using the client. The role has receivers only once
-        // the host has got its `RunningNode`.
+        // During the first start, pause the probes until `set_server` is called. After that the host depends on them, so they continue. The
+        // `role` channel tells the two cases apart: it has receivers only once the host has got its `RunningNode`.
         let is_paused = self.role.receiver_count() == 0;
         self.targets.send_replace(Some(ProbeTargets { local: None, node: node.cloned(), endpoints, router, is_paused }));
         Ok(())
@@ -248,6 +250,7 @@ impl Outputs {
         });
         self.role.send_if_modified(|current| std::mem::replace(current, role) != role);
 
+        // The rest happens only once, when the first start completes.
         let Some(started) = started.take() else { return };
         let mirror = self.publisher.gate.mirror();
         if let Some(mirror) = &mirror {
@@ -411,7 +414,7 @@ impl Outputs {
         self.failed.send_replace(Some(err.clone()));
     }
 
-    /// Stops the probes and opens the gate, so that from now on the client itself reports that the node has stopped.
+    /// Stops the probes and lets all calls through the gate, so that from now on the client itself reports that the node has stopped.
     pub fn close(&self) {
         self.targets.send_replace(None);
         self.publisher.gate.set(None, None);

@@ -1,5 +1,9 @@
 //! The parts of a node in one role: its directory, the bootstrap driver, the peer port, and a server.
 //!
+//! The node's *record* holds the facts about its cluster that are stored outside the Raft log, such as the CA. A server also has an
+//! *arbiter*, which decides what it does when it meets another cluster. A task that finds that the node cannot keep its role sets a
+//! *departure*, which ends the role. A *founder* is one of the servers that the cluster was bootstrapped with.
+//!
 //! # Invariants
 //! - The parts are closed in order: first the backups and the server, then the port, then the driver. The directory is unlocked last. The
 //!   backups close concurrently with the server, or after it if they have to ship its last writes.
@@ -114,6 +118,7 @@ impl NodeParts {
         let has_joined = state.known().is_some();
         let is_server = matches!(state, NodeState::Bound { role: Role::Server, .. } | NodeState::Enlisted { .. });
         let cluster_id = state.known().and_then(|known| raft_cluster_id(&known.decision));
+        // A server that restarts needs its arbiter before the join. A server that has yet to join opens it in `join`.
         let verdicts = cluster_id.filter(|_| is_server).map(|id| RecoveryState::read_verdicts(config, id)).transpose()?;
         let file = file.unwrap_or_default();
 
@@ -138,6 +143,7 @@ impl NodeParts {
             node.recovery.open_arbiter(verdicts);
         }
         node.apply_record();
+        // Before the ports open, look for writes that exist only in the data of this node's former servers, so that its reports name them.
         node.recovery.rebuilder.sources.open().await;
 
         #[cfg(feature = "simulation")]
@@ -146,8 +152,8 @@ impl NodeParts {
         Ok(NodeParts { node, server: None, bootstrap_port: None, acceptor, backups: None, lacks_record, has_joined, saver: thread, dir })
     }
 
-    /// Records a departure once the path leads to a different directory, and monitors the free disk space until then. The future keeps the
-    /// directory locked.
+    /// Sets a departure once the directory's path leads to a different directory, and monitors the free disk space until then. The future
+    /// keeps the directory locked.
     pub fn watch_directory(&self, config: &EmbedConfig) -> impl Future<Output = Infallible> + use<> {
         let dir = self.dir.clone();
         let node = self.node.clone();
@@ -168,7 +174,7 @@ impl NodeParts {
 
     /// Returns whether the path now leads to a different directory, and prepares `config` for the next start.
     pub fn leave_if_displaced(&self, config: &mut EmbedConfig) -> bool {
-        // An empty mount point, or a path that has vanished with its disk, must not cause a new cluster to be bootstrapped.
+        // If the disk was unmounted, the next start finds an empty or missing directory. It must not bootstrap a new cluster from there.
         if self.has_joined && self.dir.locked.check_in_place().is_err() {
             config.bootstrap = false;
             config.auto_restore = false;
@@ -200,6 +206,7 @@ impl NodeParts {
             node.depart(Departure::Copied);
             return Ok(());
         };
+        // This is a restart if the directory already had a cluster when it was opened.
         let is_restart = std::mem::replace(&mut self.has_joined, true);
 
         let promotion = node.driver.promotion.as_ref();
@@ -210,11 +217,13 @@ impl NodeParts {
             }
         }
 
-        // The time of a founder's first start counts as the creation time of the cluster.
+        // The time of a founder's first start counts as the creation time of the cluster. If this node cannot know that time, it uses a
+        // placeholder, which a real time replaces when the records are merged.
         let is_founder = known.decision.founders.iter().any(|founder| founder.node == node.me().node);
         let created_ms = if is_founder && !self.lacks_record { unix_ms(environment::now()) } else { CREATED_BEFORE_RECORDS };
 
         let updated = node.record.update(|record| match role {
+            // A client must not keep the CA's private keys, which it has if it was a server before.
             Role::Client => *record = record.public(),
             Role::Server => {
                 // Drop the keyless CAs that this node knew as a client, so that its next poll fetches them with their keys.
@@ -233,6 +242,7 @@ impl NodeParts {
         node.log_failure("store the cluster record", updated.await);
         node.apply_record();
 
+        // Ask the other nodes whether this directory is a copy or outdated, or its cluster was replaced.
         exchange::start_check::run(node, config, is_restart).await;
         Ok(())
     }
@@ -290,8 +300,8 @@ impl NodeParts {
             return Err(Error::Failed(reason));
         }
 
-        // A grant with another cluster's ID did not come from a server of this cluster. A server whose data is gone, and that is no longer
-        // listed, was replaced. In both cases the node is not a member.
+        // A grant is the stored promotion of this node. The node is not a member if the grant is for another cluster. Nor is it a member if
+        // its server's data is gone and it is no longer listed as a server, because then it was replaced.
         let is_foreign = grant.is_some_and(|grant| raft_cluster_id(&known.decision) != Some(grant.cluster));
         if is_foreign || (node.server.id() == UNKNOWN_MEMBER && !node.is_server(node.me().node)) {
             return Err(Error::Removed);
@@ -303,6 +313,7 @@ impl NodeParts {
         let member =
             Config { divergence: node.profile().divergence(), ..server_config(config, &self.dir, node.me(), grant, &known, has_run)? };
 
+        // `others` is a log index at which the cluster had other voters. It lets the server detect that its data was rolled back.
         let others = other_voters(&known, node.me().node);
         let own = config.peer_url()?;
         let origin = match grant {
@@ -398,6 +409,7 @@ impl NodeParts {
         close_backups(self.backups.take(), backups::CANCEL_TIMEOUT).await;
 
         let server = self.server.as_ref();
+        // Only the leader makes scheduled backups, and not while it is fenced: its cluster has diverged, and has stopped its writes.
         let leads = server.map(|server| {
             let member = server.member().clone();
             Arc::new(move || member.leadership.is_leader() && !member.controls().is_fenced()) as RunsSchedule
@@ -429,6 +441,7 @@ impl NodeParts {
 
         let node = &*self.node;
         let cluster = ServerCluster { server, node, config, prober, status, is_used: &is_used };
+        // Remember that this member has run here, so that it never starts without its data again.
         let record_start = async {
             node.log_failure("store the cluster record", node.record.update_file(|file| file.started_member = server.member_id()).await);
         };
@@ -461,8 +474,9 @@ impl NodeParts {
 
     /// Closes everything in order, even if a step fails. The driver stops before the saver, through which it writes.
     pub async fn close(mut self, limit: &mut ShutdownLimit) -> Result<()> {
-        // Continuous backups are closed after the server, so that they can ship its last writes, unless the node is leaving its role. Any
-        // other backups close concurrently with the server. So one of the two calls of `close_backups` gets `None`.
+        // `ships_last` is set if continuous backups are to upload the server's last writes, which they do unless the node has a departure.
+        // They are then closed after the server. Otherwise the backups close concurrently with the server. Either way, only one of the two
+        // calls of `close_backups` gets the backups.
         let has_departed = self.node.departure.borrow().is_some();
         let ships_last = match self.backups.as_ref().filter(|_| !has_departed) {
             Some(backups) => tokio::time::timeout(limit.remaining(Duration::MAX) / 2, backups.prepare_stop()).await == Ok(true),
@@ -506,7 +520,7 @@ async fn close_backups(backups: Option<Arc<NodeBackups>>, limit: Duration) -> bo
     tokio::time::timeout(limit, backups.close()).await.is_ok() || !was_running
 }
 
-/// Waits until the node belongs to a cluster, or `late` is cancelled. Returns `None` if the node is a copy.
+/// Waits until the node belongs to a cluster, or `late` is cancelled. Returns `None` if the node's directory is a copy of another node's.
 async fn bound(driver: &Driver, late: &CancellationToken) -> Result<Option<(Role, ClusterView)>> {
     let mut progress = driver.progress();
     let is_over = |progress: &BootstrapProgress| !matches!(progress, BootstrapProgress::Waiting(..));

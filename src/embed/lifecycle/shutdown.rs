@@ -7,7 +7,7 @@ use tokio::time::Instant;
 use crate::error::{Error, Result};
 use crate::server::Server;
 
-/// How long connections to the bootstrap port and the health port may take to finish.
+/// How long connections to the node's own ports may take to finish.
 pub(super) const DRAIN: Duration = Duration::from_millis(200);
 
 /// Timeout for the leadership transfer at shutdown. After that the other servers hold an election, which takes a little longer.

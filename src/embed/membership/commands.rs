@@ -1,5 +1,8 @@
 //! Executes operators' commands other than changes of the servers: status, list, drain, credentials, CA rotation, resume, and the steps
 //! of a recovery.
+//!
+//! To *drain* a node is to move its vote to a client, and to keep it from being promoted again. The *record* holds the facts about the
+//! cluster that each node stores outside the Raft log, such as the CA.
 
 use std::sync::Weak;
 use std::sync::atomic::Ordering;
@@ -38,8 +41,8 @@ pub(in crate::embed) async fn execute(node: &NodeContext, command: &Command, ide
             return Err(ineligible(reason::NOT_READY, "this node runs no server"));
         }
 
-        // A ticket is valid once, so a command that redeems one cannot be replayed. A replay is harmless for reads, and for certificates
-        // for the key of the sender's own connection.
+        // A ticket is a single-use value that the sender has fetched from this node, so a command that redeems one cannot be replayed.
+        // Reads need no ticket. Neither do certificates for the key of the sender's own connection, because a replay of those is harmless.
         let reads = matches!(kind, Kind::Status(_) | Kind::Survey(_) | Kind::List(_) | Kind::ListCredentials(_));
         if !reads && !matches!(kind, Kind::Credentials(_) | Kind::ReaderCertificate(_)) {
             node.admin.redeem(wire::from_id(&command.ticket).unwrap_or_default())?;
@@ -96,8 +99,8 @@ fn list(node: &NodeContext) -> Vec<ListedNode> {
         // A member that was added by hand has no node.
         let node_id = ids.get(&id).copied().unwrap_or(NodeId(id.into()));
         let contact = if node_id == own.who.node { Some(own.clone()) } else { node.roster.get(node_id) };
-        // A node that was rolled back runs another member, or none, so its report says nothing about this voter. A learner's node may still
-        // be a client, and releases without a version report no member id.
+        // Ignore the node's last report if it names another member, or none: the node was rolled back, and this voter does not run. There
+        // are two exceptions: a learner's node may still be a client, and early releases, whose `version` is empty, report no member id.
         let contact = contact.filter(|contact| contact.report.member == id || !info.votes || contact.report.version.is_empty());
 
         let silent = || {
@@ -128,8 +131,8 @@ pub(in crate::embed) async fn drain(node: &NodeContext) -> Result<()> {
     handed_over.inspect_err(|_| node.is_drained.store(was_drained, Ordering::Relaxed))
 }
 
-/// Whether this server can leave without a replacement: the other voters that are up are as many as desired, and at least three, and no
-/// change is in progress.
+/// Whether this server can leave without a replacement. No change may be in progress, and enough other voters must be up: the desired
+/// number, and at least three.
 fn is_surplus(node: &NodeContext) -> bool {
     let Some(member) = node.member() else { return false };
     let Some(desired) = node.server.desired_servers() else { return false };
@@ -144,7 +147,8 @@ fn is_surplus(node: &NodeContext) -> bool {
 }
 
 async fn hand_over_vote(node: &NodeContext) -> Result<()> {
-    // The leader removes drained surplus servers one at a time, so concurrent drains cannot leave too few.
+    // A surplus server needs no request: the leader sees that it is drained, and removes it. The leader does so one server at a time, so
+    // concurrent drains cannot leave too few.
     if is_surplus(node) {
         return Ok(());
     }
@@ -172,7 +176,8 @@ async fn hand_over_vote(node: &NodeContext) -> Result<()> {
     Err(failure)
 }
 
-/// Dismisses the older clusters that this cluster has met.
+/// Re-enables the writes, by dismissing the older clusters with the same `JOIN` that have stopped them. That includes the claimants, which
+/// are older clusters without a quorum.
 pub(in crate::embed) async fn resume(node: &NodeContext) -> Result<()> {
     let claimants = node.record.claimants();
     let dismiss = |record: &mut Record| {

@@ -1,4 +1,7 @@
 //! Issues, lists and revokes the credentials of operators and of other etcd clients.
+//!
+//! *Credentials* are a client certificate from the cluster's CA. The *ledger* lists them, and their revocations. It is a part of the
+//! cluster *record*, which each node stores outside the Raft log.
 
 use std::time::{Duration, SystemTime};
 
@@ -16,13 +19,14 @@ use crate::net::tls::{self, NodeIdentity, Subject};
 use crate::proto::node::{Credentials, CredentialsRequest, Outcome, Record, Revocation};
 use crate::telemetry::status::unix_ms;
 
-/// A server whose clock is further than this from all others' issues no credentials.
+/// A server issues no credentials if its clock differs by more than this from the clocks of all other servers.
 const CLOCK_OFFSET_MAX: Duration = Duration::from_secs(1800);
 
 /// Maximum size of the name of credentials, in bytes.
 const NAME_BYTES_MAX: usize = 128;
 
-/// The lifetime of a command's certificate. Connections end with their certificates, so it must outlast a slow backup.
+/// The lifetime of the certificate with which a command of the binary reads from the servers. Connections end with their certificates, so
+/// it must outlast a slow backup.
 const READER_LIFETIME: Duration = Duration::from_secs(12 * 3600);
 
 /// Issues a read-only certificate for the key of the sender's connection. The sender keeps the private key only in memory, so the
@@ -107,6 +111,7 @@ pub(super) async fn revoke(node: &NodeContext, Revocation { name, force }: &Revo
     });
 
     let mut outcome = Outcome { credentials: issued, ..Outcome::default() };
+    // With `force`, the id need not be in the ledger. It may be a client node's, but not a server's.
     if *force && let Some(id) = parse_id(name) {
         if node.is_server(id) {
             return Err(ineligible(NOT_A_CLIENT, format!("{id} is a server; use `quorate node remove`")));
@@ -126,7 +131,8 @@ pub(super) fn parse_id(text: &str) -> Option<NodeId> {
     u128::from_str_radix(text, 16).ok().map(NodeId).filter(|id| id.to_string() == text)
 }
 
-/// Whether this server's clock differs from those of all other servers. With only one other server, either clock may be the wrong one.
+/// Whether this server's clock differs from those of all other servers. Always false with only one other server, because either clock may
+/// be the wrong one.
 fn has_wrong_clock(node: &NodeContext) -> bool {
     let others = node.member_nodes().len().saturating_sub(1);
     others > 1 && warnings::clock_offsets(node, CLOCK_OFFSET_MAX).len() >= others

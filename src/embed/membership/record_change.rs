@@ -1,4 +1,5 @@
-//! Changes of the cluster record that an operator waits for.
+//! Changes of the cluster record that an operator waits for. The record (the CA, the removed nodes and the like) is not in the Raft log. It
+//! spreads through the nodes' polls, in which each node reports a digest of its stored copy.
 
 use std::time::Duration;
 

@@ -1,4 +1,5 @@
-//! Executes membership changes on a server, for its own host and for other nodes.
+//! Executes membership changes on a server. They come from the program that embeds the node (its *host*), from other nodes, and from
+//! operators. To *ban* a node is to refuse its id and its certificate from then on.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -29,7 +30,8 @@ use crate::server::Server;
 const APPLY_TIMEOUT: Duration = Duration::from_secs(10);
 const APPLY_POLL: Duration = Duration::from_millis(20);
 
-/// How long an operator's order watches a promotion that is in its way, before it counts as stalled.
+/// How long a new change waits for an earlier promotion whose node is down or unfit. After that the earlier promotion is cancelled as
+/// stalled.
 const STALL_TIME: Duration = Duration::from_secs(5);
 
 /// Executes changes until the future is dropped. `port` is the default port for addresses.
@@ -95,6 +97,7 @@ fn find(server: &Server, node: &NodeContext, port: u16, name: &str) -> Result<u6
 /// Removes a server or a client permanently, or cancels a promotion.
 async fn remove(server: &Server, node: &NodeContext, port: u16, name: &str) -> Result<()> {
     let ban = async |removed: NodeId| credentials::ban(node, &[removed]).await;
+    // If no server has the name, it may be a client's, or the id of credentials. Those only have to be banned.
     let id = match find(server, node, port, name) {
         Err(Error::Ineligible { reason, what }) if reason == reason::NOT_A_SERVER => {
             let what = format!("{what}; and no client has that name, see `quorate node list`");
@@ -125,6 +128,7 @@ async fn remove(server: &Server, node: &NodeContext, port: u16, name: &str) -> R
         other => other?,
     }
 
+    // Removing a voter may lower the number of servers that the cluster aims for, so that no replacement is promoted.
     let (as_of, remaining) = server.member().membership.members();
     let voters = remaining.values().filter(|listed| listed.votes).count();
     if votes {
@@ -210,7 +214,8 @@ async fn promote_nodes(
             Ok(()) | Err(Error::Apply(ApplyError::MemberNotFound)) => {}
             Err(err) => return Err(err),
         }
-        // If the order replaces the stalled member itself, the new node instead replaces the server that this member was meant to replace.
+        // If this change was to replace the stalled member, which is gone now, the new node takes over that member's task: it replaces the
+        // server that the stalled member was meant to replace.
         if replaces == [id] {
             replaces = stalled.member.replaces;
             even_alive = true;
@@ -259,6 +264,7 @@ pub(in crate::embed) async fn find_client(node: &NodeContext, port: u16, text: &
     let (request, extension) = exchange::announcement(node, &node.known().ok_or(Error::Stopped)?);
     let reply = node.client(node.dialer.url(&address)).exchange(REQUEST_TIMEOUT, None, &request, extension).await;
     if let Ok(reply) = &reply {
+        // Store the node's report, from which `eligible` reads whether it may be a server.
         exchange::absorb(node, reply).await;
     }
     eligible(node, &address, reply.map(|reply| reply.response).map_err(|status| status.message().to_owned()))

@@ -1,4 +1,5 @@
-//! Keeps a server node and the Raft membership in step: the node learns who the servers are, and the membership learns the node's address.
+//! Keeps a server node and the Raft membership in step: the node learns who the servers are (its *view*, which the bootstrap's driver
+//! stores), and the membership learns the node's address.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -14,7 +15,8 @@ use crate::server::Server;
 /// How often the membership is checked for changes.
 const INTERVAL: Duration = Duration::from_secs(1);
 
-/// Synchronizes until the node's view shows that the server's data is outdated, and returns that error.
+/// Synchronizes until the server's data turns out to be outdated, and returns that error. The data is outdated if it makes this server the
+/// only voter, although the view lists other servers at a later log index.
 pub(in crate::embed) async fn run(server: &Server, driver: &Driver) -> Error {
     let client = server.client();
     let own_url = &driver.me.peer_url;

@@ -1,8 +1,9 @@
 //! Detects nodes of another cluster at addresses where this node expects nodes of its own cluster.
 //!
-//! Two clusters with one JOIN list are a mistake that an operator has to resolve. Either one cluster was restored while the other still
-//! runs, or the lists differed once. A node cannot determine which of the two is intended. So each node, whatever its role, only warns in
-//! the log, and lists the foreign nodes in its [health](crate::embed::Node::health_json) for as long as they answer:
+//! Two clusters with one JOIN list are a mistake. Either one cluster was restored while the other still runs, or the lists differed once.
+//! This module only reports the other cluster; `exchange::foreign` decides whether one cluster joins the other or stops its writes. Each
+//! node, whatever its role, warns in the log, and lists the foreign nodes in its [health](crate::embed::Node::health_json) for as long as
+//! they answer:
 //!
 //! ```text
 //! "foreign_clusters": [{ "address": "http://10.0.0.2:5707", "cluster": "30c2..." }]

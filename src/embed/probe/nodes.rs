@@ -7,15 +7,16 @@
 //! # Schedule
 //! The addresses are the entries of JOIN and their DNS records, the servers, and every address that a node of the cluster has reported.
 //! Each is polled every ten seconds. A server polls the entries of JOIN and the other servers every second, so that an empty node at one of
-//! those addresses learns of the cluster before it bootstraps another. A client follows one server, which it polls more often, for as long
-//! as that server answers. A client that reaches no server, and a server that knows no leader, poll all addresses every second:
+//! those addresses learns of the cluster before it bootstraps another. A client *follows* one server: it polls that server more often, for
+//! as long as the server answers. A client that reaches no server, and a server that knows no leader, poll all addresses every second:
 //!
 //! ```text
 //! servers s1 s2 s3, JOIN s1 s2 s3 d e      asked: s1 every 2 s, the others every 10 s
 //! s1 is silent                             asked: all every second, until s2 answers; then s2 every 2 s
 //! ```
 //!
-//! The clients of a large cluster [stretch](crate::embed::cluster::pace) these intervals.
+//! The clients of a large cluster [stretch](crate::embed::cluster::pace) these intervals by a factor, the *slowdown*. They derive it from
+//! the number of nodes that the servers report.
 //!
 //! # Invariants
 //! - A client that reaches no server keeps polling all addresses: it never follows itself, another client, or a node of another cluster.
@@ -55,8 +56,8 @@ const SEARCH_INTERVAL: Duration = Duration::from_secs(1);
 /// leader has heard of it in time, even if a message is lost. This constant is the lower bound on the announcement interval.
 const ANNOUNCE_INTERVAL_MIN: Duration = Duration::from_secs(2);
 
-/// Maximum addresses polled; any more are ignored. This allows for a full JOIN list, as many records, and servers at
-/// old and new addresses.
+/// Maximum addresses polled; any more are ignored. This allows for a full JOIN list, the same number of DNS records, and servers at old and
+/// new addresses.
 pub(in crate::embed) const ADDRESSES_MAX: usize = 3 * JOIN_MAX + 32;
 
 /// The outcome of a request.
@@ -79,8 +80,8 @@ struct ProbeSchedule {
 }
 
 impl ProbeSchedule {
-    /// Returns the poll interval for an address. `announced` is the slowdown that this node reported in its last poll of that address. It
-    /// caps the slowdown, because the other node uses it to predict the next poll.
+    /// Returns the poll interval for an address. `announced` is the slowdown that this node reported in its last poll of that address. The
+    /// interval must not be stretched further than that, because the other node might take this one for down.
     fn interval(&self, url: &str, announced: Slowdown) -> Duration {
         let slowdown = self.slowdown.min(announced);
         match &self.followed {
@@ -92,8 +93,9 @@ impl ProbeSchedule {
     }
 }
 
-/// The backoff of a client that no server has admitted yet, by answering its poll and issuing any certificate that it needs. All clients of
-/// a new pool wait at once, and their polls must leave the servers time to start.
+/// The backoff of a client that no server has *admitted* yet. A server admits a client by answering its poll and issuing any certificate
+/// that it needs. All clients of a new fleet wait at once, and their polls must leave the servers time to start. `records`, the number of
+/// DNS records behind `JOIN`, estimates the size of the fleet.
 fn search_backoff(records: usize, waited: Duration) -> Duration {
     const RECORDS_PER_INTERVAL: usize = 12;
     (waited / 2).min(SEARCH_INTERVAL * (records / RECORDS_PER_INTERVAL) as u32)
@@ -156,8 +158,8 @@ impl PeerTable {
         foreign.map(|(address, cluster)| ForeignCluster { address: address.to_owned(), cluster }).collect()
     }
 
-    /// Whether each of `urls` has been polled, and none leads to a node of this cluster; a failed poll counts as such a result. To rule
-    /// out that this node is cut off, the cluster must answer at another address, unless there is no other address to poll.
+    /// Whether `urls` are vacant: each has been polled, and has either failed or answered without this cluster. This node may merely be cut
+    /// off, so the cluster must also answer at some other address, unless there is no other address to poll.
     fn is_vacant(&self, urls: &[String], cluster: u128, own: &NodeInfo) -> bool {
         let is_vacant = |url: &String| match self.0.get(url).and_then(|entry| entry.answer.as_ref()) {
             Some(Ok(NodeResponse::Present { known, .. })) => known.decision.cluster != cluster,
@@ -262,6 +264,7 @@ impl NodeProber {
     /// Probes until the future is dropped.
     pub async fn run(&self, node: &NodeContext, config: &EmbedConfig, foreign_clusters: &watch::Sender<Vec<ForeignCluster>>) {
         let me = node.me();
+        // The idle connections to other nodes, by URL. A request takes its connection out of the map, and returns it with the reply.
         let mut clients: BTreeMap<String, NodeClient> = BTreeMap::new();
         let mut requests = FuturesUnordered::new();
         let mut log = ForeignClusterLog::default();
@@ -270,6 +273,8 @@ impl NodeProber {
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
 
         loop {
+            // Each tick applies the cluster record even if it is unchanged, because CAs, certificates and blocks on writes expire with
+            // time.
             tokio::select! {
                 _ = ticks.tick() => {
                     node.slowdown().align(&mut ticks);

@@ -1,4 +1,4 @@
-//! The probes of one server, through a copy of the node's client that is pinned to it.
+//! The probes of one server, through a copy of the node's client that is *pinned*: it talks only to that server.
 //!
 //! # Invariants
 //! - Connecting and logging in continue when a probe gives up, because on a busy machine they take longer than the probe timeout.
@@ -95,6 +95,7 @@ impl ServerProbe {
         let client = self.client(until).await.map_err(ProbeFailure::why)?;
         // Some etcd releases restrict the status to root.
         let (took, status) = self.measure(&client, until, client.member_status()).await.map_err(ProbeFailure::why)?;
+        // The member list is optional, so its failure does not fail the status.
         let members = timeout_at(until, client.member_list()).await;
         Ok((took, status.unwrap_or_default(), members.ok().and_then(Result::ok)))
     }
@@ -118,6 +119,8 @@ impl ServerProbe {
 
         let linearizable = async {
             let (took, response) = self.measure(&client, until, client.range(read_request(false))).await?;
+            // There is no response if the read was denied. The alarms are optional: without them, the prober keeps the last ones that it
+            // saw.
             if response.is_none() || !with_alarms {
                 return Ok((took, None));
             }
@@ -137,6 +140,7 @@ impl ServerProbe {
         let began = Instant::now();
         let outcome = timeout_at(until, call).await;
         self.revision.store(client.revision().unsigned_abs(), Ordering::Relaxed);
+        // If the connection is gone or no longer logged in, have the next probe open a new one.
         if !client.is_ready() {
             self.close();
         }
@@ -146,6 +150,7 @@ impl ServerProbe {
             Ok(Err(Error::Apply(ApplyError::PermissionDenied | ApplyError::InvalidAuthToken))) => Ok((began.elapsed(), None)),
             Ok(Err(err)) => Err(ProbeFailure::Transient(describe(&self.name(), &err))),
             Err(_) => {
+                // Behind a proxy, the server may have been replaced while the socket stayed open. Make the next call check its login again.
                 client.doubt_token();
                 Err(ProbeFailure::Transient("request timed out".into()))
             }

@@ -42,6 +42,7 @@ impl ClientStatus {
         let until = Instant::now() + SERVER_TIMEOUT;
         let answers = join_few(connections.iter().map(|connection| connection.status(until))).await;
 
+        // Prefer a server that has a leader, and then the one that has applied the most.
         let best = answers.iter().flatten().max_by_key(|(_, status, _)| (status.leader != 0, status.raft_applied_index));
         let mut members = lock(&self.members);
         if let Some((_, _, Some(listed))) = best {

@@ -5,12 +5,16 @@
 //! every 2 s     a serializable read of every server                                                 -> ServerTable -> health, metrics, log
 //! ```
 //!
-//! The clients of a large cluster [stretch](crate::embed::cluster::pace) both intervals while the store is healthy.
+//! The client nodes of a large cluster [stretch](crate::embed::cluster::pace) both intervals by a *slowdown* while the store is healthy.
 //!
 //! The server in this process is probed without a socket. While it is unhealthy, the other servers are probed too, and the node's client is
 //! [routed](Router) to them if they answer. The client switches back after [`RECOVERED`] good probes of the local server.
 //!
-//! Among the other servers, the one that the client uses is probed first. If another answers in its place, the client follows.
+//! Among the other servers, the one that the client uses is probed first. If another answers in its place, the client switches to that
+//! server.
+//!
+//! Here *the client* is the node's handle to the store, which its *host* (the embedding program) uses. A node without a server is a *client
+//! node*.
 
 use std::collections::BTreeMap;
 use std::future::ready;
@@ -43,7 +47,7 @@ use crate::util::sync::lock;
 /// How often the latency of each server is measured.
 const MEASURE_INTERVAL: Duration = Duration::from_secs(2);
 
-/// The measurement interval for the clients of a large cluster, before stretching. These clients reconnect for each measurement.
+/// The measurement interval for the client nodes of a large cluster, before stretching. These nodes reconnect for each measurement.
 const SPARSE_MEASURE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// How often the state is updated while a probe is in flight.
@@ -58,7 +62,7 @@ const OTHERS_TIMEOUT: Duration = Duration::from_millis(500);
 /// An alarm request makes an external etcd write to its log, so alarms are checked only once per this many probes.
 const ALARMS_EVERY: u32 = 10;
 
-/// The clients of a large cluster check the alarms once per this many probes.
+/// The client nodes of a large cluster check the alarms once per this many probes.
 const SPARSE_ALARMS_EVERY: u32 = 3;
 
 const NOT_ADMITTED: &str = "no server has issued a certificate to this node yet";
@@ -66,6 +70,7 @@ const NOT_ADMITTED: &str = "no server has issued a certificate to this node yet"
 /// Publishes the availability to the host, the metrics, and the node's own client.
 pub(in crate::embed) struct AvailabilityPublisher {
     pub availability: watch::Sender<Availability>,
+    /// Fails the client's calls at once while they cannot succeed.
     pub gate: Arc<Gate>,
     /// The counters of the node's current role.
     pub counters: Mutex<Arc<Counters>>,
@@ -154,11 +159,12 @@ pub(in crate::embed) struct StoreProber {
 
 impl StoreProber {
     pub fn new(targets: ProbeTargets) -> StoreProber {
+        // A local server that is already in use starts as healthy, so that the first probe skips the other servers.
         let healthy_probes = u32::from(targets.router.uses_member());
         StoreProber { targets, connections: Vec::new(), probes: 0, healthy_probes, last: None, alarms: None }
     }
 
-    /// Probes until the future is dropped.
+    /// Probes until the future is dropped. On a node without a server, the probes also feed the status page through `status`.
     pub async fn run(
         mut self,
         probe_state: &mut ProbeState,
@@ -167,6 +173,7 @@ impl StoreProber {
         status: &ClientStatus,
     ) {
         let ProbeState { began, tracker, kv, kv_write } = probe_state;
+        // `latencies` has the times of the probes, only to warn before they time out. `servers` has the measurements, which are published.
         let mut latencies = BTreeMap::<String, Samples>::new();
         let mut servers = ServerTable::default();
 
@@ -185,7 +192,8 @@ impl StoreProber {
         let mut measured_at = None::<Instant>;
 
         loop {
-            // Set only on a client of a large cluster, while the store is healthy. The timers keep their rate, and ticks are skipped.
+            // Set only on a client node of a large cluster, while the store is healthy. The timers keep their rate, and ticks are skipped.
+            // The probes' check adds `UPDATE_INTERVAL` as a tolerance, so that a tick that is slightly early is not skipped.
             let slowdown = if tracker.access == Access::ReadWrite { self.slowdown() } else { None };
             tokio::select! {
                 // Handle a pending response before accounting for elapsed time, which may be long if this process was suspended.
@@ -259,7 +267,7 @@ impl StoreProber {
         }
     }
 
-    /// The slowdown, if this node is a client of a large cluster.
+    /// The slowdown, if this is a client node of a large cluster.
     fn slowdown(&self) -> Option<Slowdown> {
         let slowdown = self.targets.node.as_ref()?.slowdown();
         slowdown.is_sparse().then_some(slowdown)
@@ -271,6 +279,7 @@ impl StoreProber {
             self.alarms = LocalHealth::of_client(alarms).obstacle(Check::Writes).map(refusal);
         }
 
+        // Writes are also refused without an alarm: after meeting an older or a diverged cluster, and while too many disks are full.
         if let Some(reason) = self.targets.node.as_ref().and_then(|node| node.read_only_reason()) {
             return Probe::Refused(reason);
         }
@@ -305,8 +314,8 @@ impl StoreProber {
         self.connections.iter().filter(|connection| Some(&connection.endpoint) != self.last.as_ref()).for_each(|unused| unused.close());
     }
 
-    /// Whether every handshake would fail, because this client does not know the cluster's CA yet. All clients of a new fleet are in that
-    /// state at once, and their handshakes would take the CPU time that the servers need to admit them.
+    /// Whether every handshake would fail, because this client node does not know the cluster's CA yet. All nodes of a new fleet are in
+    /// that state at once, and their handshakes would take the CPU time that the servers need to issue their certificates.
     fn awaits_admission(&self) -> bool {
         let Some(node) = &self.targets.node else { return false };
         let lacks_authority = node.certificates.is_some() && node.record.get(|record| record.authorities.is_empty());
@@ -373,12 +382,13 @@ impl StoreProber {
             }
         }
         if is_healed {
+            // Some forwarded calls need a socket even to reach the local server. Move those back to it too.
             router.follow_local_probe();
         }
         remote.unwrap_or(local)
     }
 
-    /// The refusal by servers whose disks are full.
+    /// A refusal if so many servers' disks are full that the cluster accepts no puts.
     fn full_quorum(&self) -> Option<Probe> {
         self.targets.node.as_ref()?.is_quorum_full().then(|| refusal(Obstacle::QuorumFull))
     }
@@ -398,6 +408,7 @@ impl StoreProber {
 
 /// Keeps one answer for each endpoint: that of its fastest address, or a failure if none has answered.
 fn best_of_each_endpoint(mut answers: Vec<(String, Result<Duration, String>)>) -> Vec<(String, Result<Duration, String>)> {
+    // `Ok` sorts before `Err`, and shorter times first, so the best answer of each endpoint is the one that is kept.
     answers.sort();
     answers.dedup_by(|(endpoint, _), (kept, _)| endpoint == kept);
     answers

@@ -1,7 +1,8 @@
-//! Remembers the clients whose promotion has failed, regardless of who requested it.
+//! Remembers the clients whose promotion has failed, whether the reconciler or an operator requested it.
 //!
-//! Such a client is not tried again for a time that doubles with each failure. After that it is tried again, because its host may only have
-//! been down. A client that could not be reached has no backoff, but comes after those that have failed less often.
+//! Such a client is not tried again for a time that doubles with each failure. After that it is tried again, because its machine may only
+//! have been down. If a client could not even be reached, it gets no backoff. The failure still counts, so clients with fewer failures are
+//! preferred.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -34,7 +35,8 @@ pub(super) struct FailedPromotions {
 }
 
 impl FailedPromotions {
-    /// Follows the membership. A member that disappears before it votes and has the data has failed. The first backoff is twice `unit`.
+    /// Compares the membership with the last observation. A promotion has failed if its member disappears before it is *established*:
+    /// before it votes and has the data. The first backoff is twice `unit`.
     pub fn update(&mut self, now: Instant, unit: Duration, servers: &[ObservedServer]) {
         for node in std::mem::take(&mut self.expected) {
             if servers.iter().all(|server| server.node != Some(node)) {

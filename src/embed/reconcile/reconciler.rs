@@ -1,6 +1,10 @@
 //! The reconciler: from the desired and the observed state to the next step, or to the reason that there is none. Pure logic, with the
 //! time as an argument.
 //!
+//! A server is *silent* if it has not been heard from recently. It is *fit* if it answers and has no problem, such as a full disk. It is
+//! not *eligible* if it is configured not to be a server, or was drained. To *move* a server is to promote a client in its place while it
+//! is still up. Each plan has an *assessment*, which describes the remaining work for the health report.
+//!
 //! The first row that applies decides:
 //!
 //! | observed | step |
@@ -23,8 +27,8 @@
 //! - Silence is measured by one leader, in one term, without interruption. A leader that has lost its quorum or was suspended starts over,
 //!   because it may itself be the partitioned server.
 //! - Replacements for silence alone are at least `replace_after` apart.
-//! - Only supervised nodes are moved, because other nodes cannot change their role unless their host restarts them.
-//! - If the leadership keeps returning, its transfers back off exponentially.
+//! - Only supervised nodes (`Node::supervise`) are moved, because other nodes change their role only when their program restarts them.
+//! - If the leadership keeps returning to a server with a lower priority, that server waits exponentially longer between transfers.
 //!
 //! # Caveats
 //! - Only the servers that saw a promotion fail remember that, and only until they stop. So another leader may try the same client again.
@@ -46,7 +50,8 @@ use crate::runtime::environment::{Fault, has_fault};
 /// A longer gap between two observations restarts all timers, because this process was stalled and may have missed messages.
 const GAP_MAX: Duration = Duration::from_secs(5);
 
-/// How long a server must be silent before a client on its machine counts as its replacement. A new leader needs that time to hear from it.
+/// How long a server must be silent before a client on its machine counts as its replacement. A new leader needs that time to hear from a
+/// live server.
 const SUCCESSION_DELAY: Duration = Duration::from_secs(1);
 
 /// How long all servers and the chosen client must have been up before a server is moved, unless `replace_after` is shorter.
@@ -74,7 +79,7 @@ pub(super) struct Reconciler {
     /// The clients that turned out to be gone, with the time and the reason. They are skipped until they are heard from again.
     gone: BTreeMap<NodeId, (Instant, String)>,
     last_replacement: Option<Instant>,
-    /// The time of the last transfer of the leadership, and the hold that applies to the next one.
+    /// The time of the last transfer of the leadership, and how long a server must have been fit before the next transfer.
     last_transfer: Option<(Instant, Duration)>,
     paused_until: Option<Instant>,
     /// The reason that the last promotion was refused.
@@ -118,6 +123,7 @@ impl Reconciler {
         self.update(now, desired, observed);
         let mut plan = Planner { reconciler: self, now, desired, observed }.plan();
 
+        // A pause holds back the planned step, but neither the assessment nor a transfer of the leadership.
         if self.paused_until.is_some_and(|until| now < until) {
             plan.step = None;
         }
@@ -249,7 +255,7 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// The plan for a cluster whose voters are enough, and all answer.
+    /// The plan for a cluster that has enough voters, all of which answer.
     fn improve(&self, voters: usize) -> Plan {
         // A change must leave an odd number of voters.
         let can_swap = voters % 2 == 1;
@@ -283,9 +289,10 @@ impl<'a> Planner<'a> {
         }
 
         let replacements = self.observed.clients.iter().filter(|client| server.is_succeeded_by(client));
-        // A copy with the server's settings also advertises the server's address. It does not answer there, so it ends up in `gone`.
+        // A clone of the server's machine also advertises the server's address. It does not answer there, so it ends up in `gone`.
         let replacements = replacements.filter(|client| !self.reconciler.gone.contains_key(&client.who.node));
-        // A client last heard before the silence may be the server's own earlier record, so it does not count.
+        // A client that was last heard before the silence began does not count: it may be the server's own node, as it reported itself
+        // before its promotion.
         replacements.filter(|client| self.now - client.last_heard < silence).max_by_key(|client| client.last_heard)
     }
 
@@ -294,6 +301,7 @@ impl<'a> Planner<'a> {
         Some(Step::Promote(Promotion { clients, purpose, term: self.tenure()?.term }))
     }
 
+    /// The plan while a change of the membership is in progress; `None` if there is none.
     fn continue_change(&self) -> Option<Plan> {
         let servers = &self.observed.servers;
         let promoted: Vec<_> = servers.iter().filter(|server| matches!(server.stage, Stage::Promoted | Stage::CatchingUp)).collect();
@@ -311,6 +319,7 @@ impl<'a> Planner<'a> {
         Some(Plan { step: (!unaware.is_empty()).then_some(Step::Inform(unaware)), ..in_progress(pending) })
     }
 
+    /// The plan for removing a server that is not eligible; `None` if there is no such server, or too few fit servers would remain.
     fn remove_drained(&self) -> Option<Plan> {
         let drained = self.observed.voters().find(|voter| !voter.placement.is_eligible)?;
         let others = self.observed.voters().filter(|voter| voter.member != drained.member);
@@ -369,6 +378,7 @@ impl<'a> Planner<'a> {
             let plan = at_risk(format!("server {server} {cause}, and no client can replace it: start it, or add a node"));
             return Plan { wanted: Some((server, self.obstacles())), ..plan };
         };
+        // If the last attempt was refused, the health report shows why while this one is made.
         let wanted = self.reconciler.refusal.clone().map(|refusal| (server, vec![refusal]));
         Plan { step: self.promote(&[client], Purpose::Replace(silent.member)), wanted, ..plan }
     }
@@ -410,6 +420,7 @@ impl<'a> Planner<'a> {
         Plan { step, ..at_risk(format!("{shortage}: clients are promoted after {after:?}")) }
     }
 
+    /// The plan for moving a server to a better client; `None` if no move improves the placement.
     fn rebalance(&self) -> Option<Plan> {
         // Sort the leader last, so that a follower is moved instead if possible.
         let mut servers: Vec<&ObservedServer> = self.observed.voters().collect();
@@ -434,14 +445,15 @@ impl<'a> Planner<'a> {
         Some(Plan { step: due.and_then(|(server, client)| self.promote(&[client], Purpose::Move(server.member))), ..plan })
     }
 
-    /// Up to `count` clients, each the best addition to the live servers and the clients before it. Clients whose promotion has failed come
-    /// last. Ties go to the entries of `JOIN`, and then by address, so that all servers choose alike.
+    /// Chooses up to `count` clients, one at a time. Each is the best addition, by zone and priority, to the live servers and the clients
+    /// chosen so far. Clients whose promotion has failed come last. Ties go to the entries of `JOIN`, and then by address, so that all
+    /// servers choose alike.
     fn best_clients(&self, count: usize) -> Vec<&'a ObservedClient> {
         let live = self.observed.voters().filter(|voter| voter.contact.recent);
         let mut placements: Vec<&Placement> = live.map(|voter| &voter.placement).collect();
         let mut chosen: Vec<&ObservedClient> = Vec::new();
         while chosen.len() < count {
-            // The node of a silent server can only replace that server.
+            // A client may be the rolled-back node of a silent server. It can replace only that server, so it is skipped here.
             let is_member = |client: &ObservedClient| self.observed.servers.iter().any(|server| server.node == Some(client.who.node));
             let is_chosen = |client: &ObservedClient| chosen.iter().any(|other| other.who.peer_url == client.who.peer_url);
             let free = self.observed.clients.iter().filter(|client| !is_member(client) && !is_chosen(client));

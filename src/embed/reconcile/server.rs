@@ -54,7 +54,8 @@ fn describe(err: Error) -> String {
 }
 
 impl ServerCluster<'_> {
-    /// Observes the cluster. On the leader, this also stores a new target if the number of voters has changed.
+    /// Observes the cluster. On the leader, this also stores a new target (the number of servers to keep) if the number of voters has
+    /// changed.
     pub(super) async fn observe(&self) -> (Desired, Observed) {
         let member = self.server.member();
         let (as_of, members) = member.membership.members();
@@ -70,7 +71,8 @@ impl ServerCluster<'_> {
         let lagging: Vec<u64> = members.iter().filter(|(_, listed)| is_lagging(listed)).map(|(id, _)| *id).collect();
         let stalled = member.membership.stalled_voters(&lagging);
 
-        // Until the membership has a server's new address, the next node on its machine would not be recognised as its replacement.
+        // A server that has moved counts as a problem until the membership has its new address. If it lost its data before then, the new
+        // node on its machine would not be recognised as its replacement.
         let has_moved = |id: u64, listed: &MemberInfo| {
             let contact = nodes.get(&id).and_then(|node| self.node.roster.get(*node)).filter(|contact| contact.report.member == id);
             let url = if id == own { Some(self.node.me().peer_url.clone()) } else { contact.map(|contact| contact.who.peer_url) };
@@ -120,7 +122,8 @@ impl ServerCluster<'_> {
         let voters = observed.voters().count() - replacing;
 
         // The desired number of servers follows from `KV_SERVERS` and a stored target; see `cluster::target`. All servers compute the
-        // `changed` target, but only the leader stores it.
+        // `changed` target, but only the leader stores it. With `auto`, the number is never below that of the founders, the cluster's first
+        // servers.
         let setting = self.node.server_setting;
         let founders = self.node.known().map_or(1, |known| known.decision.founders.len());
         let auto = self.auto_servers().max(founders);
@@ -154,7 +157,7 @@ impl ServerCluster<'_> {
         }
     }
 
-    /// Makes a plan's assessment known.
+    /// Passes a plan's assessment on to the node's health, to its reports to other nodes, and to the metrics.
     pub(super) fn publish(&self, observed: &Observed, plan: &Plan) {
         self.node.server.set_assessment(plan.assessment.clone(), observed.has_quorum());
         if let Some(figures) = self.status.update(&observed.servers, plan.wanted.clone()) {
@@ -162,7 +165,8 @@ impl ServerCluster<'_> {
         }
     }
 
-    /// The number of servers for `KV_SERVERS=auto`. A machine may have several records, so the nodes that answer are counted instead.
+    /// The number of servers for `KV_SERVERS=auto`. A name in `JOIN` may stand for several machines, and a machine may have several DNS
+    /// records. So this counts the distinct nodes that answer, but no fewer than `JOIN` has entries.
     fn auto_servers(&self) -> usize {
         let node = self.node;
         let urls = node.join_urls();
@@ -171,7 +175,7 @@ impl ServerCluster<'_> {
         self.config.servers_for(listed.len().max(node.join.len()))
     }
 
-    /// The clients that are up, and the reasons that there is none at the other entries of `JOIN`.
+    /// The clients that are up. Also returns, for each entry of `JOIN` without a usable node of this cluster, the reason.
     fn observe_clients(&self) -> (Vec<ObservedClient>, Vec<String>) {
         let node = self.node;
         let mut listed = BTreeSet::new();
@@ -186,7 +190,7 @@ impl ServerCluster<'_> {
         }
 
         let mut contacts = node.roster.select(|contact| contact.report.member == 0 && contact.is_recent());
-        // Servers of releases without reports look like clients.
+        // A member id of 0 marks a client. But early releases, whose `version` is empty, report no member id, so leave out their servers.
         contacts.retain(|contact| !contact.report.version.is_empty() || !node.is_server(contact.who.node));
         contacts.retain(|contact| !node.is_removed(contact.who.node) && node.dialer.can_dial(&contact.who.peer_url));
         let clients = contacts.into_iter().map(|contact| ObservedClient {
@@ -207,6 +211,7 @@ impl ServerCluster<'_> {
                 tracing::warn!(server = %format_args!("{member:x}"), "removed a dead or drained server, because the cluster has enough others");
                 Outcome::Done
             }
+            // This server no longer leads in `term`, and has changed nothing.
             Ok(false) => Outcome::Postponed("another server leads".into()),
             Err(err) => Outcome::Postponed(describe(err)),
         }

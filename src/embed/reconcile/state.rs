@@ -56,14 +56,14 @@ pub(super) struct ObservedServer {
     pub problem: Option<&'static str>,
     pub placement: Placement,
     pub is_supervised: bool,
-    /// Whether it would lead as well as this leader does.
+    /// Whether it has a higher priority than this leader, and is equally fit. Always false on a follower.
     pub is_fit_to_lead: bool,
 }
 
 /// The progress of a member towards voting.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Stage {
-    /// Its node was promoted, and has not run it yet.
+    /// The member is in the membership, but its node has not started it yet.
     Promoted,
     CatchingUp,
     Voter,
@@ -124,11 +124,12 @@ impl ObservedServer {
     }
 }
 
-/// The reconciler's verdict on one observation.
+/// The reconciler's result for one observation.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct Plan {
     /// Only a leader gets a step.
     pub step: Option<Step>,
+    /// The work that remains, and whether the cluster is at risk, for the health report.
     pub assessment: Assessment,
     /// The server that is due for replacement, and the reasons that no client can take its place.
     pub wanted: Option<(String, Vec<String>)>,

@@ -54,7 +54,8 @@ impl ReplacementStatus {
         counts.wanted = wanted;
 
         if let Some((client, member)) = counts.last {
-            // A node that takes the place of its own former member has two members, of which the new one is not established.
+            // A node that takes the place of its own former member has two members. Pick the new one, which is not established: it does not
+            // vote yet, or still lacks the data.
             let own = servers.iter().filter(|server| server.node == Some(client) && member.is_none_or(|member| member == server.member));
             let found = own.min_by_key(|server| server.is_established());
             match (member, found) {

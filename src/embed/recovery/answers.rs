@@ -1,6 +1,8 @@
 //! Turns the nodes' answers into a [plan](crate::recovery::plan), and tells when a recovery is complete. All of it is pure.
 //!
-//! A *source* is data from which a node could rebuild the cluster, and a *side* is one history of that data.
+//! A *source* is data from which a node could rebuild the cluster, and a *side* is one history of that data. Each answer has the node's
+//! *report* (its description of itself), its *view* (the servers that it knows), and its *survey* (its sources, and the state of its
+//! server).
 
 use crate::embed::bootstrap::paxos::{ClusterView, NodeId, NodeInfo};
 use crate::embed::cluster::member::raft_cluster_id;
@@ -61,7 +63,8 @@ impl Answer {
 
         // Releases up to 0.1.4 send no profile, and cannot choose a side.
         let can_choose_side = self.report.profile.is_some();
-        // The merits are the bits of the suitability, the most important first. So each merit outweighs all that follow it.
+        // The plan prefers the node with the highest `suitability` among those with equal data. Each merit is one bit of that number, the
+        // most important first, so each merit outweighs all that follow it.
         let merits = [self.report.is_supervised, !self.lacks_ca_key(), can_choose_side, !self.report.is_ineligible];
         let suitability = merits.into_iter().fold(0, |bits, merit| 2 * bits + u8::from(merit));
 
@@ -146,8 +149,8 @@ pub(in crate::embed) fn decide(answers: &[Answer], keep: Option<&str>) -> Result
         )
     };
 
-    // A server that cannot be surveyed may have the newest data. That does not matter in a replaced cluster, whose servers leave by
-    // themselves.
+    // A server of an early release cannot be surveyed, yet may have the newest data. So no plan is made while such a server's data could be
+    // overlooked. The exception is a cluster that was replaced, whose servers leave by themselves.
     let is_replaced = |group: &Group<'_>| answers.iter().any(|node| node.replaced_clusters().contains(&group.newest.cluster()));
     let mut participants = Vec::new();
     for group in &groups {
@@ -173,6 +176,7 @@ pub(in crate::embed) fn decide(answers: &[Answer], keep: Option<&str>) -> Result
         Refusal::Name(problem) => ineligible(AMBIGUOUS, problem),
     })?;
     let servers = groups.iter().map(|group| former_size(&group.nodes, &group.newest.view)).max().unwrap_or(1);
+    // Find the holder of the chosen side's head, which is the node that has the newest copy of that side's data.
     let chosen = plan.choice.as_ref().and_then(|choice| {
         let is_holder = |node: &&&Answer| Some(node.who.node.0) == choice.side.head.holder;
         groups.iter().find_map(|group| Some((choice.action, group, *group.nodes.iter().find(is_holder)?)))
@@ -183,7 +187,8 @@ pub(in crate::embed) fn decide(answers: &[Answer], keep: Option<&str>) -> Result
         None => NodePlan { plan, node: None, servers, missing: Vec::new(), keeps_credentials: true },
         // The chosen side already serves. Either an earlier recovery is not complete yet, or none is needed.
         Some((Action::None, group, node)) => {
-            // Use the newest target of any node, because the leader gets a new target before the others do.
+            // The target (the desired number of servers) is marked as recovering until the cluster has reached it. Use the newest target of
+            // any node, because the leader gets a new target before the others do.
             let target = group.nodes.iter().map(|node| node.report.server_target).fold(None, target::newer);
             let is_refilling = target.is_some_and(|target| target.is_recovering);
             return if is_refilling || groups.len() > 1 { Ok(Decision::Completing(node.cluster())) } else { Err(nothing_to_recover()) };
@@ -246,6 +251,7 @@ fn has_majority(nodes: &[&Answer], view: &ClusterView) -> bool {
     // A view also lists the servers that do not vote yet, so the voters in the most recent log take precedence.
     let log_end = |node: &Answer| node.sources().find(|source| source.kind() == Kind::Server).and_then(|source| source.end);
     let running = up.iter().filter_map(|node| Some((log_end(node)?.rank(), node.who.node, &node.survey.as_ref()?.voter_sets)));
+    // There are two sets of voters during a change of the membership, and each needs a majority. Without any log, use the view.
     match running.filter(|(.., sets)| !sets.is_empty()).max_by_key(|(end, node, _)| (*end, *node)) {
         Some((.., voter_sets)) => voter_sets.iter().all(|voters| {
             let answering = voters.members.iter().filter(|voter| up.iter().any(|node| node.report.member == **voter));
@@ -280,6 +286,7 @@ fn former_size(nodes: &[&Answer], view: &ClusterView) -> u32 {
 pub(in crate::embed) fn assess(joined: &[&Answer], waiting: &[&str], is_kept: bool) -> Option<Progress> {
     let with_quorum = joined.iter().filter(|node| node.report.has_quorum == Some(true));
     let servers: Vec<(&Report, &Survey)> = with_quorum.filter_map(|node| Some((&node.report, node.survey.as_ref()?))).collect();
+    // During a change of the membership there are two sets of voters. The smaller one counts, until the change is complete.
     let voters = servers.iter().flat_map(|(_, survey)| &survey.voter_sets).map(|voters| voters.members.len()).min()?;
 
     let assessments = servers.iter().filter_map(|(report, _)| report.assessment.as_ref());

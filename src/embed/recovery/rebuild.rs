@@ -1,7 +1,9 @@
-//! The work of the node that an operator has chosen: it builds a new cluster from one of its sources, and announces it to the others.
+//! The work of the node that an operator has chosen: it builds a new cluster from one of its *sources* (its server's data, a former
+//! server's, or a backup), and announces it to the others.
 //!
-//! The new cluster is a [restored](crate::embed::backups::restore) one that inherits the CA, the credentials and the revocations. It is
-//! only staged here. The node's lifecycle moves it into place once nothing else writes to the directory.
+//! The new cluster is a [restored](crate::embed::backups::restore) one that inherits the CA, the credentials and the revocations. Those are
+//! in the node's *record*, outside the Raft log. The new cluster is only *staged* here: written to a subdirectory. The node's lifecycle
+//! moves it into place once nothing else writes to the directory.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -82,21 +84,22 @@ pub(super) fn inherited_record(node: &NodeContext, servers: u32) -> RecordFile {
     let old = node.record.file();
     let Record { origin, authorities, removed_nodes, ledger, .. } = old.record.unwrap_or_default();
 
-    // Drop the pins and the list of older clusters: their ids are meaningless in the new cluster.
+    // Drop the keys that are pinned to node ids, and the list of older clusters: those ids are meaningless in the new cluster. The merge
+    // keeps only the CAs whose private key this node has.
     let mut record = Record { origin, removed_nodes, ledger, ..Record::default() };
     record.merge_authorities(&authorities);
     RecordFile {
         record: Some(record),
         clock_offset_ms: old.clock_offset_ms,
         server_target: Some(node.server_setting.after_recovery(servers)),
-        // Continuous backups begin with a base anyway.
+        // Continuous backups begin with a full backup anyway.
         is_backup_due: node.recovery.config.backup.as_ref().is_some_and(|backup| backup.continuous.is_none()),
         ..RecordFile::default()
     }
 }
 
-/// Fills in the former clusters if the record has no origin. A node that has lost its disk, and has met no server since, knows them only
-/// from the backup store.
+/// Fills in the clusters that the lost cluster had replaced, if the record lacks the origin that lists them. A node that has lost its disk,
+/// and has met no server since, knows them only from the backup store.
 pub(super) fn with_former_clusters(mut inherited: RecordFile, point: &RestorePoint) -> RecordFile {
     let origin = &mut inherited.record.get_or_insert_default().origin;
     origin.get_or_insert_with(|| Origin { adopts: point.former_clusters.clone(), ..Origin::default() });

@@ -10,8 +10,9 @@
 //! The restore runs before the bootstrap's decision, so no node is bound to a cluster during the slow part. If the builder dies, another
 //! takes over. If a node of the old cluster returns, all join that cluster, and the work is discarded.
 //!
-//! A node *offers* its staged cluster by passing it to the bootstrap's driver, which then proposes it. A node that reports a *doubt*, a
-//! reason to wait, holds up the bootstrap on all nodes.
+//! To *stage* a cluster is to restore it into a subdirectory. The node that does so is the *builder*, and becomes the *founder*: the
+//! cluster's first server. A node *offers* its staged cluster by passing it to the bootstrap's driver, which then proposes it. A node that
+//! reports a *doubt*, a reason to wait, holds up the bootstrap on all nodes.
 //!
 //! # Invariants
 //! - Only a chosen cluster is moved into place, so the [guarantees of the bootstrap](crate::embed::bootstrap) hold unchanged.
@@ -130,6 +131,7 @@ impl<'a> SelfRestore<'a> {
                 }
             }
 
+            // Keep the short interval while a cluster is offered, so that the offer is withdrawn soon if the store changes.
             let is_offering = self.node.driver.restore.borrow().staged.is_some();
             let interval = if is_offering || began.elapsed() < LONG_WAIT { POLL_INTERVAL } else { POLL_INTERVAL_LONG };
             let _ = timeout(interval, tasks.changed()).await;
@@ -191,6 +193,7 @@ impl<'a> SelfRestore<'a> {
     /// Reports the store's latest state, or `None` for an empty store. Also offers the staged cluster, which must have that state.
     /// `is_building` says that this node is restoring the state, or has done so.
     fn report(&self, latest: Option<&RestorePoint>, is_building: bool) {
+        // The bootstrap says in its task if this node cannot be chosen to restore.
         let may_build = *self.node.driver.restore_task.borrow() != RestoreTask::Survey { may_build: false };
         let report = RestoreReport { source: latest.map(source_of), is_building, may_build, failures: self.failures, doubt: String::new() };
         let staged = self.staged.as_ref().map(|staged| staged.decision.clone());

@@ -1,4 +1,5 @@
-//! A node's answer to a survey: the state of its server, the nodes that it knows, and the data from which it could rebuild the cluster.
+//! A node's answer to the survey with which a recovery begins: the state of its server, the nodes that it knows, and its *sources*, the
+//! data from which it could rebuild the cluster.
 
 use crate::embed::bootstrap::paxos::Role;
 use crate::embed::cluster::context::NodeContext;
@@ -49,7 +50,7 @@ pub(in crate::embed) async fn answer(node: &NodeContext, request: &SurveyRequest
     survey
 }
 
-/// The peer URLs of the nodes that are up, and of the other sides' nodes while the cluster is diverged.
+/// The peer URLs of the nodes that are up, and of the rival clusters' nodes while this cluster has diverged from them.
 fn known_nodes(node: &NodeContext) -> Vec<String> {
     let mut contacts = node.roster.select(|contact| contact.is_recent());
 
@@ -63,7 +64,8 @@ fn known_nodes(node: &NodeContext) -> Vec<String> {
 }
 
 async fn inventory(node: &NodeContext, request: &SurveyRequest) -> Inventory {
-    // An outdated server is not offered as a source, because its data may have forked from the cluster without a new timeline.
+    // A server whose data was rolled back is not offered as a source, because it may have diverged from the cluster without a new timeline.
+    // The survey reads a server through its arbiter, so pass none.
     let is_outdated = node.server.failure() == Some(Failure::Outdated);
     let server = if is_outdated { None } else { node.recovery.arbiter() };
     let mut inventory = node.recovery.rebuilder.sources.survey(server, request).await;

@@ -1,4 +1,6 @@
 //! The acceptor: a node's responses to proposers and to all other nodes.
+//!
+//! A node is *unbound* until it belongs to a cluster, and *bound* from then on. `Enlisted` is a bound client that was promoted to a server.
 
 use super::proposer::ATTEMPT_TICKS;
 use super::{Ballot, Decision, Effect, NodeRequest, NodeResponse, NodeState, PaxosNode};
@@ -28,6 +30,7 @@ impl PaxosNode {
                 NodeRequest::Hello | NodeRequest::Present { .. } | NodeRequest::Enlist { .. } | NodeRequest::Order { .. } => {
                     vec![self.present_unbound()]
                 }
+                // Decline if the proposer has another JOIN list, or if this node's policy keeps it out of the ballot.
                 NodeRequest::Prepare { list, ballot } | NodeRequest::Accept { list, ballot, .. }
                     if *list != self.list.id || !self.may_support(*ballot) =>
                 {
@@ -36,7 +39,8 @@ impl PaxosNode {
                 NodeRequest::Prepare { ballot, .. } => self.prepare(*ballot),
                 NodeRequest::Accept { ballot, decision, .. } => self.accept(*ballot, decision),
                 NodeRequest::Decided { decision } if !self.may_join(decision.cluster) => vec![self.present_unbound()],
-                // If this node has accepted the announced decision, it joins that cluster even if it knows of other clusters.
+                // A node that knows of another cluster does not choose between the two, unless it has itself accepted the announced
+                // decision.
                 NodeRequest::Decided { decision }
                     if !unbound.has_accepted(decision) && self.clusters().keys().any(|heard| *heard != decision.cluster) =>
                 {

@@ -1,4 +1,7 @@
-//! Joining: how an unbound node chooses a cluster when the nodes at the entries of the JOIN list already belong to clusters.
+//! Joining: how an *unbound* node (one without a cluster) chooses among existing clusters.
+//!
+//! The node learns of a cluster in two ways: the node at an entry of the JOIN list responds with it, or any node *announces* its cluster by
+//! polling this one. The example shows the responses of the listed nodes a, b and c, with cluster ids in hexadecimal:
 //!
 //! ```text
 //! a: "I belong to 7f.."                             recorded, but not joined yet: the others get JOIN_TICKS to respond
@@ -48,7 +51,7 @@ impl KnownClusters {
         self.by_entry.is_empty() && self.stored.is_empty() && self.announced.is_empty()
     }
 
-    /// The state that the outcome can depend on.
+    /// The fields that can affect which cluster is joined, by which the exhaustive model recognizes equivalent states.
     pub fn essence(&self) -> impl std::hash::Hash + '_ {
         (&self.by_entry, &self.stored, &self.announced)
     }
@@ -97,6 +100,7 @@ impl PaxosNode {
     /// Loads conflicting clusters from the disk when the node starts. Removing an entry from JOIN resolves its conflict.
     pub(super) fn restore_clusters(&mut self, join: &[String]) {
         let NodeState::Unbound(unbound) = &mut self.state else { return };
+        // `met` is the stored conflict: the cluster that each entry has reported.
         unbound.met.retain(|entry, _| join.contains(entry));
         let entries = self.list.entries.iter().enumerate();
         self.clusters.stored = entries.filter_map(|(at, entry)| Some((at, *unbound.met.get(entry)?))).collect();

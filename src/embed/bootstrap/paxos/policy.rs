@@ -1,4 +1,4 @@
-//! Restrictions on a node's part in a bootstrap, and the choice of the founders.
+//! Restrictions on a node's part in a bootstrap, and the choice of the founders (the cluster's first servers).
 //!
 //! To a proposer, a node that may not take part looks like a node whose messages are lost. So no restriction affects safety.
 
@@ -32,7 +32,7 @@ pub(super) struct BootstrapPolicy {
     only: Option<u128>,
     /// Maps an entry to its node's cluster, if that cluster is read-only because it has discovered an older cluster.
     read_only: BTreeMap<usize, u128>,
-    /// The placement of the node at each entry of the list.
+    /// The placement (zone, eligibility and priority) of the node at each entry of the list.
     placements: BTreeMap<usize, Placement>,
 }
 
@@ -75,7 +75,7 @@ impl PaxosNode {
         self.clusters.is_empty() && !self.is_forbidden()
     }
 
-    /// Whether this node can propose a cluster with itself as the server.
+    /// Whether this node can propose a cluster with itself as the only server: it must be eligible, and able to propose.
     pub(crate) fn may_be_sole_founder(&self) -> bool {
         self.own.is_some_and(|own| self.is_eligible(own)) && !self.is_twice()
     }

@@ -5,7 +5,8 @@ use std::collections::BTreeMap;
 use super::types::cluster_of;
 use super::{Ballot, Decision, Effect, EntryStatus, Mandate, NodeId, NodeInfo, NodeRequest, PaxosNode};
 
-/// Timeout for a proposal, in ticks. It doubles after each failure, up to four times, because disks and networks may be slow.
+/// Timeout for a proposal, in ticks. It doubles with each of the first four failures, because disks and networks may be slow. Like the
+/// other delays, it is multiplied by `stretch`, a factor that grows with the length of the list.
 pub const ATTEMPT_TICKS: u64 = 20;
 
 /// Ticks by which each node delays its proposal relative to the node listed before it, so that usually only one proposes.
@@ -64,6 +65,7 @@ impl PaxosNode {
         let status = |at: &usize| self.entries.get(at).filter(|entry| self.is_fresh(entry)).map(|entry| &entry.status);
         let ready: Vec<usize> = self.others().filter(|at| matches!(status(at), Some(EntryStatus::Ready(_)))).collect();
         let eligible = ready.iter().chain([&own]).filter(|at| self.is_eligible(**at)).count();
+        // A fixed list needs a quorum. An open list, whose entries are DNS records, needs every entry that is not optional.
         let is_complete = match self.open {
             None => ready.len() + 1 >= self.list.quorum,
             Some(_) => {
@@ -164,6 +166,7 @@ impl PaxosNode {
         // The decision that was accepted under the highest ballot may already have been chosen, so it must be proposed again.
         let before = promises.values().filter_map(|(_, accepted)| accepted.as_ref()).max_by_key(|(ballot, _)| *ballot);
         let decision = before.map(|(_, decision)| decision.clone()).or_else(|| self.choose(ballot, promises));
+        // There is no decision if too few of the nodes are eligible as servers.
         let (Some(decision), Some(own)) = (decision, self.own) else {
             self.give_up();
             return Vec::new();
@@ -187,9 +190,10 @@ impl PaxosNode {
         effects
     }
 
-    /// Chooses the founders if no acceptor has accepted a decision yet. Among equally placed nodes it prefers those that have promised,
-    /// then those that were seen first, then the order of the list.
+    /// Chooses the founders (the first servers) if no acceptor has accepted a decision yet. Among nodes that rank equally by zone and
+    /// priority, it prefers those that have promised, then those that were seen first, then the order of the list.
     fn choose(&self, ballot: Ballot, promises: &BTreeMap<usize, (NodeInfo, Accepted)>) -> Option<Decision> {
+        // A node that has restored a cluster from a backup proposes that cluster instead.
         if let Mandate::Propose(restored) = &self.policy.mandate {
             return Some(restored.clone());
         }
