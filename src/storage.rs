@@ -24,7 +24,8 @@
 //! # Durability levels
 //! 1. `apply` failed: the batch is applied either fully or not at all, and only `reopen` (or a restart) reveals which. Until then no other
 //!    batch can be applied, and reads either see the state before the batch or fail; they never see a partial batch.
-//! 2. `apply` returned `Ok`: the batch survives a process crash (kill -9) and a `reopen`.
+//! 2. `apply` returned `Ok`: the batch survives a process crash (kill -9) and a `reopen`. If fsync is disabled, this holds only after the
+//!    next `sync`.
 //! 3. `sync` returned `Ok`: every batch applied before the call survives a power cut.
 //!
 //! After a power cut the store holds everything that was synced, plus a *prefix* of the later batches in apply order: there are no gaps and
@@ -72,9 +73,9 @@ pub mod wal;
 
 pub use space::Space;
 
-/// Maximum value size in bytes; `apply` rejects larger values. A sled page holds up to 19 values, and sled would move a page larger than
-/// 512 KiB to a blob file, which it does not sync and which does not survive a full disk. Large values normally go to value files, but the
-/// limit holds for them too, because they fall back to sled when a value file cannot be written.
+/// Maximum value size in bytes; `apply` rejects larger values. A sled page holds up to 19 values, and must stay below 512 KiB. sled would
+/// move a larger page to a separate *blob file*, and it neither syncs those files nor survives a full disk while writing one. Large values
+/// normally go to value files, but the limit holds for them too, because they fall back to sled when a value file cannot be written.
 pub const VALUE_BYTES_MAX: usize = 16 * 1024;
 
 /// Maximum key size in bytes; `apply` rejects larger keys for the same reason (256 keys share a page).
@@ -164,8 +165,8 @@ pub struct ScrubCursor {
     pub reads_cache: bool,
     /// The bytes that were read so far.
     pub bytes: u64,
-    /// A defect in the database's own files. It may lie in unused space: a [rewrite](Backend::start_rewrite) either removes it, or
-    /// fails because data is affected.
+    /// A defect in the database's own files. The defect may be harmless, because it may lie in unused space. A
+    /// [rewrite](Backend::start_rewrite) settles that: it leaves a harmless defect behind, and fails if live data is affected.
     pub suspect: Option<Error>,
 }
 
@@ -190,8 +191,8 @@ pub trait Backend: Send + Sync + 'static {
     /// As [`get`](Backend::get), and whatever `visit` returns.
     fn scan(&self, start: &[u8], end: &[u8], visit: &mut ScanVisitor<'_>) -> Result<()>;
 
-    /// Applies a batch atomically. Readers see it at once. Until the next [`sync`](Backend::sync), a crash may undo the batch, and a later
-    /// call may report that writing the batch failed.
+    /// Applies a batch atomically. Readers see it at once. Until the next [`sync`](Backend::sync), a power cut may undo the batch. If fsync
+    /// is disabled, so may a process crash, and a failure to write the batch may be reported only by a later call.
     ///
     /// # Errors
     /// After any error [`reopen`](Backend::reopen) must be called before anything else is applied or synced. After an error with
@@ -257,13 +258,15 @@ pub trait Backend: Send + Sync + 'static {
     }
 
     /// Reopens the files after a disk-full error or a shortage, unless the handle is still usable. Afterwards the failed batch is applied
-    /// either fully or not at all; all earlier batches are present. Aborts any rewrite in progress.
+    /// either fully or not at all. All earlier batches are present, except that unsynced ones may be lost if fsync is disabled. Aborts any
+    /// rewrite in progress.
     ///
     /// # Errors
     /// The same errors as when opening. The backend then stays unusable, and `reopen` may be retried.
     fn reopen(&self) -> Result<()>;
 
-    /// Confirms that the content was verified after opening. Until this call, closing the backend restores the original files.
+    /// Confirms that the content was verified after opening. Opening modifies the files, so the backend first copies them if they may be
+    /// damaged. This call drops that copy; until then, closing the backend restores it.
     ///
     /// # Errors
     /// `Io` if this cannot be recorded durably. The store must not be modified then, because the next start would still restore the files.

@@ -1,8 +1,9 @@
-//! Reader and writer for bbolt files, the format of etcd's state and snapshots: buckets of keys and values, each stored as a tree of pages.
+//! Reader and writer for bbolt files, the format of etcd's state and snapshots. A file holds named *buckets*, each of which is a B+ tree of
+//! keys and values. A node of the tree that is larger than a page continues in the *overflow pages* that follow it.
 //!
 //! ```text
 //! page     id u64 | kind u16 | elements u16 | overflow pages u32 | elements, then their keys and values
-//! meta     magic u32 | 2 u32 | page size u32 | flags u32 | root bucket | freelist u64 | pages u64 | transaction u64 | checksum u64
+//! meta     magic u32 | version u32 | page size u32 | flags u32 | root bucket | freelist u64 | pages u64 | transaction u64 | checksum u64
 //! bucket   root page u64 (0: the page follows, inline) | sequence u64
 //! branch   offset u32 | key length u32 | page u64                     offsets count from the element itself
 //! leaf     flags u32 (1: a bucket) | offset u32 | key length u32 | value length u32
@@ -11,8 +12,8 @@
 //! All numbers are little-endian, as on every processor that etcd supports except s390x. The first two pages are meta pages, and the newer
 //! of the valid meta pages is used.
 //!
-//! The crate `bbolt-rs` (1.3.10) refuses to open a file without a freelist, and etcd on Linux writes none. That crate also maps the file
-//! into memory, panics on a page of an unknown kind, and cannot write a file as a stream.
+//! The crate `bbolt-rs` (1.3.10) is not used, because it refuses to open a file without a freelist, and etcd on Linux writes none. That
+//! crate also maps the file into memory, panics on a page of an unknown kind, and cannot write a file as a stream.
 
 mod read;
 #[cfg(test)]

@@ -65,7 +65,7 @@ pub(super) fn copy_readable(from: &Path, to: &Path) -> io::Result<()> {
     // Try a plain copy first. The two empty arms fall through to copying page by page.
     match std::fs::copy(from, to) {
         Err(err) if is_unreadable(&err) => {}
-        // A copy that shares its blocks with the original is just as unreadable.
+        // The file system may have shared the blocks instead of reading them. The copy is then just as unreadable, so read it to check.
         Ok(_) if io::copy(&mut File::open(to)?, &mut io::sink()).is_err() => {}
         copied => return copied.map(drop),
     }
@@ -91,7 +91,8 @@ pub(super) fn damaged(path: &Path, what: impl Into<String>) -> Error {
     Error::Corrupt { path: path.to_owned(), offset: None, what: what.into() }
 }
 
-/// Records whether a member's state is known to be damaged. Each reported error is a *finding*.
+/// Records whether a member's state is known to be damaged. Each reported error is a *finding*. Findings can be cleared after a clean
+/// *scrub*, the background check that reads all stored data back.
 #[derive(Default)]
 pub(crate) struct Damage {
     found: Mutex<Findings>,

@@ -9,9 +9,9 @@
 //!     forced                  --force-new-cluster was applied; removed by the first start without that flag
 //!     restored-at             the revision at which a restore created this member
 //!     verdict                 the outcome of meetings with other clusters; see `verdict_file`
-//!     backup-store            the path of the backup directory in which the member has seen the shipped log
+//!     backup-store            the backup directory in which the member has seen its continuous backup
 //!     peers                   the last known addresses of the other members
-//!     lost-entries            the term and index of an acknowledged entry that the log lacks; limits whom the member votes for
+//!     lost-entries            the term and index of an entry that the member acknowledged and then lost; restricts its votes
 //!     wal/                    the Raft log (elsewhere with --wal-dir)
 //!       not-for-etcd.wal      an empty file that makes etcd exit instead of deleting the log
 //!     wal-dir                 the location of the log, with --wal-dir; see `log_dir`
@@ -104,6 +104,7 @@ pub(crate) struct DataDir {
     member: PathBuf,
     wal: PathBuf,
     identity: Option<Identity>,
+    /// The lock on `wal`; `None` if the log is inside the member's directory, where `lock` covers it.
     _log_lock: Option<DirLock>,
     lock: DirLock,
 }
@@ -126,6 +127,7 @@ impl DataDir {
             return Err(Error::Removed);
         }
 
+        // Data without an identity file was written by another program, such as etcd.
         let identity = identity_in(&member)?;
         if identity.is_none()
             && let Some(foreign) = first_with_data(&member, ["snap/db", "snap", "wal", "state"])?
@@ -150,7 +152,7 @@ impl DataDir {
         self.identity.as_ref()
     }
 
-    /// Writes the member's identity, durably.
+    /// Writes the member's identity, durably. If the directory already has one, only the incarnation may differ.
     ///
     /// # Errors
     /// `Io`; the directory is then unchanged.
@@ -168,7 +170,7 @@ impl DataDir {
         Ok(())
     }
 
-    /// Whether the member was forced into a new single-member cluster, and every start since has also requested a forced new cluster.
+    /// Whether `--force-new-cluster` has made this member a cluster of its own, and every start since has also had that flag.
     pub fn was_forced(&self) -> bool {
         self.member.join(FORCED).exists()
     }
@@ -256,7 +258,8 @@ impl DataDir {
         Ok(Some(aside))
     }
 
-    /// Records that the state is complete again, if it was set aside.
+    /// Records that the state is complete again, after [`set_state_aside`](Self::set_state_aside). Does nothing if no rebuild is in
+    /// progress.
     ///
     /// # Errors
     /// `Io`.
@@ -325,8 +328,9 @@ pub(crate) fn identity_in(member: &Path) -> Result<Option<Identity>> {
     bytes.map(|bytes| decode_identity(&path, &bytes)).transpose()
 }
 
-/// Verifies the identity in a `member` directory as it is on the disk, and writes it again if it is damaged. Unless the directory
-/// [`is_upgraded`], the new file has format version 1, which the first release reads.
+/// Verifies the identity in a `member` directory, bypassing the page cache, and writes it again if it is damaged. A damaged file does not
+/// reveal its format version, so the caller must know whether the directory [`is_upgraded`]. If it is not, the new file has version 1, so
+/// that the repair does not lock out the first release.
 ///
 /// # Errors
 /// `Io`.
@@ -419,7 +423,8 @@ pub(crate) fn lost_entries(member: &Path) -> Result<Option<(u64, u64)>> {
     id.map(Some).ok_or_else(|| damaged(&path, 0, "expected a term and an index"))
 }
 
-/// Stores the term and index of an acknowledged entry that the log lacks, or removes the file if `id` is `None`.
+/// Stores the term and index of an entry that this member has acknowledged, but that its log no longer holds. Removes the file if `id` is
+/// `None`.
 ///
 /// # Errors
 /// `Io`.

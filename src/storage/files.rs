@@ -17,8 +17,8 @@ use crate::error::{Error, Result};
 use crate::system;
 use crate::util::checksum::crc32c;
 
-/// How long a start waits for a locked directory, and how often it tries. The previous server may hold the lock for a while after it was
-/// dropped, because it still hands over its leadership and drains its connections.
+/// How long a start waits for a locked directory, and how often it tries. The previous server may hold the lock for a while after its
+/// handle was dropped, because it still hands over its leadership and drains its connections.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(5);
 const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -138,15 +138,16 @@ pub(crate) fn make_dir(dir: &Path) -> Result<()> {
     let missing: Vec<_> = dir.ancestors().take_while(|dir| !dir.as_os_str().is_empty() && !dir.exists()).collect();
     DirBuilder::new().recursive(true).mode(0o700).create(dir).map_err(|err| Error::io("create the directory", dir, err))?;
     missing.iter().try_for_each(|made| sync_dir(parent_of(made))).inspect_err(|error| {
-        // The caller retries after a shortage. Remove the unsynced directories, or the retry would find them and skip the sync.
+        // The caller retries if the process was short of descriptors. Remove the unsynced directories, or the retry would find them and
+        // skip the sync.
         if error.is_shortage() {
             missing.iter().for_each(|made| drop(fs::remove_dir(made)));
         }
     })
 }
 
-/// Wraps the error of a sync so that it never counts as a [shortage](Error::is_shortage). Shortages are retried, and a failed sync must not
-/// be. On NFS and FUSE, a sync may fail with any error code.
+/// Wraps the error of a sync so that it never counts as a [shortage](Error::is_shortage), a temporary lack of descriptors or threads.
+/// Shortages are retried, and a failed sync must not be. On NFS and FUSE, a sync may fail with any error code.
 pub(crate) fn failed_sync(err: io::Error) -> io::Error {
     let is_shortage = err.kind() == io::ErrorKind::WouldBlock
         || matches!(rustix::io::Errno::from_io_error(&err), Some(rustix::io::Errno::MFILE | rustix::io::Errno::NFILE));
@@ -186,13 +187,13 @@ pub(crate) fn read_existing(path: &Path) -> io::Result<Option<Vec<u8>>> {
     }
 }
 
-/// Replaces a file atomically and durably: after a power cut it has its old content or the new one. If the call is
-/// [out of descriptors](Error::is_out_of_descriptors), the file is unchanged.
+/// Replaces a file atomically and durably: after a power cut it has its old content or the new one. If the call fails for [lack of a
+/// descriptor](Error::is_out_of_descriptors), the file is unchanged.
 pub(crate) fn write_whole(dir: &Path, name: &str, content: &[u8]) -> Result<()> {
     write_whole_with(dir, name, |file| file.write_all(content))
 }
 
-/// Reads a small file from the disk itself, and writes `content` if the file is missing, unreadable or not intact.
+/// Reads a small file, bypassing the page cache, and writes `content` if the file is missing, unreadable or not intact.
 pub(super) fn scrub_whole(dir: &Path, name: &str, content: &[u8], is_intact: impl FnOnce(&[u8]) -> bool) -> Result<()> {
     let path = dir.join(name);
     match uncached::read_all(&path).map(|bytes| is_intact(&bytes)) {
@@ -296,8 +297,9 @@ pub(crate) fn is_sparse(meta: &fs::Metadata) -> bool {
     meta.blocks() * 512 < meta.len()
 }
 
-/// Changes the owner of root's files at or below a path to `ids`, a user and a group. Skips those of root's files and directories that were
-/// last modified before the Unix time `since`.
+/// Hands the files that root owns at or below `path` over to `ids`, a user and a group. This is for a command that has run as root in a
+/// service's directory. To affect only what the command wrote, it skips root's files and directories that were last modified before the
+/// Unix time `since`.
 ///
 /// The new owner could swap in a symbolic link meanwhile, so each name is resolved in an open directory, and no link is followed.
 pub(crate) fn set_owner(path: &Path, ids: (u32, u32), since: i64) -> Result<()> {
@@ -343,7 +345,8 @@ pub(crate) fn is_mount_point(path: &Path) -> bool {
 pub(crate) struct FileId(u64, u64);
 
 impl FileId {
-    /// The id of the file at a path. Unlike `fs::metadata`, this does not slow down the file's next write.
+    /// The id of the file at a path. Unlike `fs::metadata`, this reads no timestamps, which would make the file's next write update its
+    /// inode.
     pub fn of(path: &Path) -> rustix::io::Result<FileId> {
         system::device_and_inode(path).map(|(device, inode)| FileId(device, inode))
     }
@@ -374,7 +377,8 @@ pub(crate) struct HeldDir {
     path: PathBuf,
     /// `None` if the directory could not be opened, as for a log in memory.
     handle: Option<File>,
-    /// The substitute for a handle while descriptors are short. It is weaker, because a new directory may reuse a deleted one's inode.
+    /// The directory's id, which is compared instead if there was no descriptor for `handle`. This check is weaker, because a new directory
+    /// may reuse a deleted one's inode.
     id: Option<FileId>,
 }
 

@@ -1,4 +1,5 @@
-//! The history of all revisions: a map from revisions to immutable records, packed into blocks on a [`Backend`].
+//! The history of all revisions: a map from revisions to immutable records, packed into blocks on a [`Backend`]. A record is one put or
+//! deletion of a key. The backend is an ordered map on disk, normally sled.
 //!
 //! # Design
 //! A new record passes through three stages, and can be read in each:
@@ -6,12 +7,13 @@
 //! append ──> tail (memory) ──write_out──> block, in the unsynced batches and the cache ──backend.apply──> block on the backend
 //!                                                                                      ──sync──────────> survives a power cut
 //! ```
-//! - The **tail** (`history/tail.rs`) holds the records that the applier appends. [`commit`](History::commit) marks the end of a log entry.
+//! - The **tail** (`history/tail.rs`) holds the records that are appended as log entries are applied. [`commit`](History::commit) marks the
+//!   end of a log entry.
 //! - *Meta values* are small named values stored alongside the records: callers keep leases, alarms and the membership in them
 //!   ([`put_meta`](History::put_meta)).
 //! - [`write_out`](History::write_out), on the background writer's thread, packs all committed records into blocks. It then builds *one
-//!   atomic batch* that holds these blocks, the bitmaps of dead records, the meta values, the manifest and the argument of `commit`. The
-//!   stored state is therefore always the state after a whole number of log entries.
+//!   atomic batch* that holds these blocks, the bitmaps of dead records, the meta values, the manifest and the argument of `commit`, which
+//!   identifies the last applied log entry. The stored state is therefore always the state after a whole number of log entries.
 //! - The *manifest* is the stored value that describes all others: the batch's sequence number, counts, and a digest of their checksums.
 //! - The batch is **published first and applied second**: the batch joins the list of unsynced batches, its blocks are added to the block
 //!   map, and its records leave the tail. Only then is the batch applied to the backend. Memory is therefore always ahead of the backend by
@@ -25,10 +27,10 @@
 //!
 //! # Block fill and write amplification
 //! A batch of a few records creates a small block; the last block is not rewritten for each batch. The trailing small blocks are repacked
-//! only when, together with the new records, they fill a block. The old records alone do not fill a block, so the records left over for the
-//! next block are all new. So **each record is written once or twice**: almost always once at 40,000 puts/s (thousands of records per
-//! batch), and twice when records arrive a few at a time. There are never more than 31 trailing small blocks. Rewriting the last block in
-//! place would write each record up to 31 times when records arrive one at a time.
+//! only when their records and the new ones together fill a block. All the old records then land in that full block, and are not repacked
+//! again. So **each record is written once or twice**: almost always once at 40,000 puts/s (thousands of records per batch), and twice when
+//! records arrive a few at a time. There are never more than 31 trailing small blocks. Rewriting the last block in place would write each
+//! record up to 31 times when records arrive one at a time.
 //!
 //! # Measurements
 //! 1M records of 300 bytes; CPU time of the calling thread on a busy 2-core machine (`tests/measure.rs`). Where two figures are given, the
@@ -113,7 +115,8 @@ pub const TAIL_BYTES_HIGH: usize = 32 * 1024 * 1024;
 /// Maximum size of the cache of large records if the backend is in memory, where a cached record is a second copy.
 const LARGE_CACHE_IN_MEMORY_MAX: usize = 4 << 20;
 
-/// An upper bound of the disk space that deleting a key takes until a compaction has freed its records.
+/// An upper bound of the disk space for the tombstone of a key of `key_bytes`. A deletion needs this space first, and frees none until a
+/// compaction.
 pub(crate) fn deletion_cost(key_bytes: usize) -> u64 {
     // A block of very short tombstones is too small for a value file, so it is stored in sled, where it takes five times its size.
     if key_bytes < 10 { 160 } else { (key_bytes + key_bytes / 16 + 40) as u64 }
@@ -131,18 +134,18 @@ pub(crate) fn deletion_memory(key_bytes: usize) -> u64 {
 /// Internal limits. Only tests use smaller values, so that the limits are easy to reach.
 #[derive(Clone, Copy)]
 struct HistoryLimits {
-    /// Size at which a change set of the tail is sealed, so that the next entry begins a new change set. A larger entry forms a change set
-    /// of its own.
+    /// The tail groups whole log entries into *change sets*, the units from which batches are built. At this size a change set is closed,
+    /// and the next entry begins a new one. An entry is never split, however large it is.
     change_set_bytes: usize,
-    /// Maximum size of a batch; the rest of the tail goes into further batches. A larger change set gets a batch of its own. Each batch
-    /// costs several syncs, but a refused batch must fit on a nearly full disk before any later one can free space.
+    /// Maximum size of a batch; the rest of the tail goes into further batches. A larger change set gets a batch of its own. Large batches
+    /// save syncs. But batches are written in order, so on a nearly full disk a large one would block the later ones that free space.
     batch_bytes: usize,
     /// Maximum size of the unsynced batches, which are kept in memory for reapplying. Above this size, the next batch waits for a sync.
     unsynced_bytes: usize,
     /// See [`TAIL_BYTES_HIGH`].
     behind_bytes: usize,
-    /// The initial size limit of the block cache, which cache misses raise. It is enough for all of a typical store, or for the recent
-    /// revisions of a large store.
+    /// The initial size limit of the block cache; each cache miss raises the limit. The initial size is enough for all of a typical store,
+    /// or for the recent revisions of a large store.
     initial_cache_bytes: usize,
     /// A history with at least this many blocks is read by a second thread at startup.
     read_ahead_blocks: u64,
@@ -318,6 +321,7 @@ impl History {
         opts: HistoryOptions,
         visit: &mut dyn FnMut(Revision, &Record) -> Result<()>,
     ) -> Result<(History, Saved)> {
+        // Cached blocks share their memory with an in-memory backend, so there is no reason to start with a small cache.
         let limits = if backend.is_in_memory() { HistoryLimits { initial_cache_bytes: usize::MAX, ..LIMITS } } else { LIMITS };
         let limits = HistoryLimits { behind_bytes: opts.unwritten_bytes, ..limits };
         History::open_limited(backend, opts, limits, visit)
@@ -451,8 +455,8 @@ impl History {
         error
     }
 
-    /// The error for a record that is in the index but not in the history. It is not recorded as damage, because it also has a harmless
-    /// cause: a slow read can lose its protection from compaction (its *pin* is revoked), and then find its records gone.
+    /// The error for a record that the store's key index refers to, but that the history lacks. It is not recorded as damage, because it
+    /// also has a harmless cause: a compaction does not wait forever for a slow read, which may then find its records gone.
     pub(crate) fn missing(&self, revision: Revision) -> Error {
         open::corrupt(&*self.backend, format!("the record of revision {}.{} is missing or unreadable", revision.main, revision.sub))
     }

@@ -11,7 +11,8 @@
 //! | 0x04 | [`Key::Meta`] | the name, any bytes |
 //! | 0x05 | [`Key::Manifest`] | nothing |
 //!
-//! Block 2/0 is `01 0000000000000002 00000000`, and the third chunk of record 5/1 is `03 0000000000000005 00000001 00000002`.
+//! For example, the block that begins at main revision 2, sub revision 0 has the key `01 0000000000000002 00000000`. The third chunk of the
+//! record at main revision 5, sub revision 1 has the key `03 0000000000000005 00000001 00000002`.
 
 use super::Revision;
 
@@ -20,7 +21,7 @@ use super::Revision;
 pub enum Key<'a> {
     /// A block of records, keyed by the revision of its first record. Value: the block.
     Block(Revision),
-    /// The dead records of a block. Value: a bitmap. Without such a key no record is dead.
+    /// The records of a block that a compaction has removed, called *dead*. Value: a bitmap. Without such a key no record is dead.
     DeadRecords(Revision),
     /// A chunk of a record that is too large for a block, keyed by the record's revision and the chunk's number, counted from 0.
     Chunk(Revision, u32),

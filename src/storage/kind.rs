@@ -1,4 +1,4 @@
-//! Recognises the kind of a data directory, so that each command acts on the right data or names the command that does.
+//! Recognises the kind of a data directory, so that a command that is given the wrong kind can refuse it, and name the right command.
 //!
 //! ```text
 //! member/identity                   a member
@@ -8,8 +8,8 @@
 //!
 //! # Invariants
 //! - Only the names of files are examined. Nothing is read, locked or changed, so a damaged directory keeps its kind.
-//! - No member is created in a node's directory, where the node would ignore it. Releases up to 0.1.3 did that, so a directory may hold
-//!   both. Its member still opens, with a warning.
+//! - No standalone member is created in a node's directory, where the node would ignore it. Releases up to 0.1.3 did create one, so a
+//!   directory may hold both. Such a directory counts as a member's, and opens with a warning.
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -74,7 +74,7 @@ fn warn_of_node(dir: &Path) {
     }
 }
 
-/// Checks that a restored or imported member would be used.
+/// Checks that a directory can take a restored or imported member. A node would ignore a member in its directory.
 ///
 /// # Errors
 /// `Format` if the directory holds a node, even beside a member.
@@ -114,7 +114,7 @@ pub(crate) fn check_new_node(dir: &Path) -> Result<()> {
     Err(refused(dir, what))
 }
 
-/// Checks that a directory does not seem to lack a member only because this user may not enter it.
+/// Fails if this user may not enter the directory. [`DirKind::of`] would take such a directory for an empty one.
 ///
 /// # Errors
 /// `Io`.

@@ -12,7 +12,7 @@
 //! # Invariants
 //! - A member whose log was outside its data directory never starts with an empty log, and no member replays another member's log. The
 //!   error explains which files to move.
-//! - Directories written by the first release have neither file; both files are created at the next start.
+//! - Directories written by the first release have neither `wal-dir` nor `owner`; both files are created at the next start.
 
 use std::ffi::{OsStr, OsString};
 use std::fs;
@@ -32,7 +32,7 @@ use crate::util::shortage::if_usable;
 const INSIDE: &str = "wal";
 const POINTER: &str = "wal-dir";
 
-/// A member's id and its incarnation.
+/// A member's id and its incarnation, the random number that tells its data directory from an earlier one with the same id.
 pub(crate) type LogOwner = (u64, u64);
 
 /// The log directory that a `member` directory used at its last start.
@@ -118,7 +118,8 @@ pub(crate) fn check_owner(wal: &Path, owner: Option<LogOwner>) -> Result<()> {
     Err(Error::Config(what))
 }
 
-/// Records that an existing log is this member's. Nothing is written unless the log is new or has moved.
+/// Records that an existing log is this member's. Only a log outside the default directory needs the files `owner` and `wal-dir` for that.
+/// Nothing is written unless the log is new or has moved.
 ///
 /// # Errors
 /// `Io`.
@@ -176,10 +177,11 @@ pub(crate) fn set_log_aside(wal: &Path, aside: &Path) -> Result<()> {
     move_into(log_files(wal)?.filter(|path| path.exists()), aside)
 }
 
-/// Finds the log of a former member, in `wal` or in a directory into which it was [set aside](set_log_aside) there.
+/// Finds the log that belongs to `owner`, a former member. It may be in `wal` itself, or in a subdirectory to which [`set_log_aside`] has
+/// moved it.
 ///
 /// # Errors
-/// A shortage.
+/// `Io` if the process is short of descriptors. Any other unreadable directory is skipped.
 pub(crate) fn find(wal: &Path, owner: LogOwner) -> Result<Option<PathBuf>> {
     let inside = if_usable(list_with_prefix(wal, ""))?.unwrap_or_default();
     for dir in inside.into_iter().map(|(_, path)| path).chain([wal.to_owned()]) {

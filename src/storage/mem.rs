@@ -11,7 +11,8 @@
 //! [`reopen`](Backend::reopen), and with [`Fault::reads_fail`] so do all reads.
 //!
 //! # Caveats
-//! - `disk_bytes` is a model: live bytes, and garbage that is reclaimed as it would be from value files.
+//! - `disk_bytes` models the on-disk backend. It counts the live bytes, and the *garbage* that overwritten and deleted values leave behind.
+//!   `reclaim` frees garbage in steps, and a *rewrite* frees all of it.
 //! - A batch is cloned into the list of unsynced batches; its values are shared, not copied.
 
 use std::collections::BTreeMap;
@@ -101,6 +102,7 @@ struct MemState {
     rewrite: Option<u64>,
     refuse_rewrites: Option<io::ErrorKind>,
     calls: Calls,
+    /// The first byte of the key to wait for, and the closure to run; see [`Mem::during_get`].
     during_get: Option<(u8, Box<dyn FnOnce() + Send>)>,
     yields: bool,
 }
@@ -143,8 +145,8 @@ impl Mem {
         inner.unsynced.len() + usize::from(inner.failed_batch.is_some())
     }
 
-    /// A [`reopen`](Backend::reopen) that loses all but the first `keep` of the [unsynced batches](Self::unsynced), within the limits that
-    /// the trait allows.
+    /// A [`reopen`](Backend::reopen) that loses all but the first `keep` of the [unsynced batches](Self::unsynced), as the on-disk backend
+    /// may if fsync is disabled.
     pub fn reopen_with_loss(&self, keep: usize) {
         let live = self.after_crash(keep);
         let mut inner = self.lock();
@@ -384,6 +386,7 @@ impl Backend for Mem {
     }
 
     fn reclaim(&self, max_bytes: usize) -> Result<bool> {
+        // A deliberate bug, which the simulation turns on to prove that its checks notice it.
         if environment::has_fault(environment::Fault::WasteIsKept) {
             return Ok(false);
         }

@@ -7,9 +7,11 @@
 //! <data-dir>/old-20261123T050000Z/          the final name of changing-..., which now holds the previous member
 //! ```
 //!
-//! If `member` cannot be renamed, its [contents] are exchanged instead. If it is a mount point or a link, the directories above are inside
-//! it, so that the data stays on its disk. A node's directory has several [`Parts`], which are replaced in [steps]; so is `member` on a
-//! file system without an atomic exchange.
+//! If `member` cannot be renamed, its [contents] are exchanged instead. If it is a mount point or a link, `restoring`, `changing-...` and
+//! `old-...` are created inside it, so that the data stays on its disk.
+//!
+//! On a file system without an atomic exchange, `member` is replaced by several renames, or [steps]. An embedded node's directory is always
+//! replaced that way, because it consists of several [`Parts`].
 //!
 //! # Invariants
 //! - The previous member is untouched until the new member is complete and synced. It is then moved aside, and never removed. On file
@@ -75,8 +77,8 @@ pub(crate) fn replace_member<T>(
     }
 
     let replaced = DataDir::open(&working, wal_dir).and_then(|mut dir| {
-        // On failure, only a separate `wal_dir` needs cleaning up: a log inside the working directory is removed with that directory. If
-        // that log is a link, its target must stay, because it may hold the previous member's log.
+        // On failure, remove the new log only if it is in a separate `wal_dir`. Otherwise `wal` is inside the working directory, and is
+        // removed with it. That `wal` may be a link, whose target must stay, because it may hold the previous member's log.
         let remove_log = || drop(wal_dir.map(log_dir::remove_log));
         let written = write(&mut dir).inspect_err(|_| remove_log())?;
         let aside = swap_in(data_dir, &working).inspect_err(|err| {
@@ -96,8 +98,9 @@ pub(crate) fn replace_member<T>(
     })
 }
 
-/// The log directory of a member that is to replace the one in `data_dir`. A `wal_dir` at the default location counts as unset, because the
-/// previous member's log occupies that location until the exchange.
+/// Returns the separate log directory for a member that is to replace the one in `data_dir`, or `None` if the log goes to the default
+/// location. A `wal_dir` that names the default location counts as unset, because the previous member's log occupies that location until
+/// the exchange.
 ///
 /// # Errors
 /// `Config` if the directory would be replaced too.
@@ -182,6 +185,7 @@ fn swap_in(data_dir: &Path, working: &Path) -> Result<Option<PathBuf>> {
         Ok(()) if contents::is_unfinished(&changing) => contents::finish(&changing, &member)
             .map_err(|err| Error::Failed(format!("moving the new member into place failed, and the next start continues it: {err}")))?,
         Ok(()) => {}
+        // The exchange has stopped halfway. Keep `changing`, because it holds the previous member.
         Err(halfway @ Error::Failed(_)) => return Err(halfway),
         Err(err) => {
             // Rename the directory back, because the caller removes it under its original name.

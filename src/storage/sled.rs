@@ -11,8 +11,10 @@
 //!   reserve                space for getting out of a full disk; see `sled/reserve.rs`
 //! ```
 //!
-//! sled holds every key, and makes batches atomic. `sled/generation.rs` has the workarounds that make it reliable, and `sled/commit.rs`
-//! writes batches and frees the space of dead values. sled cannot shrink, so `sled/rewrite.rs` copies it to the next *generation*.
+//! sled holds every key, and makes batches atomic. For each key, its *entry* is either the value itself or a *pointer* into a value file.
+//! The *ledger* tracks which parts of the value files are live; the rest is *waste*. `sled/generation.rs` has the workarounds that make it
+//! reliable, and `sled/commit.rs` writes batches and frees the space of dead values. sled cannot shrink, so a *rewrite* (`sled/rewrite.rs`)
+//! copies the live entries to a new database, the next *generation*.
 //!
 //! # Replacements
 //! A member that receives a snapshot builds the new state in a separate store, a [replacement](Backend::create_replacement) in the same
@@ -22,12 +24,12 @@
 //! Therefore a rewrite of the old store and the building of its replacement do not conflict.
 //!
 //! # Locks
-//! Writers hold the `changing` lock from the first check of a batch until the sync that follows it (the *recycling barrier* of
-//! `sled/generation.rs`), or for one step of a rewrite. The lock order is `changing`, the `RwLock`, then the lock on the current store. The
-//! `RwLock` is held for reading during a get, one chunk of a scan (never while a visitor runs), a flush, an fsync, and the copy of one
-//! chunk. It is held for writing while a batch is passed to sled or the generation changes. Readers therefore never see a partial batch,
-//! even if it fails halfway, and wait a few milliseconds at most. Reopening and removing old files happen outside the `RwLock`. Throttled
-//! work pauses while holding `changing` and the read lock; only the holder of `changing` takes the write lock, so reads continue.
+//! The mutex `changing` serializes writers. It is held for a whole batch, including the sync that follows it, or for one step of a rewrite.
+//! The lock order is `changing`, then the `RwLock` around `state`, then `shared.current`. The `RwLock` is held for reading during a get,
+//! one chunk of a scan (never while a visitor runs), a flush, an fsync, and the copy of one chunk. It is held for writing while a batch is
+//! passed to sled or the generation changes. Readers therefore never see a partial batch, even if it fails halfway, and wait a few
+//! milliseconds at most. Reopening and removing old files happen outside the `RwLock`. Background work may pause to yield the CPU while it
+//! holds `changing` and the read lock. Reads continue meanwhile, because only the holder of `changing` ever waits for the write lock.
 //!
 //! A reader holds the read lock from finding a pointer until it has read the value, so a value's space can be freed as soon as the batch
 //! that removes its pointer has been applied.
@@ -39,7 +41,8 @@
 //! # Caveats
 //! - A `CURRENT` that names generation 0 means that the creation of the first generation was interrupted, or that the store was
 //!   [discarded](Backend::discard). A missing `CURRENT` while a generation exists is corruption.
-//! - A state of version 1 is opened as it is. New large values go to value files, and the first rewrite moves the others there.
+//! - A state in format version 1 has no value files, and is opened as it is. New large values go to value files, and the first rewrite
+//!   moves the older ones there.
 
 use std::fs::File;
 use std::path::{Path, PathBuf};
@@ -90,8 +93,8 @@ const CHUNK_BYTES: usize = 512 * 1024;
 /// The estimated size of a fresh database of small entries, as a multiple of their keys and values.
 const SLED_OVERHEAD_FACTOR: u64 = 4;
 
-/// The most that one step may free, given that it may copy `max_bytes`. Both take about the same disk time. Freeing is limited because it
-/// keeps the disk busy; see `sled/retired.rs`.
+/// The most disk space that one step may free, if the step may copy `max_bytes`. Freeing space keeps the disk busy too (see
+/// `sled/retired.rs`), and this amount takes about as long as that copy.
 fn freed_bytes(max_bytes: usize) -> u64 {
     (max_bytes as u64).saturating_mul(8).max(256 * 1024)
 }
@@ -169,13 +172,13 @@ impl Sled {
         Self::open_with(dir, true)
     }
 
-    /// Opens the store as [`open`](Self::open) does. Without `fsync` a batch that was synced survives a process crash, but not
-    /// a power cut; the small files that are written once are always synced.
+    /// Opens the store as [`open`](Self::open) does. Without `fsync`, a synced batch survives a process crash, but not a power cut. Small
+    /// files such as `CURRENT` are fsynced either way.
     ///
     /// # Errors
     /// As [`open`](Self::open).
     pub fn open_with(dir: &Path, fsync: bool) -> Result<Sled> {
-        // If loading fails, dropping the store restores the retained copy.
+        // If loading fails, the store is dropped. That puts back the copy of the files from before opening, if one was made.
         let store = Self::open_files(dir, fsync)?;
         store.load_pointers(store.read().live()?)?;
         Ok(store)
@@ -218,6 +221,7 @@ impl Sled {
             current: Mutex::new(Some(live.number)),
             reserve: Reserve::open(dir),
         });
+        // Version 1 names no directory of value files, so that directory is numbered after the generation.
         let values_number = current.values.unwrap_or(live.number);
         let store = Sled::new(dir, fsync, live, values_number, copy, shared);
         store.values.open_files()?;
@@ -231,6 +235,7 @@ impl Sled {
     pub(crate) fn verify_file(dir: &Path) -> Result<()> {
         let path = dir.join(directory_name(GENERATION, current_generation(dir)?)).join("db");
         let found = if path.exists() { log_check::check_log(&path, generation::SEGMENT_BYTES)? } else { Default::default() };
+        // Opening takes a bad last message for the end of the log, but this check reports it too.
         let at_end = found.damaged_end.map(|offset| (offset, "the last message does not match its checksum"));
         let Some((offset, what)) = found.suspect.or(at_end) else { return Ok(()) };
         Err(Error::Corrupt { path, offset: Some(offset), what: format!("{what}; a crash during a write can also cause this") })
@@ -293,6 +298,7 @@ impl Sled {
             let Chunk { entries, next, .. } = live.chunk(&from, &[], usize::MAX, CHUNK_BYTES)?;
             for (key, entry) in &entries {
                 Pointer::decode(key, entry).map_or(Ok(()), |pointer| self.values.load(key, pointer))?;
+                // A large value that sled still holds counts only as much as a pointer, because a rewrite would move it to a value file.
                 entry_bytes += key.len() + if entry.len() < LARGE_VALUE_BYTES { entry.len() } else { POINTER_BYTES };
             }
             start = next;
@@ -433,6 +439,7 @@ impl Backend for Sled {
             // A replaced store is not written to any more, and a failed replacement is rebuilt from scratch.
             return Err(Error::Stopped);
         }
+        // A child that the host has forked may still hold sled's file lock.
         stale_lock::remove(&self.dir.join(directory_name(GENERATION, number)))?;
         let opened = Generation::open(&self.dir, number, self.fsync)?;
         self.load_pointers(&opened)?;
@@ -507,7 +514,7 @@ fn current_generation(dir: &Path) -> Result<u64> {
 
 impl Drop for Sled {
     fn drop(&mut self) {
-        // An incomplete copy is useless; the next open would remove it as well.
+        // Closing also aborts a rewrite in progress. That loses nothing, because the next open would remove its incomplete generation too.
         self.close();
     }
 }

@@ -1,8 +1,10 @@
-//! A backend's use of its disk, and the amount of waste that it tolerates.
+//! A backend's use of its disk, and the amount of waste that it tolerates. *Waste* is the disk space that deleted or overwritten values
+//! still take.
 
 use crate::runtime::environment::scaled;
 
-/// The waste that a store of any size tolerates. Recent values tend to die together, so waiting saves most of the copying.
+/// The waste that even an empty store tolerates. Freeing waste means copying the live values around it. Values that were written together
+/// tend to be deleted together, so waiting saves most of that copying.
 const WASTE_BYTES: u64 = 32 << 20;
 
 /// Like [`WASTE_BYTES`], for a nearly full disk.
@@ -24,7 +26,7 @@ pub struct Space {
     pub is_low: bool,
     /// The bytes that may still be written before the disk counts as full. A margin for writes in flight is not included.
     pub room_bytes: u64,
-    /// The space that the backend holds back for getting out of a full disk.
+    /// The *reserve*: space that the backend allocates in advance, and releases on a full disk so that deletions can still be written.
     pub reserve_bytes: u64,
 }
 
@@ -41,7 +43,8 @@ impl Space {
     };
 }
 
-/// The waste above which live values are moved to free space: half of the live bytes, and less as the disk fills up.
+/// The waste to tolerate before reclaiming it. The limit is half of the free space, but at least a sixteenth of the live bytes and at most
+/// half of them, each plus a fixed allowance. (`scaled` shrinks the allowances in simulations only.)
 pub(super) fn waste_max(live_bytes: u64, free_bytes: u64) -> u64 {
     (free_bytes / 2).clamp(live_bytes / 16 + scaled(WASTE_BYTES_MIN), live_bytes / 2 + scaled(WASTE_BYTES))
 }

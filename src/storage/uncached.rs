@@ -1,6 +1,7 @@
 //! Reads files from the disk itself, because the page cache may hold an intact copy of data that has rotted.
 //!
-//! Direct I/O also leaves the cache to the data that clients use. If the file system has no direct I/O, the range is evicted instead.
+//! Reads use direct I/O, which also avoids pushing clients' data out of the cache. If the file system has no direct I/O, the range is
+//! evicted from the cache, and then read normally.
 
 use std::fs::File;
 use std::io;

@@ -1,4 +1,5 @@
-//! The file `member/verdict`: the outcome of a member's meetings with other clusters. See [`recovery`](crate::recovery).
+//! The file `member/verdict`: the outcome of a member's meetings with other clusters. A *verdict* says whether one cluster joins the other,
+//! or whether the two have diverged. See [`recovery`](crate::recovery).
 //!
 //! Format 1 is a [`VerdictFile`], followed by its CRC-32C in four big-endian bytes. Releases up to 0.1.4 ignore the file.
 
@@ -14,11 +15,11 @@ use crate::util::shortage::if_usable;
 const FILE: &str = "verdict";
 const FORMAT: u32 = 1;
 
-/// Reads the file of a member of this cluster. One that is missing or unusable counts as empty: the member then learns the verdicts again,
-/// from its peers or from the other cluster.
+/// Reads the file in a `member` directory. A file that is missing, unusable, or was written for a cluster other than `cluster_id` counts as
+/// empty: the member then learns the verdicts again, from its peers or from the other cluster.
 ///
 /// # Errors
-/// `Io` during a [shortage](Error::is_shortage), which says nothing about the file.
+/// `Io` during a [shortage](Error::is_shortage) of descriptors, which says nothing about the file.
 pub(crate) fn read(member: &Path, cluster_id: u64) -> Result<VerdictFile> {
     let path = member.join(FILE);
     let empty = VerdictFile { format: FORMAT, cluster_id, ..VerdictFile::default() };

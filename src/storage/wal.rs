@@ -1,7 +1,8 @@
 //! The Raft log on disk: a write-ahead log in segments, with group commit.
 //!
 //! # Design
-//! All queued requests are written as one *frame*: one durable write (direct, or followed by fdatasync: see `wal/disk.rs`), after which the
+//! A *request* appends an entry, saves a vote, truncates the end of the log, or purges its beginning. Each is stored as a *record*. All
+//! queued requests are written as one *frame*: one durable write (direct, or followed by fdatasync: see `wal/disk.rs`), after which the
 //! callbacks run in order. Only then is the next frame written, so a crash can leave at most one incomplete frame. Trailing bytes that are
 //! not a valid frame are a torn write and are removed. Any other unreadable data is corruption, and opening fails with the file and offset.
 //!
@@ -27,17 +28,18 @@
 //!   may therefore overtake entries that are waiting for space.
 //! - The first frame of a segment begins with a *checkpoint*: vote, committed, purged, first and last log id. A segment whose entries are
 //!   all purged can therefore be removed as a whole. Segments are removed oldest first, and each removal is durable before the next begins.
-//! - A segment gets its name only once it is complete and durable; the name is the sequence number, and sequence numbers have no gaps.
+//! - A segment gets its name only once it is fully prepared and durable; the name is the sequence number, and sequence numbers have no
+//!   gaps.
 //! - The *salt* of a segment is a random number, new for each use of the file, and included in each frame's header and in each record's
 //!   checksum. So neither the former content of a recycled file, nor a value chosen by a client, nor the rest of a torn write can be
 //!   mistaken for a frame.
 //! - A full disk is not fatal. It is first detected while the *next* segment is prepared ([`Wal::space_low`]), at least three quarters of a
-//!   segment in advance. If the current segment fills up too, calls fail with the reservation's error before anything is accepted; the last
+//!   segment in advance. If the current segment fills up too, calls fail with the error from that preparation, and change nothing; the last
 //!   few KiB of each segment are reserved for votes, truncations and purges. The log recovers automatically when space becomes available or
 //!   a purge frees a segment. On a copy-on-write file system, where zeros reserve nothing, a frame that finds the disk full is written
 //!   again until it fits.
-//! - A shortage of descriptors is not fatal either, and does not count as a full disk. Only a new segment needs one. Requests that do not
-//!   fit into the current segment wait until that is prepared ([`Wal::shortage`]).
+//! - A shortage of file descriptors is not fatal either, and does not count as a full disk. Only a new segment needs a descriptor. Requests
+//!   that do not fit into the current segment wait until the next one is prepared ([`Wal::shortage`]).
 //! - After any other failed write or sync, all further writes are refused; a failed sync is never retried. The next open rewrites the last
 //!   frame, because after a failed sync the kernel may treat data as clean that never reached the disk.
 //! - A frame is acknowledged only if its segment still exists, so that a deleted or unmounted directory is noticed at once.
@@ -116,7 +118,7 @@ pub(crate) const GUARD_NAME: &str = "not-for-etcd.wal";
 pub const MAX_FRAME_BYTES: usize = 4 << 20;
 /// The largest payload of an entry, in bytes. A larger entry is refused.
 pub const MAX_ENTRY_BYTES: usize = 32 << 20;
-/// The largest vote or committed id, in bytes. A larger value is refused.
+/// The largest vote or committed id, in bytes; the log stores both as opaque bytes. A larger value is refused.
 pub const MAX_OPAQUE_BYTES: usize = 512;
 /// The maximum size of the queued, not yet durable requests, in bytes on disk. Appends beyond this limit are refused with
 /// [`ApplyError::TooManyRequests`], unless the queue is empty. The caller stays well below the limit by limiting its proposals, because
@@ -287,7 +289,7 @@ impl WalOptions {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Recovered {
     pub state: LogState,
-    /// The file and offset of a torn write, which is removed when the log is accepted.
+    /// The file and offset of a torn write. It is removed by [`Wal::accept`], which [`Wal::open`] calls.
     pub torn: Option<(PathBuf, u64)>,
 }
 
@@ -314,7 +316,7 @@ pub struct WalMetrics {
 /// readers, and its `done` is called exactly once: with `Ok` when the request is durable, or with the log's first fatal error.
 pub struct Wal {
     shared: Arc<WalShared>,
-    /// The repairs to perform before the first write; `None` once the log is accepted.
+    /// The repairs to perform before the first write; `None` once [`accept`](Self::accept) has run.
     repair: Mutex<Option<Repair>>,
     threads: Mutex<Vec<JoinHandle<()>>>,
 }
@@ -378,8 +380,9 @@ impl Wal {
         Ok(())
     }
 
-    /// The end of the readable part of a log that was only [read](Self::read): the file, and the offset from which its content is discarded
-    /// on accept. Returns the directory and no offset if it holds no log, or if the log was already accepted.
+    /// Where the readable part of a log ends, between [`read`](Self::read) and [`accept`](Self::accept): the file, and the offset from
+    /// which `accept` discards its content. Returns the log's directory and no offset if there is no log yet, or if `accept` has already
+    /// run.
     pub fn end(&self) -> (PathBuf, Option<u64>) {
         let disk = &*self.shared.disk;
         let end = lock(&self.repair).as_ref().and_then(|repair| repair.end(disk));
@@ -442,7 +445,8 @@ impl Wal {
             return Err(ApplyError::RequestTooLarge.into());
         }
         let bytes = entries.iter().map(|e| LogRecord::Entry { id: e.id, payload: &e.payload }.encoded_len() as u64 + FRAME_OVERHEAD).sum();
-        // Entries must leave the end of the segment free for votes, truncations and purges. An empty append writes nothing.
+        // `floor` is the space that must stay free at the end of the segment, for votes, truncations and purges. An empty append writes
+        // nothing, and so needs none.
         let floor = if entries.is_empty() { 0 } else { self.shared.options.control_bytes() };
         let mut state = self.shared.lock();
         state.admit(bytes, floor, QueueLimit::Enforced)?;
@@ -454,6 +458,7 @@ impl Wal {
             .map_err(|what| Error::Failed(format!("append to the log: {what}")))?;
 
         if entries.is_empty() {
+            // A barrier writes nothing, and completes once all earlier requests are durable.
             state.enqueue(WriteRequest::Barrier, Some(done));
         } else {
             let mut done = Some(done);
@@ -461,7 +466,8 @@ impl Wal {
             for (n, entry) in entries.into_iter().enumerate() {
                 state.log.push(entry.id).map_err(Error::Failed)?;
                 state.terms.push(entry.id);
-                // The cache keeps the entry until its request is durable. `enqueue` is about to give that request this ticket.
+                // Requests are numbered in queue order, and `enqueue` is about to give this one the number `ticket`. The cache holds the
+                // only readable copy of the entry, so it evicts the entry only once that request is durable.
                 let ticket = state.ticket + 1;
                 state.cache.push(entry.clone(), ticket);
                 let done = if n + 1 == count { done.take() } else { None };
@@ -497,9 +503,11 @@ impl Wal {
         // This takes no space, so only check that the log accepts writes.
         state.admit(0, 0, QueueLimit::Ignored)?;
         state.log.committed = Some(committed);
+        // Tell the writer that the id has changed, and that it must first write all requests that are queued by now.
         state.committed_version += 1;
         state.committed_ticket = state.ticket;
-        // A writer in `WriterSleep::Nap` wakes up on its own timeout. Waking the thread on every call would be too expensive.
+        // Waking the writer on every call would be too expensive. A recently active writer wakes up on its own timeout, so wake only one
+        // that sleeps without a timeout.
         if state.sleep == WriterSleep::Deep {
             self.shared.wake(state);
         }
@@ -626,7 +634,8 @@ impl Wal {
         state.lack_of_space().is_some() || state.is_blocked
     }
 
-    /// The free space that the smallest next segment needs, if the disk is full and the current segment may not hold another frame.
+    /// If the log is about to run out of space, the free bytes that it needs for the smallest possible next segment. That is the case when
+    /// the disk is full, and the current segment may not hold another frame.
     pub(crate) fn urgently_needed_bytes(&self) -> Option<u64> {
         let state = self.shared.lock();
         let is_urgent = state.lack_of_space().is_some() && state.room < MAX_FRAME_BYTES as u64 + 2 * HEADROOM_BYTES;
@@ -644,8 +653,8 @@ impl Wal {
         self.shared.lock().segments.values().map(|segment| segment.capacity).sum()
     }
 
-    /// The first index to keep so that the log shrinks to at most `bytes`, and has no damaged segment. The current segment is always kept.
-    /// Returns 0 if nothing needs to go.
+    /// The first index that a purge may keep, if the log is to shrink to at most `bytes` and be rid of all damaged segments. The current
+    /// segment is always kept. Returns 0 if nothing needs to go.
     pub(crate) fn first_within(&self, bytes: u64) -> u64 {
         let state = self.shared.lock();
         let mut total = 0;
@@ -670,7 +679,8 @@ impl Wal {
 
         // The usual case: the entries fit with a generous allowance. The factor 2 covers the overhead of frames.
         let needed = state.queued_bytes + 2 * (bytes + pending) as u64 + HEADROOM_BYTES.min(segment_bytes / 4);
-        // A prepared segment that is too small does not count: it is about to be replaced, and the replacement may fail.
+        // A prepared segment does not count if a waiting request has asked for a larger one: it is about to be replaced, and the
+        // replacement may fail.
         let next = state.next.as_ref().map(|next| next.capacity).filter(|capacity| *capacity >= state.next_bytes_min);
         // Entries do not span segments, so a queued entry may leave the rest of the current segment unused.
         let with_next = state.room.saturating_sub(state.queued_bytes) + next.unwrap_or(0);
@@ -709,7 +719,8 @@ impl Wal {
     /// If the value stops changing, the disk has stalled.
     pub fn waits_at(&self) -> Option<u64> {
         let state = self.shared.lock();
-        // While the space thread deliberately waits for a spare, the missing segment is no sign of a stalled disk.
+        // The space thread may delay the next segment on purpose, to reuse one that is about to be purged. That is no sign of a stalled
+        // disk.
         let awaits_next = state.awaits_next && !space::expects_spare(&state, self.shared.options.segment_bytes);
         (state.queued_bytes > 0 || awaits_next).then_some(state.published)
     }

@@ -1,5 +1,8 @@
 //! Reads a bbolt file: finds buckets and iterates over their keys in order.
 //!
+//! Each bucket is a B+ tree of branch and leaf pages, and the file's root bucket maps bucket names to their root pages. A node that is
+//! larger than a page continues in the *overflow pages* that follow it. The byte layout is in `storage/bolt.rs`.
+//!
 //! # Invariants
 //! - For any input, reading terminates, does not panic, and holds at most one leaf and the branches above it in memory. Errors name the
 //!   page.
@@ -36,7 +39,7 @@ pub(crate) struct BoltFile {
     root: u64,
 }
 
-/// A page with its overflow pages, or an inline page.
+/// A page with its overflow pages, or the *inline* page of a small bucket, which is embedded in the bucket's entry in its parent.
 #[derive(Clone)]
 struct Node {
     /// The page id, for errors.
@@ -58,7 +61,8 @@ pub(crate) struct Cursor {
     file: Arc<BoltFile>,
     /// The path from the root, with the index of each node's next element.
     nodes: Vec<(Node, usize)>,
-    /// The remaining page budget: a valid tree references each page only once.
+    /// The number of pages that may still be read. A valid tree references each page only once, so this limit ends the loop in a cyclic
+    /// one.
     pages_left: u64,
 }
 
@@ -185,7 +189,7 @@ impl BoltFile {
             return Err(self.damaged(id, "the elements exceed the page size"));
         }
         let node = Node { id, bytes, is_leaf: kind == LEAF, elements };
-        // Keys and values are stored back to back and never overlap.
+        // In a valid leaf, keys and values never overlap, so their lengths must add up to no more than the page holds.
         let content = |index: usize| node.element(index).map_or(0, |([_, _, key, value], _)| key as usize + value as usize);
         let content: usize = if node.is_leaf { (0..elements).map(content).sum() } else { 0 };
         if HEADER_BYTES + elements * ELEMENT_BYTES + content > node.bytes.len() {
@@ -196,7 +200,8 @@ impl BoltFile {
 }
 
 impl Node {
-    /// The four fields of an element, and its offset.
+    /// An element as four 32-bit words, and its offset in the page. For a leaf, the words are the flags, the key's offset, the key's length
+    /// and the value's length. For a branch, the last two are the halves of the child's page id.
     fn element(&self, index: usize) -> Option<([u32; 4], usize)> {
         let at = HEADER_BYTES + index * ELEMENT_BYTES;
         let mut fields = self.bytes.get(at..at + ELEMENT_BYTES)?;

@@ -122,7 +122,8 @@ impl BucketSize {
         let header_bytes = HEADER_BYTES as u64;
         let child_bytes = ELEMENT_BYTES as u64 + self.longest_key as u64;
 
-        // A full branch passes its last child on to the next branch. With very long keys, a branch needs overflow pages.
+        // Subtract one child, because `add_child` moves the last child of a full branch to the next branch. With very long keys, a branch
+        // spans several pages.
         let children_per_branch = ((page_bytes - header_bytes) / child_bytes).saturating_sub(1).max(CHILDREN_MIN as u64);
         let pages_per_branch = (header_bytes + (children_per_branch + 1) * child_bytes).div_ceil(page_bytes);
 
@@ -208,7 +209,8 @@ impl BoltWriter {
         self.buckets.insert(name, root);
     }
 
-    /// Writes about `bytes` of the remaining pages, after all buckets are finished. Returns whether the file is complete.
+    /// Writes about `bytes` of the free pages that pad the file, and after the last of them the root. Call it once all buckets are
+    /// finished. Returns whether the file is complete.
     ///
     /// # Errors
     /// `Failed` if a bucket was larger than its bound, which is a bug in the caller.

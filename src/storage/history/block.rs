@@ -1,5 +1,9 @@
 //! The encoding of the history's stored values: blocks, chunks, bitmaps of dead records, meta values and the manifest.
 //!
+//! A *block* holds consecutive records. A record that is too large for a block is split into *chunks*. A record that a compaction has
+//! removed is *dead*, and is marked in its block's bitmap. *Meta values* are small named values, such as leases. The *manifest* holds
+//! counts and a digest of all other values.
+//!
 //! # The checksum
 //! Every value ends in four bytes: the CRC-32C of *its own key* and of all bytes before the checksum. This detects both a changed byte and
 //! an intact value that is stored under the wrong key. Each value adds a 64-bit hash of its key and checksum ([`digest_of`]) to the digest
@@ -18,8 +22,8 @@
 //! record. `crc` covers the revision, the tombstone flag and the record's own bytes (for a large record, the bytes of all its chunks), and
 //! stays with the record when it moves to another block.
 //!
-//! For example, the record `ab` at revision 2/0 and the tombstone `c` at revision 3/0 are stored under the key
-//! `01 0000000000000002 00000000` as
+//! For example, the record `ab` at revision 2 and the tombstone `c` at revision 3, both with sub revision 0, are stored under the key `01
+//! 0000000000000002 00000000` as
 //! ```text
 //! 01 00 0002
 //! 0000000000000002 00000000 00000002 crc
@@ -60,7 +64,7 @@ const HEAD: usize = 4;
 /// Bytes that a record takes in a block's table.
 pub(super) const ENTRY: usize = 20;
 pub(super) const CHECKSUM_BYTES: usize = 4;
-/// Bytes of a block excluding its items.
+/// Bytes of a block excluding its items. An *item* is one record's entry in the table together with its stored bytes.
 const FRAME: usize = HEAD + CHECKSUM_BYTES;
 
 /// Bytes that the items of a block may use together.
@@ -127,7 +131,8 @@ pub(super) fn record_crc(rev: Revision, tombstone: bool, bytes: &[u8]) -> u32 {
 
 /// Extends a CRC-32C by the `len` bytes of a record without reading them, given the record's [own checksum](record_crc).
 pub(super) fn append_record(crc: u32, entry: &BlockEntry, len: usize) -> u32 {
-    // CRCs are linear, so this replaces the contribution of the revision and the tombstone flag by that of `crc`.
+    // `entry.crc` covers a prefix (the revision and the tombstone flag) and then the record's bytes. CRCs are linear, so XORing with the
+    // prefix's own checksum cancels the prefix, and puts `crc` in its place.
     crc32c_combine(crc ^ record_crc(entry.rev, entry.tombstone, &[]), entry.crc, len)
 }
 
@@ -498,7 +503,7 @@ pub(super) struct Manifest {
     /// Number of the batch: 1, 2, 3, ...
     pub sequence: u64,
     pub totals: Totals,
-    /// The argument of the last [`commit`](super::History::commit) in the batch.
+    /// The argument of the last [`commit`](super::History::commit) in the batch, which identifies the last applied log entry.
     pub applied: Bytes,
 }
 

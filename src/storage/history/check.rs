@@ -1,4 +1,5 @@
-//! The invariants of the history, for tests.
+//! The invariants of the history, for tests. A *slot* is a block's entry in the in-memory block map. A record is *dead* once a compaction
+//! has removed it, and a block is *sparse* if less than half of it is live.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
@@ -29,6 +30,9 @@ impl History {
         let mut totals = Totals { metas: writer.metas.len() as u64, ..Totals::default() };
         let mut last: Option<Revision> = None;
         let mut digests: Vec<u64> = writer.metas.iter().map(|(key, crc)| block::digest_of(&Key::Meta(key).encode(), *crc)).collect();
+
+        // A record that was marked dead while in the tail has left the live counters at once (`counted`). It may since have reached a block
+        // whose bitmap lacks the mark. The `uncounted_` sums cover such records, which are live in the blocks but not in the counters.
         let (_, _, dead) = lock(&self.tail).check();
         let counted: BTreeSet<Revision> = dead.iter().filter(|dead| dead.was_in_tail).map(|dead| dead.rev).collect();
         let mut uncounted_records = 0;

@@ -1,4 +1,5 @@
-//! The cache of large records. The cached blocks do not contain these records, and each 16 KiB chunk costs a backend read.
+//! The cache of large records. A record that is too large for a block is stored in separate chunks of 16 KiB. The block cache therefore
+//! does not hold it, and reading it costs one backend read per chunk.
 //!
 //! Records are immutable, so entries never need invalidation. Eviction uses the second-chance algorithm: the oldest entry is evicted unless
 //! it was read since it was queued.

@@ -1,4 +1,5 @@
-//! The index of all blocks, and the cache of blocks.
+//! The index of all blocks, and the cache of blocks. A block holds consecutive records of the history. A record is *dead* once a compaction
+//! has removed it, but stays in its block until the block is rewritten.
 //!
 //! One ordered map serves both purposes: under one short read lock, a lookup finds the block's slot, which holds the block itself if it is
 //! cached. Eviction uses the second-chance algorithm. Cached blocks queue in a ring, and the block at the front is evicted unless it was
@@ -152,8 +153,8 @@ impl BlockMap {
         self.blocks.get(&first)
     }
 
-    /// The first block that begins below `to` and may hold a revision of `from` or higher. Skips the block `visited`, given by its first
-    /// revision and its id.
+    /// The next block for a scan of `[from, to)`: the block that may hold `from`, or else the first later one that begins below `to`.
+    /// `visited` is the first revision and the id of the block that the scan has just finished, which is skipped.
     pub fn next(&self, from: Revision, to: Revision, visited: Option<(Revision, u64)>) -> Option<(Revision, &BlockSlot)> {
         let around = self.find(from).filter(|(first, slot)| visited != Some((*first, slot.meta.id)));
         around.or_else(|| {
@@ -170,6 +171,7 @@ impl BlockMap {
     /// Adds or replaces the block that starts at revision `first`, and caches it if `block` is given.
     pub fn set(&mut self, first: Revision, meta: BlockMeta, block: Option<Block>) {
         match self.blocks.get_mut(&first) {
+            // The same block with more dead records, so its cached bytes stay valid.
             Some(slot) if slot.meta.id == meta.id => slot.meta = meta,
             _ => {
                 self.remove(first);
@@ -218,6 +220,8 @@ impl BlockMap {
                 self.cached -= 1;
             }
         }
+
+        // Drop the stale entries of removed blocks once they outnumber the others.
         if self.ring.len() > 2 * self.cached + 64 {
             let blocks = &self.blocks;
             self.ring.retain(|(first, id)| blocks.get(first).is_some_and(|slot| slot.meta.id == *id && slot.cached.is_some()));

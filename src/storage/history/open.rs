@@ -1,5 +1,9 @@
 //! Loads a stored history at startup: verifies every value, and checks that no value is missing.
 //!
+//! Records are stored in *blocks*, and a record that is too large for a block in separate *chunks*. A block's bitmap marks its *dead*
+//! records, which a compaction has removed. The *manifest* holds the expected counts, and a digest of all other values. Loading recomputes
+//! both, and compares them at the end.
+//!
 //! Values are streamed. Only the block descriptions, the meta values and the blocks that fit in the cache stay in memory. The dead-record
 //! bitmaps are kept only until the blocks have been read. The load order is: manifest, bitmaps, meta values, then blocks together with the
 //! chunks of their large records, since both are sorted by revision.
@@ -22,6 +26,7 @@ pub(super) struct LoadedHistory {
     pub map: BlockMap,
     pub writer: WriterState,
     pub saved: Saved,
+    /// The highest stored revision, dead or live.
     pub last: Revision,
 }
 
@@ -51,6 +56,7 @@ pub(super) fn load(
     let manifest = loader.manifest()?;
     let mut dead = loader.dead_bitmaps()?;
     let (meta, meta_checksums) = loader.meta_values()?;
+    // A second thread for reading is worthwhile only for a large history.
     let reads_ahead = manifest.as_ref().is_some_and(|manifest| manifest.totals.blocks >= limits.read_ahead_blocks);
     loader.blocks(&mut dead, reads_ahead, visit)?;
 
@@ -221,6 +227,7 @@ impl Loader<'_> {
         })?;
         self.found.chunks += u64::from(number);
         self.chunk_from = end;
+        // The digest is a sum, so its growth during the scan is the digest of this record's chunks.
         let digest = self.found.digest.wrapping_sub(digest_before);
         if bytes.len() != large.length as usize || digest != large.digest {
             return Err(self.corrupt(format!(

@@ -1,7 +1,11 @@
 //! The read path: single records, scans, and a [`Reader`] for many records that are likely to be neighbours.
 //!
-//! A reader checks the tail first, then the block map, and only then the backend. Blocks that are likely to be needed next are prefetched,
-//! since the backend reads a page with several blocks anyway.
+//! New records are in the in-memory *tail*. Older ones are in *blocks* on the backend, and the *block map* indexes and caches those. A
+//! *large* record does not fit in a block, and is stored in separate *chunks*. A record is *dead* once a compaction has removed it. A new
+//! block enters the map before it reaches the backend; until it is synced, it can also be found in the *unsynced batches* in memory.
+//!
+//! A reader checks the tail first, then the block map, and only then the backend. Blocks that are likely to be needed next are prefetched
+//! as a *run* of consecutive blocks, since the backend reads a page with several blocks anyway.
 //!
 //! Between two of these lookups a block may be repacked or a record marked dead. Each block has a unique id, so a reader can detect that
 //! the block was replaced, and then retries the lookup.
@@ -77,6 +81,7 @@ impl History {
     }
 
     fn in_tail(&self, rev: Revision) -> Option<Record> {
+        // Skip the tail's lock for revisions that are known to have left the tail.
         if rev.main < self.left_tail.load(Ordering::Acquire) { None } else { lock(&self.tail).get(rev) }
     }
 
@@ -121,7 +126,7 @@ impl History {
                     },
                 };
                 let last = block.entry(block.count() - 1).rev;
-                // The block's bitmap lacks the marks that are still in the tail.
+                // Recently compacted records are marked dead only in the tail, and not yet in `meta`.
                 let newly_dead = lock(&self.tail).dead(first, last);
                 for (index, entry) in block.entries().enumerate() {
                     if entry.rev < cursor || meta.is_dead(index) || newly_dead.binary_search(&entry.rev).is_ok() {
@@ -177,6 +182,7 @@ impl History {
             let mut gap = 0;
             let mut should_seek = false;
             self.scan_lazy(first, next_revision(last), &mut |rev, record| {
+                // Drop the listed revisions that the scan has passed, so that a new scan starts at the next one.
                 listed = &listed[listed.partition_point(|listed| *listed < rev)..];
                 if listed.first() == Some(&rev) {
                     gap = 0;
@@ -250,8 +256,8 @@ impl History {
             if read(&self.map).get(first).is_none_or(|slot| slot.meta.id != meta.id) {
                 return Ok(None);
             }
-            // The lookups can miss a batch that is applied after the first and synced before the second. So the block is damaged only if no
-            // sync has happened meanwhile; otherwise retry.
+            // `stored` looks on the backend, and then in the unsynced batches. It misses the block if its batch is applied and synced
+            // between those two lookups. So retry if there was a sync meanwhile. Otherwise the block is damaged.
             if lock(&self.unsynced).synced == synced {
                 return Err(self.damaged(format!("block {first:?}: {problem}")));
             }
@@ -312,6 +318,7 @@ impl History {
         let mut found = Vec::with_capacity(wanted.len());
         let mut wanted = wanted.into_iter().map(|(first, meta)| (Key::Block(first).encode(), first, meta)).peekable();
         let scanned = self.backend.scan(&from, &to, &mut |key, value| {
+            // Skip the wanted blocks that the backend lacks. A block with another checksum is a different version, and is left out too.
             while wanted.next_if(|(wanted, ..)| wanted[..] < *key).is_some() {}
             if let Some((_, first, meta)) = wanted.next_if(|(wanted, ..)| wanted[..] == *key)
                 && let Ok((block, crc)) = Block::read(first, Bytes::copy_from_slice(value))
@@ -322,7 +329,7 @@ impl History {
             Ok(true)
         });
         match scanned {
-            // The caller may not need the damaged block.
+            // Record the damage, but do not fail: the damaged block may be one that was only read ahead.
             Err(error @ Error::Corrupt { .. }) => self.damage.report(&error),
             scanned => scanned?,
         }
@@ -374,6 +381,7 @@ impl History {
         if let Some(found) = unsynced.and_then(check) {
             return Ok(Some(found));
         }
+        // The backend's error matters only now that the unsynced batches lack the value too.
         on_backend.map(|_| None)
     }
 }
@@ -506,8 +514,8 @@ impl LazyRecord<'_> {
         }
     }
 
-    /// Extends a CRC-32C by the bytes of a large record without reading them, from its stored checksum. Returns `None` for a record that
-    /// is in memory anyway.
+    /// Returns `crc` extended by the bytes of a large record. The result is derived from the record's stored checksum, so no chunk is read.
+    /// Returns `None` for any other record, whose bytes are in memory anyway.
     pub(crate) fn append_to_crc(&self, crc: u32) -> Option<u32> {
         let StoredRecord::Large { large, .. } = &self.stored else { return None };
         Some(block::append_record(crc, self.entry.as_ref()?, large.length as usize))

@@ -1,7 +1,8 @@
-//! Reads all that is provably intact in a damaged history, and locates the rest.
+//! Reads all that is provably intact in a damaged history, and determines which revisions are lost.
 //!
 //! Each record has a checksum of its own, which covers its revision, so the intact records of a damaged block are found too. A lost record
-//! lies between its intact neighbours. The manifest shows how many records are lost, and whether a loss has gone unnoticed.
+//! lies between its intact neighbours. The *manifest* stores the expected counts and a digest of all values, so it shows how many records
+//! are lost, and whether a loss has gone unnoticed. *Dead* records, which a compaction has removed, do not count as lost.
 //!
 //! Records are read in order. A lost record opens a range of lost revisions, and the next revision that is known for certain closes it:
 //!
@@ -37,7 +38,7 @@ pub(crate) struct Losses {
 /// A record of a damaged history.
 pub(crate) enum Salvaged {
     Intact(Revision, Record),
-    /// The unverified beginning of a lost record.
+    /// The unverified beginning of a lost record, which may still reveal its key.
     Remains(Bytes),
 }
 
@@ -72,7 +73,7 @@ impl DamagedHistory {
         })
     }
 
-    /// The argument of the last stored commit.
+    /// The encoded position of the last log entry that was applied to this history.
     pub fn applied(&self) -> Bytes {
         self.manifest.applied.clone()
     }
@@ -92,7 +93,7 @@ impl DamagedHistory {
                     skip = 1;
                 }
                 Ok(None) => break,
-                // Search for the end of sled's damaged page in growing steps.
+                // A page of sled is damaged, and its extent is unknown. Skip ahead in growing steps until a lookup succeeds again.
                 _ => {
                     from = Revision { main: from.main.saturating_add(skip), sub: 0 };
                     skip += 1 + skip / 16;
@@ -103,7 +104,7 @@ impl DamagedHistory {
         let metas = self.read_metas();
 
         let DamagedHistory { found, manifest: Manifest { totals, .. }, .. } = self;
-        // A whole value is missing or stale, so the lost records could be anywhere.
+        // If the counts or the digest differ, a whole value is missing or stale, so the lost records could be anywhere.
         let is_unlocated = (found.blocks, found.dead, found.metas) != (totals.blocks, totals.dead, totals.metas)
             || (!self.has_damaged_value && found.digest != totals.digest);
         let records = totals.records.saturating_sub(found.records);
@@ -140,6 +141,7 @@ impl DamagedHistory {
     }
 
     fn read_block(&mut self, first: Revision, value: &Bytes, newest: i64, visit: &mut dyn FnMut(Salvaged) -> Result<()>) -> Result<()> {
+        // If the bitmap of dead records is missing or damaged, all records count as live. `read` then finds too few dead ones.
         let dead_key = Key::DeadRecords(first).encode();
         let dead = self.store.get(&dead_key).and_then(|bits| block::decode_dead(&self.verified(&dead_key, &bits)?)).unwrap_or(0);
         self.found.blocks += 1;
@@ -162,6 +164,7 @@ impl DamagedHistory {
                 self.lose_if(is_live);
                 continue;
             };
+            // The manifest's digest includes the chunks of live large records. `large.digest` is their stored share of it.
             if is_live && let Some(large) = item.large {
                 self.found.digest = self.found.digest.wrapping_add(large.digest);
             }
@@ -195,6 +198,7 @@ impl DamagedHistory {
     fn record(&self, item: &BlockItem) -> Result<Record, Bytes> {
         let mut bytes = item.stored.clone();
         if let Some(large) = item.large {
+            // A damaged revision may be negative, which a key cannot encode.
             let rev = Revision { main: item.rev.main.max(0), ..item.rev };
             let chunks = (0..large.chunks()).map_while(|number| self.store.get(&Key::Chunk(rev, number).encode()));
             let bodies: Vec<Bytes> = chunks.map(|chunk| chunk.slice(..chunk.len().saturating_sub(block::CHECKSUM_BYTES))).collect();
@@ -219,6 +223,7 @@ impl DamagedHistory {
 
     /// Advances to a revision that is known to have been stored. This closes the open range of losses, which must lie before `rev`.
     fn advance_to(&mut self, rev: Revision) {
+        // If `rev` is the first write of its transaction, the lost records belong to earlier transactions.
         self.end_losses(if rev.sub == 0 { rev.main - 1 } else { rev.main });
         self.last = rev;
     }

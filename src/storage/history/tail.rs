@@ -1,21 +1,22 @@
 //! The newest part of the history, in memory: applied, but not yet in a block.
 //!
 //! The tail is a queue of [`ChangeSet`]s. A change set holds the changes of many whole log entries, up to about
-//! [`HistoryLimits::change_set_bytes`](super::HistoryLimits); the last change set, `active`, is still growing. In `active`, the committed
-//! changes are followed by the changes of the entry that is being applied, which must not be written yet. A batch takes whole change sets
-//! from the front, so that the stored state always ends on a log entry boundary.
+//! [`HistoryLimits::change_set_bytes`](super::HistoryLimits); the last change set, `active`, is still growing, and the others are *sealed*.
+//! Here, an entry is *committed* once it is fully applied, which is unrelated to Raft's commit. In `active`, the committed changes are
+//! followed by the changes of the entry that is being applied, which must not be written yet. Each batch that is written to disk takes
+//! whole change sets from the front, so that the stored state always ends on a log entry boundary.
 //!
-//! A dead-record mark made between two entries belongs to neither entry. It joins the committed part at once, so that it is written even if
-//! no entry follows. A mark made within an entry is committed with that entry, because the record may be removable only as a result of that
-//! entry.
+//! A compaction removes a record by marking it *dead*. A mark made between two entries belongs to neither entry. It joins the committed
+//! part at once, so that it is written even if no entry follows. A mark made within an entry is committed with that entry, because the
+//! record may be removable only as a result of that entry.
 //!
 //! ```text
 //! sealed: [ entries 1..9 ] [ entries 10..14 ]     active: [ entries 15, 16 | entry 17, uncommitted ]
 //! ```
 //!
 //! A large delete cannot be written before its entry ends, so all its tombstones stay in memory until then. They are therefore packed into
-//! blocks as they arrive. A block takes a third of the memory of separate tombstones, and the batch takes it over without a copy. These
-//! blocks have the most records that the format allows, because sled holds about 3 KiB for each block until the batch ends.
+//! blocks as they arrive. A block takes a third of the memory of separate tombstones, and the batch takes it over without a copy. Each such
+//! block is filled to the format's limit, because sled needs about 3 KiB of memory per block while it writes the batch.
 //!
 //! # Invariants
 //! - Revisions ascend through the whole tail.
@@ -100,7 +101,8 @@ impl TailItem {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct DeadRecord {
     pub rev: Revision,
-    /// Whether the record was in the tail when it was marked. If so, it is already subtracted from the live counters.
+    /// Whether the record was in the tail when it was marked. If so, it is already subtracted from the history's totals of live records and
+    /// bytes.
     pub was_in_tail: bool,
 }
 
@@ -111,7 +113,7 @@ pub(super) struct ChangeSet {
     pub dead: Vec<DeadRecord>,
     /// Changes of meta values, by name; `None` removes the value. If a name changes several times, only the last change is kept.
     pub metas: BTreeMap<Vec<u8>, Option<Bytes>>,
-    /// The argument of the last commit, or `None` if the change set holds only dead records.
+    /// The argument of the last commit, which identifies the log entry, or `None` if the change set holds only dead records.
     pub applied: Option<Bytes>,
     /// The highest revision so far, even if its record is in an earlier change set.
     pub last: Revision,
@@ -257,7 +259,7 @@ impl Tail {
     }
 
     /// Seals the committed part of the active change set, if there is any; the uncommitted rest becomes the new active change set. Returns
-    /// the number of sealed change sets.
+    /// the total number of sealed change sets, including earlier ones.
     pub fn seal(&mut self) -> usize {
         if self.committed || self.committed_dead > 0 {
             let records = self.active.records.split_off(self.committed_records);

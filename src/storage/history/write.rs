@@ -1,6 +1,11 @@
 //! The write path from the tail to the backend. It builds, publishes and applies batches, reapplies batches that the backend has lost, and
 //! rewrites blocks that are mostly dead.
 //!
+//! A record is *dead* once a compaction has removed it, and a block is *sparse* if less than half of it is live. To *publish* a batch is to
+//! make it visible to readers in memory, which happens before it is applied to the backend. Each batch includes the *manifest*, which holds
+//! the batch's sequence number, the totals, and a digest of all stored values. A *commit* marks the end of an applied log entry, and its
+//! argument, `applied`, identifies that entry. The tail groups whole entries into *change sets*.
+//!
 //! A [`BatchDraft`] collects the changes of a batch, block by block. Building a draft changes no other state, so an error (such as an
 //! unreadable block) has no effect. Then [`History::publish`] turns the differences between the old and new block descriptions into puts,
 //! deletes and new totals. That function is the only place where a stored value is added to or removed from the digest.
@@ -51,7 +56,7 @@ struct BatchDraft {
     /// The number and size of the dead records that are not yet subtracted from the live counters.
     dead_records: u64,
     dead_bytes: u64,
-    /// A compaction changes long runs of neighbouring blocks.
+    /// Reads ahead in the old blocks, because a compaction changes long runs of neighbouring ones.
     ahead: ReadAhead,
 }
 
@@ -79,8 +84,8 @@ impl BatchDraft {
 }
 
 impl History {
-    /// Writes everything committed so far, and the dead-record marks that need no commit, in one atomic batch, or in several if one batch
-    /// would be too large. Returns whether there was anything to write. Call this every few MiB, or each second.
+    /// Writes everything committed so far, and the dead-record marks made between log entries, in one atomic batch, or in several if one
+    /// batch would be too large. Returns whether there was anything to write. Call this every few MiB, or each second.
     ///
     /// # Errors
     /// Errors of the backend. Nothing is lost: the next call of this method, of [`sync`](Self::sync) or of [`collect`](Self::collect) first
@@ -123,6 +128,7 @@ impl History {
             bytes_left = bytes_left.saturating_sub(run.iter().map(|(_, meta)| meta.cost as usize).sum());
             self.repack(&mut draft, &run, Vec::new())?;
         }
+        // This batch applies no log entry, so it repeats the last position.
         let applied = writer.applied.clone().unwrap_or_default();
         let pending = self.publish(&mut writer, draft, applied);
         yield_if_throttled();
@@ -135,6 +141,7 @@ impl History {
         self.apply_missing(writer)?;
         let mut sets_left = lock(&self.tail).seal();
         let written = sets_left > 0;
+        // The state on disk must not get ahead of the Raft log, so wait until the log has these entries.
         if written && let Some(LogBarrier(wait)) = &self.log_barrier {
             wait()?;
         }
@@ -177,14 +184,16 @@ impl History {
     /// Builds the draft of a batch from the given change sets.
     fn draft_changes(&self, writer: &WriterState, sets: &[Arc<ChangeSet>]) -> Result<BatchDraft> {
         let mut draft = BatchDraft::new(writer);
-        // Records that are dead already are removed from this map below, and never written. The marks that remain are for stored blocks.
+        // Maps each newly dead revision to whether the live counters already exclude it. If its record is in these change sets too, the
+        // loop below drops both the mark and the record. The marks that remain are for records in stored blocks.
         let mut dead: BTreeMap<Revision, bool> = BTreeMap::new();
         for set in sets {
             dead.extend(set.dead.iter().map(|dead| (dead.rev, dead.was_in_tail)));
         }
 
-        // The tail's packed blocks are taken over as they are, unless they have dead records. `items` collects the records between them.
-        // `leading` is set to those before the first such block: only they may be merged with the small blocks at the end of the map.
+        // The tail packs the tombstones of a large delete into blocks. Those blocks are taken over as they are, unless they have dead
+        // records, and `items` collects the single records between them. `leading` gets the records before the first packed block. Only
+        // these are adjacent to the small blocks at the end of the map, and may be merged with them.
         let mut leading = None;
         let mut items = Vec::new();
         for of_tail in sets.iter().flat_map(|set| &set.records) {
@@ -209,6 +218,7 @@ impl History {
                 yield_if_throttled();
             }
         }
+        // Without a packed block, all records are leading ones.
         let leading = leading.unwrap_or_else(|| std::mem::take(&mut items));
         draft.add_blocks(&items, true);
 
@@ -262,6 +272,7 @@ impl History {
     /// Packs new records into blocks. The small blocks at the end are repacked with the new records if together they fill a block.
     fn add_records(&self, draft: &mut BatchDraft, items: Vec<BlockItem>) -> Result<()> {
         let Some(next) = items.first() else { return Ok(()) };
+        // Whether that many records fit into one block without reaching its record limit.
         let fits = |records: usize, cost: usize| records < BLOCK_RECORDS && cost <= ITEMS_BYTES;
 
         // Collect the longest run of blocks at the end of the map whose live records fit into one block.
@@ -317,7 +328,7 @@ impl History {
     }
 
     /// Returns a sparse block together with the sparse and small blocks around it, up to about `max_bytes` in total. Returns `None` if that
-    /// block alone exceeds `max_bytes` and the draft is not empty.
+    /// block alone exceeds `max_bytes`, unless the draft is still empty: each call of `collect` must make progress.
     fn neighbours_of(&self, draft: &BatchDraft, first: Revision, max_bytes: usize) -> Option<Vec<(Revision, BlockMeta)>> {
         let map = read(&self.map);
         let meta = map.get(first)?.meta;

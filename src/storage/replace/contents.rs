@@ -2,14 +2,14 @@
 //! layer.
 //!
 //! ```text
-//! changing-<time>/incoming/     the new member is complete; the previous contents are moving to changing-<time>/member/
-//! changing-<time>/installing/   the same directory, renamed once those have moved; its contents are moving into place
+//! changing-<time>/incoming/     the complete new member, while the previous contents move out to changing-<time>/member/
+//! changing-<time>/installing/   the same directory, renamed once they have moved out; its contents now move into `member`
 //! ```
 //!
 //! # Invariants
 //! - Once `incoming` exists, the exchange only goes forward: [`finish`] continues it from any point.
-//! - Files are only renamed, and none is overwritten. A file in the way, as from an etcd that was started meanwhile, gets the suffix
-//!   `.displaced`.
+//! - Files are only renamed, and none is overwritten. If the target name is taken, for example by an etcd that was started meanwhile, the
+//!   file in the way gets the suffix `.displaced`.
 
 use std::fs;
 use std::io;
@@ -38,6 +38,7 @@ pub(super) fn is_unfinished(changing: &Path) -> bool {
 pub(super) fn finish(changing: &Path, member: &Path) -> Result<()> {
     let incoming = changing.join(INCOMING);
     let installing = changing.join(INSTALLING);
+    // Make `changing` and the rename in `begin` durable before anything moves, so that a restart finds the unfinished exchange.
     changing.ancestors().take(2).try_for_each(files::sync_dir)?;
     if incoming.exists() {
         move_entries(member, &changing.join(MEMBER))?;

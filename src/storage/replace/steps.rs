@@ -1,4 +1,5 @@
-//! Replaces the content of a directory by several renames, where one atomic exchange is not possible.
+//! Replaces the content of a directory by several renames, where one atomic exchange is not possible. The new content is first *staged*:
+//! written to the subdirectory `restoring`.
 //!
 //! # Invariants
 //! - Each rename is on disk before the next, so a power cut leaves the state after a complete step.
@@ -45,10 +46,10 @@ pub(super) fn rename_all(moves: &[(PathBuf, PathBuf)], rename: Rename<'_>) -> Re
     Err(why)
 }
 
-/// The entries of a directory that are replaced together. The new ones are staged in its subdirectory [`RESTORING`], the marker last. The
-/// caller holds the directory's lock.
+/// The entries of a directory that are replaced together. The caller holds the directory's lock, writes the new entries to the subdirectory
+/// [`RESTORING`], and must write the marker last.
 pub(crate) struct Parts {
-    /// The file without which the other parts do not count.
+    /// The file whose presence shows that the other parts are complete.
     pub marker: &'static str,
     /// The other required part.
     pub data: &'static str,
@@ -103,7 +104,8 @@ impl Parts {
         [&[self.marker, self.data][..], self.optional].concat()
     }
 
-    /// Moves the `old` parts aside, and the `new` ones into place. The marker comes first in the lists, so `new` is moved in reverse order.
+    /// Moves the `old` parts aside, and the `new` ones into place. Both lists begin with the marker. It must leave first and arrive last,
+    /// so `new` is moved in reverse order.
     fn swap(&self, dir: &Path, old: &[&str], new: &[&str], rename: Rename<'_>) -> Result<Option<PathBuf>> {
         let aside = (!old.is_empty()).then(|| free_names(dir).1);
         if let Some(aside) = &aside {

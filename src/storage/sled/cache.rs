@@ -1,6 +1,6 @@
 //! Keeps sled's memory use small. sled splits its page cache into 256 shards, and a shard evicts nothing until it has seen 64 accesses, so
-//! large pages pile up. The [`CacheTrimmer`] provokes those accesses with reads of tiny pages. [`free_replaced_pages`] does the same for
-//! sled's garbage collector.
+//! large pages pile up. The [`CacheTrimmer`] forces evictions, or *trims* the cache, by reading tiny pages of its own. Similarly,
+//! [`free_replaced_pages`] forces sled's garbage collector to run.
 
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
@@ -8,15 +8,16 @@ use ::sled::{IVec, Tree};
 
 use crate::util::checksum::crc32c;
 
-/// The maximum bytes of pages that may be touched between two trims of a cache shard. This window bounds memory use. The calls that touch
-/// pages also do the trimming, which costs about 30 us per 55 KB.
+/// The *window*: the bytes of pages that may be read or written (*touched*) before every cache shard has been trimmed once. It bounds
+/// memory use. The calls that touch pages also do the trimming, which costs about 30 us per 55 KB.
 const CACHE_WINDOW_BYTES: u64 = 16 * 1024 * 1024;
 
 /// The number of keys in the tree of tiny pages. sled splits a page in half when it reaches 17 keys, and numbers pages in creation order.
 /// Every eighth key is therefore on a different page, and 256 or more consecutive pages cover every cache shard.
 const KEYS: usize = 2400;
 
-/// The distance between touched keys, and the number of touches that make sled process one cache shard (64, plus one).
+/// The trimmer reads every `STRIDE`th key of its tree, `TOUCHES` times each. That many reads (64, plus one) make the key's cache shard
+/// evict.
 const STRIDE: usize = 8;
 const TOUCHES: usize = 65;
 
@@ -47,7 +48,7 @@ pub(super) struct CacheTrimmer {
     tree: Tree,
     /// Estimated bytes of pages touched so far.
     touched: AtomicU64,
-    /// The key to touch next.
+    /// The trimmer's own key to read next.
     next: AtomicUsize,
     /// Hashes of the keys touched in this window, indexed by their low bits. Reading such a key again touches no new page. A key whose hash
     /// was displaced by another key is counted twice, which costs time but no memory.
@@ -69,8 +70,8 @@ impl CacheTrimmer {
         (0..KEYS).try_for_each(|n| self.tree.insert(Self::key(n), IVec::default()).map(drop))
     }
 
-    /// Records that `bytes` were touched starting at `key`, and does any trimming that is due. A key counts only once per window, but the
-    /// empty key, which writes use, always counts. Calls from several threads share the work.
+    /// Records that `bytes` were touched starting at `key`, and does any trimming that is due. A key counts only once per window, because
+    /// its pages are then cached already. Writes pass an empty key, which always counts. Calls from several threads share the work.
     pub(super) fn touched(&self, key: &[u8], bytes: u64) -> ::sled::Result<()> {
         // A window takes one step for each tiny page, so a step is due after every `SHARE` bytes.
         const STEPS: usize = KEYS / STRIDE;

@@ -1,7 +1,8 @@
-//! The write path: stores a batch's large values in the value files, and the batch with their pointers in sled. Also frees the space of
-//! dead values, by storing live ones again.
+//! The write path: stores a batch's large values in the value files, and the batch with their pointers in sled. Also frees the *waste* that
+//! deleted values leave in a value file, by moving its live values to the newest file.
 //!
-//! Functions that change the store require the lock `changing`.
+//! The *reserve* is a file of preallocated space, which is released when the disk is full. A *generation* is the sled database in use, and
+//! the *ledger* tracks the live values of each value file. Functions that change the store require the lock `changing`.
 
 use super::current::write_current;
 use super::generation::{SMALL_BATCH_BYTES, sled_batch};
@@ -15,8 +16,8 @@ use crate::storage::files::free_bytes;
 use crate::storage::space::{WASTE_BYTES_MIN, waste_max};
 use crate::util::sync::lock;
 
-/// With less free space than this, a step of [`Sled::reclaim_step`] frees as much as it can. It also moves so few values that they form a
-/// small batch, which may use all of the reserve.
+/// With less free space than this, a step of [`Sled::reclaim_step`] frees as much as it can. It also copies at most half of
+/// `SMALL_BATCH_BYTES`, because a batch that small may use all of the reserve.
 const FREE_BYTES_LOW: u64 = 64 << 20;
 
 /// Where a batch's large values are stored.
@@ -51,10 +52,12 @@ impl Sled {
         }
 
         let entries = entries?;
+        // From here on, `bytes` is the size of the batch that sled gets, with pointers in place of large values.
         let bytes = entries.bytes();
         let changes = sled_batch(&entries.puts, &entries.deletes);
         self.write().live()?.change(changes, bytes)?;
-        // A barrier is needed after the batch too: a read that merges a page also writes, and may recycle space that this batch has freed.
+        // Sync after the batch too. In sled even a read may write, when it merges a page, and that write may reuse space that this batch
+        // has freed. A power cut must not find the space reused and the batch missing.
         self.read().live()?.recycling_barrier()?;
         {
             let mut ledger = self.values.ledger();
@@ -62,6 +65,7 @@ impl Sled {
             entries.deletes.iter().for_each(|key| ledger.set(key, None));
         }
         yield_if_throttled();
+        // If a rewrite is copying the database, its copy needs this batch too.
         self.apply_to_copy(&entries, bytes);
         Ok(())
     }
@@ -80,7 +84,7 @@ impl Sled {
             + small.iter().map(|(key, value)| key.len() + value.len()).sum::<usize>()
             + batch.deletes.iter().map(Vec::len).sum::<usize>();
 
-        // Reserve first, so that a refused batch leaves no waste.
+        // Allocate sled's disk space first, so that a batch that is refused for lack of it has appended no values.
         self.read().live()?.reserve(entry_bytes)?;
         let pointers = self.append_values(&large.iter().map(|(_, value)| value.as_ref()).collect::<Vec<_>>())?;
         for ((key, value), pointer) in large.into_iter().zip(pointers) {
@@ -108,8 +112,8 @@ impl Sled {
         self.values.append(values)
     }
 
-    /// The waste that the value files may keep. A full disk tolerates next to none, because even a small share of a large store may
-    /// exceed the reserve.
+    /// The waste that the value files may keep. On a full disk that is next to none: the usual allowance grows with the store, and could
+    /// take up the space that is needed to refill the reserve.
     pub(super) fn waste_max(&self, free_bytes: u64) -> u64 {
         if free_bytes < 2 * MARGIN_BYTES || self.shared.reserve.is_incomplete() {
             return WASTE_BYTES_MIN;
@@ -119,7 +123,7 @@ impl Sled {
 
     /// Takes one step of freeing value files. Returns whether there was anything to do.
     pub(super) fn reclaim_step(&self, max_bytes: usize) -> Result<bool> {
-        // The retained copy may still be restored, and its pointers must then be valid.
+        // Until the state is verified, a copy of the database from before opening may still be restored. Its pointers must stay valid.
         if lock(&self.copy).is_some() {
             return Ok(false);
         }

@@ -1,11 +1,12 @@
-//! The file `CURRENT`, which names the directories of the current store.
+//! The file `CURRENT`, which names the directories of the current store: its sled database, called a *generation*, and its value files.
 //!
 //! ```text
 //! quorate-state v2 gen-0000005 values-0000001 crc32c=...
 //! quorate-state v1 gen-0000005 crc32c=...                      sled holds all values
 //! ```
 //!
-//! Version 1 is replaced before the first value file is created, so that a release that does not know value files refuses the state.
+//! A file of version 1 is upgraded to version 2 before the first value file is created, so that a release that does not know value files
+//! refuses the state.
 
 use std::path::{Path, PathBuf};
 
@@ -66,6 +67,7 @@ pub(super) fn decode_current(path: &Path, bytes: &[u8]) -> Result<Current> {
     }
     let number = |prefix: &str| head.split(' ').find_map(|word| word.strip_prefix(prefix)?.parse().ok());
     match number(GENERATION).map(|generation| Current { generation, values: number(VALUES) }) {
+        // The checksum is right, so any text that this release would not have written is a newer format, not damage.
         Some(current) if encode(current) == text => Ok(current),
         _ => Err(Error::Format { path: path.to_owned(), what: format!("{head:?} was not written by this release") }),
     }

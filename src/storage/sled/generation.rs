@@ -1,22 +1,24 @@
-//! One sled 0.34.7 database in its directory, and the workarounds that make it reliable.
+//! One sled 0.34.7 database in its directory, and the workarounds that make it reliable. Each database is a *generation*: sled cannot
+//! shrink, so a *rewrite* periodically copies the live data to a new one. sled stores its pages in the file `db`, which is a log divided
+//! into *segments*.
 //!
 //! - **`flush()` is not an fsync**: it writes and waits with `sync_file_range`, which covers neither the device cache nor the new extents
 //!   of a grown file. [`Generation::sync`] follows it with fdatasync on `db`, through a descriptor of our own.
 //! - **sled recycles segments that it believes durable.** After a page moves to another segment, its old location may be overwritten while
 //!   the new copy is still in a cache, and a power cut then loses data from an *earlier* sync. Within a batch, sled recycles nothing that
-//!   predates the batch. The caller therefore sets a [barrier](Generation::recycling_barrier) after every batch, and again right before the
-//!   next batch, because reads also merge and write pages. sled's own flusher thread, which moves pages at any time, is disabled. Likewise,
-//!   `db` is synced before it is opened, since recovery clears the segments that it finds unused.
+//!   predates the batch. The caller therefore syncs, through [`Generation::recycling_barrier`], after every batch, and again right before
+//!   the next batch, because reads also merge and write pages. sled's own flusher thread, which moves pages at any time, is disabled.
+//!   Likewise, `db` is synced before it is opened, since recovery clears the segments that it finds unused.
 //! - **A full disk wedges sled** until it is reopened, and leaves a partial batch in memory. Space is therefore reserved (fallocate past
 //!   the end of `db`) before sled gets a batch: a batch that does not fit is refused without any change. Part of the reserve is kept for
 //!   very small batches, so that deletes still work on a full disk and free space inside the file. If sled runs out of space anyway, the
 //!   handle can no longer be used for reads or writes. Without fsync, no space is reserved.
-//! - **sled trusts the newest [summary](super::summary) of its pages,** even one that is half written or describes another log. So
-//!   summaries are removed first.
-//! - **sled's cache has no effective bound.** Each of 256 queues must collect 64 page accesses before anything is evicted:
-//!   with pages of 100 KiB that is 1.6 GB, whatever `cache_capacity` says. The [`CacheTrimmer`] therefore keeps a second tree of tiny
-//!   pages, at least one per queue, and touches them in proportion to the bytes read and written. This limits sled's memory to the
-//!   trimmer's window plus about 30 MB.
+//! - **sled trusts the newest [summary](super::summary) of its pages,** even one that is half written or describes another log. Summaries
+//!   are therefore removed before the database is opened.
+//! - **sled's cache has no effective bound.** Each of its 256 shards must collect 64 page accesses before anything is evicted: with pages
+//!   of 100 KiB that is 1.6 GB, whatever `cache_capacity` says. The [`CacheTrimmer`] therefore keeps a second tree of tiny pages, at least
+//!   one per shard, and reads them in proportion to the bytes read and written. This limits sled's memory to the trimmer's window of 16 MiB
+//!   plus about 30 MB.
 //! - **sled panics on damage.** Every call runs under `catch_unwind` and a panic becomes [`Error::Corrupt`]. The panic's own
 //!   line still appears on stderr: silencing it would need a process-wide panic hook, which only the host program may set.
 //!   Catching the panic needs `panic = "unwind"`; with `panic = "abort"` a damaged store aborts the process. If one of sled's I/O threads
@@ -37,8 +39,9 @@
 //! - A flipped byte may silently lose keys or restore older content: on open, sled skips the rest of a damaged log segment, or treats it as
 //!   the end of the log and overwrites what follows. In a test without a retained copy, 818 of 891 random flips in a 3.5 MB log made the
 //!   start fail, and each failed start destroyed the data after the flipped byte. The log is therefore [checked](super::log_check) first,
-//!   and a [copy is retained](RetainedCopy) if it is suspect. The history's digest then shows whether the state is intact. In a log too
-//!   large to be copied as a precaution, damage to the very last message is not treated as suspect.
+//!   and a [copy is retained](RetainedCopy) if it is suspect. The caller's own checksums then show whether the state is intact, and the
+//!   copy is put back if it is not. In a log too large to be copied as a precaution, damage to the very last message is not treated as
+//!   suspect.
 //! - sled's batches take a process-wide lock, so batches of several servers in one process are serialized.
 
 use std::fs::{self, File};
@@ -77,12 +80,12 @@ const CACHE_CAPACITY: u64 = 1024 * 1024;
 /// The average number of values per page, used to estimate a page's size from a value's size.
 const PAGE_VALUES: usize = 12;
 
-/// Disk space kept allocated past the end of `db` for batches below [`SMALL_BATCH_BYTES`] and for the next open. A larger batch that would
-/// need more than a part of it fails with a disk-full error.
+/// Disk space kept allocated past the end of `db` for batches below [`SMALL_BATCH_BYTES`] and for the next open. On a full disk, a larger
+/// batch must leave a quarter of it unused, or fails with a disk-full error.
 const RESERVE_BYTES: u64 = 8 * 1024 * 1024;
 
-/// A batch up to this size may use the reserve. Such batches hold the deletes and counters, which a member on a full disk must write to
-/// recover.
+/// A batch up to this size may use the reserve. To recover from a full disk, a member must still write such batches, with deletes and
+/// updated counters.
 pub(super) const SMALL_BATCH_BYTES: usize = 64 * 1024;
 
 /// The estimated bytes that sled writes for each byte of a batch. sled writes each value once, and writes the value's whole page when the
@@ -115,6 +118,7 @@ pub(super) struct Generation {
     fsync: bool,
     /// The size of all files in the directory except `db`, in bytes, measured when the generation was opened.
     other_bytes: u64,
+    /// Runs the opening and the flushes, so that the caller can notice if sled hangs.
     pub(super) thread: Arc<WatchedThread>,
 }
 
@@ -154,8 +158,8 @@ impl Generation {
         remove_tree(&path)?;
         let made = make_dir(&path).and_then(|()| {
             let generation = Generation::start(&path, number, fsync, thread)?;
-            // Later calls wait for sled's I/O threads outside the watched thread, and would hang if there were none. A flush is watched,
-            // and so starts one if needed.
+            // The calls below wait for sled's I/O threads, and would hang if sled had failed to start any. Flush first, because a flush
+            // runs on the watched thread, whose caller detects that case and makes sled start a thread.
             generation.flush()?;
             let handle = generation.handle()?;
             guarded(&path, "create", || handle.trimmer.fill())?;
@@ -190,7 +194,8 @@ impl Generation {
         match summary::discard(&path, &log).and_then(|()| Generation::open(dir, number, fsync)) {
             Ok(generation) => Ok((generation, copy)),
             Err(error) => {
-                // If another handle has locked the files, they must stay as they are.
+                // Undo sled's changes by restoring the copy. But if another handle has locked the files, leave them alone and drop the
+                // copy.
                 let end = if matches!(error, Error::Locked { .. }) { RetainedCopy::release } else { RetainedCopy::restore };
                 if let Some(Err(error)) = copy.map(end) {
                     tracing::warn!(%error, "failed to restore the state from its retained copy; the next start will retry");
@@ -315,6 +320,7 @@ impl Generation {
     pub(super) fn get(&self, key: &[u8]) -> Result<Option<Bytes>> {
         let handle = self.handle()?;
         let value = retry_read(|| guarded(&self.path, "read", || handle.tree.get(key)))?.filter(|value| !value.is_empty());
+        // sled has loaded the key's whole page, so estimate the size of that page.
         self.trim(key, value.as_ref().map_or(256, |value| value.len()) * PAGE_VALUES);
         // Copy the value, because sled's own buffer would hold the page's memory for as long as the caller's cache holds the value.
         Ok(value.map(|value| Bytes::copy_from_slice(&value)))

@@ -18,10 +18,10 @@
 //! - A segment header that is not all zeros and does not match its checksum.
 //! - In any segment but the newest: invalid bytes where a message should begin. Bytes are invalid if they are neither zeros nor a message
 //!   of that segment.
-//! - In the newest segment: invalid bytes that are followed by a valid message of that segment. Invalid bytes alone are not suspect there,
-//!   because the log may end in the segment's former content as well as in zeros. Damage to the very last message is therefore
-//!   indistinguishable from the end of the log. [`LogFindings::ambiguous_end`] reports this ambiguity, and [`LogFindings::damaged_end`] is
-//!   set if the message's header is still recognizable.
+//! - In the newest segment: invalid bytes that are followed by a valid message of that segment. Invalid bytes alone are not suspect there:
+//!   sled reuses segments without clearing them, so the last message may be followed by old content. Damage to the very last message is
+//!   therefore indistinguishable from the end of the log. [`LogFindings::ambiguous_end`] reports this ambiguity, and
+//!   [`LogFindings::damaged_end`] is set if the message's header is still recognizable.
 //!
 //! # Invariants
 //! - The log is never modified.
@@ -79,7 +79,8 @@ pub(super) fn check_log(path: &Path, segment_bytes: usize) -> Result<LogFindings
     File::open(path).and_then(|file| check_file(&file, segment_bytes)).map_err(|err| Error::io("read", path, err))
 }
 
-/// Checks each segment on its own, then judges those that end early. The second step needs to know which segment is the newest.
+/// Checks each segment on its own, and then examines those that *end early*: their messages are followed by invalid bytes. That is normal
+/// only in the newest segment, which the first step has to find.
 fn check_file(file: &File, segment_bytes: usize) -> io::Result<LogFindings> {
     let offsets: Vec<u64> = (0..file.metadata()?.len()).step_by(segment_bytes.max(1)).collect();
     let segments = if offsets.len() < PARALLEL_SEGMENTS {
@@ -200,7 +201,8 @@ pub(super) fn check_live_segment(path: &Path, at: u64, bytes: &[u8], segment_byt
         _ => return Ok(()),
     };
 
-    // Only the newest segment may end in its former content.
+    // Invalid bytes are harmless only if they are old content at the end of the newest segment. They are damage if they begin with a
+    // message header of this segment, if an intact message follows them, or if a newer segment exists.
     let number = segment_number(position, segment_bytes);
     let is_damaged = parse_message(bytes, end, number).is_some() || has_message_after(bytes, end, number);
     if is_damaged || newest_position(path, segment_bytes).map_err(|err| Error::io("read", path, err))? > Some(position) {
@@ -260,7 +262,7 @@ fn find_early_end(bytes: &[u8], segment_bytes: usize, number: u64) -> Option<usi
             Some(Message { kind: KIND_CAP, .. }) => return None,
             Some(message) => at = message.end,
             None => {
-                // When sled truncates its log on open, it leaves the segment's last byte unchanged.
+                // When sled truncates its log on open, it zeroes the rest of the segment except for the last byte, so ignore that byte.
                 let rest = bytes.get(at..).unwrap_or_default();
                 let rest = if bytes.len() == segment_bytes { rest.split_last().map_or(rest, |(_, rest)| rest) } else { rest };
                 return rest.iter().any(|byte| *byte != 0).then_some(at);

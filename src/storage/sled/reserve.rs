@@ -1,14 +1,15 @@
 //! The file `reserve`: allocated space that is given back when the disk is full, so that space can still be freed.
 //!
-//! Freeing needs space first. A compaction's deletions can only be stored after all earlier changes, and live values must be moved out of a
-//! file before it shrinks. The reserve therefore has two parts:
+//! Freeing needs space first. A deletion writes a tombstone, a compaction can be stored only after all earlier changes, and live values
+//! must be copied out of a value file before it shrinks. The reserve therefore has two parts:
 //!
 //! | part | covers |
 //! |---|---|
 //! | deletion | a tombstone for every key, so that a delete or a lease revocation of any size can be stored |
 //! | base | the changes that are in memory when another program fills the disk, moved values, and a segment of the Raft log |
 //!
-//! A member refuses puts while its reserve is incomplete, or less than [`MARGIN_BYTES`] are free, so its own puts do not reach the reserve.
+//! A member refuses puts while its reserve is incomplete, and while less than [`MARGIN_BYTES`] are free. Its own puts therefore never use
+//! up the reserve.
 
 use std::fs::{self, File};
 use std::os::unix::fs::OpenOptionsExt;
@@ -63,7 +64,8 @@ impl Reserve {
         lock(&self.state).len
     }
 
-    /// Sets the size of the part for deletion. A small batch needs none, because sled has its own reserve for it.
+    /// Sets the size of the part for deletion. The first `SMALL_BATCH_BYTES` are left out, because the space that is allocated past the end
+    /// of sled's own file covers them.
     pub fn set_deletion_bytes(&self, bytes: u64) {
         lock(&self.state).deletion_bytes = bytes.saturating_sub(SMALL_BATCH_BYTES as u64).next_multiple_of(1 << 20);
     }
@@ -97,8 +99,8 @@ impl Reserve {
         is_released
     }
 
-    /// Gives back enough of the base to bring the disk's free space up to `wanted`. Does nothing if that would touch the part for deletion,
-    /// or the last [`UNIT_BYTES`] of the base.
+    /// Gives back enough of the base to bring the disk's free space up to `wanted`, so that the Raft log can create a segment. Does nothing
+    /// if that would touch the part for deletion, or the last [`UNIT_BYTES`] of the base.
     pub fn lend(&self, wanted: u64) {
         let ReserveState { len, deletion_bytes, .. } = *lock(&self.state);
         let missing = wanted.saturating_sub(free_bytes(&self.dir));

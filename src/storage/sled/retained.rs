@@ -1,4 +1,4 @@
-//! A backup copy of a generation, retained until the generation is known to be intact.
+//! A backup copy of a *generation* (the directory of one sled database), retained until the generation is known to be intact.
 //!
 //! sled modifies the files that it opens, and overwrites anything that it considers the end of its log; see
 //! [`log_check`](super::log_check). A directory whose log is suspect is therefore copied before it is opened. The copy is removed once the
@@ -20,8 +20,9 @@ use super::retired::remove_or_defer;
 use crate::error::{Error, Result};
 use crate::storage::files::{copy_dir, remove_tree, sync_dir};
 
-/// A log up to this size is copied before opening even if it merely has an ambiguous end (its last message may be incomplete), which is the
-/// case on most starts. A larger log is copied only if it definitely differs from what sled wrote, because a copy takes time and space.
+/// On most starts, sled's log has an *ambiguous end*: its last bytes may be either harmless old content or a damaged message. A log up to
+/// this size is copied even then. A larger log is copied only if it definitely differs from what sled wrote, because a copy takes time and
+/// space.
 const COPY_BYTES: u64 = 64 * 1024 * 1024;
 
 /// A copy of the directory `path`, stored next to it.

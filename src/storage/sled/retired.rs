@@ -1,14 +1,16 @@
-//! Incremental removal of the files of a generation that is no longer used.
+//! Incremental removal of a *generation*, the directory of one sled database, that is no longer used.
 //!
-//! A file system that passes freed blocks on to the disk (`discard`) keeps the disk busy, which delays every log sync: 9 ms per 16 MiB were
-//! measured. Other file systems block on their journal. `db` is therefore truncated in steps before the directory is removed.
+//! Deleting a large file at once delays every sync of the Raft log. A file system that is mounted with `discard` keeps the disk busy, for a
+//! measured 9 ms per 16 MiB, and others block on their journal. sled's file `db` is therefore truncated in steps before the directory is
+//! removed.
 //!
 //! ```text
 //! db: 400 MB --shrink--> 399.5 MB --shrink--> ... --remove--> no directory
 //! ```
 //!
 //! Removing a directory needs a file descriptor, and renaming it does not. When descriptors are short, the directory is therefore moved to
-//! `trash`, which the next call of `reclaim` empties. The next open removes anything that another failure or a crash leaves.
+//! `trash`, which the next call of `Backend::reclaim` empties. Whatever is left after any other failure, or after a crash, is removed when
+//! the store is next opened.
 
 use std::fs::File;
 use std::path::{Path, PathBuf};

@@ -1,18 +1,19 @@
-//! The rewrite: reclaims all space that deleted values still take. It first empties the wasteful value files, and then copies sled's
-//! entries to the next generation. Large values that sled still holds are moved to the value files on the way.
+//! The rewrite: reclaims all space that deleted values still take. It first empties the value files that hold too much of such *waste*.
+//! Then it copies sled's entries to a new database, the next *generation*. Large values that sled still holds are moved to the value files
+//! on the way.
 //!
 //! The copy proceeds in key order and in bounded steps. A batch that is applied during the rewrite is also applied to the copy, but only
 //! for keys below the cursor. The remaining keys are copied later, with whatever values they have by then. So at any time the copy holds
 //! exactly the live keys below the cursor:
 //!
 //! ```text
-//! live a=1 b=1 c=1 d=1   copied: a b | cursor: c      batch: a=2, -b, c=2, -d
+//! live a=1 b=1 c=1 d=1   copied: a b | cursor: c      batch: put a=2, delete b, put c=2, delete d
 //! live a=2 c=2           copy a=2                      then c is copied as 2; d no longer exists
 //! ```
 //!
-//! At the end the copy is synced, `CURRENT` is replaced (written to a temporary file, synced, renamed, directory synced), readers switch to
-//! the copy, and the old directory is [removed](super::retired), also in steps. An error in the copy aborts the rewrite and removes the
-//! copy; a rewrite never touches the live generation, even if the rewrite fails. A damaged page also aborts the rewrite.
+//! At the end the copy is synced, the file `CURRENT` is atomically changed to name it, readers switch to the copy, and the old directory is
+//! [removed](super::retired), also in steps. An error in the copy aborts the rewrite and removes the copy; a rewrite never touches the live
+//! generation, even if the rewrite fails. A damaged page also aborts the rewrite.
 //!
 //! A rewrite runs when sled's files have grown to twice their size after the last rewrite plus 64 MiB, and on `etcdctl defrag`.
 
@@ -58,6 +59,7 @@ impl Rewrite {
 impl Sled {
     pub(super) fn begin_rewrite(&self) -> Result<()> {
         let _changing = lock(&self.changing);
+        // The new generation reuses the live one's thread for flushes.
         let thread = {
             let state = self.read();
             if state.rewrite.is_some() {
@@ -67,6 +69,7 @@ impl Sled {
         };
         self.remove_retired();
         let to = Generation::create(&self.dir, self.shared.new_generation(), self.fsync, Some(thread))?;
+        // Choose (*condemn*) the value files to empty. The ledger tracks which bytes of each file are still live.
         self.values.ledger().condemn_wasteful_files();
         let mut state = self.write();
         state.aborted = None;
@@ -78,9 +81,11 @@ impl Sled {
         let _changing = lock(&self.changing);
         {
             let mut state = self.write();
+            // A batch has aborted the rewrite since the last step.
             if let Some(error) = state.aborted.take() {
                 return Err(error);
             }
+            // The copy is finished, or there is no rewrite. At most the removal of the old generation remains.
             if state.rewrite.is_none() {
                 drop(state);
                 return Ok(self.shrink_retired(max_bytes));
@@ -176,6 +181,7 @@ impl Sled {
             live.check()?;
             rewrite.to.sync()?;
             let mut current = lock(&self.shared.current);
+            // A snapshot has replaced this store, or it is unknown which store is current. Only the current store may write `CURRENT`.
             if *current != Some(self.id) {
                 return Err(Error::Stopped);
             }
@@ -185,7 +191,8 @@ impl Sled {
             if written.as_ref().is_err_and(is_unchanged) {
                 return written;
             }
-            // CURRENT may or may not have been replaced on disk, and later batches could go to the wrong generation. Keep both generations.
+            // After any other error, `CURRENT` may name either generation, and later batches could go to the wrong one. So refuse further
+            // writes, and keep both generations.
             let in_doubt = written.map_err(|error| live.fail(error)).err();
             if in_doubt.is_some() {
                 *current = None;

@@ -14,7 +14,8 @@ use crate::storage::files::copy_dir_with;
 pub(crate) struct DamagedStore(Sled);
 
 impl DamagedStore {
-    /// Copies the readable part of the store in `dir` to `copy`, and opens it there.
+    /// Copies the readable part of the store in `dir` to `copy`, and opens it there. The original is not opened, because sled modifies the
+    /// files that it opens.
     ///
     /// # Errors
     /// `Corrupt` if sled cannot open its database; `Io`.
@@ -23,7 +24,8 @@ impl DamagedStore {
         Self::open(copy)
     }
 
-    /// As [`open_copy`](Self::open_copy), but much cheaper: the large values are left out, and read as damaged.
+    /// As [`open_copy`](Self::open_copy), but much cheaper: the value files and the file `reserve` are copied as empty files, so large
+    /// values read as empty.
     pub fn open_copy_of_small_values(dir: &Path, copy: &Path) -> Result<DamagedStore> {
         copy_dir_with(dir, copy, |from, to| {
             let parent = from.parent().and_then(Path::file_name).unwrap_or_default();
@@ -34,7 +36,8 @@ impl DamagedStore {
     }
 
     fn open(copy: &Path) -> Result<DamagedStore> {
-        // `CURRENT` is not needed if there is only one store that it can have named.
+        // The file `CURRENT` names the directories of the database (`gen-...`) and of the value files. If it is missing or damaged, but
+        // there is only one candidate for each, write it again.
         let generations = directories(copy, GENERATION)?;
         let values = directories(copy, VALUES)?;
         if let ([(generation, _)], [] | [_]) = (&generations[..], &values[..])
@@ -57,6 +60,7 @@ impl DamagedStore {
             if let Some((key, entry)) = chunk.entries.first() {
                 return Ok(Some((key.to_vec(), self.value(key, entry))));
             }
+            // The chunk held only an empty placeholder value, which older releases wrote. Continue after it.
             start = chunk.next;
         }
         Ok(None)

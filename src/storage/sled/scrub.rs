@@ -1,4 +1,5 @@
-//! Verifies the files of a store that is in use: first sled's own, then every live value in the value files.
+//! The *scrub*: verifies the files of a store that is in use, in small steps, and bypassing the page cache. It reads sled's own files
+//! first, and then every live value in the value files.
 //!
 //! A step blocks no writer, so a concurrent change can look like damage. A step that fails is therefore repeated while writers are
 //! excluded, and only that outcome counts.
@@ -51,7 +52,8 @@ impl Sled {
         })
     }
 
-    /// Verifies one segment of sled's log, and with the first one the small files. Returns the segment's length.
+    /// Verifies the segment of sled's log at `offset`. At offset 0, also verifies `CURRENT`, and sled's settings and page summaries.
+    /// Returns the segment's length, which is short at the end of the log.
     fn verify_database(&self, offset: u64) -> Result<usize> {
         let generation = self.read().live()?.path.clone();
         if offset == 0 {
@@ -71,6 +73,7 @@ impl Sled {
     fn verify_values(&self, start: &[u8], reads_cache: bool) -> Result<(u64, Option<Vec<u8>>)> {
         let Chunk { entries, bytes, next } = self.read().live()?.chunk(start, &[], CHUNK_ENTRIES, CHUNK_BYTES)?;
         let pointers: Vec<Pointer> = entries.iter().filter_map(|(key, entry)| Pointer::decode(key, entry)).collect();
+        // The page cache may hold a damaged copy of a value that is intact on the disk.
         if reads_cache {
             pointers.iter().try_for_each(|pointer| self.values.read(*pointer).map(drop))?;
         }

@@ -1,4 +1,4 @@
-//! Frees a generation whose lock has outlived its owner.
+//! Makes a *generation* (the directory of one sled database) usable again when its file lock has outlived its owner.
 //!
 //! sled locks its file `db`, and releases the lock only by closing the file. A child that the host has forked without an exec has a copy of
 //! that descriptor, and so keeps the lock for as long as it lives. sled does not expose the descriptor, so it cannot be unlocked. The

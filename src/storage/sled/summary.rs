@@ -1,8 +1,8 @@
 //! sled's summaries of its pages (`snap.POSITION`), which it writes when it opens a database, and reads at the next open.
 //!
-//! The log alone holds the same information, and sled trusts a summary blindly. If a copy of the directory is copied back over it, the
-//! remaining summary describes another log, and sled fails, or overwrites intact pages. So a summary is used only to get past damage in the
-//! log. Either way, the history's checksums decide whether the state is intact.
+//! The log alone holds the same information, and sled trusts a summary blindly. If an operator copies an older backup over the directory, a
+//! newer summary stays behind and describes another log. sled then fails, or overwrites intact pages. So summaries are removed before
+//! opening, unless they are needed to get past damage in the log. Either way, the history's checksums decide whether the state is intact.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -16,7 +16,7 @@ use crate::storage::uncached;
 const PREFIX: &str = "snap.";
 const UNFINISHED: &str = ".generating";
 
-/// The files of a generation that sled reads only when it is opened: its settings, and the summaries.
+/// The files in a database's directory that sled reads only when it is opened: its settings, and the summaries.
 pub(super) fn small_files(path: &Path) -> impl Iterator<Item = PathBuf> {
     let files = list_with_prefix(path, "").unwrap_or_default().into_iter();
     files.filter(|(name, _)| name == "conf" || (name.starts_with(PREFIX) && !name.ends_with(UNFINISHED))).map(|(_, file)| file)
@@ -33,8 +33,8 @@ pub(super) fn verify_small_file(path: &Path) -> Result<()> {
     }
 }
 
-/// Removes the summaries before a generation is opened. If the log is suspect, intact summaries stay: with a summary, sled skips the older
-/// part of the log, where the damage may be.
+/// Removes the summaries before a database is opened. If the log may be damaged, intact summaries stay: with a summary, sled skips the
+/// older part of the log, where the damage may be.
 ///
 /// # Errors
 /// `Io`.

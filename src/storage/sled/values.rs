@@ -1,7 +1,8 @@
 //! Value files: append-only files that hold the large values of a store, while sled holds a [`Pointer`] to each.
 //!
-//! sled rewrites a page as its entries change, and returns space only when the whole database is copied. The history, however, mostly dies
-//! in the order in which it was written. In a file of their own, such values are written once, and freed by removing the file.
+//! sled rewrites a page as its entries change, and returns space only when the whole database is copied. The history's values, however, are
+//! mostly deleted in the order in which they were written. In append-only files, they are written only once, and freed a whole file at a
+//! time.
 //!
 //! ```text
 //! values-0000001/          0700; created with the first large value
@@ -9,13 +10,13 @@
 //!   0000000009             the active file, to which values are appended
 //! ```
 //!
-//! A file without live values is removed. If the waste in the other files exceeds half of their live bytes, the live values are moved out
-//! of the emptiest file, which shrinks from its end.
+//! A file without live values is removed. In the other files, deleted values remain as *waste*. If that exceeds about half of the live
+//! bytes, the live values are moved out of the emptiest file, which shrinks from its end.
 //!
 //! # Invariants
 //! - A value is durable before its pointer is passed to sled, and its space is freed only when the pointer's removal is durable.
-//! - Only sled's pointers determine which values are live. The [`Ledger`] is rebuilt from them when the store is opened, so bytes that a
-//!   crash has left in a file are simply waste.
+//! - Only sled's pointers determine which values are live. The [`Ledger`], which tracks the live values of each file, is rebuilt from the
+//!   pointers when the store is opened, so bytes that a crash has left in a file are simply waste.
 //! - One thread at a time appends or frees. Any thread may read.
 
 use std::collections::BTreeMap;
@@ -151,7 +152,7 @@ impl ValueFiles {
         value.into()
     }
 
-    /// Verifies values as they are on the disk, and returns their size.
+    /// Verifies values, bypassing the page cache, and returns their size. Adjacent values are read together.
     ///
     /// # Errors
     /// `Corrupt`, `Io`.
@@ -204,6 +205,7 @@ impl ValueFiles {
             bytes += value.len();
             if bytes >= WRITE_BYTES || index + 1 == values.len() {
                 write_all_vectored_at(file, &mut slices, offset)?;
+                // Let the disk work on this part while the next is copied, which shortens the final sync.
                 if self.fsync && index + 1 < values.len() {
                     system::start_writeback(file, offset, bytes as u64);
                 }

@@ -1,4 +1,5 @@
-//! The thread on which a generation makes the calls that wait for sled's own threads, while the caller watches it.
+//! A helper thread for the calls into sled that may hang, such as a flush. The caller *watches* the call: it waits with a timeout, and
+//! checks on sled's own threads meanwhile.
 //!
 //! sled does its I/O on one pool of threads for the whole process, and waits for that pool without a timeout. Two faults make it wait
 //! forever:
@@ -6,10 +7,10 @@
 //! | fault | the watching caller |
 //! |---|---|
 //! | a thread of the pool has panicked | gives up after a timeout |
-//! | the pool has no thread, because the process was at its limit when sled was first used | makes sled start one |
+//! | the pool has no thread, because the process was at its thread limit when sled was first used | makes sled start one |
 //!
-//! The thread lives as long as its generation, so that a flush never needs a new one. A rewrite passes it on to the next generation:
-//! opening a database allocates 8 MB, which glibc would keep in the arena of each new thread.
+//! The thread lives as long as its database, so that a flush never needs a new one. When the data is rewritten into a new database, that
+//! one takes the thread over: opening a database allocates 8 MB, which glibc would keep in the arena of each new thread.
 
 use std::io;
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
@@ -44,7 +45,7 @@ impl WatchedThread {
         JobThread::start("quorate-flush").map(WatchedThread)
     }
 
-    /// Runs a call that must not panic. Returns `None` after [`TIMEOUT`].
+    /// Runs a call that must not panic. Returns `None` after [`TIMEOUT`], and then detaches the thread, which may never finish.
     pub fn run<T: Send + 'static>(&self, call: impl FnOnce() -> T + Send + 'static) -> Option<T> {
         watch(&self.0.submit(call)).inspect_err(|_| self.0.detach()).ok()
     }
@@ -75,7 +76,7 @@ fn watch<T>(outcome: &Receiver<T>) -> Result<T, RecvTimeoutError> {
     watched
 }
 
-/// Queues enough jobs to make sled start a thread. It has no interface for that.
+/// Makes sled start a thread. sled has no interface for that, so this queues jobs by writing to a temporary `scratch` database.
 fn revive_pool(scratch: &mut Option<Db>) -> ::sled::Result<()> {
     // Check first that the system allows a new thread. sled counts a refused thread as a running one, and starts no more once it has
     // counted 128.

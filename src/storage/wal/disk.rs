@@ -4,9 +4,10 @@
 //! tests and simulations. `SimDisk` tracks which data is durable, and can simulate power cuts, a full disk and I/O errors. Names are plain
 //! file names in the log's directory.
 //!
-//! Callers rely on the following. `sync` of a file covers all bytes written before the call, and the file's length. `sync` of the directory
-//! covers every earlier create, rename and remove. After a failed `sync` it is unknown which data is durable, and the sync must never be
-//! retried without writing the data again.
+//! The log consists of preallocated files, called *segments*, and appends to them in *frames*, each of which is one durable write. Callers
+//! rely on the following. `sync` of a file covers all bytes written before the call, and the file's length. `sync` of the directory covers
+//! every earlier create, rename and remove. After a failed `sync` it is unknown which data is durable, and the sync must never be retried
+//! without writing the data again.
 //!
 //! # Direct I/O
 //! If the file system supports it, a frame is written with one direct write of whole blocks, which returns when the blocks are durable
@@ -30,7 +31,8 @@ use crate::util::sync::lock;
 /// The unit of direct writes: the largest block size of common disks, and the size of a page.
 const BLOCK: usize = 4096;
 
-/// The largest direct write: any frame but that of a huge entry. It is limited because the data is copied into aligned blocks.
+/// The largest direct write. It covers every frame, except one that holds a single oversized entry. There is a limit because the data must
+/// first be copied into an aligned buffer.
 const DIRECT_BYTES_MAX: usize = super::MAX_FRAME_BYTES + BLOCK;
 
 /// Memory for the blocks of a direct write, plus one extra block for alignment to [`BLOCK`]. The files of a directory share it, because
@@ -190,6 +192,7 @@ impl Disk for Directory {
             return Ok(());
         }
 
+        // The slow path, for a new or changed file: check that the file exists, and that the directory is still the same one.
         let path = self.path.join(name);
         let id = FileId::of(&path);
         // Unlike `stat`, `access` does not make the kernel keep finer timestamps for the file, which would slow the next write.
@@ -197,7 +200,8 @@ impl Disk for Directory {
             return Err(files::vanished(&path));
         }
 
-        // Compare device and inode: a replaced link or a changed mode still leads to the same directory.
+        // Another disk may have been mounted at the path. Compare device and inode, which ignores harmless changes such as a recreated
+        // link. A failed lookup proves nothing.
         let Ok(directory) = fs::metadata(&self.path).map(FileId::from) else { return Ok(()) };
         if directory != *self.identity.get_or_init(|| directory) {
             return Err(files::vanished(&path));
@@ -251,6 +255,7 @@ impl DirectFile {
         let from = offset - offset % BLOCK as u64;
         let to = end.next_multiple_of(BLOCK as u64);
         let before = (offset - from) as usize;
+        // If this write does not continue the previous one, read the start of its first block from the file.
         if self.end != offset {
             self.tail.resize(before, 0);
             cached.read_exact_at(&mut self.tail, from)?;
@@ -330,6 +335,7 @@ impl DiskFile for RealFile {
             if file.append_at(&self.file, buf, offset)? {
                 return Ok(());
             }
+            // The file system has refused the direct write. Use the page cache from now on.
             *direct = None;
         }
         drop(direct);

@@ -1,10 +1,14 @@
 //! The format of a segment: its header, its frames, the records in them, and the decoder that verifies a file.
 //!
+//! A *segment* is one file of the Raft log. A *frame* is a group of *records* that is written with one durable write. Segments and frames
+//! are numbered separately, and each header holds its own `sequence`. A frame is written only after the previous one is durable, so only
+//! the last frame can be *torn*, that is, partly written at a crash.
+//!
 //! All numbers are little-endian; every checksum is CRC-32C.
 //!
 //! ```text
 //! segment   header (64 bytes), then frames, each aligned to 8 bytes, then unused bytes up to the capacity
-//! header    magic "qrtrlog\n" | version u32 | 0 u32 | sequence u64 | salt u64 | capacity u64 | 0 x 20 | crc u32
+//! header    magic "qrtrlog\n" | version u32 | 0 u32 | sequence u64 | salt u64 | capacity u64 | 20 zero bytes | crc u32
 //! frame     magic u32 | body length u32 | salt u64 | sequence u64 | records u32 | digest u32 | 0 u32 | crc of these 36 bytes u32 | body
 //! record    crc u32 | length u32 | kind u8 | data        (the crc is seeded with the salt's crc and covers the rest of the record)
 //! log id    term u64 | node u64 | index u64
@@ -12,7 +16,8 @@
 //!
 //! A frame's *digest* is a checksum over the checksums of its records: each payload byte is checksummed only once, and a single record can
 //! still be verified when it is read back. A *mark* is a frame with a different magic number. It repeats the sequence number of the
-//! preceding frame and states that the preceding frame is durable. The next frame overwrites the mark.
+//! preceding frame and states that the preceding frame is durable, so that later damage to that frame is not mistaken for a torn write. The
+//! next frame overwrites the mark.
 //!
 //! The *salt* is a random number, new for each use of a file. It invalidates the former content of a recycled file, and because
 //! no client can know the salt, no stored value can be mistaken for a frame.
@@ -119,7 +124,8 @@ pub enum LogRecord<'a> {
     Vote(&'a [u8]),
     /// The committed log id, as opaque bytes.
     Committed(&'a [u8]),
-    /// The state before this segment. It is the first record of the segment's first frame.
+    /// The state of the log before this segment, so that older segments can be removed. It is the first record of the segment's first
+    /// frame.
     Checkpoint { first: u64, vote: Option<&'a [u8]>, committed: Option<&'a [u8]>, purged: Option<LogId>, last: Option<LogId> },
 }
 
@@ -337,7 +343,7 @@ pub struct SegmentScan {
     pub frames: u64,
     pub last_offset: u64,
     pub last_frame: u64,
-    /// The offset of the next frame.
+    /// The offset just past the last frame, where the next one is to be written.
     pub end: u64,
     pub tail: SegmentTail,
 }
@@ -409,7 +415,8 @@ pub fn decode_segment<'a>(
     }
     scan.end = offset as u64;
 
-    // No intact frame follows. That is the end of the segment, unless a later header proves that frame `next` was once durable.
+    // No intact frame follows. Normally that is the end of the segment. But if a later header proves that frame `next` was once durable,
+    // that frame is damaged.
     let Some(next) = next else {
         return Err(SegmentError::Damaged { offset: offset as u64, what: "the first frame of the oldest segment is not readable".into() });
     };
@@ -421,6 +428,7 @@ pub fn decode_segment<'a>(
         return Err(SegmentError::Damaged { offset: offset as u64, what });
     }
 
+    // Classify the bytes after the last frame. If they have this segment's salt where a frame header would, they are a torn frame.
     if scan.tail != SegmentTail::Marked {
         let blank = rest.iter().take(FRAME_HEADER_LEN).all(|byte| *byte == 0);
         let is_own_frame = u64_at(rest, 8) == Some(salt) && u32_at(rest, 0) != Some(MARK_MAGIC);

@@ -26,8 +26,8 @@ pub(super) struct LocationIndex {
     /// The index of `locations[0]`, or of the next entry.
     first: u64,
     locations: VecDeque<RecordLocation>,
-    /// Pairs of (first index, segment). The entries from that index up to the next run's first index are in that segment. The first run
-    /// covers `first`.
+    /// One *run* per segment: the index of its first entry, and the segment's sequence number. A run ends where the next one begins. The
+    /// first run covers `first`.
     runs: VecDeque<(u64, u64)>,
 }
 
@@ -137,7 +137,8 @@ const CACHED_OVERHEAD: usize = 80;
 #[derive(Debug, Default)]
 pub(super) struct EntryCache {
     first: u64,
-    /// Each entry with the ticket of its write request; see [`push`](Self::push).
+    /// Each entry with the *ticket* of its write request. Tickets number the requests in queue order, so one number says which entries are
+    /// durable.
     items: VecDeque<(LogEntry, u64)>,
     bytes: usize,
     limit: usize,

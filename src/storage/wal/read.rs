@@ -1,4 +1,5 @@
-//! Reading entries, from the cache and from segment files.
+//! Reading entries, from the cache and from segment files. The lock is held only to collect cached entries and the locations of the others;
+//! the files are read after it is released.
 
 use std::io::ErrorKind;
 
@@ -43,6 +44,7 @@ impl EntryRun {
         })?;
 
         let bytes = Bytes::from(bytes);
+        // The checksums of records are seeded with the segment's random salt, so the old content of a recycled file never passes.
         let seed = seed_of(self.segment.salt);
         for (location, index) in self.locations.iter().zip(self.first..) {
             let at = location.offset.saturating_sub(head.offset) as usize;

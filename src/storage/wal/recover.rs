@@ -1,5 +1,10 @@
 //! Opening a log: reads and checks every segment, rebuilds the state, then repairs the end.
 //!
+//! A *segment* is one file of the log. It holds *frames*, each of which is one durable write of several *records*. A *torn write* is a last
+//! frame that a crash left incomplete. A *mark* after the last frame states that this frame is durable. A segment's first record is a
+//! *checkpoint* of the log's state up to there. A *spare* is an unused file that is kept for reuse, and each use of a file has a new random
+//! *salt*, which invalidates its old content.
+//!
 //! [`load`] is read-only, and is also used by offline tools. [`Repair::apply`] then removes a torn write, rewrites the last frame and its
 //! mark, syncs, and turns files without frames into spares. Nothing is modified until everything is verified. A caller can run further
 //! checks between the two steps: an apparent torn write may really be a damaged frame, with entries that other members still hold.
@@ -58,7 +63,8 @@ impl Replay {
                 }
                 let is_oldest_segment = self.segment.replace(segment).is_none();
                 if is_oldest_segment {
-                    // Entries before the oldest segment are gone. If they were not purged, `complete` finds them missing.
+                    // The files with earlier entries are gone, so the locations start here. If those entries were not purged, `complete`
+                    // reports them as missing.
                     self.locations.purge(next);
                 } else if *log != (LogState { committed: log.committed.clone(), ..before.unwrap_or_default() }) {
                     // The comparison ignores the committed id. The checkpoint's may be newer, because not every id is written to a frame.
@@ -69,7 +75,8 @@ impl Replay {
                 let offset = u32::try_from(scanned.offset).map_err(|_| "an entry's offset exceeds 4 GiB")?;
                 self.locations.push(id.index, segment, RecordLocation { offset, len: scanned.len });
                 self.terms.push(id);
-                // These entries are durable already, so they get ticket 0, and may be evicted at once.
+                // The cache evicts an entry only once its write request, identified by a ticket number, is durable. These entries already
+                // are, so they get ticket 0, and may be evicted at once.
                 self.cache.push(LogEntry { id, payload: Bytes::copy_from_slice(payload) }, 0);
                 self.cache.evict(0, &mut self.evicted);
                 self.evicted.clear();
@@ -127,7 +134,8 @@ pub(super) struct Repair {
 struct LogEnd {
     segment: Segment,
     scan: SegmentScan,
-    /// The file's content from the start of the last frame to the end of that frame, or to the last byte of a torn write.
+    /// The file's content from the start of the last frame on. It ends with that frame, or with the last nonzero byte if a torn write or
+    /// old content follows.
     rest: Vec<u8>,
 }
 
@@ -242,7 +250,7 @@ impl LoadedLog {
     /// Splits the loaded log into its state and the repairs that must run before the log is written to.
     pub(super) fn into_state(self) -> (WalState, Repair) {
         let LoadedLog { replay: Replay { log, locations, terms, cache, .. }, segments, repair } = self;
-        // Version 0 means that there is no committed id.
+        // The version counts the changes of the committed id, so that the writer notices them. It is 0 if there is no such id.
         let committed_version = u64::from(log.committed.is_some());
         (WalState { committed_version, log, terms, cache, locations, segments, ..WalState::default() }, repair)
     }
@@ -352,7 +360,7 @@ impl LogEnd {
             move |e| Error::io(operation, path, e)
         };
         segment.file.write_at(self.rest(scan.last_offset, scan.end), scan.last_offset).map_err(fail("write to"))?;
-        // If the mark were durable before the frame, a crash here would look like damage.
+        // Sync before writing the mark. Otherwise a crash could leave the mark without its frame, which would look like damage.
         segment.file.sync().map_err(fail("sync"))?;
         let mut mark = FrameBuilder::default();
         mark.begin(segment.salt, MAX_FRAME_BYTES);

@@ -1,7 +1,10 @@
-//! Verifies the segments of a log that is in use, and gets rid of damaged ones.
+//! The *scrub*: verifies the segments (files) of a log that is in use, and gets rid of damaged ones. A segment holds consecutively numbered
+//! *frames*, each of which was one durable write. The *current* segment is being written, and the *prepared* one is the empty file that
+//! follows it.
 //!
 //! A member with a damaged log cannot start again. While it runs, however, its vote is in memory, and its entries soon reach the state. So
-//! the log moves on to a new segment, which begins with a checkpoint, and the damaged one is [purged](Wal::first_within) early.
+//! the log moves on to a new segment, whose first record repeats the vote and the log's bounds. The damaged segment is then
+//! [purged](Wal::first_within) early.
 
 use std::path::Path;
 
@@ -64,7 +67,7 @@ impl Wal {
 
         let Err(error) = cursor.verify(&self.shared.disk.path(&segment.name), &segment, end) else { return Ok(true) };
         let state = self.shared.lock();
-        // The file may have been recycled during the read.
+        // The file may have been purged and recycled during the read, which is not damage. Each use of a file has its own random salt.
         if !state.stored_segments().any(|stored| stored.salt == segment.salt) {
             return Ok(true);
         }
@@ -102,6 +105,7 @@ impl LogCursor {
     fn verify(&mut self, path: &Path, segment: &Segment, end: Option<u64>) -> Result<()> {
         let damaged = |offset, what: &str| Err(Error::Corrupt { path: path.to_owned(), offset: Some(offset), what: what.into() });
         let mut rest = uncached::read(path, self.offset, STEP_BYTES)?;
+        // If the first frame is larger than a step, read again to get all of it.
         if let Some((_, len)) = peek_frame(&rest, segment.salt).filter(|(_, len)| *len > STEP_BYTES) {
             rest = uncached::read(path, self.offset, len)?;
         }

@@ -65,20 +65,22 @@ struct SimDiskState {
     inodes: BTreeMap<u64, Inode>,
     names: BTreeMap<String, u64>,
     durable_names: BTreeMap<String, u64>,
+    /// The creates, renames and removes since the directory was last synced.
     pending: Vec<NameOp>,
     next_inode: u64,
     rng: Rng,
-    /// Without power every call fails. `era` invalidates handles from before a power cut.
+    /// While `off` is set, every call fails. `era` counts the power cuts and kills, and a file handle from an earlier era stays invalid.
     off: bool,
     era: u64,
     /// The percentage of sectors that survive a power cut, if it is not random.
     survival: Option<usize>,
-    /// Cuts the power after this many more changes.
+    /// Cuts the power after this many more *changes*: writes, syncs, reservations, creates, renames and removes.
     cut_in: Option<u64>,
     /// The number of file syncs, or writes, that succeed before one fails.
     fail_sync_in: Option<u64>,
     fail_write_in: Option<u64>,
     free: u64,
+    /// While set, file syncs block. `hold_creates` does the same for creates, and `waiting` counts the blocked calls.
     hold_syncs: bool,
     refuses_overwrites: bool,
     hold_creates: bool,
@@ -130,6 +132,8 @@ impl SimDiskState {
         self.cut_in = None;
         self.off = true;
         self.era += 1;
+
+        // For each file, the new length and each unsynced sector survive independently, with `chance` percent.
         let chance = self.survival.unwrap_or([0, 10, 50, 90, 100][self.rng.below(5)]);
         for inode in self.inodes.values_mut() {
             let mut rng = self.rng.clone();
@@ -149,6 +153,8 @@ impl SimDiskState {
             inode.durable.truncate(len);
             inode.live = inode.durable.clone();
         }
+
+        // A random prefix of the unsynced directory operations survives. Files that end up without a name are gone.
         let survive = self.rng.below(self.pending.len() + 1);
         for op in self.pending.drain(..).take(survive) {
             apply(&mut self.durable_names, &op);
@@ -385,6 +391,7 @@ impl DiskFile for SimFile {
         inner.alive(self.era)?;
         let fails = inner.fail_write_in == Some(0);
         inner.fail_write_in = inner.fail_write_in.and_then(|left| left.checked_sub(1));
+        // A failing write still writes a random prefix.
         let part = if fails { inner.rng.below(buf.len() + 1) } else { buf.len() };
         let buf = &buf[..part];
         let start = offset as usize;

@@ -1,4 +1,6 @@
-//! The space thread: prepares the next segment, and recycles or removes purged segments.
+//! The space thread: prepares the next segment, and recycles or removes purged segments. A *segment* is one file of the Raft log. To
+//! *prepare* it is to allocate its space, fill it with zeros and write its header, so that later syncs are cheap. The header holds a new
+//! random *salt*, which invalidates any old content of the file.
 //!
 //! These operations are slow, but nothing waits for this thread unless a segment fills up before the next one is ready. A crash after any
 //! step leaves a valid directory, because a file gets its segment's name only when it is complete and durable, and a purged segment is
@@ -42,8 +44,8 @@ const OVERSIZE_STEP: u64 = 4096;
 const SYNC: &str = "sync";
 const RESERVE: &str = "reserve space for the log in";
 
-/// The name of a purged segment that waits to be reused. It contains the old salt, because two spares may have had the same sequence
-/// number.
+/// The file name of a spare. It is made from the old salt, because sequence numbers are not unique: a segment that was prepared but never
+/// used becomes a spare too, and its number is used again.
 pub(super) fn spare_name(salt: u64) -> String {
     format!("{salt:016x}.spare")
 }
@@ -97,7 +99,7 @@ pub(super) fn run(shared: Arc<WalShared>) {
     }
 }
 
-/// Runs the next task, if there is one: a simulation calls this instead of running the thread.
+/// Runs the next task, if there is one: a simulation calls this instead of running the thread. Returns whether a task ran without failing.
 pub(super) fn step(shared: &WalShared) -> bool {
     let mut paused = Paused::default();
     let task = {
@@ -131,6 +133,7 @@ fn next_task(state: &mut WalState, paused: &Paused, usual: u64) -> Option<SpaceT
         return Some(SpaceTask::RemoveSpares(std::mem::take(&mut state.spares)));
     }
 
+    // `next_bytes_min` is the size that a waiting request needs, or 0.
     let is_prepared = state.next.as_ref().is_some_and(|next| next.capacity >= state.next_bytes_min);
     if paused.prepare || is_prepared || expects_spare(state, usual) {
         return None;
@@ -151,6 +154,7 @@ fn next_task(state: &mut WalState, paused: &Paused, usual: u64) -> Option<SpaceT
 /// the first quarter of the current segment: if the disk then turns out to be full, the rest of the segment still has room for everything
 /// that a member has in flight.
 pub(super) fn expects_spare(state: &WalState, usual: u64) -> bool {
+    // Only an older segment of the full size would be kept as a spare.
     let has_older = || state.segments.values().rev().skip(1).any(|segment| segment.capacity == usual);
     usual >= SPARE_WORTH_WAITING
         && state.next_bytes_min == 0
@@ -189,8 +193,8 @@ fn run_task(shared: &WalShared, task: SpaceTask, paused: &mut Paused) {
             let current = shared.lock().segments.last_key_value().map(|(_, segment)| segment.file.clone());
             let _ = current.map(|file| file.fill_holes());
 
-            // Halve a new file until the disk would still have room for a usual segment besides it. Keep halving if it does not fit even
-            // so.
+            // On a nearly full disk, halve the size of a new file until it leaves as much space free as a full-size segment takes. If the
+            // preparation still fails for lack of space, the second loop keeps halving.
             let smaller = |capacity: u64| (capacity / 2 >= least).then(|| (capacity / 2).next_multiple_of(OVERSIZE_STEP));
             while spare.is_none()
                 && shared.disk.free() < capacity.saturating_add(shared.options.segment_bytes)
@@ -246,7 +250,8 @@ fn discard(disk: &dyn Disk, segment: &Segment, keep: bool) -> SpaceResult<()> {
 /// Publishes the outcome of a preparation. Returns whether preparing should pause.
 fn publish(shared: &WalShared, made: SpaceResult<Segment>) -> bool {
     let mut state = shared.lock();
-    // Callers stop waiting once the segment is ready or the disk is full, but keep waiting during a shortage of descriptors.
+    // `awaits_next` says that callers are holding entries back for this segment. They stop waiting once it is ready or the disk is full,
+    // but keep waiting during a shortage of descriptors.
     state.awaits_next &= matches!(&made, Err(SpaceFailure::Temporary(error)) if error.is_shortage());
     let pause = match made {
         Ok(segment) => {

@@ -1,13 +1,15 @@
 //! The state shared by the log's callers, its writer thread and its space thread.
 //!
 //! A caller checks that its request can be [admitted](WalState::admit), [queues](WalState::enqueue) it, and [wakes](WalShared::wake) the
-//! writer thread. That thread writes queued requests as frames, and publishes them once they are durable. The space thread prepares the
-//! next segment, and recycles or removes purged ones.
+//! writer thread. That thread writes queued requests in *frames*, each of which is one durable write. It then *publishes* them: it records
+//! here that they are durable, and runs their callbacks. The space thread prepares the next segment file, and recycles or removes purged
+//! ones.
 //!
 //! # Invariants
 //! - A single lock protects the state, and is never held during a file operation.
 //! - Each request gets a ticket, a number that increases in the order of queueing.
-//! - A committed id is never written before the requests that preceded it.
+//! - The *committed id*, the id of Raft's last committed entry, is not queued: it rides along with a later write. It is never written
+//!   before the requests that preceded it.
 //! - Entries leave a [reserve](WriteRequest::floor) at the end of a segment, so that votes, truncations and purges fit on a full disk.
 //! - Once the log has failed, every request is refused with the first error.
 
@@ -83,6 +85,7 @@ pub(super) struct QueuedWrite {
 pub(super) struct Segment {
     pub(super) sequence: u64,
     pub(super) name: Arc<str>,
+    /// A random number, new for each use of the file. It is part of every checksum, which invalidates the file's old content.
     pub(super) salt: u64,
     pub(super) capacity: u64,
     pub(super) file: Arc<dyn DiskFile>,
@@ -146,18 +149,19 @@ pub(super) struct WalState {
     /// The location of each durable entry, and the segments that hold them. The last segment is the segment being written.
     pub(super) locations: LocationIndex,
     pub(super) segments: BTreeMap<u64, Segment>,
-    /// Bytes left in the last segment, without those reserved for a mark.
+    /// Bytes left in the last segment, without those reserved for a *mark*, the trailer that confirms the last frame as durable.
     pub(super) room: u64,
 
     /// The prepared next segment.
     pub(super) next: Option<Segment>,
     /// Whether a caller is holding entries back until the next segment is prepared.
     pub(super) awaits_next: bool,
-    /// The size that the next segment must have for a waiting request to fit; 0 if no request has asked for one since the last switch.
+    /// The size that the next segment must have for a waiting request to fit. It returns to 0 when the writer switches segments.
     pub(super) next_bytes_min: u64,
     /// The error of the last attempt to prepare the next segment, if it failed: a full disk, or a shortage of descriptors.
     pub(super) prepare_error: Option<Error>,
-    /// Whether writing the current frame failed because the disk is full, although its space was reserved.
+    /// Whether writing the current frame failed because the disk is full. That can happen on a copy-on-write file system, although the
+    /// space was reserved.
     pub(super) is_blocked: bool,
     /// Whether the spares are to be removed, because their space is needed.
     pub(super) drops_spares: bool,
@@ -171,7 +175,7 @@ pub(super) struct WalState {
     /// The metrics as of the last published frame.
     pub(super) metrics: WalMetrics,
 
-    /// Whether the log was repaired after reading, and accepts writes.
+    /// Whether `Wal::accept` has repaired the end of the log after reading it. Until then, writes are refused.
     pub(super) accepted: bool,
     /// The first fatal error.
     pub(super) failed: Option<Error>,
@@ -321,7 +325,8 @@ impl WalState {
         Ok(())
     }
 
-    /// Whether the writer should switch segments early: the current one is damaged, and the next one is ready.
+    /// Whether the writer should switch segments early to leave damage behind: the next segment is ready, and either it or the current one
+    /// is damaged. A damaged next segment has to be entered before it can be left and purged.
     pub(super) fn should_leave_segment(&self) -> bool {
         self.next.as_ref().is_some_and(|next| self.damaged.is_some_and(|damaged| damaged + 1 >= next.sequence))
     }

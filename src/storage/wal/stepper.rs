@@ -1,8 +1,8 @@
 //! The log without threads, for simulations: a [`Stepper`] does the threads' work step by step on a [simulated disk](super::sim).
 //!
-//! It runs the same code as the threads, but waits differently: it takes the requests of a frame from the queue,
-//! lets the simulated time of a disk write pass, and only then writes and syncs the frame. If the power fails in between, the frame
-//! may be lost, partly written or complete; see [`Stepper::lose_power`].
+//! It runs the same code as the threads, but waits differently: it takes the requests for one *frame* (one durable write) from the queue,
+//! lets the simulated time of a disk write pass, and only then writes and syncs the frame. If the power fails in between, the frame may be
+//! lost, partly written or complete; see [`Stepper::lose_power`].
 
 use super::sim::SimDisk;
 use super::state::WalShared;
@@ -40,7 +40,7 @@ impl Stepper {
     /// Writes the queued requests, each frame after a `delay`. Returns when the log has failed or was closed.
     pub async fn drive<F: Future<Output = ()>>(self: Arc<Self>, mut delay: impl FnMut() -> F) {
         let Some(wakeup) = &self.shared.stepper else { return };
-        // Whether the writer has been idle for `MARK_DELAY`, as in `LogWriter::wait_for_task`.
+        // Whether the writer has been idle for `MARK_DELAY`. Only then does it write the *mark*, which confirms the last frame as durable.
         let mut napped = false;
         loop {
             while space::step(&self.shared) {}
@@ -59,7 +59,8 @@ impl Stepper {
                     }
                 }
                 Ok(Some(WriterTask::Close)) | Err(_) => return,
-                // Sleep instead of waiting for a notification: each failed preparation notifies this task, which would then spin.
+                // Preparing the next segment has failed. Sleep instead of waiting for a notification: each failed attempt notifies this
+                // task, which would then spin.
                 Ok(None) if self.shared.lock().prepare_error.is_some() => {
                     tokio::time::sleep(MARK_DELAY).await;
                     napped = true;
@@ -79,7 +80,8 @@ impl Stepper {
     /// The log's fatal error.
     pub fn drain(&self) -> Result<()> {
         let mut writer = lock(&self.writer);
-        // A step may only reorder the requests and publish nothing, so stop after two such steps in a row.
+        // On a full disk, a step may complete no request, but move a purge to the front for the next step to write. So give up only after
+        // two steps in a row have completed nothing.
         let mut idle_steps = 0;
         while idle_steps < 2
             && let Some(WriterTask::Flush) = writer.take_task(false)?

@@ -3,6 +3,11 @@
 //! Only this thread writes to the current segment. It holds the state lock only to take the queue (a swap) and to publish durable requests,
 //! never during a file operation.
 //!
+//! A *frame* is one durable write, with a *record* for each of its requests. A *barrier* is a request without a record, which only waits
+//! for earlier ones. The first frame of each segment file begins with a *checkpoint* of the log's state. When the writer is idle, it
+//! appends a *mark*, which confirms the last frame as durable. The *committed id*, the id of Raft's last committed entry, is not a request:
+//! it rides along in a frame or a mark. The *space thread* prepares the next segment.
+//!
 //! # Alternatives
 //! Handing each write to this thread costs a wake-up, but no alternative was clearly faster.
 //!
@@ -35,7 +40,8 @@ const FULL_RETRY: Duration = Duration::from_millis(if cfg!(test) { 2 } else { 20
 /// A queue whose capacity has grown beyond this many items is freed once it is empty.
 const KEPT_CAPACITY: usize = 64 << 10;
 
-/// The reason that the thread exits early. If `poison` is set, the log must not be written to again.
+/// The reason that the thread exits early. If `poison` is set, the error becomes the log's fatal error. It is unset if the log was closed
+/// while waiting for space, which fails only the remaining requests.
 pub(super) struct WriterStop {
     error: Error,
     poison: bool,
@@ -73,7 +79,8 @@ pub(super) struct LogWriter {
     mark_synced: bool,
     /// The [version](WalState::committed_version) of the last committed id that was written to a frame.
     frame_committed: u64,
-    /// The version as of the last mark. It is tracked separately because the next frame overwrites the mark, and must repeat its id.
+    /// The version of the committed id as of the last mark. It is tracked separately, because an id in a mark does not last: the next frame
+    /// overwrites the mark, and must write the id again.
     marked_committed: u64,
 }
 
@@ -217,7 +224,8 @@ impl LogWriter {
 
         // Switch to the next segment if the first record does not fit, or the current segment is damaged.
         let mut is_new_segment = false;
-        // `leave_damaged_segment` requests a switch by queueing a vote, so frames without a vote skip the check and its lock.
+        // To get away from a damaged segment, `Wal::leave_damaged_segment` queues the current vote again. So only a frame with a vote needs
+        // this check, which takes the lock.
         let has_vote = self.taken.iter().any(|queued| matches!(queued.request, WriteRequest::Vote(_)));
         let is_leaving = has_vote && self.shared.lock().should_leave_segment();
         if is_leaving || self.position.offset + FRAME_OVERHEAD + len > self.limit(floor) {
@@ -265,7 +273,8 @@ impl LogWriter {
             count += 1;
         }
 
-        // Add the committed id if it is new, and this frame completes the requests that preceded it.
+        // Add the committed id if it has changed, and all requests that preceded it are in this frame or earlier ones. A new segment's
+        // first frame skips this, and carries an id only in its checkpoint.
         let (committed, version, is_space_low) = {
             let state = self.shared.lock();
             let (committed, version) = state.writable_committed(self.taken.iter().skip(count));
@@ -321,7 +330,8 @@ impl LogWriter {
             cost += queued.request.cost();
             match &queued.request {
                 WriteRequest::Entry(entry) => {
-                    // Only the tickets of entries count, because a purge may have overtaken entries with lower tickets.
+                    // Tickets number the requests in queue order, and the cache may evict entries up to the ticket `durable`. A purge's
+                    // ticket must not count, because the purge may have overtaken entries that are not written yet.
                     durable = Some(queued.ticket);
                     locations.next().into_iter().for_each(|location| state.locations.push(entry.id.index, current, location));
                 }
@@ -336,7 +346,8 @@ impl LogWriter {
         state.published += 1;
         state.is_blocked = false;
 
-        // The space thread waits for a spare only while the segment has plenty of room. Wake it if this frame ends that wait.
+        // While this segment has plenty of room, the space thread delays preparing the next one, hoping to reuse a purged file (a *spare*).
+        // Wake it if this frame ends that wait.
         let expected_spare = space::expects_spare(&state, self.shared.options.segment_bytes);
         state.room = self.limit(0).saturating_sub(self.position.offset);
         let has_waited_enough = expected_spare && !space::expects_spare(&state, self.shared.options.segment_bytes);
@@ -368,9 +379,9 @@ impl LogWriter {
         }
     }
 
-    /// Switches to the next segment, which must have at least `need` bytes, and waits until that segment is ready. If the disk is full, may
-    /// instead move a purge to the front of the queue and return `false` without switching, because the purge fits into the current
-    /// segment.
+    /// Switches to the next segment, which must have at least `need` bytes, and waits until that segment is ready. If the disk is full and
+    /// a purge is waiting, moves the purge to the front instead, and returns `false`: the purge still fits into the current segment, and
+    /// may free space. In a simulation, which cannot block, it also returns `false` instead of waiting.
     fn rotate(&mut self, need: u64) -> Result<bool, WriterStop> {
         let mut state = self.shared.lock();
         loop {

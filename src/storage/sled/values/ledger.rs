@@ -1,11 +1,12 @@
-//! Tracks the live values of each value file, and plans the steps that free space. This module does no I/O.
+//! Tracks the live values of each value file, and plans the steps that free space. *Waste* is the space of deleted values, and the *active*
+//! file is the one to which new values are appended. This module does no I/O.
 //!
 //! A file without live values is freed at once. Otherwise, while there is too much waste, the file with the smallest live share is the
 //! *victim*: its values are moved to the active file, starting from its end, and it is truncated after each step. A step therefore needs
 //! only as much free space as it moves, however large the file is.
 //!
 //! ```text
-//! file 3   [a . . b . . . c . .]     move c    [a . . b]     move a, b     removed
+//! [a . . b . . . c . .]  --move c-->  [a . . b]  --move a, b-->  removed          letters are live values, dots are waste
 //! ```
 //!
 //! # Invariants
@@ -16,8 +17,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::Pointer;
 
-/// The active file is sealed at `FILE_BYTES_MIN`, or at the size of all files divided by `FILE_DIVISOR` if that is more. Each file is kept
-/// open, so their number must grow slowly: 2 GB take about 50 files, and 100 GB about 110.
+/// A new active file is started when the old one reaches `FILE_BYTES_MIN`, or the size of all files divided by `FILE_DIVISOR` if that is
+/// more. Each file is kept open, so their number must grow slowly: 2 GB take about 50 files, and 100 GB about 110.
 const FILE_BYTES_MIN: u64 = 16 << 20;
 const FILE_DIVISOR: u64 = 16;
 
@@ -76,7 +77,8 @@ pub(in crate::storage::sled) struct Ledger {
     /// The highest file number so far.
     newest: u32,
     victim: Option<Victim>,
-    /// The files that a rewrite has chosen to empty, however small the total waste is.
+    /// The files to empty however small the total waste is. They are chosen by a *rewrite*, which reclaims all space, as for `etcdctl
+    /// defrag`.
     condemned: BTreeSet<u32>,
 }
 
@@ -211,6 +213,7 @@ impl Ledger {
         let is_over = self.file_bytes() - self.live_bytes() > waste_max;
         let candidates = self.files.iter().filter(|(file, usage)| self.condemned.contains(file) || (is_over && usage.is_wasteful()));
         let (&file, _) = candidates.min_by_key(|(_, usage)| usage.live_share())?;
+        // If the victim is the active file, the next append starts a new one.
         self.active = self.active.filter(|active| *active != file);
         let mut values: Vec<_> = self.pointers.iter().filter(|(_, pointer)| pointer.file == file).collect();
         values.sort_unstable_by_key(|(_, pointer)| pointer.offset);

@@ -5,8 +5,8 @@
 //! ```
 //!
 //! The seal tells a pointer from an ordinary value. It is the *complement* of the CRC-32C of the key and the preceding bytes. Every value
-//! written by a release without value files ends in that CRC itself, so none of them is mistaken for a pointer. A new value that happens to
-//! look like a pointer is stored in a value file, however small it is.
+//! written by a release without value files ends in the plain CRC, never in its complement, so none of them is mistaken for a pointer. A
+//! new value that happens to look like a pointer is stored in a value file, however small it is.
 
 use bytes::{Buf, BufMut, Bytes};
 
