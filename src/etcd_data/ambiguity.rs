@@ -1,4 +1,5 @@
-//! Finds the entries, among those that the database lacks, whose outcome depends on etcd's patch release.
+//! Converting an etcd data directory replays the WAL entries that have not reached etcd's database. This module finds the *ambiguous* ones
+//! among them, whose outcome depends on etcd's patch release.
 //!
 //! etcd's files record only the minor version. An entry that one patch release applies and another rejects cannot be replayed safely: a
 //! client may have been told either outcome, and other members may have it in their databases.
@@ -7,13 +8,13 @@
 //! |---|---|
 //! | a Txn whose only puts are nested, under a NOSPACE alarm | 3.5.33, 3.6.14, 3.7.1 |
 //! | a Txn without permission for its nested operations, or for the lease or the previous value of a put | 3.5.30, 3.6.11 |
-//! | the grant of an empty range | 3.5.8 |
+//! | a grant of permission on an empty key range | 3.5.8 |
 //! | a password in plain text | 3.5: each member hashed it with its own salt |
 //!
-//! Such an entry makes the conversion refuse the directory, with one exception. The first kind is applied if the cluster has a single
-//! member, and no later entry in the WAL could depend on the outcome. This keeps a write that may have been acknowledged, and breaks no
-//! promise: etcd also applies writes that it answers with `database space exceeded`. The exception does not hold from 3.7 on, where only
-//! one release applied such an entry.
+//! Such an entry makes the conversion refuse the directory, with one exception. A nested put under a NOSPACE alarm is applied if the
+//! cluster has a single member, and no later entry in the WAL could depend on the outcome. This keeps a write that may have been
+//! acknowledged, and breaks no promise: etcd also applies writes that it answers with `database space exceeded`. The exception does not
+//! hold from 3.7 on: only 3.7.0 applied such an entry, so it was most likely rejected.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -76,6 +77,8 @@ pub(super) fn find(dir: &Path, log: &EtcdLog, version: Option<(u32, u32)>, is_al
             over_quota.get_or_insert(index);
         }
 
+        // Refuse a nested put under the alarm if the exception does not apply, or if this later command could depend on its outcome.
+        // Further nested puts under the alarm do not count as such, because a release applies either all of them or none.
         let depends_on_keys =
             matches!(command.op, Some(Op::Put(_) | Op::DeleteRange(_) | Op::Txn(_) | Op::LeaseRevoke(_) | Op::Compaction(_)));
         let found = match over_quota {
@@ -107,8 +110,8 @@ struct Permissions {
     auth: AuthStore,
     /// Whether the version is at least [`STRICT_PERMISSIONS`].
     is_strict: bool,
-    /// For each lease that a user's Txn names, the keys that were ever attached to it. Keys are never removed: an extra key can only cause
-    /// a needless refusal.
+    /// For each lease that an authenticated user's Txn puts a key with, the keys that were ever attached to it. Later releases require
+    /// write permission for all of them. Keys are never removed: an extra key can only cause a needless refusal.
     attached: BTreeMap<i64, BTreeSet<Bytes>>,
 }
 
@@ -129,6 +132,7 @@ impl Permissions {
                 Item::Meta { key, value } => {
                     auth.load(&key, &value).map_err(|what| Error::Corrupt { path: dir.to_owned(), offset: None, what })?;
                 }
+                // Metadata comes first, so the users and roles are complete. The keys are needed only for `attached`.
                 Item::Record { .. } if attached.is_empty() => break,
                 Item::Record { bytes, .. } => {
                     if let Ok(pair) = KeyValueRef::parse(&bytes)
@@ -147,6 +151,7 @@ impl Permissions {
     /// Updates the users, roles and attached keys for a command. Returns a description of the command if it is ambiguous.
     fn apply(&mut self, command: &Command) -> Option<&'static str> {
         let caller = command.caller.clone().unwrap_or_default();
+        // Track the keys that this command may attach to a lease. A change of users or roles counts only if its caller may make it.
         let written = match (&command.op, &command.users) {
             (Some(Op::Put(put)), _) => vec![put],
             (Some(Op::Txn(txn)), _) if self.is_ambiguous(&caller, txn) => return Some("a transaction that lacks a permission"),

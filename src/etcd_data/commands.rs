@@ -1,7 +1,8 @@
 //! Translates between the requests in etcd's log and quorate's commands, in both directions.
 //!
-//! The two differ in where they check alarms. etcd does so when it applies an entry, and quorate when it proposes one. The translation
-//! therefore tracks the [`Alarms`] along the log.
+//! The two check alarms, such as NOSPACE, at different times: etcd when it applies an entry, and quorate before it proposes one. etcd's log
+//! therefore holds requests that etcd rejected, and that quorate would apply. The translation tracks the [`Alarms`] along the log, and
+//! drops those requests.
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
@@ -32,7 +33,7 @@ const TXN_ITEMS_MAX: usize = 1 << 19;
 /// The depth at which prost stops decoding.
 const NESTING_MAX: usize = 100;
 
-/// The field numbers of a Txn in a request and in an operation, and of a Txn's comparisons.
+/// Protobuf field numbers: of `txn` in `InternalRaftRequest`, of `request_txn` in `RequestOp`, and of `compare` in `TxnRequest`.
 const REQUEST_TXN: u32 = 6;
 const OP_TXN: u32 = 4;
 const TXN_COMPARE: u32 = 1;
@@ -110,6 +111,7 @@ pub(crate) enum Payload {
     Blank,
     Command(Box<Command>),
     ConfChange(ConfChange),
+    /// A request to etcd's old v2 store, in which etcd 3.5 also keeps member attributes and the cluster version.
     V2(V2Request),
     ClusterVersion(String),
 }
@@ -164,7 +166,8 @@ pub(super) fn puts(txn: &TxnRequest) -> Vec<&PutRequest> {
     found.collect()
 }
 
-/// Decodes the data of an entry that is not a membership change. Lease checkpoints get the term `term`.
+/// Decodes the data of an entry that is not a membership change. `term` is the term of the entry that will hold the command. A lease
+/// checkpoint must carry it, because quorate ignores a checkpoint from another term.
 ///
 /// # Errors
 /// Returns a message if the data is malformed or too large.
@@ -231,7 +234,8 @@ fn command(request: InternalRequest, term: u64, alarms: &mut Alarms) -> Option<C
     let op = request.put.map(Op::Put).or(request.delete_range.map(Op::DeleteRange)).or(request.txn.map(Op::Txn));
     let op = op.or(request.compaction.map(Op::Compaction)).or(request.lease_grant.map(Op::LeaseGrant));
     if let Some(op) = op.or(request.lease_revoke.map(Op::LeaseRevoke)) {
-        // `FROM_ETCD` exempts the command from quorate's limits, because etcd may already have acknowledged it.
+        // The special command id `FROM_ETCD` exempts a Txn or DeleteRange from quorate's limits, because etcd may already have acknowledged
+        // it.
         let id = if matches!(op, Op::Txn(_) | Op::DeleteRange(_)) { FROM_ETCD } else { 0 };
         return (!alarms.must_reject(&op)).then(|| Command { id, op: Some(op), caller, ..Command::default() });
     }
@@ -258,7 +262,8 @@ fn decode_hash(hash: &str) -> String {
     BASE64_STANDARD.decode(hash).ok().and_then(|hash| String::from_utf8(hash).ok()).unwrap_or_default()
 }
 
-/// Encodes a command that has succeeded as the data of an entry for etcd. Returns `None` if etcd has no use for it.
+/// Encodes a command that has succeeded as the data of an entry for etcd. Returns `None` for a command that etcd can do without, such as a
+/// lease checkpoint.
 ///
 /// The request is made by `root`, at an auth revision that is never outdated, so that etcd's permission checks cannot change the outcome.
 pub(crate) fn encode_command(command: Command) -> Option<Bytes> {

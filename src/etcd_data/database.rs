@@ -1,8 +1,10 @@
-//! Reads a snapshot from `etcdctl snapshot save`, taken from etcd or quorate, as a stream of backup items.
+//! Reads a snapshot from `etcdctl snapshot save`, taken from etcd or quorate, as a stream of *items*, the form in which quorate's own
+//! backups hold a state: named metadata values first, and then one record per put or deletion. The snapshot is a bbolt file, in which a
+//! *bucket* is a named table.
 //!
 //! | etcd's bucket | here |
 //! |---|---|
-//! | `key`: `main _ sub`, with the suffix `t` for a deletion | history records, byte for byte |
+//! | `key`, keyed by main revision, `_`, sub revision, and `t` for a deletion | history records, byte for byte |
 //! | `meta`: `scheduledCompactRev`, `finishedCompactRev` | the compaction revision |
 //! | `lease`, `alarm`, `auth`, `authUsers`, `authRoles` | metadata items |
 //! | `members`, `members_removed`, `cluster`, `meta`: `consistent_index` | the [`RaftState`], which is kept only when converting a data directory |
@@ -74,7 +76,8 @@ pub(crate) struct EtcdSnapshot {
     last: (i64, u32),
     summary: Summary,
     checksum: Checksum,
-    /// The key hash and tombstone flag of each record read so far. This list uses less memory than the member's index will.
+    /// The key hash and tombstone flag of each record read so far, for [`count_keys`](Self::count_keys). The list has no limit, but uses
+    /// less memory than the restored member's key index will.
     writes: Vec<(u64, bool)>,
 }
 
@@ -107,6 +110,7 @@ impl EtcdSnapshot {
         metas.extend(users(&file, path)?);
         metas.extend(alarms(&file)?.iter().map(|alarm| (alarm_name(alarm), alarm.encode_to_vec().into())));
 
+        // etcd records no creation time, so use the file's. A compaction may have removed the newest record, so its revision counts too.
         let made = std::fs::metadata(path).and_then(|file| file.modified()).unwrap_or(SystemTime::UNIX_EPOCH);
         let header = Header {
             revision: newest.map_or(1, |(main, ..)| main).max(compacted),
@@ -170,6 +174,8 @@ impl EtcdSnapshot {
             return Err(damaged("the record has an empty key or inconsistent revisions"));
         }
 
+        // Hash the next part of the file, in proportion to the progress. These are not the record's own bytes, and `finish` hashes the
+        // rest.
         self.checksum.advance(bytes.len() as u64).map_err(|err| Error::io("read", &self.path, err))?;
         self.writes.push((BuildHasherDefault::<DefaultHasher>::new().hash_one(kv.key), tombstone));
         self.summary.records += 1;
@@ -194,7 +200,8 @@ pub(super) struct RaftState {
     pub term: u64,
     pub alarms: Vec<AlarmMember>,
     pub members: EtcdMembers,
-    /// The ids in Raft's configuration. After a restore, they are those of the old cluster.
+    /// The ids of the voters and learners in Raft's configuration, which etcd stores separately from its member list. After a restore, they
+    /// are those of the old cluster.
     pub configured: Vec<u64>,
     /// The cluster version, such as `3.5.0`.
     pub version: Option<String>,
@@ -225,6 +232,7 @@ impl RaftState {
             Ok(())
         })?;
         members.removed.extend(decode_all(&file, "members_removed", |key, _| parse_id(key))?);
+        // Some releases record a learner's promotion only in Raft's configuration, and not in the member list.
         members.promote_voters_of(&configuration);
 
         let versions =

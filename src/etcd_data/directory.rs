@@ -10,8 +10,9 @@
 //! member b   ..102              103 104          state at 102, log 103 104          b is elected, and sends 104 to a
 //! ```
 //!
-//! The directory is read as the etcd that wrote it would read it. In particular, the member list comes from the [v2 store](super::v2_store)
-//! up to 3.5, and from the database from 3.6 on. If the result could still differ from etcd's, the conversion is refused.
+//! The directory is read as the etcd that wrote it would read it. In particular, etcd up to 3.5 takes its member list from the [v2
+//! store](super::v2_store), a legacy tree that it saves in `.snap` files. From 3.6 on, it takes the list from the database. If the result
+//! could still differ from etcd's, the conversion is refused.
 //!
 //! # Invariants
 //! - Every reason for a refusal is found before anything is written.
@@ -115,7 +116,8 @@ impl EtcdDirectory {
         }
 
         let RaftState { applied, term, alarms, members, configured, version } = RaftState::read(&path.join(DATABASE))?;
-        // Only a follower's database can be ahead of its WAL, and a single member is never a follower. The term is 0 before etcd 3.5.
+        // A follower applies entries while it is still saving them, so its database may be ahead of its WAL. Passing the database's term
+        // allows that. A single member is never a follower, and before etcd 3.5 the database records no term.
         let term_if_ahead = Some(term).filter(|term| *term > 0 && members.members.len() > 1);
         let log = EtcdLog::open(&wal, applied, term_if_ahead, alarms)?;
         let (cluster_id, member_id) = log.ids();
@@ -139,7 +141,8 @@ impl EtcdDirectory {
         let v2_store = etcd.read_members(&configured)?;
         etcd.read_tail(v2_store)?;
 
-        // An old release shows in either version, or in a database that has applied entries but records no term.
+        // The directory is from etcd 3.4 or earlier if either of those versions says so, or if the database has applied entries but records
+        // no term.
         let is_old = [stored_version, etcd.version].iter().flatten().any(|version| *version < OLDEST) || (applied > 0 && term == 0);
         // Term 1 is exempt: a restored directory that has never had a leader holds only the snapshot, whichever release restored it.
         if is_old && etcd.log.term() > 1 {
@@ -161,6 +164,7 @@ impl EtcdDirectory {
     /// `configured` is [`RaftState::configured`].
     fn read_members(&mut self, configured: &[u64]) -> Result<Option<V2Store>> {
         let snap_dir = self.path.join(DATABASE).with_file_name("");
+        // Up to 3.5, which is also the oldest supported version, etcd uses the v2 store's member list.
         let mut store = None;
         if self.version.is_none_or(|version| version <= OLDEST) {
             match V2Store::load(&snap_dir, &self.log, self.max_learners) {
@@ -193,7 +197,8 @@ impl EtcdDirectory {
                     changes.push(change);
                 }
             }
-            // etcd 3.4 records the configuration only in the `.snap` file.
+            // `base` is the configuration at that snapshot. The WAL normally has it, the snapshot at index 0 has no members, and etcd 3.4
+            // records it only in the `.snap` file. If it is not found anywhere, the check is skipped.
             let in_file = || Some(v2_store::read_snap_file(&snap_dir.join(snapshot.file_name())).ok()?.metadata.configuration);
             let base = snapshot.configuration.clone().or_else(|| (snapshot.index == 0).then(Default::default)).or_else(in_file);
             let disputed = base.map(|base| self.applied_members.disputed(&base, &changes, configured)).unwrap_or_default();
@@ -213,7 +218,8 @@ impl EtcdDirectory {
         Ok(store)
     }
 
-    /// Validates the entries that the database lacks, and follows the members, the version and the v2 store through them.
+    /// Validates the WAL entries that the database lacks, and applies their changes to the member list, the cluster version and the v2
+    /// store. Adds a refusal if the v2 store ends up with keys.
     fn read_tail(&mut self, mut v2_store: Option<V2Store>) -> Result<()> {
         self.members = self.applied_members.clone();
         for entry in self.log.entries(None) {
@@ -258,7 +264,8 @@ impl EtcdDirectory {
         if self.refusals.is_empty() { Ok(()) } else { Err(self.refused(&self.refusals.join(". Also, "))) }
     }
 
-    /// Calls `apply` for each command that the database lacks, in order, as if all commands were in an entry with the term `term`.
+    /// Calls `apply` for each command that the database lacks, in order. `term` is the term under which the caller applies them. Lease
+    /// checkpoints are given that term, because they are ignored in any other.
     ///
     /// # Errors
     /// `Io` and `Corrupt` for the WAL, and any error that `apply` returns.
@@ -302,7 +309,7 @@ impl EtcdDirectory {
     pub fn check_feasible(&self, wal_dir: Option<&Path>) -> Result<()> {
         let member = self.path.join(MEMBER);
         converted_log(&self.path, wal_dir)?;
-        // The new member is written below `parent`; see `replace_member`.
+        // `replace_member` writes the new member next to `member`, or inside it if that cannot be renamed.
         let parent = if files::is_mount_point(&member) || member.is_symlink() { &member } else { &self.path };
         for dir in [parent, &member] {
             rustix::fs::access(dir, Access::WRITE_OK).map_err(|err| Error::io("write to", dir, err.into()))?;
@@ -338,6 +345,7 @@ impl EtcdDirectory {
             log_dir::set_log_aside(wal, aside)?;
         }
 
+        // This `aside` is the directory to which the previous `member` was moved.
         let (converted, aside) = replace_member(data_dir, wal_dir, |dir| {
             if let LogPlace::Linked(target) = &place {
                 let link = dir.member().join("wal");
@@ -358,7 +366,8 @@ impl EtcdDirectory {
     /// # Errors
     /// `Corrupt` if a file is damaged; `Failed` if there is no voter; `Io`.
     pub fn write(&self, dir: &mut DataDir, name: &str, progress: Option<&Progress>) -> Result<Converted> {
-        // The state consists of the members' attributes, the database's items, and finally the membership.
+        // Write the state: the members' names and client URLs, the database's content, and finally the membership. `seed` holds Raft's
+        // starting point: the last applied entry, the membership, and a vote for this member in etcd's last term.
         let mut database = EtcdSnapshot::open(&self.path, false)?;
         let applied = log_id(self.log.applied_term(), self.log.applied_index());
         let seed = Seed::new(applied, self.applied_members.membership()?, self.log.term(), self.member_id);
@@ -368,6 +377,8 @@ impl EtcdDirectory {
         let mut next = || metas.next().map_or_else(|| database.next_item(), |meta| Ok(Some(meta)));
         write_state(&dir.state(), &self.path, seed.applied(revision), progress, &mut next, &mut || Ok(vec![seed.membership_meta()]))?;
 
+        // `joined` keeps the member from ever bootstrapping a new cluster. The incarnation identifies this directory, and 0 would mean
+        // none.
         let cluster_id = self.cluster_id;
         let member_id = self.member_id;
         dir.set_identity(Identity { cluster_id, member_id, name: name.into(), joined: true, incarnation: environment::random().max(1) })?;
@@ -387,6 +398,7 @@ impl EtcdDirectory {
         });
         write_log(dir.wal(), &seed, &mut entries)?;
 
+        // Record which member the log belongs to, and where it is.
         dir.claim_log()?;
         files::sync_dir(dir.member())?;
         Ok(Converted { revision, keys: database.count_keys(), alarms: self.log.alarms().len(), aside: None })

@@ -1,11 +1,12 @@
-//! Reads an etcd WAL: the member's ids and term, the entries that have not reached its database, and the history of its v2 store.
+//! Reads an etcd WAL: the member's ids and term, the entries that have not reached its database, and the earlier entries that are needed to
+//! rebuild its *v2 store*, the legacy tree in which etcd 3.5 keeps its member list.
 //!
 //! etcd acknowledges a command once it is in the WAL, but commits its database only ten times a second. After a kill, the last commands
 //! exist only in the WAL.
 //!
 //! ```text
 //! file     records, then zeros; the checksum continues in the next file
-//! record   length u64, the highest byte 0 or 0x80 + the padding | kind, CRC-32C of all data so far, data | padding
+//! record   length u64 (its top byte: 0x80 + the padding's length, or 0) | kind, CRC-32C of all data so far, data | padding
 //! entry    kind, term, index, command         a repeated index replaces the earlier entry and all after it
 //! ```
 //!
@@ -40,7 +41,8 @@ use crate::util::checksum::crc32c_append;
 /// Maximum record size, equal to the storage's limit. etcd's default request limit is a twentieth of this size.
 const RECORD_BYTES_MAX: u64 = ITEM_MAX as u64;
 
-/// Disks write whole sectors, so a torn record has at least one sector of zeros.
+/// A *torn* record is one that a crash left partly written. etcd fills its files with zeros in advance, and disks write whole sectors, so a
+/// torn record has at least one sector of zeros.
 const SECTOR_BYTES: u64 = 512;
 
 static ZEROS: [u8; 4096] = [0; 4096];
@@ -71,6 +73,7 @@ pub(crate) struct EtcdLog {
     earlier: Vec<(u64, Location)>,
     /// The indexes of the newest run of entries without a gap.
     contiguous: Range<u64>,
+    /// The WAL's records of `.snap` files, oldest first.
     snapshots: Vec<Snapshot>,
     /// Whether the WAL lacks the database's last entry.
     is_behind: bool,
@@ -134,7 +137,8 @@ impl EtcdLog {
 
         // `log.applied.1` is now the term that the WAL has at index `after`, or 0 if it has nothing there.
         if let Some(term) = term.filter(|term| log.committed < after && *term != log.applied.1) {
-            // The WAL lacks the database's last entry, or has an older entry at that index.
+            // The database is ahead: the WAL lacks its last entry, or has an uncommitted entry of another term at that index. Any later
+            // entries in the WAL are then outdated.
             log.entries.clear();
             log.applied.1 = term;
             log.term = log.term.max(term);
@@ -184,7 +188,7 @@ impl EtcdLog {
         self.is_behind
     }
 
-    /// The snapshots from which the WAL leads to the database's last entry, newest first.
+    /// The usable snapshots, newest first: those after which the WAL has every entry up to the database's last one.
     pub(super) fn snapshots(&self) -> impl Iterator<Item = &Snapshot> {
         self.snapshots.iter().rev().filter(|snapshot| snapshot.index == self.applied.0 || snapshot.index + 1 >= self.contiguous.start)
     }
@@ -244,7 +248,8 @@ impl EtcdLog {
             let begin = at + 8;
             if begin + bytes + padding > end {
                 if is_last && bytes <= RECORD_BYTES_MAX {
-                    // The rest of the file is a torn record.
+                    // The rest of the file is a torn record. Consume it, so that the check after the loop does not take it for further
+                    // data.
                     std::io::copy(&mut reader, &mut std::io::sink()).map_err(failed)?;
                     break;
                 }
@@ -256,11 +261,13 @@ impl EtcdLog {
 
             let mut record = vec![0; (bytes + padding) as usize];
             reader.read_exact(&mut record).map_err(failed)?;
+            // This only matters if the checksum fails below: it then tells a torn write from damage.
             let is_torn = is_last && has_empty_sector(&record, begin);
             record.truncate(bytes as usize);
             let record = Record::decode(Bytes::from(record)).ok();
 
-            // Each file starts with the checksum of the previous files, which may have been purged.
+            // The checksum runs through all files. Each file starts with a `CHECKSUM` record that holds its value so far. That value is
+            // taken on trust, because the previous files may have been purged.
             let sum = record.as_ref().map(|record| if record.kind == CHECKSUM { record.crc } else { crc32c_append(*crc, &record.data) });
             let Some((record, sum)) = record.zip(sum).filter(|(record, sum)| record.crc == *sum) else {
                 if is_torn {
@@ -270,6 +277,7 @@ impl EtcdLog {
             };
 
             *crc = sum;
+            // The kind and the term are placeholders, which `add_entry` fills in.
             let location = Location { file: number, at: begin, bytes, kind: COMMAND, term: 0 };
             self.add_record(record, location).map_err(|what| self.damaged(number, at, &what))?;
             at = begin + bytes + padding;
@@ -316,7 +324,8 @@ impl EtcdLog {
 
         let after = self.applied.0;
         if index <= after {
-            // The database already contains this entry. The entry replaces all those read so far that have the same or a higher index.
+            // The database already covers this index. As always in Raft, the entry replaces all those read so far that have the same or a
+            // higher index, which includes everything in `entries`.
             self.entries.clear();
             while self.earlier.pop_if(|(earlier, _)| *earlier >= index).is_some() {}
             if kind == CONF_CHANGE || V2Request::parse(&entry.data).is_some() {
@@ -344,7 +353,8 @@ impl EtcdLog {
         }
     }
 
-    /// Reads the entries in order. Lease checkpoint commands carry the term of their entry; if `term` is set, they carry that term instead.
+    /// Reads the entries in order. quorate applies a lease checkpoint only in the term that it carries. That is the term of its entry, or
+    /// `term` if the caller applies all entries in that one term.
     pub fn entries(&self, term: Option<u64>) -> impl Iterator<Item = Result<(LogId, Payload)>> {
         let mut alarms = Alarms(self.alarms.clone());
         self.entries.iter().zip(1..).map(move |(&location, number)| {

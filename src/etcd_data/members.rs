@@ -1,4 +1,4 @@
-//! The member list of an etcd cluster, read from its database or its v2 store, and updated by the entries in its WAL.
+//! The member list of an etcd cluster, read from its database or from its legacy v2 store, and updated by the entries in its WAL.
 //!
 //! etcd validates a membership change when it applies the entry, so its log also contains changes that were rejected.
 //! [`EtcdMembers::change`] rejects the same changes.
@@ -80,11 +80,12 @@ impl EtcdMembers {
         }
     }
 
-    /// The ids about which this list and Raft disagree. Raft's configuration was `base`, and `changes` were proposed since.
+    /// The ids about which this list and Raft's configuration disagree; etcd stores the two separately. `base` is Raft's configuration at a
+    /// snapshot, `changes` were proposed since then, and `configured` is Raft's configuration according to the database.
     ///
-    /// It is unknown which of the changes etcd accepted, so only two cases count. A listed member is *surplus* if it is not in `base`, and
-    /// no change adds it. An unlisted member is *missing* if Raft had it, and no change removes it. Raft had the members of `base`, and the
-    /// added ones that are also in `configured`, its configuration according to the database.
+    /// It is unknown which of the changes etcd accepted, so only two certain cases count. A listed member is *surplus* if it is not in
+    /// `base`, and no change adds it. An unlisted member is *missing* if Raft had it, and no change removes it. Raft is known to have had a
+    /// member if it is in `base`, or if a change adds it and it is in `configured`.
     pub(super) fn disputed(&self, base: &Configuration, changes: &[ConfChange], configured: &[u64]) -> BTreeSet<u64> {
         let was_proposed = |id: u64, kinds: &[i32]| changes.iter().any(|change| change.member_id == id && kinds.contains(&change.kind));
         let base: BTreeSet<u64> = base.voters.iter().chain(&base.learners).copied().collect();
@@ -126,6 +127,7 @@ impl EtcdMembers {
 
         match change.kind {
             _ if self.removed.contains(&id) => return false,
+            // etcd encodes a promotion as an addition with this flag.
             ADD | ADD_LEARNER if json["isPromote"] == true => return self.learners.remove(&id),
             ADD | ADD_LEARNER if !is_known && !is_url_taken && !is_over_limit => self.insert(id, &json),
             REMOVE if is_known => {
@@ -155,8 +157,8 @@ impl EtcdMembers {
         Membership::new(vec![self.voters()], self.members.clone()).map_err(Error::failed)
     }
 
-    /// Returns the ids of removed members, and the attributes of the members that have started at least once. A member that has attributes
-    /// cannot rejoin with an empty data directory.
+    /// Returns the ids of removed members, and the *attributes* (name and client URLs) that each member publishes when it first starts.
+    /// quorate does not let a member that has attributes rejoin with an empty data directory.
     pub(super) fn published(&self) -> Members {
         let started = self.members.iter().filter(|(_, member)| !member.client_urls.is_empty());
         let attributes = started.map(|(&id, member)| {

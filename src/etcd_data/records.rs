@@ -36,7 +36,8 @@ pub(super) struct Entry {
     pub data: Bytes,
 }
 
-/// The WAL's record of a `.snap` file.
+/// The WAL's record of a `.snap` file. Such a file holds Raft's configuration and the *v2 store*, the legacy tree in which etcd 3.5 keeps
+/// its member list. The keys and values of the v3 API are not in it.
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct Snapshot {
     #[prost(uint64, required, tag = "1")]
@@ -133,7 +134,7 @@ pub(crate) struct V2Request {
 }
 
 impl V2Request {
-    /// Decodes an entry's data, if it targets the v2 store. Other commands have no field 2.
+    /// Decodes an entry's data, if it targets the v2 store. v3 requests never set field 2, so a non-empty `method` identifies a v2 request.
     pub(super) fn parse(data: &Bytes) -> Option<V2Request> {
         V2Request::decode(data.clone()).ok().filter(|request| !request.method.is_empty())
     }

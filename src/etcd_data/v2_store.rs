@@ -10,8 +10,9 @@
 //! Up to 3.5, this is the member list that etcd uses. The copy in its database may still have the members from before a restore
 //! (etcd#20967), and may lack updates and promotions.
 //!
-//! quorate has no v2 API, so a directory with v2 keys is refused, and only their paths are tracked. Conditions are not evaluated. To err on
-//! the side of refusing, a conditional write counts as done, and a conditional deletion as failed.
+//! quorate has no v2 API, so a directory with v2 keys is refused, and only their paths are tracked. The conditions of compare-and-swap and
+//! compare-and-delete requests are not evaluated. To err on the side of refusing, a conditional write counts as done, and a conditional
+//! deletion as failed.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -54,6 +55,7 @@ impl V2Store {
     pub fn load(dir: &Path, log: &EtcdLog, max_learners: usize) -> Result<V2Store> {
         let mut failure = None;
         for snapshot in log.snapshots() {
+            // The snapshot at index 0 is the empty start of the log, and has no file.
             let read = if snapshot.index == 0 { Ok(V2Store::default()) } else { V2Store::read(&dir.join(snapshot.file_name())) };
             let mut store = match read {
                 Ok(store) => store,
@@ -90,7 +92,8 @@ impl V2Store {
             store.members.insert(id, &part("raftAttributes")?);
             store.members.publish(id, &part("attributes")?);
         }
-        // Some releases clear the flag of a learner whose URLs are updated, although it remains a learner.
+        // Take the learners from Raft's configuration. Some releases clear `isLearner` when a learner's URLs are updated, although it
+        // remains a learner.
         let learners = content.metadata.configuration.learners;
         store.members.learners = learners.into_iter().filter(|id| store.members.members.contains_key(id)).collect();
         for (id, _) in children(&top["0"]["Children"]["removed_members"]) {
@@ -104,7 +107,7 @@ impl V2Store {
         if node["Children"].is_null()
             && let Some(path) = node["Path"].as_str()
         {
-            // A permanent key has the year 1, which has no timestamp in nanoseconds.
+            // A permanent key has an expiry in the year 1. That is out of range for a timestamp in nanoseconds, and so becomes `None`.
             let expiry = node["ExpireTime"].as_str().and_then(|time| DateTime::parse_from_rfc3339(time).ok()?.timestamp_nanos_opt());
             self.keys.insert(path.to_owned(), expiry);
         }

@@ -1,4 +1,5 @@
-//! Writes the Raft state of an etcd member: a `.snap` file, and a WAL that continues from it. etcd 3.5 and later start on these.
+//! Writes the Raft state of an etcd member: a `.snap` file, and a WAL that continues from it. Together with a database, they form a data
+//! directory on which etcd 3.5 and later can start.
 
 use std::fs::File;
 use std::io::{self, BufWriter, Write};
@@ -50,6 +51,7 @@ pub(crate) struct EtcdLogWriter {
     file: BufWriter<tempfile::NamedTempFile>,
     crc: u32,
     member_id: u64,
+    /// The index that the WAL records as committed: that of the starting position. `last` advances with each entry.
     committed: u64,
     last: u64,
 }

@@ -34,8 +34,8 @@ pub(crate) fn allocate_past_end(file: &File, offset: u64, len: u64) -> rustix::i
     retry_on_intr(|| rustix::fs::fallocate(file, FallocateFlags::KEEP_SIZE, offset, len))
 }
 
-/// Makes btrfs overwrite an empty file's future content in place, so that allocated space is really reserved. This also turns off btrfs'
-/// checksums, so the file needs its own. Does nothing on other file systems.
+/// Turns off copy-on-write for a file on btrfs, so that allocated space is really reserved. This works only while the file is empty. This
+/// also turns off btrfs' checksums, so the file needs its own. Does nothing on other file systems.
 pub(crate) fn disable_copy_on_write(file: &File) {
     use rustix::fs::{fstatfs, ioctl_getflags, ioctl_setflags};
     const BTRFS_MAGIC: u32 = 0x9123_683e;
@@ -115,7 +115,8 @@ impl PortReservation {
     }
 }
 
-/// Makes a TCP socket count as full once the kernel has `bytes` that it cannot send yet. Bytes in flight are not limited.
+/// Makes writes to a TCP socket wait once the kernel has queued `bytes` that it has not sent yet. Bytes that are sent but unacknowledged do
+/// not count.
 pub(crate) fn limit_unsent_bytes(socket: &impl AsFd, bytes: u32) -> io::Result<()> {
     socket2::SockRef::from(socket).set_tcp_notsent_lowat(bytes)
 }

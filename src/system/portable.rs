@@ -114,7 +114,7 @@ impl PortReservation {
         rustix::io::ioctl_fionbio(&socket, false)?;
         rustix::net::connect(&socket, &listener.local_addr()?)?;
 
-        // A client of the listening port's previous owner may have connected first.
+        // Skip other connections: a client of whichever server last had this listener's port may have connected first.
         loop {
             let (accepted, peer) = listener.accept()?;
             if peer == socket.local_addr()? {

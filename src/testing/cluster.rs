@@ -32,7 +32,7 @@ use crate::util::listening::Listening;
 const MEMBERS_MAX: usize = 9;
 const ROOT: &str = "root";
 
-/// Maximum tokens of `root` that survive a reset. The most recently used ones do.
+/// The maximum number of `root`'s auth tokens that are carried over from each member at a reset. The most recently used ones are kept.
 const KEPT_TOKENS_MAX: usize = 1024;
 
 /// The options of a [`TestCluster`].
@@ -86,7 +86,8 @@ struct Slot {
     peer_port: Port,
     /// The peer listener for the next start. Setting it marks the member to be [launched](TestCluster::launch).
     listener: Option<Arc<Listening<TcpListener>>>,
-    /// The peer listener of the last start. It closes when its server stops, unless `listener` keeps it open.
+    /// The peer listener that was handed to the server at its last start. It closes when that server stops, unless `listener` holds it too,
+    /// which keeps the port open across a restart.
     lent: Weak<Listening<TcpListener>>,
     data: Arc<MemoryData>,
     server: Option<Server>,
@@ -115,6 +116,7 @@ impl TestCluster {
         TestCluster::start_boxed(options).await
     }
 
+    // Boxed and never inlined, because the body and callees of an `async fn` are compiled again in each crate that awaits it.
     #[inline(never)]
     fn start_boxed(options: TestOptions) -> BoxFuture<'static, Result<TestCluster>> {
         Box::pin(TestCluster::start_members(options))
@@ -176,7 +178,8 @@ impl TestCluster {
         // The client must depend neither on the lifetime of the caller's runtime, nor on its clock.
         let client = Client::remote_on(Executor::start()?, endpoints.clone().into(), remote)?;
 
-        // The first reset starts the members. Later ones have to bring `root` back, so they restore a checkpoint.
+        // The first reset starts the members. With authentication, later resets must keep the user `root`, so they restore a checkpoint
+        // that is taken once it exists.
         let mut cluster =
             TestCluster { controls, partition: Arc::default(), slots: Mutex::new(slots), endpoints, client, initial: None, certificates };
         cluster.reset().await?;
@@ -295,8 +298,9 @@ impl TestCluster {
         self.launch(&mut slots).await
     }
 
-    /// Cuts these members off from the others, silently. Clients still reach all members. Replaces an earlier partition. Waits until a
-    /// majority, if one side has it, has a leader, and the other members know that they have none: about two election timeouts.
+    /// Cuts these members off from the others, silently. Clients still reach all members. Replaces an earlier partition. Waits until the
+    /// members without a majority know that they have no leader, which takes about two election timeouts. If one side has a majority, also
+    /// waits until it has a leader.
     ///
     /// # Errors
     /// `Config` if there is no such member, or if a side is empty.
@@ -383,13 +387,13 @@ impl TestCluster {
         Ok(())
     }
 
-    /// Starts each member whose ports are [listening](Slot::listen), unless it is already running.
+    /// Starts each member on which [`Slot::listen`] was called, unless it is already running.
     async fn launch(&self, slots: &mut [Slot]) -> Result<()> {
         let is_cold = self.running().is_empty();
         join_few(slots.iter_mut().map(|slot| slot.start(self))).await.into_iter().collect::<Result<()>>()?;
 
         // On a cold start, let the member with the most up-to-date log campaign first. As the only candidate, it wins immediately.
-        // `max_by_key` returns the last of equal members, so the reversal makes that member 0.
+        // `max_by_key` returns the last of equal members, so the list is reversed to let member 0 win a tie.
         let last_entry = |member: &Arc<Member>| member.wal().log_state().last.map(|id| (id.term, id.index));
         if is_cold && let Some(member) = self.running().into_iter().rev().max_by_key(last_entry) {
             member.election.hurry();

@@ -260,7 +260,8 @@ impl Fields {
         self.take(name, "a list of whole numbers", |value| value.as_array()?.iter().map(|it| it.as_u64()?.try_into().ok()).collect())
     }
 
-    /// The JSON gateway returns ids as strings, because many languages would round such a number.
+    /// Reads a lease id. It may be a string too, which is how the JSON gateway returns ids, because many languages would round a 64-bit
+    /// number.
     fn lease(&mut self, name: &str) -> Result<Option<i64>> {
         self.take(name, "a lease's id, as a number or a decimal string", |value| value.as_i64().or_else(|| value.as_str()?.parse().ok()))
     }

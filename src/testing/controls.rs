@@ -1,4 +1,7 @@
-//! The controls that work on any set of running members.
+//! The controls that work on any set of running members: the clock, injected faults, alarms and compaction.
+//!
+//! The controls reach into the members directly. Each member tracks its leases in a *lessor*. Only the leader's lessor, the *primary*,
+//! expires them, and a new primary gives every lease its full TTL again.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, Weak};
@@ -29,7 +32,7 @@ const POLL_INTERVAL: Duration = Duration::from_micros(500);
 /// How long a control polls without sleeping. Most effects take less than the timer's resolution of a millisecond.
 const SPIN: Duration = Duration::from_millis(1);
 
-/// How long after a grant the first renewal is awaited. etcd's Go client sends it within half a second.
+/// How long after a lease grant `advance_renewing` waits for the lease's first renewal. etcd's Go client sends it within half a second.
 const FIRST_RENEWAL: Duration = Duration::from_millis(600);
 
 /// Controls the clock, the injected faults and the state of a test's members.
@@ -68,9 +71,10 @@ struct State {
 impl TestHooks for Controls {
     fn attach(self: Arc<Self>, member: &Arc<Member>) -> Arc<dyn Interceptor> {
         let mut state = lock(&self.state);
+        // A member that starts late needs the same advanced clock as the others.
         member.machine.set_skipped_before_start(state.skipped);
-        // Disable lease checkpoints. Otherwise a lease's remaining TTL after an election would depend on whether its checkpoint was
-        // committed in time.
+        // Disable lease checkpoints, which save the remaining TTLs in the log. Otherwise a lease's remaining TTL after an election would
+        // depend on whether its checkpoint was committed in time.
         lock(&member.machine.lessor).disable_checkpoints();
 
         state.members.insert(member.identity.name.clone(), Arc::downgrade(member));
@@ -128,7 +132,7 @@ impl Controls {
         lock(&self.state).isolated = names;
     }
 
-    /// Fails the delayed calls, and forgets the renewals, because all members have stopped.
+    /// Called when all members have stopped. Fails the calls that a fault is delaying, and forgets which leases were renewed.
     pub(super) fn note_restart(&self) {
         let mut state = lock(&self.state);
         std::mem::take(&mut state.restart).cancel();
@@ -136,7 +140,7 @@ impl Controls {
     }
 
     /// Advances the clock that leases and tokens use, and waits until all running members have revoked the leases that expire as a result.
-    /// Open keep-alive streams are told of that.
+    /// Open keep-alive streams for those leases get a response with a TTL of 0.
     ///
     /// Leases are not renewed during the skipped time, so a lease with less than `by` remaining expires even if a client is keeping it
     /// alive.
@@ -147,11 +151,11 @@ impl Controls {
         self.advance_sparing(by, &BTreeSet::new()).await
     }
 
-    /// Like [`advance`](Self::advance), but spares the leases that a client has renewed on a keep-alive stream that is still open, at a
-    /// member that has a quorum.
+    /// Like [`advance`](Self::advance), but spares the leases that clients keep alive. A lease is spared if it was renewed on a keep-alive
+    /// stream that is still open, and no partition has isolated that stream's member.
     ///
-    /// etcd's clients keep such a stream. A [`Session`](crate::client::Session) does not, so it is not spared: to hand over a lock between
-    /// sessions, [`expire`](Self::expire) the holder's lease.
+    /// etcd's clients keep such a stream. A [`Session`](crate::client::Session) does not, so its lease is not spared. To hand a lock from
+    /// one session to another, [`expire`](Self::expire) only the lease of the session that holds it.
     ///
     /// # Errors
     /// As [`advance`](Self::advance).
@@ -179,6 +183,7 @@ impl Controls {
 
     /// Advances the clock, and postpones the expiry of the `spared` leases by the same time.
     async fn advance_sparing(&self, by: Duration, spared: &BTreeSet<i64>) -> Result<()> {
+        // Retry if the leader is deposed before the clock moves.
         let mut skip = loop {
             let leader = self.leader().await?;
             if let Some(skip) = self.on_members_clock(|| self.skip_time(&leader, by, spared))? {
@@ -186,6 +191,7 @@ impl Controls {
             }
         };
 
+        // Wait until the leader has revoked the expired leases. Without a quorum it never will, and the last step then reports `NoLeader`.
         let is_done = || self.running().iter().any(|member| skip.is_complete_at(member)) || !self.has_quorum();
         self.until("the expiry of leases", is_done).await?;
         self.report_ended_leases().await
@@ -290,6 +296,7 @@ impl Controls {
             Ok(_) | Err(Error::Apply(ApplyError::Compacted)) => self.catch_up().await?,
             Err(err) => return Err(err),
         }
+        // Move every watch back to before the compaction, which cancels it.
         self.running().iter().for_each(|member| member.machine.hub.rewind_all());
         Ok(revision)
     }
@@ -340,7 +347,8 @@ impl Controls {
         members.into_iter().filter(|member| matches!(*member.health().borrow(), Health::Running)).collect()
     }
 
-    /// Whether the running members that are not isolated are a majority of the voters, by the membership of at least one of them.
+    /// Whether the running members that are not isolated are a majority of the voters. They may know different memberships, and one that
+    /// agrees is enough.
     pub(super) fn has_quorum(&self) -> bool {
         let running = self.running();
         let is_running = |id: &u64| running.iter().any(|member| member.identity.member_id == *id);
@@ -375,6 +383,7 @@ impl Controls {
             return Ok(());
         }
         let leader = self.leader().await?;
+        // The wait is skipped if the leader is the only member.
         let is_published = |id| !leader.leadership.has_peers() || lock(&leader.machine.members).attributes(id).is_some();
         self.until("the members' names", || self.running().iter().all(|member| is_published(member.identity.member_id))).await?;
         self.catch_up().await
@@ -416,8 +425,8 @@ impl Controls {
 /// The leases that a skip of the clock has expired.
 struct TimeSkip {
     expired: Vec<i64>,
-    /// The id of the last leader that knows them to be expired, and its lessor's epoch, which changes each time that the member takes over
-    /// lease expiry.
+    /// The last leader that knows these leases to be expired: its member id, and the number of times that it had become the primary. If
+    /// either changes, there has been an election.
     primary: (u64, u32),
 }
 

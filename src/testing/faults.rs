@@ -71,8 +71,8 @@ impl Fault {
         Fault::new(Interference { error: Some(error.into()), is_after: true, ..Interference::default() })
     }
 
-    /// The streams that are open now end with this error: all, or those of the [`method`](Self::method) `Watch`, `LeaseKeepAlive` or
-    /// `Observe`. Later streams are not affected.
+    /// Ends the `Watch`, `LeaseKeepAlive` and `Observe` streams that are open now with this error. Use [`method`](Self::method) to select
+    /// only one of these kinds. Later streams are not affected.
     pub fn end_streams(error: impl Into<Error>) -> Fault {
         Fault { ends_streams: true, ..Fault::fail(error) }
     }
@@ -82,7 +82,7 @@ impl Fault {
         Fault { member: Some(member), ..self }
     }
 
-    /// Delays the error.
+    /// Waits for `delay` before the fault takes effect.
     pub fn after(mut self, delay: Duration) -> Fault {
         self.interference.delay = delay;
         self

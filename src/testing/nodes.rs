@@ -28,6 +28,7 @@ pub struct TestNodes {
 struct Slot {
     config: EmbedConfig,
     node: Option<Node>,
+    /// The client port and the peer port, which stay reserved while the node is stopped.
     _ports: [Port; 2],
 }
 
@@ -51,7 +52,7 @@ impl TestNodes {
 
         let dir = tempfile::tempdir().map_err(|err| Error::io("create a directory in", std::env::temp_dir(), err))?;
         let ports = (0..count).map(|_| Ok([Port::reserve()?, Port::reserve()?])).collect::<Result<Vec<_>>>()?;
-        // Only the listed nodes can become servers.
+        // Only the nodes in `join` can become servers.
         let servers = if count < 3 { 1 } else { 3 };
         let join: Vec<_> = ports.iter().take(servers).map(|[_, peer]| peer.address.to_string()).collect();
 

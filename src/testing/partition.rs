@@ -15,7 +15,7 @@ use crate::config::Url;
 use crate::net::channel::{ByteStream, SocketFilter};
 use crate::util::sync::lock;
 
-/// The members are identified by their peer ports.
+/// The current partition of a test cluster, if any. Members are identified by their peer ports.
 #[derive(Default)]
 pub(super) struct Partition(Mutex<State>);
 
@@ -23,6 +23,7 @@ pub(super) struct Partition(Mutex<State>);
 struct State {
     /// The members on one side; empty if there is no partition.
     side: BTreeSet<u16>,
+    /// Cancelled when this partition ends or is replaced.
     healed: CancellationToken,
 }
 
@@ -76,6 +77,7 @@ impl AsyncRead for Filtered {
 
 impl AsyncWrite for Filtered {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
+        // A cut connection accepts writes, and drops them.
         if self.is_cut() { Poll::Ready(Ok(buf.len())) } else { Pin::new(&mut self.socket).poll_write(cx, buf) }
     }
 

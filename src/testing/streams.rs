@@ -1,4 +1,5 @@
-//! The open streams of clients: faults end them, and keep-alive streams show which leases are kept alive.
+//! Tracks the open gRPC streams of a test server's clients, so that an injected fault can end them. Each keep-alive stream also gets a
+//! *tap*, which records the leases that it renews, and can send it a response when one of them ends.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, Weak};
@@ -32,7 +33,7 @@ struct OpenStream {
 struct KeepAlives {
     member: usize,
     leases: Mutex<BTreeSet<i64>>,
-    /// Leases that have ended, and whose end the client has yet to be told.
+    /// The responses, yet to be sent, that tell the client which of its leases have ended.
     ended: Mutex<Vec<LeaseKeepAliveResponse>>,
     has_ended: Notify,
     renewed: Arc<Mutex<BTreeSet<i64>>>,
@@ -83,7 +84,7 @@ impl Streams {
         lock(&self.renewed).contains(&lease)
     }
 
-    /// Forgets the leases that are not among `existing`, and tells the streams that renew them.
+    /// Forgets the leases that are not among `existing`. Each stream that renewed such a lease gets a response with a TTL of 0.
     pub fn report_ended_leases(&self, existing: &BTreeSet<i64>, header: ResponseHeader) {
         lock(&self.renewed).retain(|lease| existing.contains(lease));
         for tap in self.keep_alives.iter().filter_map(Weak::upgrade) {

@@ -45,8 +45,8 @@ impl Backoff {
         delay + rand::random_range(Duration::ZERO..=delay / 2)
     }
 
-    /// The delay after a failure at `now`, for an operation that runs until it fails. The sequence starts again if the operation has run
-    /// for longer than the maximum since the previous delay ended.
+    /// The delay after a failure at `now`, for an operation that runs until it fails. If the last attempt ran for longer than the maximum
+    /// delay, it counts as a success, and the sequence starts again.
     pub fn next_delay_at(&mut self, now: Instant) -> Duration {
         if self.reset_after.is_some_and(|after| now > after) {
             self.reset();

@@ -19,7 +19,8 @@ impl<T: AsFd> Listening<T> {
         Listening { socket, is_owner: true }
     }
 
-    /// Wraps a duplicate of a socket, which keeps listening until its owner is dropped.
+    /// Wraps a duplicate of another `Listening`'s socket. Dropping the duplicate does not release the port; only dropping the original
+    /// does.
     #[cfg(feature = "testing")]
     pub fn duplicate(socket: T) -> Self {
         Listening { socket, is_owner: false }

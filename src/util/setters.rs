@@ -1,8 +1,11 @@
 //! Builder methods for structs with public fields.
 
-/// Defines methods that each set one field. A keyword before the type selects the conversion: `into` accepts anything that converts to the
-/// type, `some` does the same and wraps the value in `Some`, `given` only wraps it, and `each` converts and collects the items of
-/// an iterator.
+/// Defines methods that each set one field. Each is declared as `method(field: Type);`, and an optional keyword before the type selects a
+/// conversion:
+/// - `into` accepts anything that converts to the type.
+/// - `some` does the same, and wraps the value in `Some`.
+/// - `given` wraps the value in `Some` without converting it.
+/// - `each` converts and collects the items of an iterator.
 macro_rules! setters {
     () => {};
     ($name:ident($field:ident: some $type:ty); $($rest:tt)*) => {

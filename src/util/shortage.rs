@@ -1,17 +1,18 @@
 //! Temporary shortages of file descriptors and threads. The host program's other work can cause one at any time, and the system then
 //! refuses the calls that need a new descriptor or thread.
 //!
-//! | the refused call is needed for | then |
+//! | the refused call is needed for | consequence |
 //! |---|---|
 //! | a start | the start fails, and leaves nothing behind |
 //! | a write to the log or a flush of the state | this cannot happen: the descriptors and threads are held from the start |
 //! | the next segment of the log, or a step that cannot be undone | the step is repeated, and whatever needs it waits |
-//! | a backup, a rewrite, a snapshot or a connection | that operation fails with the system's error |
+//! | a backup, a defragmentation, a snapshot or a connection | that operation fails with the system's error |
 //!
 //! # Invariants
 //! - A [shortage](Error::is_shortage) never stops a running member, and is never reported as a full or damaged disk. Nor does a
 //!   file count as missing because of one: see [`if_usable`].
-//! - An interrupted call is repeated where it is made. The standard library does that for most calls, and rustix for none.
+//! - A call that a signal has interrupted (`EINTR`) is no shortage, and is repeated on the spot. The standard library does that for most
+//!   calls; with rustix, the caller must.
 
 use std::sync::Mutex;
 use std::time::Duration;

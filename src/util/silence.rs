@@ -17,7 +17,7 @@ use tokio::time::sleep;
 /// The length of a timeout's last part. A short timeout uses half of its length instead.
 const LAST_PART: Duration = Duration::from_secs(1);
 
-/// Completes `limit` after its first poll, or later if the process was paused at that time.
+/// Sleeps for `limit`. If the process is paused meanwhile, the sleep may end later, so that its last part runs after the pause.
 pub(crate) async fn silence(limit: Duration) {
     let last_part = LAST_PART.min(limit / 2);
     // The second sleep starts only when the process runs, which gives it time to read its sockets after a pause.

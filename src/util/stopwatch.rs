@@ -1,8 +1,8 @@
-//! Measures the time between polls, without most of a pause of this process.
+//! Measures the time between the polls of a loop, and leaves out most of any time during which this process was paused.
 //!
 //! Some loops add up how long a peer has been failing. If this process is paused, that time says nothing about the peer, and must not count
-//! against it. Such a loop therefore polls at least once per [`LAP_MAX`], and a longer gap between two polls (a *lap*) counts as only that
-//! much. For a single timeout, see [`silence`](super::silence).
+//! against it. Such a loop therefore polls at least once per [`LAP_MAX`], and the time between two polls (a *lap*) never counts for more
+//! than that. For a single timeout, see [`silence`](super::silence).
 
 use std::ops::Sub;
 use std::time::Duration;

@@ -22,7 +22,7 @@ use shuttle::{Config, MaxSteps, Runner};
 /// Schedules per scheduler, unless overridden by `QUORATE_SCHEDULES`.
 const SCHEDULES: usize = 500;
 
-/// The PCT scheduler targets bugs that need up to this many well-timed switches.
+/// Shuttle's PCT (probabilistic concurrency testing) scheduler targets bugs that need up to this many well-timed switches.
 const BUG_DEPTH: usize = 4;
 
 /// The maximum number of switches in one schedule. A longer schedule counts as a deadlock.
@@ -77,6 +77,7 @@ pub(super) fn wait_for<L: ?Sized, Guard>(lock: &L, access: Access, try_lock: imp
     let address = std::ptr::from_ref(lock).addr();
     let is_wanted = || WANTED.with_borrow(|wanted| wanted.iter().flatten().any(|other| *other == address));
     while matches!(try_lock(), Err(TryLockError::WouldBlock)) || (access == Access::Shared && is_wanted()) {
+        // A writer lists the lock as wanted while it yields, which holds back new readers.
         let is_exclusive = access == Access::Exclusive;
         WANTED.with_borrow_mut(|wanted| wanted.get_or_insert_default().extend(is_exclusive.then_some(address)));
         shuttle::thread::yield_now();
