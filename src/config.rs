@@ -1,7 +1,7 @@
 //! The configuration of a server, as one typed [`Config`].
 //!
-//! The fields have etcd's defaults and its flag names in snake case, with a unit suffix where the type does not imply one, so etcd's
-//! documentation applies. Every error of [`Config::validate`] names the setting, its value, and what is valid.
+//! The fields are named after etcd's flags and have its defaults, so etcd's documentation applies. The names are in snake case, with a unit
+//! suffix where the type does not imply one. Every error of [`Config::validate`] names the setting, its value, and what is valid.
 //!
 //! ```
 //! use quorate::Config;
@@ -163,9 +163,11 @@ pub struct Config {
     pub initial_cluster_token: String,
     /// The ids of the initial members by name, if this member bootstraps the cluster for all of them. If empty, the ids are derived.
     pub(crate) member_ids: BTreeMap<String, u64>,
-    /// Set if this member's cluster has diverged from another. It is passed in here so that it takes effect before the first request.
+    /// Set if this member's cluster has diverged from another, so that each has writes that the other lacks. It is passed in here so that
+    /// it takes effect before the first request.
     pub(crate) divergence: Option<Divergence>,
-    /// Whether peers that belong to another cluster are left to [recovery](crate::recovery). Otherwise they may make the start fail.
+    /// Whether the member starts even if its peers belong to another cluster. [Recovery](crate::recovery) then decides between the two
+    /// clusters. If this is false, such peers may make the start fail.
     pub(crate) has_arbiter: bool,
     /// Whether `initial-cluster-state` is `auto`, so that the member joins again by itself once it has no usable data.
     pub(crate) is_auto: bool,
@@ -228,7 +230,8 @@ pub struct Config {
     /// How much history to retain: `5m`, `5` for five hours, or a number of revisions; `0` retains everything. See
     /// [`Config::auto_compaction`].
     pub auto_compaction_retention: String,
-    /// Whether to compact more than the retention says when the quota or the memory is getting full. Set for a node's default retention.
+    /// Whether to compact more than the retention says when the quota or the memory is nearly used up. This is set for an embedded node
+    /// that uses the default retention.
     pub(crate) compacts_for_space: bool,
     /// No effect. In etcd, the revisions per compaction step; here steps are always short. Default: 1,000.
     pub compaction_batch_limit: usize,
@@ -260,24 +263,24 @@ pub struct Config {
 
     /// A function that runs at the start of each of the member's threads. Only a program can set it. Default: none.
     pub thread_hook: Option<ThreadHook>,
-    /// The number of threads that serve clients. With 1, the member's own thread serves them and also runs Raft. A larger value starts that
-    /// many additional threads. With 0, the number is [based on the CPU count](Config::threads()). Not an etcd setting. Default: 1, and 0
-    /// on the command line.
+    /// The number of threads that serve clients. With 1, the member's own thread serves clients and also runs Raft. A larger value starts
+    /// that many threads in addition to the member's own. With 0, the number is [based on the CPU count](Config::threads()). Not an etcd
+    /// setting. Default: 1 in this struct, and 0 for the command line.
     pub threads: usize,
     /// Maximum size of the in-memory cache of stored values, in bytes. Not an etcd setting. Default: see [`Config::value_cache`].
     pub value_cache_bytes: Option<usize>,
-    /// The memory from which all caches, queues and buffers are derived, in bytes, and at least [`MEMORY_LIMIT_MIN`]. The member may take a
-    /// quarter more, so **its container needs 1.25 times this limit**. Large requests wait for their turn within it. Not an etcd setting.
-    /// Default: none, and each buffer has a fixed limit.
+    /// The memory budget in bytes, at least [`MEMORY_LIMIT_MIN`]. The sizes of all caches, queues and buffers are derived from it. The
+    /// member may take a quarter more, so **its container needs 1.25 times this limit**. Large requests wait until the budget has room for
+    /// them. Not an etcd setting. Default: none, and each buffer has a fixed limit.
     pub memory_limit: Option<usize>,
-    /// The memory at which the process would be killed, in bytes. Before keys, revisions and leases take it there, the member raises the
-    /// NOSPACE alarm. It needs [`memory_limit`](Self::memory_limit). Not an etcd setting. Default: the cgroup's limit; without one, the
-    /// member only warns.
+    /// The memory at which the process would be killed, in bytes. The member raises the NOSPACE alarm before keys, revisions and leases
+    /// grow that far. This setting requires [`memory_limit`](Self::memory_limit). Not an etcd setting. Default: the cgroup's limit; without
+    /// one, the member only warns.
     pub memory_ceiling: Option<usize>,
     /// Maximum number of connections on all ports together, and at least 64. Peers and health checks keep a share that clients cannot take.
     /// Not an etcd setting. Default: see [`Config::max_connections()`].
     pub max_connections: Option<usize>,
-    /// The budget that all ports of an embedded node share.
+    /// The limits and counters for memory and connections, if they are shared, as they are by all ports of an embedded node.
     pub(crate) shared_budget: Option<Budget>,
     /// Disable fsync. A crash of the machine then loses acknowledged writes, or all data; a crash of the process alone loses nothing. For
     /// tests only; a warning is logged at the start.
@@ -454,9 +457,10 @@ impl Config {
         self.data_dir.clone().unwrap_or_else(|| format!("{}.etcd", self.name).into())
     }
 
-    /// The maximum size of the value cache in bytes: [`value_cache_bytes`](Config::value_cache_bytes), or else half of the quota, but at
-    /// most a quarter of the memory that the machine and cgroup allow, and a 16th of [`memory_limit`](Config::memory_limit). Values that
-    /// are written, or loaded at startup, take at most 96 MiB of it; the cache grows further only for values that are read.
+    /// The maximum size of the value cache in bytes. Unless [`value_cache_bytes`](Config::value_cache_bytes) is set, it is the smallest of
+    /// three sizes: half of the quota, a quarter of the memory that the machine and cgroup allow, and a 16th of
+    /// [`memory_limit`](Config::memory_limit). Values that are written, or loaded at startup, take at most 96 MiB of the cache; the cache
+    /// grows further only for values that are read.
     ///
     /// Reading a value costs about 100 us of CPU time if it is not cached, and 1 us if it is. Even with all values cached, a member uses
     /// less memory than etcd, whose memory use grows with the size of its database file.

@@ -63,16 +63,17 @@ pub struct BackupConfig {
     /// Maximum age of a backup. Older backups, except the newest, are removed once a new backup has been verified. Default: `None` (no
     /// limit).
     pub keep_for: Option<Duration>,
-    /// The interval at which the log is shipped to the store, from 100 ms to an hour; see
-    /// [continuous backups](crate::backup#continuous-backups). Default: `None`.
+    /// The interval at which new log entries are uploaded (*shipped*) to the backup store, from 100 ms to an hour; see [continuous
+    /// backups](crate::backup#continuous-backups). Default: `None`.
     pub continuous: Option<Duration>,
-    /// A [key file](crate::backup::create_key_file), which is read at the start. Its first key encrypts, and all decrypt. Requires the
-    /// cargo feature `encryption`. Default: `None`.
+    /// A [key file](crate::backup::create_key_file), which is read at the start. Its first key is used to encrypt, and any of its keys to
+    /// decrypt. Requires the cargo feature `encryption`. Default: `None`.
     pub key_file: Option<PathBuf>,
     /// Counts the bytes that backups write. Default: `None`.
     pub progress: Option<Progress>,
     /// The [warning](Self::likely_mistake) about `dir` as it was given. It is saved here, because making `dir` absolute hides the mistake.
     pub(crate) misspelling: Option<String>,
+    /// A cache of what is known about the store, which the clones of these settings may share.
     pub(crate) cache: StoreCache,
 }
 
@@ -147,7 +148,8 @@ impl BackupConfig {
         Err(Error::Config("this build does not support key files for backups (cargo feature `encryption`)".into()))
     }
 
-    /// A warning if these settings are too weak for an automatic restore. The argument has the names of three settings, for the message.
+    /// A warning if these settings are too weak for an automatic restore. The argument has the names of three settings, for the message,
+    /// because they differ between flags and environment variables.
     pub(crate) fn self_restore_warning(&self, [restore, continuous, schedule]: [&str; 3]) -> Option<String> {
         match (&self.continuous, &self.schedule) {
             (Some(_), _) => None,
@@ -347,13 +349,13 @@ pub struct RestoreOptions {
     pub initial_advertise_peer_urls: Vec<Url>,
     /// Distinguishes the new cluster from others with the same members. Default: `etcd-cluster`.
     pub initial_cluster_token: String,
-    /// The ids of all members by name, if only this one is restored, and the others get the data from it.
+    /// The ids of all members by name. Set if only this member is restored, and the others then get the data from it.
     pub(crate) member_ids: BTreeMap<String, u64>,
     /// The amount to add to the backup's revision, so that revisions that clients have seen are not reused. 0 always keeps the backup's
     /// revision. Default: [`BUMP_REVISION`].
     ///
-    /// The data directory or the backup store may know of revisions that come close to the sum. A single-member restore then adds the
-    /// amount to the highest of those revisions instead. The restore of one of several members is refused.
+    /// The existing data directory or the backup store may show that the old cluster has come close to the bumped revision. A single-member
+    /// restore then adds the amount to the highest known revision instead. If the new cluster has several members, the restore is refused.
     pub bump_revision: u64,
     /// Whether to mark all earlier revisions as compacted, so that existing watches are cancelled. Must be set if and only if the revision
     /// is bumped. Default: true.
@@ -362,18 +364,20 @@ pub struct RestoreOptions {
     pub store_options: StoreOptions,
     /// The [key file](BackupConfig::key_file) for encrypted backups. Default: `None`.
     pub key_file: Option<PathBuf>,
-    /// Whether to restore the latest state of a store: a backup, and the log that was shipped after it. The source is then the store, or
-    /// the backup in it to start from. Default: false.
+    /// Whether to restore the latest state of a store: a backup, and the log that was shipped after it. The source of the restore is then
+    /// either the store itself, or the backup in it from which to start. Default: false.
     pub latest: bool,
     /// As [`latest`](Self::latest), but restores the state right after this revision was written. Default: `None`.
     pub to_revision: Option<i64>,
     /// As [`latest`](Self::latest), but restores the last state that is known to precede this time, by the clocks of the members that
     /// saved it. Default: `None`.
     pub to_time: Option<SystemTime>,
-    /// Set for a restore that a node has planned: the log is replayed as far as it is unbroken, and must reach this index.
+    /// Set for an automatic restore or a recovery: the last log index that the store had when the restore was planned. The shipped log is
+    /// replayed up to its first gap, and must reach at least this index.
     pub(crate) planned_index: Option<u64>,
     pub(crate) cache: StoreCache,
-    /// The backup store of the member that is restored. It may know of later revisions than the source does.
+    /// The backup store that is configured for the restored member, which need not be the source of the restore. It may show later
+    /// revisions than the source does.
     pub(crate) own_store: Option<PathBuf>,
     /// The peer URLs in the `JOIN` of the node that is restored.
     pub(crate) join_urls: Vec<String>,
@@ -386,9 +390,10 @@ pub struct RestoreOptions {
     /// When importing from etcd, the value of etcd's `--max-learners` flag, which decides the outcome of membership changes in its WAL.
     /// Default: 1.
     pub etcd_max_learners: usize,
-    /// Whether the restored cluster replaces the lost one, whose nodes or `auto` members then set their data aside and join it. This is
-    /// implied by a restore over a standalone member's directory, with that cluster's own `initial_cluster`. Any other restore makes a
-    /// copy, which affects no cluster. Default: false.
+    /// Whether the restored cluster replaces the lost one. The lost cluster's embedded nodes, or its members with `initial-cluster-state`
+    /// set to `auto`, then move their old data aside and join the restored cluster. A restore over a standalone member's directory implies
+    /// this option if `initial_cluster` is that of the member's old cluster. Any other restore makes an independent copy, which affects no
+    /// cluster. Default: false.
     pub rejoin: bool,
     /// Counts the bytes of data that the restore has copied. Default: `None`.
     pub progress: Option<Progress>,

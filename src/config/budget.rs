@@ -1,6 +1,7 @@
 //! A member's [`Budget`]: the sizes that follow from `memory-limit` and `max-connections`, and the counters that enforce them.
 //!
-//! Caches and queues get fixed shares of the memory. The state and the clients [share](crate::budget::memory) the rest:
+//! Caches and queues get fixed shares of the memory. The state (the index of keys, and the leases) and the clients
+//! [share](crate::budget::memory) the rest. Sizes are in MiB:
 //!
 //! | use | share | of 256 MiB | without a limit |
 //! |---|---|---|---|
@@ -28,7 +29,7 @@ const REQUESTS_PER_LIMIT: usize = 32;
 /// The memory that a member takes whatever its settings.
 const BASE_BYTES: usize = 32 << 20;
 
-/// The sizes without `memory-limit`, which a high limit does not exceed either.
+/// The sizes that apply without `memory-limit`. They are also the maximums, however high the limit is.
 const LOG_CACHE_BYTES_MAX: usize = 16 << 20;
 const UNWRITTEN_BYTES_MAX: usize = 32 << 20;
 const PROPOSAL_BYTES_MAX: usize = 32 << 20;
@@ -49,13 +50,13 @@ const FILES_PER_THREAD: usize = 4;
 /// By default, a quarter of the descriptors is left to the host program, but no more than this.
 const HOST_FILES_MAX: usize = 4096;
 
-/// The sizes of a member's caches and queues, and the counters of its clients.
+/// The sizes of a member's caches and queues, and the counters of its clients' memory and connections.
 #[derive(Clone, Debug)]
 pub(crate) struct Budget {
     /// `usize::MAX` if none is set.
     pub memory_limit: usize,
     pub log_cache_bytes: usize,
-    /// Writes wait while more changes than this are only in memory and in the log.
+    /// Writes wait while more than this many bytes of applied changes are not yet written to the state on disk.
     pub unwritten_bytes: usize,
     /// Writes wait while the queued proposals, or the entries that wait for the log's disk, exceed this.
     pub proposal_bytes: usize,
@@ -72,8 +73,8 @@ impl PartialEq for Budget {
 
 impl Config {
     /// The most connections on all ports together: [`max_connections`](Config::max_connections), or else as many as the process's limit of
-    /// open files allows, up to 60,000. That default leaves the host a quarter of the limit, up to 4096, and the member's own files. With
-    /// [`memory_limit`](Config::memory_limit), it is at most one connection for each 64 KiB.
+    /// open files allows, up to 60,000. That default reserves descriptors for the member's own files, and leaves a quarter of the limit (at
+    /// most 4096) to the host program. With [`memory_limit`](Config::memory_limit), the default is at most one connection for each 64 KiB.
     pub fn max_connections(&self) -> usize {
         self.max_connections.unwrap_or_else(|| {
             let files = rustix::process::getrlimit(rustix::process::Resource::Nofile).current;

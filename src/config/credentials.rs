@@ -1,8 +1,9 @@
-//! The settings of credentials for etcd's clients.
+//! The settings of *credentials*: the client certificates that an embedded cluster's own CA issues for etcd's clients.
 
 use std::time::Duration;
 
-/// The default lifetime of credentials. It also applies to those from earlier releases, which kept no record of them.
+/// The default lifetime of credentials. It is also assumed for credentials that earlier releases have issued, because those releases did
+/// not record the expiry.
 pub(crate) const LIFETIME: Duration = Duration::from_secs(365 * 24 * 3600);
 
 /// The properties of new credentials. The default is full access for a year, without a name.

@@ -1,4 +1,4 @@
-//! Resolves the relative paths in settings when their owner starts.
+//! Makes the relative paths in settings absolute when a server, node or proxy starts.
 //!
 //! Files are opened again long after the start: certificates are reloaded, and a node reopens its directories when it changes its role. By
 //! then the host may have changed its working directory.
@@ -16,7 +16,7 @@ const TOKEN_FILE_OPTIONS: [&str; 2] = ["pub-key", "priv-key"];
 /// The endings of the names of those object store options that name files.
 const STORE_FILE_OPTIONS: [&str; 4] = ["_file", "_path", "service_account", "application_credentials"];
 
-/// A path that does not depend on the working directory. If there is none, the path is unchanged, and its first use reports the error.
+/// Makes a path absolute. If that fails, as when the working directory is gone, the path is unchanged, and its first use reports the error.
 pub(crate) fn absolute(path: &Path) -> PathBuf {
     if path.is_absolute() { path.to_owned() } else { std::path::absolute(path).unwrap_or_else(|_| path.to_owned()) }
 }
@@ -76,7 +76,8 @@ impl ProxyConfig {
 
 impl BackupConfig {
     pub(crate) fn resolve_paths(&mut self) {
-        // The text of a URL looks like a relative path.
+        // Parse the location first, because a URL would pass for a relative path. Record a likely misspelling before the absolute path
+        // hides it.
         if matches!(BackupLocation::parse_text(&self.dir), Ok(BackupLocation::Directory(path)) if path.is_relative()) {
             self.misspelling = self.likely_mistake();
             self.dir = absolute(&self.dir);

@@ -1,4 +1,4 @@
-//! The settings that only the binary acts on, around its server.
+//! The settings that only the binary acts on, and that its server does not see.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -9,9 +9,9 @@ use crate::error::{Error, Result};
 /// The settings of a [standalone member](crate::standalone) beyond its [`Config`].
 #[derive(Clone, Debug, PartialEq)]
 pub struct StandaloneOptions {
-    /// Whether `initial-cluster-state` is `auto`.
+    /// Whether `initial-cluster-state` is `auto`: a member without data decides by itself whether to bootstrap or to join.
     pub(crate) is_auto: bool,
-    /// Whether `restore` is `auto`.
+    /// Whether `restore` is `auto`: the cluster restores itself from its backup store after the loss of all disks.
     pub(crate) restores: bool,
     /// Unused if its directory is empty.
     pub(crate) backup: BackupConfig,

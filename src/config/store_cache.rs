@@ -1,11 +1,11 @@
-//! A slot for a cache of what is known about a backup store, shared by all parts of one node or member. It is a field of the backup
-//! settings, because each part opens the store from its own clone of them.
+//! A slot for a cache of what is known about a backup store, shared by all parts of one node or member. The slot is a field of the backup
+//! settings, because each part opens the store from its own clone of those settings.
 
 use std::any::Any;
 use std::sync::{Arc, Mutex};
 
-/// The slot. Its content is type-erased, because the cache is defined in a higher layer. The default value has no slot, and shares nothing.
-/// All values are equal, so that the cache does not affect the comparison of settings.
+/// The slot. Its content is type-erased, because the cache is defined in a higher layer. A default `StoreCache` has no slot, and shares
+/// nothing. All `StoreCache`s compare as equal, so that the cache does not affect the comparison of settings.
 #[derive(Clone, Debug, Default)]
 #[cfg_attr(not(feature = "object-store"), allow(dead_code, reason = "only buckets share a cache"))]
 pub(crate) struct StoreCache(Option<Arc<Mutex<Box<dyn Any + Send>>>>);

@@ -46,7 +46,7 @@ pub struct TransportSecurity {
     /// In the peer settings, the certificate for connections to other members; if `None`, `cert_file` is used. It has no effect in the
     /// client settings, where etcd uses it to connect its JSON gateway to the gRPC port.
     pub client_cert_file: Option<PathBuf>,
-    /// The private key of `client_cert_file`. Like that, it has no effect in the client settings.
+    /// The private key of `client_cert_file`. It has no effect in the client settings either.
     pub client_key_file: Option<PathBuf>,
     /// Peers only: do not check that a certificate is valid for the address that its owner connects from.
     pub skip_client_san_verification: bool,
@@ -166,8 +166,8 @@ impl TransportSecurity {
         }
     }
 
-    /// `prefix` is that of the flag names: empty for the client settings, or `peer-`. `is_used` says whether these settings are needed for
-    /// TLS. If they are not, they may contradict each other, as in etcd.
+    /// Checks these settings against each other. `prefix` is the prefix of the flag names: empty for the client settings, or `peer-`.
+    /// `is_used` says whether any connection uses these settings. As in etcd, unused settings may contradict each other.
     fn validate_flag_combinations(&self, prefix: &str, is_used: bool) -> Result<()> {
         let named = |name: &str| format!("{prefix}{name}");
         // Most client flags have no prefix, but a few have `client-`, such as `client-crl-file`.
@@ -210,7 +210,7 @@ pub(crate) fn is_private_key(path: &Path) -> bool {
     let text = path.to_string_lossy();
     let text = text.trim();
 
-    // The body of a PEM file begins with `M`, and the whole file in base64, as in a Kubernetes Secret, with `LS0t`.
+    // The body of a PEM file begins with `M`. A whole PEM file that is encoded in base64, as in a Kubernetes Secret, begins with `LS0t`.
     let is_base64 = text.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte.is_ascii_whitespace() || b"+/=".contains(&byte));
     let is_encoded = is_base64 && text.len() >= ENCODED_KEY_BYTES_MIN && (text.starts_with('M') || text.starts_with("LS0t"));
     (is_encoded || text.contains("PRIVATE KEY")) && !path.exists()

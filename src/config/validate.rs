@@ -35,7 +35,7 @@ impl Config {
         self.auto_compaction().map(drop)
     }
 
-    /// The part of [`validate`](Self::validate) that applies to a member that is written to disk but not started.
+    /// The part of [`validate`](Self::validate) that a restore needs, which writes a member's data directory but does not start the member.
     pub(super) fn validate_names_and_urls(&self) -> Result<()> {
         self.validate_member()?;
         self.validate_urls()

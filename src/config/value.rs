@@ -21,7 +21,7 @@ pub(crate) fn boolean(text: &str) -> Result<bool, String> {
     }
 }
 
-/// A [`boolean`] in any case, or one of YAML's words for it.
+/// A [`boolean`], or one of YAML's words for it. Letter case is ignored.
 pub(crate) fn switch(text: &str) -> Result<bool, String> {
     match text.to_ascii_lowercase().as_str() {
         "yes" | "on" => Ok(true),
@@ -30,7 +30,7 @@ pub(crate) fn switch(text: &str) -> Result<bool, String> {
     }
 }
 
-/// A number of bytes, with an optional unit in any case. As in Kubernetes, `M` is a power of 1000, and `Mi` one of 1024.
+/// A number of bytes, with an optional unit in upper or lower case. As in Kubernetes, `M` is a power of 1000, and `Mi` one of 1024.
 pub(crate) fn size<T: TryFrom<i128>>(text: &str) -> Result<T, String> {
     let bytes = || {
         let text = text.trim().to_ascii_lowercase();
@@ -52,7 +52,7 @@ pub(crate) fn size<T: TryFrom<i128>>(text: &str) -> Result<T, String> {
 /// The prefixes to mirror. `all` and `true` stand for all keys, which is the empty prefix, and `false` for none.
 pub(crate) fn mirror_prefixes(text: &str) -> Vec<String> {
     let text = unquoted(text);
-    // A single letter is more likely a prefix than an abbreviation.
+    // `t` and `f` are booleans too, but a single letter is more likely meant as a prefix.
     let is_letter = text.len() == 1 && text.starts_with(char::is_alphabetic);
     match switch(text) {
         Ok(true) if !is_letter => vec![String::new()],

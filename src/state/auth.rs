@@ -1,4 +1,5 @@
-//! etcd's users, roles and permissions, which control access to keys once authentication is enabled.
+//! etcd's users, roles and permissions, which control access to keys once authentication is enabled. The paths of a new user, a login and a
+//! write:
 //!
 //! ```text
 //! etcdctl user add alice         ->  password hashed here   ->  log: user_add {alice, hash}    ->  AuthStore at every member
@@ -50,7 +51,7 @@ pub(crate) enum TokenProvider {
     Nothing,
 }
 
-// The output omits the keys.
+// The output omits the signing keys.
 impl fmt::Debug for TokenProvider {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
@@ -78,7 +79,7 @@ impl TokenProvider {
 /// The sentinel revision that marks a caller whose token is invalid.
 const INVALID: u64 = u64::MAX;
 
-/// The identity on whose behalf a request is made. The default is a client without credentials, which has no permissions once
+/// A `Caller` is the identity on whose behalf a request is made. The default is a client without credentials, which has no permissions once
 /// authentication is enabled.
 impl Caller {
     /// The caller that represents the host program or the member itself. It has all permissions.

@@ -5,17 +5,19 @@
 //!
 //! # Replicated and local state
 //!
-//! *Replicated state*: which leases exist, their TTL, their last checkpoint, and their keys. It changes only when a log entry is applied
-//! (`grant`, `revoke`, `attach`, `detach`, `set_checkpoint`), is the same on every member, and never depends on `now`.
+//! *Replicated state*: which leases exist, their TTL, their keys, and their last *checkpoint*, which records a lease's remaining time
+//! through the log. It changes only when a log entry is applied (`grant`, `revoke`, `attach`, `detach`, `set_checkpoint`), is the same on
+//! every member, and never depends on `now`.
 //!
 //! *Local state*: when each lease expires. Only the *primary*, which is the leader, tracks expiries. It polls for
 //! [`expired`](Lessor::expired) leases and proposes their revocation; a lease is removed when that entry is applied, not before. Expiries
 //! are never replicated, so a new leader gives every lease its full TTL again (or the remaining time of its checkpoint): a lease may
 //! outlive its TTL, but never expires early.
 //!
-//! There may be millions of leases, so no single call updates them all. A *promotion* to primary computes each lease's deadlines (its
-//! *clock*) in steps, or earlier if the lease is used. After an outage, [`postpone`](Lessor::postpone) delays all deadlines at once,
-//! through one offset that is subtracted from `now`.
+//! There may be millions of leases, so no single call updates them all. A *promotion* to primary computes the deadlines of the leases in
+//! steps. A lease that is used before its step gets its deadlines at once. The deadlines of one lease are its *clock*. After an *outage*,
+//! during which clients could not renew their leases, [`postpone`](Lessor::postpone) delays all deadlines at once, through one offset that
+//! is subtracted from `now`.
 //!
 //! # Lease lifecycle on the primary
 //!
@@ -82,7 +84,7 @@ pub const MAX_TTL: i64 = 9_000_000_000;
 /// Maximum number of checkpoints that [`Lessor::checkpoints_due`] returns at once; the next call returns the rest.
 pub const MAX_CHECKPOINTS: usize = 1000;
 
-/// The number of leases that one step visits, in work that covers all of them. A step takes about a millisecond.
+/// Work that covers all leases proceeds in steps, and each step visits this many leases. A step takes about a millisecond.
 pub(crate) const STEP_LEASES: usize = 4096;
 
 /// A long lease is checkpointed about this many times per TTL, but at least every `INTERVAL_MAX`. A new leader counts from the last
@@ -207,7 +209,7 @@ struct Clock {
 struct Entry {
     ttl: i64,
     remaining_ttl: i64,
-    /// Valid only on the primary, and only if `epoch` is that of the lessor. Otherwise it is left over from an earlier promotion.
+    /// Valid only on the primary, and only if `epoch` is that of the lessor. Otherwise the clock is left over from an earlier promotion.
     clock: Option<Clock>,
     /// The [`Lessor::epoch`] in which `clock` was set.
     epoch: u32,
@@ -233,6 +235,7 @@ impl Entry {
 #[derive(Clone, Copy, Debug)]
 struct Promotion {
     at: Duration,
+    /// The extra time that every lease gets.
     extend: Duration,
     /// The id at which the next step begins.
     next: i64,
@@ -240,8 +243,8 @@ struct Promotion {
 
 impl Promotion {
     fn clock_of(&self, entry: &Entry, options: &LessorOptions) -> Clock {
-        // Pass a TTL of 0 to get the first checkpoint after the shortest interval. Otherwise, under frequent changes of leader, a long
-        // lease would never be checkpointed, and would never expire.
+        // `new_clock` derives the checkpoint interval from the TTL. Pass a TTL of 0 to get the first checkpoint after the shortest
+        // interval. Otherwise, under frequent changes of leader, a long lease would never be checkpointed, and would never expire.
         new_clock(options.checkpoint_interval, 0, self.at, self.at.saturating_add(seconds(entry.full())).saturating_add(self.extend))
     }
 }
@@ -514,7 +517,7 @@ impl Lessor {
     }
 
     /// Gives up the primary role after a loss of leadership. No lease expires on this member until the next promotion. Returns the old
-    /// deadlines, which take long to free if there are many.
+    /// deadlines, so that the caller can choose where to drop them: freeing many takes long.
     pub fn demote(&mut self) -> impl Send + use<> {
         self.primary = false;
         self.promotion = None;
@@ -544,17 +547,18 @@ impl Lessor {
         self.queues.disarm(id, old);
         self.queues.arm(id, new);
         entry.clock = Some(new);
-        // A checkpoint that is still in flight would be applied after this renewal, and would undo it.
+        // A checkpoint that is still in flight must be cleared too. It would be applied after this renewal, and a new leader would count
+        // from it.
         Ok(Renewal::Renewed { ttl: entry.ttl, clear_checkpoint: entry.remaining_ttl > 0 || entry.checkpoint_offered })
     }
 
-    /// Delays a lease's expiry, for a test that is about to skip as much time.
+    /// Delays a lease's expiry, so that the lease survives when a test advances the time by the same amount.
     #[cfg(feature = "testing")]
     pub(crate) fn postpone_one(&mut self, id: i64, by: Duration) {
         self.move_expiry(id, |expiry| expiry.saturating_add(by));
     }
 
-    /// Makes a lease due, for a test whose skipped time had expired it at an earlier leader.
+    /// Makes a lease expire now. A test needs this if it has advanced the time past the lease's expiry, and the leader has changed since.
     #[cfg(feature = "testing")]
     pub(crate) fn expire_one(&mut self, id: i64) {
         self.move_expiry(id, |_| Duration::ZERO);

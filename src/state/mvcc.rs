@@ -1,23 +1,26 @@
 //! Multi-version concurrency control: the key-value store as etcd defines it, over a history of records. This module is pure logic and uses
 //! no clocks, network or tasks.
 //!
-//! Every request that writes creates one new *main revision*; its writes are numbered within it by the *sub* revision. The store overwrites
-//! nothing: a put or a deletion adds a [`Record`] to the [`History`] and its revision to the [index](index), and a read at revision *r*
-//! sees each key's last write up to *r*. [Compaction](Store::compact_step) removes the records that no read at the compacted revision or
-//! later can see.
+//! Every request that writes creates one new *main revision*; its writes are numbered within it by the *sub* revision. `3.1` stands for
+//! main revision 3 and sub revision 1, and `4+` for a deletion at revision 4, whose record is a *tombstone*. The store overwrites nothing:
+//! a put or a deletion adds a [`Record`] to the [`History`] and its revision to the [index](index), and a read at revision *r* sees each
+//! key's last write up to *r*. [Compaction](Store::compact_step) removes the records that no read at the compacted revision or later can
+//! see.
 //!
 //! The store calls no other part of the member: a commit *returns* its events ([`Committed`]), and the code that applies the log passes
 //! them on to leases and watches.
 //!
 //! # Concurrency
 //! One thread at a time writes, through [`Store::begin`]; the writer holds the state lock for one request and publishes the new revision at
-//! the end, so that no reader ever sees half a transaction. A [long write](long_write) lets readers in between its steps, and they still
-//! see none of it. Any thread may read. Reads of more than a few keys work in steps and release the lock in between; a [`Pin`] prevents
-//! compaction from removing the revision that they read.
+//! the end, so that no reader ever sees half a transaction. A [long write](long_write), which visits or changes many keys, is the
+//! exception: it releases the lock between its steps. Readers still see none of its writes, because they read at an earlier revision. Any
+//! thread may read. Reads of more than a few keys work in steps and release the lock in between; a [`Pin`] prevents compaction from
+//! removing the revision that they read.
 //!
-//! Every put passes through the writer's thread, so its cost matters most. With a million keys on two cores, an index behind a lock takes
-//! 0.5 us of CPU for a put, and 69 MiB. Two alternating copies (`left-right`) take 1.1 us and 135 MiB, though reads have a lower p99.9
-//! (2 us against 11 us); a persistent tree (`imbl`) takes 1.8 us and 75 MiB. The lock's cost on many cores is not measured.
+//! Every put passes through the writer's thread, so its cost matters most. That is why the index is behind a plain lock: with a million
+//! keys on two cores, it takes 0.5 us of CPU for a put, and 69 MiB. The alternatives cost more. Two alternating copies (`left-right`) take
+//! 1.1 us and 135 MiB, though reads have a lower p99.9 (2 us against 11 us); a persistent tree (`imbl`) takes 1.8 us and 75 MiB. The lock's
+//! cost on many cores is not measured.
 //!
 //! # Example
 //! ```text
@@ -89,14 +92,16 @@ use watch::SharedLookups;
 /// steps.
 pub(crate) const STEP_KEYS: usize = if cfg!(any(test, fuzzing)) { 3 } else { 1024 };
 
-/// The maximum number of operations in short requests, which take a few milliseconds. They also stay within the inline limits of a Range.
+/// The maximum number of operations in requests that run *inline*, that is, in one go on the calling thread. They take a few milliseconds.
+/// The reads of such requests have further limits: see `range::InlineBudget`.
 pub(crate) const INLINE_OPS: usize = 4 * STEP_KEYS;
 
-/// The number of revisions (16 MiB) that a compaction removes from the index before it marks their records as dead in the history; fewer
-/// under a memory limit. The limit may be exceeded by the revisions of one step or of one key.
+/// The number of revisions (16 MiB) that a compaction removes from the index before it marks their records as dead in the history. The
+/// number is lower if the history has little memory for unwritten records. It may be exceeded by the revisions of one step or of one key.
 const DYING_MAX: usize = if cfg!(any(test, fuzzing)) { 20 } else { 1 << 20 };
 
-/// A [sparing](Writer::sparing) writer drops all its events once their number, or the bytes of its deleted keys, exceeds these limits.
+/// Limits on the number of a writer's events, and on the bytes of its deleted keys. Beyond either limit, a [sparing](Writer::sparing)
+/// writer drops all its events to save memory.
 const KEPT_EVENTS_MAX: usize = 2 * INLINE_OPS;
 const KEPT_KEY_BYTES_MAX: usize = 2 << 20;
 
@@ -106,7 +111,8 @@ const COMPACT_KEYS: usize = if cfg!(any(test, fuzzing)) { 2 } else { 128 };
 /// The bytes that one step of a compaction's hash or of a delete reads. The limit may be exceeded by one record.
 const STEP_BYTES: usize = if cfg!(any(test, fuzzing)) { 100 } else { 1 << 20 };
 
-/// The maximum length of the two keys of a range whose results are cached. Requests for longer keys do the work each time.
+/// The maximum total length of a range's start and end, if the range is to be cached with a result, such as its number of keys. Results for
+/// longer ranges are computed each time.
 const CACHED_RANGE_BYTES_MAX: usize = 4096;
 
 /// Name of the stored compaction mark: the requested revision, as 8 bytes, big-endian. Reads below the mark are refused immediately.
@@ -160,7 +166,7 @@ impl KeyRange {
         }
     }
 
-    /// The key after a span; `None` for the other kinds.
+    /// The exclusive end of a `Span`; `None` for the other kinds.
     fn end(&self) -> Option<&[u8]> {
         if let KeyRange::Span(_, end) = self { Some(end) } else { None }
     }
@@ -219,7 +225,8 @@ struct StoreState {
     /// The revision of the last requested compaction; reads below it are refused. It is -1 before the first compaction, as in etcd.
     compacted: i64,
     deletion: DeletionCost,
-    /// The number of deleted keys that the last completed compaction has kept, because they were deleted exactly at its revision.
+    /// The number of deleted keys that the last completed compaction has kept, because they were deleted exactly at its revision. A watch
+    /// that starts at that revision must still see these deletions.
     compacted_deletions: usize,
     page_counts: PageCounts,
 }
@@ -240,12 +247,12 @@ struct Compaction {
     pass: Option<Pass>,
 }
 
-/// An unfinished pass over all keys.
+/// An unfinished compaction, which makes one pass over all keys.
 struct Pass {
     /// The revision up to which the pass compacts.
     upto: i64,
-    /// The hash to cache, while it is being computed. The pass computes the hash first, because the hash covers the records that the pass
-    /// removes.
+    /// The unfinished hash of the history, which members compare to detect corruption. The pass computes the hash first, because the hash
+    /// covers the records that the pass removes.
     hash: Option<HashScan>,
     /// The key to continue from; `None` once the pass has visited all keys.
     from: Option<Vec<u8>>,
@@ -269,6 +276,7 @@ pub(crate) struct Store {
     /// The compaction mark found in storage at startup; -1 if there was no mark.
     restored: i64,
     pins: Pins,
+    /// Results of index lookups that the watches of different streams share.
     lookups: SharedLookups,
     compaction: Mutex<Compaction>,
     /// The hashes of the last compactions.
@@ -306,7 +314,8 @@ impl Current {
 impl Store {
     /// Reads the history and builds the index from it.
     ///
-    /// Calls `attached` for each live key that has a lease.
+    /// Calls `attached` for each live key that has a lease. Also returns the values that are stored alongside the records, such as the
+    /// leases.
     ///
     /// # Errors
     /// `Corrupt` when a record is damaged, `Io` when the disk fails.
@@ -391,7 +400,7 @@ impl Store {
         range.span().map_or(0, |(start, end)| self.state().index.count_live(start, end))
     }
 
-    /// An estimate of the memory that grows with the store: the index, and the description of each block.
+    /// An estimate of the memory that grows with the store: the index, and the metadata of each block of the history.
     pub fn index_bytes(&self) -> usize {
         // The cost of one superseded revision, and of a key's list of such revisions. Both include unused capacity.
         const OLDER_REVISION_BYTES: usize = 32;
@@ -407,19 +416,21 @@ impl Store {
         state.index.estimated_bytes() + lists + history.blocks as usize * BLOCK_BYTES
     }
 
-    /// An estimate of the memory that deleting this many keys in one revision takes, until their tombstones are written.
+    /// An estimate of the memory needed to delete this many keys in one revision. The memory is in use until their tombstones are on disk.
     pub fn deletion_memory(&self, keys: usize) -> usize {
         let state = self.state();
         (state.deletion.memory_bytes as usize).checked_div(state.index.live()).unwrap_or(0).saturating_mul(keys)
     }
 
-    /// The share of the index that only holds keys deleted at the compacted revision. As in etcd, it takes a later compaction to drop them.
+    /// The fraction of the index's entries whose keys were deleted exactly at the compacted revision. As in etcd, it takes a later
+    /// compaction to drop them.
     pub fn compacted_deletion_share(&self) -> f64 {
         let state = self.state();
         (state.compacted_deletions as f64 / state.index.len().max(1) as f64).min(1.0)
     }
 
-    /// Whether a range has more than `count` keys, including the deleted ones that the index still has.
+    /// Whether a range has more than `count` keys, including the deleted ones that the index still has. The entries are visited only if a
+    /// cheap upper bound exceeds `count`: the live keys of the range plus the deleted keys of the whole index.
     pub fn has_more_entries(&self, range: &KeyRange, count: usize) -> bool {
         let state = self.state();
         let deleted_keys = state.index.len() - state.index.live();
@@ -502,7 +513,8 @@ impl Store {
                     Some(found) => found,
                 }
             };
-            // A compaction may run between the two lookups, in which case the index returns a different result on retry.
+            // Without a pin, a compaction may remove the record after the index has returned its revision. If the record is missing, ask
+            // the index again: a different result means a compaction, so retry, and the same result means damage.
             if let Some(record) = self.history.get(found.revision)? {
                 return Ok(Some(EncodedKv::from_encoded(record.bytes)));
             }
@@ -516,6 +528,8 @@ impl Store {
 
     /// The key's pair just before main revision `main`, for `prev_kv`; `None` if the pair did not exist or has been compacted.
     pub fn before(&self, key: &[u8], main: i64) -> Result<Option<EncodedKv>> {
+        // Nothing precedes revision 1, and `get` would take 0 to mean the newest revision. An `Apply` error means that the revision cannot
+        // be read.
         match self.get(key, main - 1) {
             Ok(kv) if main > 1 => Ok(kv),
             Ok(_) | Err(Error::Apply(_)) => Ok(None),
@@ -528,7 +542,8 @@ impl Store {
         self.begin_with(LockedState::Exclusive(write(&self.state)))
     }
 
-    /// Begins a read-only request, concurrently with other readers.
+    /// Begins a read-only request, concurrently with other readers. It gets a `Writer` too, so that read-only Txns can share the code of
+    /// other Txns.
     fn begin_reading(&self) -> Writer<'_> {
         self.begin_with(LockedState::Shared(read(&self.state)))
     }
@@ -601,8 +616,8 @@ impl Store {
                 }
 
                 // Hash up to the requested revision even if a pin stops the pass earlier, because pins are local and other members compare
-                // this hash with their own. A compaction that was restored at startup is not hashed: part of the history below the mark may
-                // be missing, and the cached hashes are lost.
+                // this hash with their own. A compaction that was requested before the last start (`restored`) is not hashed, because it
+                // may already have removed some of the records that its hash covers.
                 let needs_hash = wanted > compaction.hashed.max(self.restored).max(0);
                 let hash = needs_hash.then(|| HashScan::of_compaction(wanted, compaction.done.max(self.restored)));
                 compaction.hashed = wanted;
@@ -781,8 +796,8 @@ impl Writer<'_> {
         Writer { is_sparing: true, ..self }
     }
 
-    /// Leaves the pairs beyond `bytes_max` out of the response, for a member that does not send it. The [tally](Tally::pair_bytes) still
-    /// counts them.
+    /// Leaves the key-value pairs beyond `bytes_max` out of the response. This saves memory on a member that applies a request, but does
+    /// not send its response. The [tally](Tally::pair_bytes) still counts all pairs.
     pub fn limit_pairs(&mut self, bytes_max: usize) {
         self.pair_bytes_max = bytes_max;
     }

@@ -4,6 +4,9 @@
 //! `std::io::Read` and returns the items. Both use bounded memory, because they hold only one frame and one item of at most [`ITEM_MAX`].
 //! The same items always give the same bytes.
 //!
+//! An item is either a *meta*, which is a small named value such as a lease, or a *record*, which is one write of a key in the history. A
+//! record is identified by its *main* revision, and by its *sub* revision, which numbers the writes within a main revision.
+//!
 //! # Layout
 //!
 //! All numbers are little-endian.
@@ -59,9 +62,10 @@
 //!
 //! # Transfers
 //!
-//! A snapshot that goes from one member to another is never kept, and each of its chunks has a checksum in addition to those of the frames.
-//! Its sender may therefore skip the sha256, which would be half of the work. Such a stream has the format number `0x8000_0001`, and ends
-//! in 32 zeros. Only [`Decoder::for_transfer`] accepts it, and a member sends it only to one that asks for it.
+//! A snapshot that goes from one member to another is never kept as a file, and each of its chunks has a checksum in addition to those of
+//! the frames. Its sender may therefore skip the sha256, which would be half of the work. Such a stream has the format number
+//! `0x8000_0001`, and ends in 32 zeros. Only [`Decoder::for_transfer`] accepts such a stream, and a member sends it only if the receiver
+//! has asked for it.
 //!
 //! # Example
 //!

@@ -2,8 +2,8 @@
 
 use std::time::{Duration, SystemTime};
 
-/// A warning begins in the last fifteenth of a certificate's lifetime, but at most 30 days before its expiry. That is after automatic
-/// renewal is due: some tools renew a 90-day certificate only 7 days before it expires.
+/// A warning begins in the last fifteenth of a certificate's lifetime, but at most 30 days before its expiry. The warning should begin only
+/// after an automatic renewal was due, and some tools renew a 90-day certificate only 7 days before it expires.
 const LIFETIME_DIVISOR: u32 = 15;
 const NOTICE_MAX: Duration = Duration::from_secs(30 * 24 * 3600);
 

@@ -26,8 +26,8 @@ pub(crate) fn shown(key: &[u8]) -> String {
     format!("{}{}", head.escape_ascii(), if rest.is_empty() { "" } else { ELLIPSIS })
 }
 
-/// The key in printable ASCII, however long it is. If `whole` is empty, the sender has supplied only the key's [`bounded`] form, which is
-/// shown instead.
+/// The key in printable ASCII, however long it is. The arguments are the two forms of the key in a member's report. If `whole` is empty,
+/// the member has supplied only the [`bounded`] form, which is shown instead.
 pub(crate) fn escaped(whole: &[u8], bounded: &[u8]) -> String {
     if whole.is_empty() { shown(bounded) } else { whole.escape_ascii().to_string() }
 }
@@ -37,7 +37,7 @@ pub(crate) fn shortened(escaped: &str) -> String {
     shown(&unescaped(escaped))
 }
 
-/// The prefix that a [`shown`] or [`escaped`] key stands for.
+/// Converts a [`shown`] or [`escaped`] key back to bytes. For a key that was cut, the result is the prefix that was shown.
 pub(crate) fn parse_prefix(text: &str) -> Vec<u8> {
     let mut prefix = unescaped(text);
     if prefix.get(SHOWN_BYTES_MAX..) == Some(ELLIPSIS.as_bytes()) {
@@ -81,8 +81,8 @@ pub(crate) fn prefix_of(key: &[u8], start: usize, depth: u32) -> &[u8] {
     separators.take(depth as usize).last().map_or_else(|| first_word(key, start), |(at, _)| &key[..=at])
 }
 
-/// The key through the first separator after `start`, as in `session:ID`, or up to a number of several digits, as in `user123`. A key with
-/// neither is returned whole.
+/// The key up to the end of its first word after `start`. A word ends after a separator, or before a number of several digits: `session:ID`
+/// gives `session:`, and `user123` gives `user`. A key with neither is returned whole.
 fn first_word(key: &[u8], start: usize) -> &[u8] {
     let end = (start + 1..key.len()).find_map(|at| match key[at - 1..] {
         [_, byte, ..] if WORD_SEPARATORS.contains(&byte) => Some(at + 1),

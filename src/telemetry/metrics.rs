@@ -76,7 +76,8 @@ type GaugeSource = Arc<dyn Fn() -> Gauges + Send + Sync>;
 /// Reads the [`WriteGauges`] on a scrape.
 type WriteGaugeSource = Arc<dyn Fn() -> WriteGauges + Send + Sync>;
 
-/// Returns other metrics for a scrape to report instead. An embedded node uses this to keep one handle while its role changes.
+/// Returns the metrics that a scrape should report in place of the handle's own. With this, the host of an embedded node can keep one
+/// handle while the node changes between client and server.
 type Delegate = Arc<dyn Fn() -> Option<Arc<Metrics>> + Send + Sync>;
 
 /// The metrics of one server, or of one node.
@@ -131,7 +132,8 @@ impl Metrics {
         Arc::new(Metrics { counters, catalogue: Arc::new(catalogue), delegate: None })
     }
 
-    /// Returns a handle whose scrapes report the metrics that `current` returns at that time, or else these.
+    /// Returns a handle that calls `current` on each scrape, and reports the metrics that it returns. If it returns `None`, the handle
+    /// reports the metrics of `self`.
     pub(crate) fn following(&self, current: impl Fn() -> Option<Arc<Metrics>> + Send + Sync + 'static) -> Arc<Metrics> {
         Arc::new(Metrics { counters: self.counters.clone(), catalogue: self.catalogue.clone(), delegate: Some(Arc::new(current)) })
     }
@@ -163,7 +165,7 @@ impl Metrics {
         self.catalogue.closed.clone()
     }
 
-    /// Reports this pool of memory for clients.
+    /// Sets the pool of client memory whose usage the metrics report.
     pub(crate) fn set_memory(&self, memory: &Arc<ClientMemory>) {
         *lock(&self.catalogue.memory) = memory.clone();
     }

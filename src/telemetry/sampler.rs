@@ -1,12 +1,13 @@
-//! Counts a member's requests by client, and by method and prefix, while a `quorate top` is running.
+//! Counts a member's requests by client, and by method and prefix, while `quorate top` is running. Each such command starts a [`Sample`],
+//! which sums up the load until it is finished.
 //!
 //! ```text
 //! network calls, the host's calls, watch events ──> Sampler::record ──> each running Sample ──> SampleResponse
 //! ```
 //!
 //! # Invariants
-//! - Sampling is on exactly as long as a [`Sample`] exists. Otherwise a request takes no lock here.
-//! - A sample has a bounded size, and holds no values.
+//! - Sampling is on exactly as long as a [`Sample`] exists. While it is off, a request takes no lock here.
+//! - A sample has a bounded size, and never holds the values of keys.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -25,7 +26,7 @@ use crate::util::sync::lock;
 /// Maximum concurrent samples. A further one is refused, because each adds to the cost of every request.
 const SAMPLES_MAX: usize = 4;
 
-/// Maximum duration of a sample. It also ends the sample of a command whose machine has vanished without closing the connection.
+/// Maximum duration of a sample. This limit also ends a sample whose client has vanished without closing the connection.
 pub(crate) const DURATION_MAX: Duration = Duration::from_secs(300);
 
 /// Maximum rows in each table of a sample. Beyond it, the lighter half is evicted, and counts only in the total.
@@ -93,8 +94,8 @@ impl Load {
         Load { requests: 1, received_bytes: received_bytes as u64, sent_bytes: sent_bytes as u64, time_us, ..Load::default() }
     }
 
-    /// The volume of the load, in bytes. Time alone cannot rank rows, because much of it is spent waiting: for the disk, for a lock, or
-    /// for the very client that causes the load.
+    /// The volume of the load, in bytes. Time alone cannot rank rows, because much of a request's time is spent waiting: for the disk, for
+    /// a lock, or for the very client that causes the load.
     pub fn weight(&self) -> u64 {
         let items = self.requests.saturating_add(self.watches).saturating_add(self.events).saturating_add(self.deleted_keys);
         items.saturating_mul(ITEM_BYTES).saturating_add(self.received_bytes).saturating_add(self.sent_bytes)
@@ -176,10 +177,10 @@ pub(crate) struct LoadTables {
     began: Instant,
     total: Load,
     clients: HeavyHitters<ClientId, Load>,
-    /// Like `clients`, but without ports. A client that reconnects for each request has many light rows in `clients`, which get evicted.
-    /// This table still has their sum.
+    /// Like `clients`, but by *source*: the client without its port. A client that reconnects for each request has many light rows in
+    /// `clients`, which get evicted. This table still has their sum.
     sources: HeavyHitters<ClientId, Load>,
-    /// Each row also has the whole prefix, if its name is shortened.
+    /// The load by method and key prefix. A long prefix is shortened in the row's key, and the row's value then also has the whole prefix.
     methods: HeavyHitters<(&'static str, Vec<u8>), (Load, Bytes)>,
     whole_prefix_bytes: usize,
 }

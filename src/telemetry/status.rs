@@ -1,4 +1,5 @@
-//! The health model: a snapshot of facts, pure functions from it to obstacles and problems, and the status page that renders them.
+//! The health model: a snapshot of facts, the conclusions that pure functions draw from it, and the status page. There are two kinds of
+//! conclusion. An *obstacle* is a reason why this process fails a health check. A *problem* is a finding for the operator, with a remedy.
 //!
 //! ```text
 //! LocalHealth ──> obstacles ──> the health routes, gRPC health, metrics, systemd, the log of leaders
@@ -62,14 +63,16 @@ pub(crate) struct Status {
     pub at: SystemTime,
     pub name: String,
     pub role: NodeRole,
-    /// The health of this node's member. A client has only the alarms of its servers.
+    /// The health of this node's member. On a client node, it holds only the alarms that the servers report.
     pub health: LocalHealth,
     pub access: WriteAccess,
     pub servers: Vec<ServerStatus>,
     /// The store status from one server: this node, or else the leader, or else any other server that responds.
     pub store: Option<StatusResponse>,
     pub backups: Option<BackupState>,
+    /// The recent load and latency, for the plots.
     pub samples: Vec<samples::Sample>,
+    /// Facts from outside the member, such as zones and warnings.
     pub notes: NodeNotes,
 }
 
@@ -104,7 +107,7 @@ pub(crate) struct ServerAnswer {
     pub round_trip: Option<Duration>,
     /// The newest log entry that the server has applied. A server running quorate's first release does not report this to its peers.
     pub applied: Option<u64>,
-    /// Why the server is unfit to lead, if this node knows of a reason.
+    /// Why the server is *unfit* to lead, if this node knows of a reason, such as a full or stalled disk.
     pub problem: Option<Problem>,
 }
 
@@ -167,7 +170,8 @@ impl Status {
         }
     }
 
-    /// Why a server that answers is unfit. For this node's own server it is the cause that `/health` reports, if there is one.
+    /// Why a server is unfit to lead; `None` if it is fit or does not answer. For this node's own server, the cause that `/health` reports
+    /// takes precedence.
     fn unfit_cause_of(&self, server: &ServerStatus) -> Option<Problem> {
         let answer = server.answer.as_ref().ok()?;
         let is_own = answer.round_trip.is_none();

@@ -5,8 +5,8 @@
 //! {"alg":"RS256","typ":"JWT"} . {"exp":1700000600,"revision":7,"username":"alice"} . signature      each part in base64
 //! ```
 //!
-//! Options, key files and claims match etcd's: a token from an etcd with the same keys is valid here, and vice versa. Signatures use *ring*
-//! and, for ES512, `p521` ([`key`]), so JWT requires the feature `tls`.
+//! Options, key files and claims match etcd's: a token from an etcd with the same keys is valid here, and vice versa. Signatures ([`key`])
+//! use the crate `ring`, or `p521` for ES512. Both come with the feature `tls`, so JWT requires that feature.
 //!
 //! # Invariants
 //! - Only the configured signing method is accepted. This excludes `none`, and an HMAC that uses the public key as its secret.

@@ -1,5 +1,7 @@
 //! [`KeySet`]: the keys that a role may read or write, which is the union of its grants. A user's keys are the [`Union`] of the sets of the
-//! user's roles. That is evaluated for each check and never stored, so a change of a role costs the same however many users have it.
+//! user's roles. The union is evaluated for each check and never stored, so a change of a role costs the same however many users have it.
+//!
+//! A set merges its grants into disjoint ranges. Here `{f}` is a single key, and `end` means no upper bound:
 //!
 //! ```text
 //! [a, c)  [b, d)  {f}  [x, end)   ->   [a, d)  [f, f\0)  [x, end)
@@ -83,7 +85,7 @@ impl KeySet {
 
 /// Looks up ascending keys in several sets. A set that lacks a key is not searched again before the start of its next range.
 struct AscendingLookup<'a, I> {
-    /// The sets that no key has needed yet. Most checks end at the first set that contains their key.
+    /// The sets that have not been searched yet. Most checks end at the first set that contains their key.
     unseen: I,
     sets: Vec<&'a KeySet>,
     /// A min-heap of positions in `sets`, each with the lowest key that the set may still contain. A set is due for another search once the

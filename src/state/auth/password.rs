@@ -1,7 +1,7 @@
 //! Passwords: bcrypt hashes in etcd's format, computed and verified without slowing down requests.
 //!
-//! Hashing is slow by design: 50 to 100 ms of CPU at the default cost of 10, doubling with each step. Callers therefore go through a
-//! [`PasswordPool`]:
+//! Hashing is slow by design: 50 to 100 ms of CPU at the default cost of 10, doubling with each increment of the cost. Callers therefore go
+//! through a [`PasswordPool`]:
 //!
 //! ```text
 //! verify(password, hash) -> verified in the last minute?  yes: true, at once
@@ -10,7 +10,8 @@
 //! ```
 //!
 //! # Invariants
-//! - The pool's hashing is [throttled](crate::runtime::throttle), and more so while callers are waiting.
+//! - The pool's hashing is [throttled](crate::runtime::throttle): it pauses regularly to leave the processor to requests, and pauses more
+//!   while callers are waiting.
 //! - The number of concurrent hashes is limited to the number of processors minus one (but at least 1), which leaves a processor for other
 //!   work.
 //! - Each hash has its own salt. Changing a password therefore always produces a new hash, so cached results for the old hash no longer

@@ -1,4 +1,6 @@
-//! The replicated users and roles. [`AuthStore::change`] applies a change from the log, and the `check_` functions authorize callers.
+//! The replicated users and roles. [`AuthStore::change`] applies a change from the log, and the `check_` functions authorize callers. A
+//! [`Caller`] carries the *auth revision*, a counter of changes, at which its credentials were checked. In this example, `[a, b)` is a
+//! range of keys and `{a}` is a single key:
 //!
 //! ```text
 //! user  alice: roles [ops]         role  ops: read [volumes/, volumes0), write {volumes/a}
@@ -40,8 +42,9 @@ pub(crate) const META_ENABLED: &[u8] = b"auth/enabled";
 const META_REVISION: &[u8] = b"auth/revision";
 const META_USER: &[u8] = b"auth/user/";
 const META_ROLE: &[u8] = b"auth/role/";
-/// Prefix of the continuation parts of an oversized value. The prefix is followed by the four-byte part number and the name of the first
-/// part. Continuation parts sort before the first part.
+/// A user or role that is too large for one entry is stored in parts. The first part has the usual name, and this is the prefix of the
+/// others, the *continuation parts*. The prefix is followed by the four-byte part number and the name of the first part. Continuation parts
+/// sort before the first part.
 const META_PART: &[u8] = b"auth/part/";
 
 /// Size of one part of an oversized value. A part and its name must fit within the storage's limit for one value.
@@ -120,7 +123,8 @@ impl AuthStore {
     pub fn load(&mut self, name: &[u8], value: &Bytes) -> Result<bool, String> {
         let text = |name: &[u8]| String::from_utf8(name.to_vec()).map_err(|err| err.to_string());
         if name == META_FENCE {
-            // There is nothing to load: the marker exists exactly when the revision is above its initial value.
+            // This marker only makes release 0.1.0, which ignores users, reject the state. There is nothing to load: it exists exactly when
+            // the revision is above its initial value.
         } else if name == META_ENABLED {
             self.is_enabled = true;
         } else if name == META_REVISION {
@@ -149,7 +153,7 @@ impl AuthStore {
         }
     }
 
-    /// Converts the users and roles of another store to their stored form, keeping its revision.
+    /// Converts users and roles from elsewhere, such as an etcd database, to their stored form. The auth revision is preserved.
     ///
     /// # Errors
     /// A description of the data that cannot be stored here.
@@ -328,6 +332,7 @@ impl AuthStore {
         if self.revision != before {
             let (name, revision) = self.stored_revision();
             stored.push((name, Some(revision)));
+            // With the first change, store the marker that makes release 0.1.0 reject this state.
             if before == FIRST_REVISION {
                 stored.push((META_FENCE.to_vec(), Some(Bytes::new())));
             }
@@ -591,6 +596,7 @@ impl AuthStore {
     }
 
     fn check_lease(&self, caller: &Caller, lease: i64, leases: &Lessor, access: Access) -> Result<(), ApplyError> {
+        // An administrator passes even if its credentials were checked at an older auth revision.
         if self.check_admin(caller).is_ok() {
             return Ok(());
         }

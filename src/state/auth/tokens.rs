@@ -10,7 +10,7 @@
 //! tokens. A client whose token is unknown gets `invalid auth token` and logs in again, which etcd's clients do automatically.
 //!
 //! # Invariants
-//! - A token cannot be recovered from the log, a snapshot or a member's memory.
+//! - A token cannot be recovered from the log, a snapshot or a member's table.
 
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher, RandomState};
@@ -58,8 +58,8 @@ pub(crate) struct SimpleTokens {
 #[derive(Default)]
 struct KnownTokens {
     by_hash: BTreeMap<TokenHash, KnownToken>,
-    /// The hashes of used tokens, keyed by a fingerprint that is much cheaper to compute per request. May include tokens that are no longer
-    /// valid.
+    /// The SHA-256 hashes of the tokens that clients have presented, keyed by a fingerprint that is much cheaper to compute for each
+    /// request. May include tokens that are no longer valid.
     fingerprints: BTreeMap<[u64; 2], TokenHash>,
     /// The table size that triggers the next sweep: twice the size after the previous sweep.
     sweep_at: usize,

@@ -47,7 +47,7 @@ impl Allowance {
         Allowance(Some(Arc::new(Limit { left: STEP_WORK.into(), has_turn: false.into(), is_canceled: false.into() })))
     }
 
-    /// An allowance that only a cancellation ends.
+    /// An allowance without a limit on work. Its charges fail only after a cancellation.
     pub fn until_canceled() -> Allowance {
         Allowance(Some(Arc::new(Limit { left: usize::MAX.into(), has_turn: true.into(), is_canceled: false.into() })))
     }
@@ -80,8 +80,8 @@ impl Allowance {
         }
     }
 
-    /// Ends a first step, so that the read is called again in a turn. In a turn, removes the limit. Call this before long work that cannot
-    /// be interrupted at all.
+    /// Ensures that the read has a turn. In a first step this fails, so that the scheduler calls the read again in a turn. In a turn it
+    /// removes the limit. Call this before long work that cannot be interrupted at all.
     ///
     /// # Errors
     /// As [`charge`](Self::charge), in a first step.

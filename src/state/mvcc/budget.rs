@@ -25,7 +25,8 @@ pub(super) const WORK_MAX: usize = 8 << 20;
 /// The cost of reading a record, in addition to the cost of visiting its key.
 pub(super) const READ_COST: usize = 8;
 
-/// The cost of a key that a range finds: `count`, `measure` and `execute` each visit it.
+/// The cost of a key that a range finds. A Txn visits it up to three times: to count the pairs of the response, to measure them, and to
+/// execute the range.
 pub(super) const VISIT_COST: usize = 3;
 
 /// The work and response bytes that one Txn may still use.
@@ -51,7 +52,7 @@ impl Budget {
     /// Charges work to the budget.
     pub(super) fn work(&mut self, work: usize) -> Result<()> {
         let left = self.work.checked_sub(work);
-        // If the budget is exceeded, the work up to the limit has still been done, so the tally must count it.
+        // If the budget is exceeded, the work up to the limit has still been done, so `work_used` must report it.
         self.work = left.unwrap_or(0);
         left.map(drop).ok_or_else(|| ApplyError::TooManyOps.into())
     }

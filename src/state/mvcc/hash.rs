@@ -1,11 +1,13 @@
 //! HashKV: a checksum of the history that is equal on all members with the same history, and equal to etcd's.
 //!
 //! # What is hashed
-//! The hash is a CRC-32C over the bytes `key`, and then over each record up to the hashed revision, in order. Each record contributes its
-//! revision in etcd's storage encoding (main and sub as 8 bytes each, separated by `_`, and followed by `t` for a tombstone), followed by
-//! its bytes. A record at or below the last compaction is included only if a compaction at the hashed revision would also keep it, so the
-//! hash does not depend on how far the last compaction has progressed. If a compaction at the hashed revision would keep no record, the
-//! hash includes all records that still exist.
+//! The hash is a CRC-32C over the literal string `"key"`, and then over each record up to the hashed revision, in order. Each record
+//! contributes its revision in etcd's storage encoding (main and sub as 8 bytes each, separated by `_`, and followed by `t` for a
+//! tombstone), followed by its bytes. A record at or below the last compaction is included only if a compaction at the hashed revision
+//! would also keep it, so the hash does not depend on how far the last compaction has progressed. There is one exception, as in etcd: if no
+//! key is live at the hashed revision, the hash includes all records that the last compaction keeps.
+//!
+//! In this example, `2 {a}` is a put of `a` at revision 2, and `+` marks a deletion:
 //!
 //! ```text
 //! records   2 {a}  3 {b}  4 {a}  5+ {b}      compacted at 3, hashed up to 5
@@ -13,8 +15,8 @@
 //! ```
 //!
 //! A hash is computed in steps, and [pins](Pin) the history so that all steps see the same records. A compaction that is requested
-//! meanwhile waits for the hash. If space runs out, the pin is revoked instead, and the hash fails with `Compacted` rather than return a
-//! wrong value.
+//! meanwhile waits for the hash. If the store runs out of space, the pin is revoked so that the compaction can proceed, and the hash fails
+//! with `Compacted` rather than return a wrong value.
 //!
 //! # Cached hashes
 //! A compaction at *C* hashes the history up to *C* before it removes any record, and caches that hash along with the previous compaction's
@@ -22,9 +24,9 @@
 //! cached hash.
 //!
 //! # Cost
-//! A hash never reads a large record from the disk. It extends the CRC by the record's stored checksum, which gives the same result as
+//! A hash never reads a large record from the disk. It combines the CRC with the record's stored checksum, which gives the same result as
 //! hashing the bytes. Nor does it need the record's key, because it [lists the included revisions](kept) from the index. A hash therefore
-//! does not detect damage on the disk; the scrubber does.
+//! does not detect damage on the disk; the background check of stored data (`member/scrubber.rs`) does.
 //!
 //! # Source
 //! etcd's `server/storage/mvcc/hash.go`; `tests/api/differential.rs` compares the results with those of a running etcd.
@@ -60,7 +62,7 @@ pub(crate) struct KvHash {
     pub hash: u32,
     /// The newest revision at the time of the request.
     pub revision: i64,
-    /// The compaction at or below which superseded records were skipped.
+    /// The revision of the last compaction. At or below it, the hash skips superseded records.
     pub compacted: i64,
     /// The revision up to which the history was hashed.
     pub hashed: i64,
@@ -78,7 +80,7 @@ enum Keep {
 }
 
 impl Keep {
-    /// The one revision of a key that a hash up to `upto` includes even if it is compacted.
+    /// The one revision of a key that a hash up to `upto` includes even if that revision is at or below the last compaction.
     fn revision(self, entry: &KeyIndex, upto: i64, compacted: i64) -> Option<Revision> {
         match self {
             Keep::Live => entry.at(upto).map(|found| found.revision),
@@ -236,8 +238,9 @@ impl Store {
         lock(&self.hashes).iter().find(|known| known.hashed == at).map(|known| KvHash { revision: self.revision(), ..*known })
     }
 
-    /// Starts a hash that the caller computes in steps, and pins the history. This function ignores cached hashes, which differ from
-    /// computed hashes if the revision deletes the last live key. Members must therefore never compare a computed hash with a cached one.
+    /// Starts a hash that the caller computes in steps, and pins the history. This function ignores the hashes that compactions have
+    /// cached. A cached hash selects its records by a slightly different [`Keep`] rule, so it differs from this hash if revision `at`
+    /// deletes the last live key. Members must therefore never compare the two kinds.
     ///
     /// # Errors
     /// The same errors as [`hash`](Self::hash).
@@ -270,7 +273,8 @@ impl Store {
         let mut from = Vec::new();
         loop {
             let state = self.state();
-            // The index knows its number of live keys at one revision. For any other, search the keys in steps.
+            // The index knows its number of live keys only at one revision, normally the newest. For any other revision, search the keys in
+            // steps.
             if at == self.counted_revision(&state) {
                 return state.index.live() > 0;
             }

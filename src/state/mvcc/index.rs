@@ -163,14 +163,14 @@ impl KeyIndex {
 
     /// The revisions of the writes at `from` or later, ascending.
     pub fn writes_since(&self, from: i64) -> impl Iterator<Item = Revision> + '_ {
-        // Most keys have none, and their list of older writes need not be touched.
+        // Most keys have no such writes. Avoid reading their list of older writes.
         let is_written = self.main >= from;
         let older = if is_written { self.older() } else { &[] };
         let older = &older[older.partition_point(|past| past.main < from)..];
         older.iter().map(|past| past.revision()).chain(is_written.then(|| self.revision()))
     }
 
-    /// The one revision up to `at` that [`compact`](Self::compact) at `at` would keep.
+    /// Of the revisions up to `at`, a [compaction](Self::compact) at `at` keeps at most one. Returns that revision.
     pub fn kept_at(&self, at: i64) -> Option<Revision> {
         let (revision, tombstone) = if self.main <= at {
             (self.revision(), !self.live())
@@ -191,7 +191,8 @@ impl KeyIndex {
     /// The entry keeps all writes after `at`. It also keeps the last write up to `at` if that write is a put, or is a deletion exactly at
     /// `at`.
     pub fn compact(&mut self, at: i64, dead: &mut Vec<Revision>) -> bool {
-        // The last write up to `at` is among the older ones only if the current write is later than `at`.
+        // `upto` is the number of older writes up to `at`, and `keep_from` is the number of them to drop. If the current write is up to
+        // `at` too, it supersedes them all. Otherwise the last of them stays, unless it is a deletion before `at`.
         let older = self.older();
         let upto = older.partition_point(|past| past.main <= at);
         let keep_from = if self.main <= at {

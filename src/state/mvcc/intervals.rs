@@ -1,4 +1,4 @@
-//! A map from ranges of byte strings to values that finds all ranges that contain a key.
+//! A map from ranges of byte strings to values. Its main query, `stab`, finds the *hits* for a key: all ranges that contain the key.
 //!
 //! # Design
 //!
@@ -169,7 +169,8 @@ impl<T> Intervals<T> {
     pub fn remove(&mut self, start: &Bytes, end: Option<&Bytes>) -> Option<T> {
         let removed = self.find(start, end)?;
         self.root = self.unlink(self.root, removed);
-        // The vector contains at least the removed node, and `entry` ensures that all indexes fit in 32 bits.
+        // `swap_remove` moves the last node into the gap, so update the references to that node first. The cast is safe: the vector
+        // contains at least the removed node, and `entry` ensures that all indexes fit in 32 bits.
         self.rename(self.nodes.len() as u32 - 1, removed);
         let value = self.nodes.swap_remove(removed as usize).value;
         let len = self.nodes.len();
@@ -195,8 +196,8 @@ impl<T> Intervals<T> {
         });
     }
 
-    /// As [`stab`](Self::stab), for the ranges that follow `after`, and only while `visit` returns true. If it has returned false, returns
-    /// the position from which a later call continues. The map may change in between.
+    /// As [`stab`](Self::stab), for the ranges that follow `after`, and only while `visit` returns true. If `visit` returns false, this
+    /// returns the position from which a later call continues. The map may change in between.
     pub fn stab_while<'a>(&'a self, key: &[u8], after: Option<&Position>, mut visit: impl FnMut(&'a T) -> bool) -> Option<Position> {
         let stopped = self.visit_hits(key, after, &mut |node| match visit(&node.value) {
             true => ControlFlow::Continue(()),

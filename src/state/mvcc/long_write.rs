@@ -1,8 +1,8 @@
 //! Long writes: requests that visit or change too many keys to hold the store's lock from beginning to end.
 //!
 //! A [`WriteEstimate`] tells whether requests are short. A long one gets a [`Writer`] that works [in steps](Store::begin_in_steps). It
-//! reads under the shared lock, and takes the exclusive lock for at most [`STEP_KEYS`] writes at a time. Its code and its results are those
-//! of any other writer, so members need not agree on which requests are long.
+//! reads under the shared lock, and takes the exclusive lock for at most [`STEP_KEYS`] writes at a time. Otherwise it runs the same code as
+//! any other writer, with the same results, so members need not agree on which requests are long.
 //!
 //! ```text
 //! delete a..z as revision 8    find | tombstones a..h | pause | tombstones i..z | the store's revision becomes 8
@@ -11,7 +11,8 @@
 //!
 //! # Invariants
 //! - The index may hold writes beyond the store's revision. A reader therefore asks for a key's state at a revision, never for its current
-//!   state, and uses the index's counts only at the [counted revision](Store::counted_revision).
+//!   state. The index's counts of live keys include these writes too, so they are valid only at the [counted
+//!   revision](Store::counted_revision).
 //! - No compaction step runs during a long write. The step would wait for the exclusive lock, and all readers would queue behind it.
 //! - A writer holds no lock while it pauses.
 
@@ -97,8 +98,8 @@ impl Store {
         state.revision.max(self.last_long_write())
     }
 
-    /// Calls `add`, which adds requests to an estimate and returns whether they are short. Returns their number of operations if they are,
-    /// and otherwise `None`.
+    /// Estimates the work of some requests. `add` must add the requests to the estimate, and return whether they are short. The result is
+    /// their number of operations, or `None` if they are long.
     pub fn estimate(&self, add: impl FnOnce(&mut WriteEstimate<'_>) -> bool) -> Option<usize> {
         let state = self.state();
         let mut estimate = WriteEstimate { reads: InlineBudget::new(self, &state), revision: state.revision, ops: 0, puts: 0 };
@@ -141,8 +142,9 @@ impl Writer<'_> {
 }
 
 /// An upper bound of the work of consecutive requests. Each method returns whether the requests so far are still short in total. The
-/// methods stop at that limit, so estimating is always cheap.
+/// methods stop as soon as the requests are long, so estimating is always cheap.
 pub(crate) struct WriteEstimate<'a> {
+    /// The keys and records that the requests may still read.
     reads: InlineBudget<'a>,
     revision: i64,
     ops: usize,
@@ -186,6 +188,7 @@ impl WriteEstimate<'_> {
         self.add(if range_end.is_empty() { 1 } else { 1 + self.puts })
     }
 
+    /// Adds an operation that visits the keys of a range, and also reads their records if `reads_records` is set.
     fn add_visit(&mut self, key: &Bytes, range_end: &Bytes, reads_records: bool) -> bool {
         let is_trivial = range_end.is_empty() && !reads_records;
         self.add_op(range_end)

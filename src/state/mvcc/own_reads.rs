@@ -23,6 +23,7 @@ const MATCHES_MAX: usize = 1 << 20;
 /// Refuses a Txn that may read more than [`ANSWER_BYTES_MAX`] from its own puts. The caller must have checked that no path through the Txn
 /// puts a key twice.
 pub(super) fn check(txn: &TxnRequest) -> Result<(), ApplyError> {
+    // Try a cheap upper bound first: every range returns every put.
     let (put_bytes, ranges) = totals(txn);
     if put_bytes.saturating_mul(ranges) <= ANSWER_BYTES_MAX {
         return Ok(());
@@ -67,6 +68,7 @@ impl<'a> OwnPuts<'a> {
         self.largest = self.largest.max(pair_bytes(key, value_bytes));
     }
 
+    /// The bytes that the costlier branch of a Txn reads from earlier puts. Also adds the puts of both branches.
     fn read_by_txn(&mut self, txn: &'a TxnRequest) -> Result<usize, ApplyError> {
         let before = self.order.len();
         let success = self.read_by_ops(&txn.success)?;
@@ -99,6 +101,7 @@ impl<'a> OwnPuts<'a> {
     }
 
     fn read_by_range(&mut self, range: &RangeRequest) -> Result<usize, ApplyError> {
+        // A count returns no pairs, and a read at an explicit revision does not see the Txn's own puts.
         if range.count_only || range.revision > 0 {
             return Ok(0);
         }
@@ -111,7 +114,7 @@ impl<'a> OwnPuts<'a> {
             end => Excluded(end),
         };
 
-        // With a limit, a sort may select any of the pairs.
+        // With a limit, a sort may select any of the pairs, so assume that each selected pair is as large as the largest.
         let limit = usize::try_from(range.limit).ok().filter(|limit| *limit > 0);
         let bytes_max = limit.map_or(usize::MAX, |limit| limit.saturating_mul(self.largest));
         let mut bytes = 0;

@@ -1,8 +1,8 @@
-//! The counts of recent pages, so that a list in pages counts its keys once instead of once for each page.
+//! A cache of key counts, so that a client that lists a range page by page has its keys counted once instead of once for each page.
 //!
 //! Each response reports the number of keys up to the end of its range. The index knows that number only for the newest revision, but a
-//! client reads all pages at the revision of the first. So a page remembers how many keys follow it, and a later page stops counting when
-//! it gets to such a key.
+//! client reads all pages at the revision of the first. So each page records the key at which the next page begins, and the number of keys
+//! from there on. A later page stops counting when it reaches a recorded key.
 //!
 //! ```text
 //! range a..z limit=2 at 7      a b | c d e f g      visits all; remembers that c..z has 5 keys at 7
@@ -38,8 +38,8 @@ struct Counted {
 /// The state of one page's count.
 #[derive(Debug, Default)]
 pub(super) struct PageCount {
-    /// A count from an earlier page: a key, and the number of keys from there to the end of the range. It is taken when the walk reaches
-    /// that key, which yields `total`.
+    /// A count from an earlier page: a key, and the number of keys from there to the end of the range. When the walk over the index reaches
+    /// that key, this number is added to the keys counted so far, which gives `total`.
     rest: Option<(Vec<u8>, i64)>,
     total: Option<i64>,
     /// The first key of the next page, and the number of keys before it.

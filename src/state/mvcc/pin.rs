@@ -1,8 +1,8 @@
 //! Pins, which protect a revision from compaction while a read uses it in several steps.
 //!
-//! A read whose pace is set by its receiver makes its pin [revocable](Pin::revocable), because it could otherwise block compactions until
-//! the disk is full. A revoked pin protects nothing any more, even if its holder is stalled. Such a read therefore
-//! [validates](Pin::validate) each step after taking it.
+//! A read that proceeds only as fast as a client or a peer receives its data makes its pin [revocable](Pin::revocable), because it could
+//! otherwise block compactions until the disk is full. Revocation takes effect at once, without waiting for the read, and the pin then
+//! protects nothing. Such a read must therefore [validate](Pin::validate) its pin after each step.
 //!
 //! A pin keeps only the records that are visible at its revision or later. A scan of the history also visits older records, and so needs
 //! [`Store::pin_history`].
@@ -163,8 +163,8 @@ impl Store {
         counts.extract_if(.., |key, _| self.pins.is_revoked(*key)).count() > 0
     }
 
-    /// The number of the last step of the reads that [hold up](Self::is_held) a compaction at `upto`. It grows only while one of them makes
-    /// progress, whatever other reads do.
+    /// A progress marker for the reads that [hold up](Self::is_held) a compaction at `upto`: the sequence number of their latest step. It
+    /// grows only when one of these reads makes progress, whatever other reads do.
     pub fn last_blocking_step(&self, upto: i64) -> u64 {
         let counts = lock(&self.pins.counts);
         counts.iter().take_while(|(key, _)| key.at < upto).map(|(_, holders)| holders.last_step).max().unwrap_or(0)

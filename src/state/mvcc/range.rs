@@ -2,8 +2,9 @@
 //!
 //! A Range has three phases. The *walk* iterates over the index and collects the revision of each key's record. At the newest revision, a
 //! walk with a limit stops as soon as it has enough keys, because the index can count the remaining keys without visiting them. At an older
-//! revision it stops if an [earlier page](super::page_counts) has counted them. The *choose* phase filters, sorts and applies the limit,
-//! and reads records only for fields that the index lacks. The *fetch* phase reads the values of the chosen keys.
+//! revision the walk must visit the remaining keys to count them, unless an [earlier page](super::page_counts) of the same listing has done
+//! so. The *choose* phase filters, sorts and applies the limit, and reads records only for fields that the index lacks. The *fetch* phase
+//! reads the values of the chosen keys. In this example, `a@3` is the key `a` with its record at revision 3:
 //!
 //! ```text
 //! range a..z limit=2 at 7      walk: a@3 c@7 d@5, stop      count: 9, by the tree
@@ -11,10 +12,13 @@
 //!                              fetch: two records
 //! ```
 //!
-//! The walk takes bounded steps, and [`RangeScan::start`] leaves long work to another thread, so that a Range over millions of keys neither
-//! holds the lock for long nor blocks an I/O thread. Until the values are fetched, the scan holds a [`Hit`] for each key. It holds
-//! at most `hold_bytes` of values. Beyond that limit it keeps only the sizes, and the values are fetched when the response is written.
-//! A huge response thus needs memory for its list of revisions, but not for all its values.
+//! A Range over millions of keys must neither hold the store's lock for long nor block an I/O thread. So the walk takes bounded steps, and
+//! [`RangeScan::start`] does only a little work *inline*, on the calling thread, and leaves the rest to a thread that may block. A [`Pin`]
+//! protects the revision from compaction meanwhile, and an [`Allowance`] interrupts a long scan so that other reads can run.
+//!
+//! The scan keeps a [`Hit`] for each key, and *holds* at most `hold_bytes` of values in memory. Beyond that limit it keeps only the sizes,
+//! and the values are fetched when the response is written. A huge response thus needs memory for its list of revisions, but not for all
+//! its values.
 
 use bytes::Bytes;
 use prost::Message;
@@ -37,7 +41,7 @@ use super::{KeyRange, Pin, STEP_KEYS, Store, StoreState, Writer};
 /// response is written.
 pub(crate) const HOLD_BYTES: usize = 8 << 20;
 
-/// The maximum total size of the parts of values that a sort by value holds in memory, in bytes.
+/// The memory for a sort by value, in bytes. If the values are larger in total, the sort compares them a part at a time.
 const SORT_HOLD_BYTES: usize = 64 << 20;
 
 /// The maximum number of keys that a scan should collect; their hits take a few megabytes. See [`RangeScan::needs_walk`] for larger ranges.
@@ -66,8 +70,8 @@ impl<'a> InlineBudget<'a> {
         InlineBudget { state, reader: store.history().reader(), keys: INLINE_KEYS, reads: INLINE_READS, bytes: INLINE_BYTES }
     }
 
-    /// Charges the budget for a walk that collects `wanted` keys at revision `at`, and for the records for which `is_read` holds. Returns
-    /// whether the cost is within the budget.
+    /// Charges the budget for a walk that collects `wanted` keys at revision `at`. `is_read` tells whether a collected key's record is read
+    /// too. Returns whether the cost is within the budget.
     pub fn visit(&mut self, range: &KeyRange, at: i64, mut wanted: usize, is_read: impl Fn(KeyState) -> bool) -> bool {
         let state = self.state;
         let Some((start, end)) = range.span() else {
@@ -94,6 +98,7 @@ impl<'a> InlineBudget<'a> {
         true
     }
 
+    /// Charges the budget for reading a record, without doing any I/O. Returns whether the cost is within the budget.
     fn read(&mut self, revision: Revision) -> bool {
         match self.reader.get_cached(revision) {
             Some(record) => take(&mut self.bytes, record.bytes.len()),
@@ -129,8 +134,8 @@ pub(crate) struct Hit {
     pub kv: Option<EncodedKv>,
     /// Size of the pair in bytes, once it has been fetched.
     pub len: usize,
-    /// Whether [`fetch`](Self::fetch) adds a large record to the cache. A Range caches only as many records as fit. Otherwise its later
-    /// values would evict its earlier ones, and repeating the Range would find none of them cached.
+    /// Whether [`fetch`](Self::fetch) adds the record, if it is large, to the history's cache. A Range caches only as many records as fit.
+    /// Otherwise its later values would evict its earlier ones, and repeating the Range would find none of them cached.
     fills_cache: bool,
 }
 
@@ -151,7 +156,7 @@ impl Filter {
 }
 
 impl Hit {
-    /// Keeps a large record out of the cache, for a read that would evict all others.
+    /// Keeps a large record out of the cache. This is for reads so big that they would evict everything else.
     pub(super) fn bypassing_cache(self) -> Hit {
         Hit { fills_cache: false, ..self }
     }
@@ -195,6 +200,7 @@ pub(crate) struct RangeScan {
     cursor: Option<Vec<u8>>,
     hits: Vec<Hit>,
     count: i64,
+    /// The state for sharing `count` with other pages of the same listing.
     page: PageCount,
     /// Whether the walk is still in progress.
     walking: bool,
@@ -297,8 +303,9 @@ impl RangeScan {
         let keys = if self.walking { store.keys_in(&self.range).min(self.wanted()) } else { 0 };
         let keys = keys.max(self.hits.len());
         let by_value = matches!(self.sort, Some((SortTarget::Value, _)));
+        // The sizes of the values are not known yet, so assume that each is large.
         let sort_bytes = if by_value { keys.saturating_mul(INLINE_BYTES).min(SORT_HOLD_BYTES) } else { 0 };
-        // Without values, the walk builds the pairs, which take about as much as their hits.
+        // With `keys_only`, the walk also builds the pairs, which take about as much memory as their hits.
         keys * size_of::<Hit>() * if self.keys_only { 2 } else { 1 } + sort_bytes
     }
 
@@ -312,8 +319,8 @@ impl RangeScan {
         (self.sort.is_some() && !self.limit_before_sort) || self.filter != Filter::default()
     }
 
-    /// Whether the Range returns more keys than a scan should hold, and a streaming [`RangeWalk`](super::range_walk::RangeWalk) can serve
-    /// it instead.
+    /// Whether the caller should stream the Range through a [`RangeWalk`](super::range_walk::RangeWalk) instead of running this scan. That
+    /// is so if the Range returns too many keys to collect, and needs neither a sort nor a filter.
     pub fn needs_walk(&self, store: &Store) -> bool {
         let may_walk = self.sort.is_none() && !self.selects() && self.wanted() > SCANNED_KEYS_MAX;
         // `keys_in` counts the keys that are live now. At an older revision, keys that were deleted since may be live too.
@@ -381,6 +388,7 @@ impl RangeScan {
             if let Some(found) = entry.at(self.at) {
                 self.count += 1;
                 if self.hits.len() < wanted {
+                    // Only `keys_only` needs a copy of the key. Otherwise the pair comes from the record, which includes the key.
                     let name = if self.keys_only { key.to_vec().into() } else { Bytes::new() };
                     self.hits.push(hit(name, found, self.keys_only));
                     // The last hit is the extra one beyond the limit, and so the first key of the next page.
@@ -522,7 +530,7 @@ impl RangeScan {
         self.hits.len() > 1 && (by_value || (needs_metas && self.hits.iter().any(|hit| hit.meta.is_none())))
     }
 
-    /// Runs within a write request, in one step, since the writer already holds the lock.
+    /// Runs the whole scan within a write request. It does not pause, since the writer already holds the lock.
     pub fn run_in(mut self, writer: &Writer<'_>) -> Result<RangeResult> {
         self.walk(&writer.state, writer.at(), usize::MAX);
         self.finish(writer.store)
@@ -559,7 +567,8 @@ impl RangeScan {
 
     /// Walks in steps and chooses the keys, within a Txn's budget. The caller has pinned the revision, and fetches the pairs.
     pub(super) fn select(mut self, store: &Store, budget: &mut Budget) -> Result<RangeResult> {
-        // As in apply, no work is charged for a single-key read, or for the one extra key that is collected beyond the limit.
+        // `free` is the number of hits that cost no work. As when a Txn is applied, a single-key read is free, and so is the one extra key
+        // that is collected beyond the limit.
         let mut free = usize::from(self.range.span().is_none() || self.wanted() != usize::MAX);
         while self.walking {
             let state = store.state();
@@ -574,8 +583,8 @@ impl RangeScan {
         Ok(RangeResult { at: self.at, hits: self.hits, more, count: self.count, held: false })
     }
 
-    /// Takes the first step on the calling thread. `Ok` is the whole result; `Err` returns the scan if more steps are needed, so that the
-    /// caller can [continue](Self::resume) it on a thread that may block.
+    /// Takes the first step on the calling thread. The outer `Ok` holds the final outcome of the Range. The outer `Err` is not a failure:
+    /// it returns the scan if more steps are needed, so that the caller can [continue](Self::resume) it on a thread that may block.
     #[allow(clippy::result_large_err, reason = "the direct caller resumes the scan; it is never propagated")]
     pub fn start(mut self, store: &Store) -> Result<Result<RangeResult>, Self> {
         self.walking = {
@@ -603,7 +612,7 @@ impl RangeScan {
     /// Continues the scan, and releases the lock between the steps of its walk.
     ///
     /// # Errors
-    /// A record cannot be read, or `allowance` has ended. In the second case the call may be repeated.
+    /// A record cannot be read, or `allowance` is used up. In the second case the call may be repeated.
     pub fn resume(&mut self, pin: &Pin, allowance: &Allowance) -> Result<RangeResult> {
         self.allowance = allowance.clone();
         let store = pin.store();
@@ -613,7 +622,7 @@ impl RangeScan {
             allowance.charge(WALK_WORK)?;
         }
 
-        // An interrupted sort would have to start over, so let it finish within one turn.
+        // An interrupted sort would have to start over. So if the scan has already waited for its turn among the long reads, let it finish.
         if !self.chosen && (self.sort.is_some() || self.selects()) {
             allowance.lift_in_turn();
         }

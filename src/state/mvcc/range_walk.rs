@@ -24,6 +24,7 @@ pub(crate) struct RangeWalk {
     from: Option<Vec<u8>>,
     /// The hits of the current step that have not been returned yet.
     step: std::vec::IntoIter<Hit>,
+    /// The work of the last call of `next_size`, which the next call charges.
     uncharged_work: usize,
 }
 
@@ -44,14 +45,17 @@ impl RangeWalk {
     /// Skips the next pair, and returns its size.
     ///
     /// # Errors
-    /// A record cannot be read, or `allowance` has ended. In the second case the call may be repeated.
+    /// A record cannot be read, or `allowance`, which limits the work before other reads get to run, is used up. In the second case the
+    /// call may be repeated.
     pub fn next_size(&mut self, pin: &Pin, allowance: &Allowance) -> Result<Option<usize>> {
-        // Charge the work of the previous call. A charge that failed after the walk has advanced would lose that pair's size.
+        // Charge the work of the previous call now. If this call charged its own work and that failed, the walk would already have
+        // advanced, and the pair's size would be lost.
         allowance.charge(std::mem::take(&mut self.uncharged_work))?;
 
         let Some(hit) = self.next() else { return Ok(None) };
         let cached_size = self.store.history().reader().cached_size(hit.revision);
         self.uncharged_work = if hit.kv.is_some() || cached_size.is_some() { 1 } else { DISK_WORK };
+        // The cached size includes the value, so it does not apply to `keys_only`.
         match cached_size.filter(|_| !self.keys_only) {
             Some(len) => Ok(Some(len)),
             None => hit.fetch(Some(pin), self.keys_only).map(|kv| Some(kv.encoded_len())),

@@ -1,7 +1,8 @@
 //! Read-only Txns. A short Txn runs on the calling thread, and a long Txn runs in steps on a thread that may block.
 //!
-//! [`start`] estimates the cost of a Txn under the store's shared lock. If the cost is within the inline limits of a Range, `start`
-//! evaluates the Txn under that same lock, with the code that apply uses. Otherwise it pins the revision and returns a [`LongTxn`].
+//! [`start`] estimates the cost of a Txn under the store's shared lock. If the cost is within the *inline limits* (the work that a Range
+//! may do on the calling thread), `start` evaluates the Txn under that same lock, with the code that applies Txns from the log. Otherwise
+//! it pins the revision against compaction, and returns a [`LongTxn`].
 //!
 //! # Invariants
 //! - A long Txn holds the lock for one step of [`STEP_KEYS`] keys at a time, and reads records without the lock. Moving the Txn to another
@@ -37,7 +38,8 @@ pub(crate) enum Started {
 /// Evaluates a [read-only](txn::is_read_only) Txn if it is short, and otherwise pins the revisions that it may read.
 pub(crate) fn start(store: &Arc<Store>, request: &TxnRequest) -> Started {
     let mut reader = store.begin_reading();
-    // Apply's code reads the current state of each key, and so would see the unfinished writes of a long write. A `LongTxn` does not.
+    // A long write releases the lock between its steps. `txn::txn` reads the current state of each key, and so would see those unfinished
+    // writes. A `LongTxn` does not see them, because it reads at a fixed revision.
     let is_long_write_running = store.counted_revision(&reader.state) != reader.state.revision;
     if !is_long_write_running && is_short(store, &reader.state, request) {
         // A read-only Txn has no puts, so it never asks whether a lease exists.
@@ -95,8 +97,9 @@ impl LongTxn {
     /// ticket [is short](Ticket::is_short) afterwards: the caller must discard the result, wait for the memory, and call this again.
     ///
     /// # Errors
-    /// `allowance` has ended. Another call starts over.
+    /// `allowance` is used up, so the Txn must give way to other reads. Another call starts over.
     pub fn run(&self, allowance: &Allowance, ticket: &mut Ticket) -> Result<Evaluated> {
+        // The Txn cannot resume after an interruption. So once it has waited for its turn among the long reads, let it run to the end.
         allowance.lift_in_turn();
         let mut tally = Tally::default();
         let response = self.evaluate(&mut tally, allowance, ticket);
@@ -108,7 +111,8 @@ impl LongTxn {
 
     fn evaluate(&self, tally: &mut Tally, allowance: &Allowance, ticket: &mut Ticket) -> Result<TxnResponse> {
         let store = self.pin.store();
-        // Only `check_walks` limits the work of ranges at old revisions. That check is slow, and cannot be interrupted.
+        // `budget` does not cover all index entries that ranges at old revisions visit, so `check_walks` limits those. That check is slow
+        // and cannot be interrupted, so wait for a turn first.
         if !txn::has_short_walks(&self.request, store) {
             allowance.require_turn()?;
             txn::check_walks(&self.request, store)?;
@@ -141,6 +145,7 @@ impl LongTxn {
                 allowance.charge(record_work(prost::Message::encoded_len(&kv)))?;
                 pairs += 1;
                 bytes += prost::Message::encoded_len(&kv) + PAIR_OVERHEAD_BYTES;
+                // As in `txn::txn`, a response with few pairs is exempt from the size limit.
                 if pairs > PAIRS_UNMEASURED && bytes > ANSWER_BYTES_MAX {
                     return Err(ApplyError::ResponseTooLarge.into());
                 }

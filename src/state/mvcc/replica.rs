@@ -1,12 +1,12 @@
 //! An in-memory [`Store`] that replicates a subset of another store's keys, with their original revisions.
 //!
-//! A replica starts from a [listing](loader) of the keys, and is treated as compacted at the listing's revision. It then applies the events
-//! of the source store. Its history has gaps at the revisions that wrote only other keys. Ranges and watches work on a replica as they do
-//! on a member's store. Reads of a single key try a [hash table](current) first.
+//! A mirror keeps its data in a replica. The replica starts from a [listing](loader) of the keys, and is treated as compacted at the
+//! listing's revision. It then applies the events of the source store. Its history has gaps at the revisions that wrote only other keys.
+//! Ranges and watches work on a replica as they do on a member's store. Reads of a single key try a [hash table](current) first.
 //!
 //! # Invariants
-//! - The history and the hash table each use at most half of the room that the pairs leave below the replica's limit, except that some
-//!   history is always kept.
+//! - A replica has a memory limit, which its live key-value pairs may use up. The history and the hash table each use at most half of the
+//!   remainder, except that some history is always kept.
 //! - One task at a time [applies](Replica::apply) changes. [`tidy`](Replica::tidy) may run concurrently, on another thread.
 
 use std::collections::VecDeque;
@@ -148,6 +148,7 @@ impl Replica {
         let compacted = lock(&self.sizes).trim();
         compacted.map(|revision| self.store.compact(revision)).transpose()?;
         while self.store.compact_step()?.is_some() {}
+        // The backend is in memory. Here `sync` packs new records into blocks, and `collect` rewrites the blocks that are mostly dead.
         self.store.history.sync()?;
         while self.store.history.collect(COLLECT_BYTES)? {}
         self.store.history.sync().map(drop)

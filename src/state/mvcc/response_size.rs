@@ -1,4 +1,4 @@
-//! The size of a Txn's response, before the Txn is applied.
+//! Estimates the size of a Txn's response before the Txn is proposed, so that the member can reserve memory for it.
 
 use std::sync::Arc;
 
@@ -47,7 +47,7 @@ pub(crate) fn txn_pairs(txn: &TxnRequest) -> usize {
     costlier_branch(txn, &|op| read_of(op).map_or(0, read_pairs))
 }
 
-/// Whether the request alone allows more than [`FEW_PAIRS`] pairs in the response.
+/// Whether the response may have more than [`FEW_PAIRS`] pairs, judging by the request alone.
 pub(crate) fn may_return_many(txn: &TxnRequest) -> bool {
     txn_pairs(txn) > FEW_PAIRS
 }
@@ -56,7 +56,7 @@ pub(crate) fn may_return_many(txn: &TxnRequest) -> bool {
 /// the first keys, even if a sort would select others.
 ///
 /// # Errors
-/// A record cannot be read, or `allowance` has ended. Another call starts over.
+/// A record cannot be read, or `allowance`, which limits the work before other reads get to run, is used up. Another call starts over.
 pub(crate) fn result_bytes(txn: &TxnRequest, store: &Arc<Store>, allowance: &Allowance) -> Result<usize> {
     // Bound the work: stop after measuring two maximal responses in total, however many branches are nested.
     measure(txn, store, allowance, &mut (2 * ANSWER_BYTES_MAX))
@@ -69,7 +69,8 @@ fn measure(txn: &TxnRequest, store: &Arc<Store>, allowance: &Allowance, bytes_le
             if let Request::RequestTxn(nested) = op {
                 bytes += measure(nested, store, allowance, bytes_left)?;
             }
-            // If the revision cannot be read, apply refuses the Txn.
+            // Skip an operation that returns no pairs. Also skip a read whose revision cannot be pinned: if its branch is taken, the Txn is
+            // refused.
             let Some((read, pin)) = read_of(op).and_then(|read| store.pin(read.revision).ok().map(|pin| (read, pin))) else { continue };
             let mut walk = RangeWalk::new(&read, pin.store(), pin.at());
             while bytes < ANSWER_BYTES_MAX

@@ -101,7 +101,7 @@ const LEAF_MIN: usize = KEYS_MAX / 4;
 /// Inner nodes with fewer children are merged with a neighbour if possible.
 const CHILDREN_MIN: usize = CHILDREN_MAX / 4;
 
-/// The memory of a leaf in the allocator and in the inner nodes.
+/// The memory overhead of a leaf: the allocator's bookkeeping, and the leaf's share of the inner nodes.
 const LEAF_OVERHEAD: usize = 192;
 
 /// The most leaves that an estimate of the memory visits.
@@ -355,6 +355,7 @@ impl<V: Weighted> Tree<V> {
             return;
         }
 
+        // The leaf is full. Split it, link the new leaves into the chain, and add them to the parent.
         let split = leaf.insert_divided(i, key, value);
         let mut added = Vec::with_capacity(split.len());
         let mut left = id;
@@ -385,7 +386,7 @@ impl<V: Weighted> Tree<V> {
             if len <= CHILDREN_MAX {
                 return;
             }
-            // As with leaves, nodes that are filled in ascending order stay full.
+            // At the end of the tree, split off only two children, so that nodes stay nearly full when keys arrive in ascending order.
             let cut = if at_end { len - 2 } else { len / 2 };
             let (separator, right) = inner.split_off(cut);
             id = node;
@@ -440,7 +441,7 @@ impl<V: Weighted> Tree<V> {
             }
             let Some(keys) = left_leaf.keys.joined(&right_leaf.keys) else { continue };
 
-            // The merged leaf keeps some room, so that the next insertion does not split it again.
+            // Merge the two leaves. By the check above, the result has room left, so the next insertion does not split it again.
             let merged = self.take_leaf(right);
             let leaf = self.leaves.at_mut(left);
             leaf.live |= merged.live << leaf.len();

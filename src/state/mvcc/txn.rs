@@ -5,6 +5,12 @@
 //! anything ([`txn`] walks the branches that it will take), so that a Txn is executed completely or not at all. After these checks the
 //! writes can no longer be refused.
 //!
+//! The second stage also enforces two limits that etcd does not have, through a [`Budget`]: one on the *work* of a Txn (the keys that it
+//! visits and the records that it reads), and one on the size of the key-value pairs in a response. Every member must reach the same
+//! result, so these limits depend only on the request and on the replicated state.
+//!
+//! All writes of a Txn share one revision, and are numbered within it. In this example, `3.1` means revision 3, write number 1:
+//!
 //! ```text
 //! txn  if version(a) > 0             compared with the state before the Txn, nested ones too
 //!      then put b=1                  3.0
@@ -18,7 +24,7 @@
 //!   bound (`range_end` is one zero byte), or the put is in a nested Txn and the delete is in a later nested Txn.
 //! - A put that follows such a delete sees the key as deleted. If the put sets `ignore_value` or `ignore_lease`, there is no old value or
 //!   lease to keep, so it fails with `key not found`.
-//! - Responses within a Txn have a header with the revision alone, as in etcd.
+//! - As in etcd, the header of each operation's response holds only the revision. The header of a nested Txn's response is empty.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -44,8 +50,8 @@ use super::{INLINE_OPS, KeyRange, STEP_BYTES, STEP_KEYS, Store, Writer, own_read
 /// decoded: protobuf decoding stops at a depth of 100, each Txn takes two levels, and the enclosing log entry takes a few more.
 pub(crate) const NESTING_MAX: usize = 32;
 
-/// Operation counts, as etcd counts them: operations inside a Txn count like those outside, a compare counts as a Range, and a DeleteRange
-/// counts once, however many keys it deletes.
+/// Operation counts for the metrics, which follow etcd's rules. Operations inside a Txn count like those outside. A compare counts as a
+/// Range, and so does the read of the previous pair by a Put or a DeleteRange. A DeleteRange counts once, however many keys it deletes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Tally {
     pub puts: u64,
@@ -58,13 +64,13 @@ pub(crate) struct Tally {
     pub pair_bytes: usize,
     /// The cost of evaluating Txns; see [`WORK_MAX`].
     pub work: u64,
-    /// The number of puts, deletes and ranges before the current transaction began.
+    /// The sum of `puts`, `deletes` and `ranges` at the last call of `end_txn` or `add`.
     before: u64,
 }
 
 impl Tally {
-    /// Ends a store transaction in etcd's sense. The transaction is counted only if it had more than one operation: a Put that returns the
-    /// previous pair counts, but a Txn of one Put does not.
+    /// Ends a transaction of the storage layer. etcd runs every request in such a transaction, not only Txns, and counts it in `txns` only
+    /// if it had more than one operation: a Put that returns the previous pair counts, but a Txn of one Put does not.
     pub fn end_txn(&mut self) {
         let done = self.puts + self.deletes + self.ranges;
         self.txns += u64::from(done - self.before > 1);
@@ -122,10 +128,11 @@ pub(crate) fn check_txn(txn: &TxnRequest, max_ops: usize) -> Result<(), ApplyErr
     check_ops(txn, max_ops, NESTING_MAX)?;
     writes(&txn.success)?;
     writes(&txn.failure)?;
+    // Apply does not measure the bytes that a Txn reads back from its own puts, so they are limited here.
     own_reads::check(txn)
 }
 
-/// Whether Txns have so many operations in total that a pass over them, such as [`check_txn`], belongs on a thread that may block.
+/// Whether these Txns have so many operations in total that a pass over them, such as [`check_txn`], should run on a thread that may block.
 pub(crate) fn has_many_ops<'a>(txns: impl IntoIterator<Item = &'a TxnRequest>) -> bool {
     fn subtract_ops(left: usize, txn: &TxnRequest) -> Option<usize> {
         let left = left.checked_sub(txn.compare.len() + txn.success.len() + txn.failure.len())?;
@@ -138,8 +145,8 @@ pub(crate) fn has_many_ops<'a>(txns: impl IntoIterator<Item = &'a TxnRequest>) -
     txns.into_iter().try_fold(INLINE_OPS, subtract_ops).is_none()
 }
 
-/// Checks the number of operations, the nesting, and each operation. As in etcd, a nested Txn may have only as many operations as its
-/// parent leaves of `max_ops`.
+/// Checks the number of operations, the nesting, and each operation. As in etcd, the limit for a nested Txn is `max_ops` minus the
+/// operations of its parent.
 fn check_ops(txn: &TxnRequest, max_ops: usize, depth: usize) -> Result<(), ApplyError> {
     let ops = txn.compare.len().max(txn.success.len()).max(txn.failure.len());
     let Some(left) = max_ops.checked_sub(ops) else { return Err(ApplyError::TooManyOps) };
@@ -208,9 +215,10 @@ struct Writes<'a> {
     deleted: KeySet<'a>,
 }
 
-/// The keys that the operations write, or an error if two operations write the same key. Deletes may overlap each other, and only one of
-/// the two branches of a nested Txn is ever taken.
+/// The overlap check: returns the keys that the operations write, or an error if two operations write the same key. Deletes may overlap
+/// each other. So may the two branches of a nested Txn, because only one of them is ever taken.
 fn writes(ops: &[RequestOp]) -> Result<Writes<'_>, ApplyError> {
+    // Check in etcd's order: first the deletes, then the nested Txns, and then the puts.
     let mut all = Writes::default();
     for op in ops {
         if let Some(Request::RequestDeleteRange(delete)) = &op.request {
@@ -245,9 +253,11 @@ fn writes(ops: &[RequestOp]) -> Result<Writes<'_>, ApplyError> {
     Ok(all)
 }
 
-/// Refuses a Txn whose ranges at old revisions visit too many keys. Such a range has to visit each index entry, and apply cannot charge
-/// [work](WORK_MAX) for those visits, because members running earlier releases would reach a different result. So the limit is checked
-/// before the Txn is proposed.
+/// Refuses a Txn whose *walks* visit too many keys. A walk is a multi-key range at an old revision. Whatever its limit, it may have to
+/// visit every index entry in its range, because the index can count keys only at the newest revision.
+///
+/// Apply does not charge all these visits as [work](WORK_MAX), and cannot be changed to do so, because members running earlier releases
+/// would reach a different result. So the limit is checked before the Txn is proposed.
 ///
 /// # Errors
 /// `TooManyOps` if the ranges visit too many keys.
@@ -255,13 +265,13 @@ pub(crate) fn check_walks(txn: &TxnRequest, store: &Store) -> Result<(), ApplyEr
     subtract_walks(txn, store, WORK_MAX).map(drop).ok_or(ApplyError::TooManyOps)
 }
 
-/// Whether the ranges at old revisions visit so few keys that [`check_walks`] is not needed. This check holds the lock for one step at
-/// most.
+/// Whether the walks of a Txn visit so few keys that [`check_walks`] is not needed. Unlike `check_walks`, this function is always quick: it
+/// gives up after about `INLINE_KEYS` keys.
 pub(crate) fn has_short_walks(txn: &TxnRequest, store: &Store) -> bool {
     subtract_walks(txn, store, INLINE_KEYS).is_some()
 }
 
-/// Whether a Txn has *walks*: multi-key ranges at old revisions.
+/// Whether a Txn, or a Txn nested in it, has a multi-key range at an old revision.
 pub(crate) fn has_walks(txn: &TxnRequest) -> bool {
     txn.success.iter().chain(&txn.failure).any(|op| match &op.request {
         Some(Request::RequestRange(range)) => is_walk(range),
@@ -344,6 +354,7 @@ pub(crate) fn delete_range(writer: &mut Writer<'_>, request: &DeleteRangeRequest
         let key = &request.key;
         let range_end = &request.range_end;
         let at = writer.at();
+        // As for a Txn, count the pairs first, and measure their size only if there are many.
         if count_range(writer, &KeyRange::new(key, range_end), usize::MAX, at, &mut budget)? > PAIRS_UNMEASURED {
             measure_now(writer, key, range_end, &mut budget)?;
         }
@@ -364,7 +375,8 @@ fn do_delete_range(writer: &mut Writer<'_>, request: &DeleteRangeRequest) -> Res
         }
     }
 
-    // The keys are copied a step at a time. Each step begins at the last deleted key, which is no longer found.
+    // The index cannot change while it is iterated, so copy a bounded number of keys, delete them, and repeat. Each step begins at the last
+    // deleted key, which `find` now skips.
     let mut deleted = 0;
     let mut from = range.start().clone();
     loop {
@@ -378,6 +390,7 @@ fn do_delete_range(writer: &mut Writer<'_>, request: &DeleteRangeRequest) -> Res
         let mut step: Vec<Bytes> = keys.take_while(has_room).collect();
         let is_full = step.len() == STEP_KEYS || bytes >= STEP_BYTES;
 
+        // If the request is a long write (see `long_write`), readers may take the store's lock between two steps.
         step.iter().for_each(|key| writer.delete(key));
         writer.admit_readers();
         deleted += step.len() as i64;
@@ -391,9 +404,10 @@ fn do_delete_range(writer: &mut Writer<'_>, request: &DeleteRangeRequest) -> Res
 fn range_in(writer: &mut Writer<'_>, request: &RangeRequest) -> Result<RangeResponse> {
     writer.tally.ranges += 1;
     let newest = writer.at();
-    // A revision below 0 means the newest. A revision below the compaction was refused before the first write.
+    // The only negative revision that passes `check_revision` is -1, before the first compaction. Like 0, it means the newest.
     let at = if request.revision <= 0 { newest } else { request.revision };
-    // Pairs beyond `Writer::limit_pairs` are counted, but not held, and so are left out of the response.
+    // A member that does not send the response limits its size, with `Writer::limit_pairs`. The pairs beyond that limit are tallied, but
+    // left out of the response.
     let hold_bytes = writer.pair_bytes_max.saturating_sub(writer.tally.pair_bytes);
     let result = RangeScan::new(request, at, hold_bytes).run_in(writer)?;
     writer.tally.pair_bytes += result.hits.iter().map(|hit| hit.len).sum::<usize>();
@@ -416,6 +430,8 @@ fn txn_within(
     budget: &mut Budget,
 ) -> Result<TxnResponse> {
     let taken = checked_branches(writer, request, lease_exists, budget)?;
+    // Refuse an oversized response before anything is written. Measuring reads the records, whereas counting needs only the index. So count
+    // the pairs first, and measure them only if there are many.
     if count(writer, &taken.ops, budget)? > PAIRS_UNMEASURED {
         measure(writer, &taken.ops, budget)?;
     }
@@ -424,8 +440,9 @@ fn txn_within(
     Ok(response)
 }
 
-/// Executes the writes of a Txn that etcd has already applied or will apply. Builds no response, and does not enforce the limits on work
-/// and response size, which etcd does not have.
+/// Executes the writes of a Txn from etcd's log, which is replayed when an etcd data directory is converted. No client waits for it, so it
+/// gets no response. The limits on work and response size are not enforced: etcd does not have them, so another member may already have
+/// applied the Txn.
 pub(crate) fn unanswered_txn(writer: &mut Writer<'_>, request: &TxnRequest, lease_exists: &dyn Fn(i64) -> bool) -> Result<()> {
     for op in checked_branches(writer, request, lease_exists, &mut Budget::unlimited())?.ops {
         writer.admit_readers();
@@ -528,7 +545,8 @@ fn compare_one(writer: &Writer<'_>, compare: &Compare, budget: &mut Budget) -> R
     Ok(if visited == 0 { holds_for_missing_key(compare) } else { all_hold })
 }
 
-/// Whether a compare holds for one key. Reads the record for a value compare, and for the metadata of a superseded state.
+/// Whether a compare holds for one key. The key's record is read in two cases: if the compare is on the value, or if `found` is not the
+/// key's current state, so that the index lacks its metadata.
 pub(super) fn holds_for_key(store: &Store, compare: &Compare, found: KeyState, budget: &mut Budget) -> Result<bool> {
     let target = CompareTarget::try_from(compare.target);
     if target != Ok(CompareTarget::Value) {
@@ -642,7 +660,7 @@ fn count_range(writer: &Writer<'_>, range: &KeyRange, limit: usize, at: i64, bud
     Ok(count)
 }
 
-/// Adds up the size of the responses of the branches taken, and refuses a Txn that exceeds the bound.
+/// Charges the size of the responses of the branches taken to the budget. Fails if the budget is exceeded.
 fn measure(writer: &Writer<'_>, ops: &[&Request], budget: &mut Budget) -> Result<()> {
     for op in ops {
         match op {
@@ -683,7 +701,8 @@ fn execute(writer: &mut Writer<'_>, txn: &TxnRequest, path: &mut std::slice::Ite
     Ok(TxnResponse { header: Some(ResponseHeader::default()), succeeded, responses })
 }
 
-/// Checks that a Range in a Txn may read at revision `at`. Unlike a standalone Range, a Txn accepts only 0 to mean the newest revision.
+/// Checks that a Range in a Txn may read at revision `at`. A standalone Range takes any negative revision to mean the newest, but here a
+/// negative revision is refused as compacted. The one exception is -1 before the first compaction, when `compacted` is -1 too.
 pub(super) fn check_revision(at: i64, newest: i64, compacted: i64) -> Result<(), ApplyError> {
     if at == 0 {
         Ok(())
@@ -704,6 +723,7 @@ impl Writer<'_> {
         single.into_iter().chain(entries.filter_map(|(key, entry)| entry.current().map(|found| (key.to_vec().into(), found))))
     }
 
+    /// The error for a key whose current record cannot be decoded.
     fn damaged(&self, key: &[u8]) -> crate::error::Error {
         let revision = self.state.index.get(key).map(super::index::KeyIndex::revision).unwrap_or_default();
         self.store.history().missing(revision)

@@ -1,14 +1,14 @@
 //! Attributes the store's space to prefixes and keys, for `quorate usage`.
 //!
 //! The index knows no sizes, so a scan reads the history in the order of revisions, bypassing the cache. It asks the index whether each
-//! record is its key's current one. Keys arrive in any order, so the sums are kept in tables of [heavy hitters](HeavyHitters). If one of
-//! them overflows, a second pass counts the remaining rows again.
+//! record is its key's current one. Keys arrive in any order, so the sums are kept in bounded tables that evict their smallest rows when
+//! full ([`HeavyHitters`]). If a table has evicted rows, a second pass over the history computes exact sums for the rows that remain.
 //!
 //! # Invariants
 //! - Time is linear in the number of records, and memory is bounded.
 //! - Every reported figure is exact, and counts bytes as the quota does. Only the choice of rows can be approximate.
-//! - The figures describe the store as it was when the scan began. Compacted records do not count, even if they are still being removed,
-//!   and the scan's pin makes later compactions wait.
+//! - The figures describe the store as it was when the scan began. Compacted records do not count, even if they are still being removed.
+//!   The scan pins the history, which makes later compactions wait.
 
 use std::cmp::Reverse;
 use std::sync::Arc;
@@ -25,7 +25,8 @@ use crate::storage::history::{LazyRecord, RECORD_OVERHEAD};
 use crate::telemetry::heavy_hitters::HeavyHitters;
 use crate::telemetry::key_names::{bounded, prefix_of};
 
-/// Maximum prefixes, and maximum rewritten keys, that a scan tracks: under 5 MB each. Beyond it, the smaller half is evicted.
+/// The capacity of the table of prefixes, and of the table of keys with old revisions. Each takes under 5 MB. When a table is full, its
+/// smaller half is evicted.
 const TRACKED_MAX: usize = 16_384;
 
 /// Maximum rows in the response's table of prefixes, and in each table of keys. The others count only in the total.
@@ -170,7 +171,8 @@ impl UsageScan {
             read_bytes += bytes;
 
             if let Some(key) = key_of(&store, revision, record)?.filter(|key| key.starts_with(&self.request.prefix)) {
-                // A compaction keeps the current records, and the tombstones of its own revision.
+                // A compaction keeps the current records, and the tombstones of its own revision. Skip the records that the last compaction
+                // is still removing. Of the others, those that a compaction at `at` would remove are compactable.
                 let is_kept_at = |at| store.state().index.get(&key).is_some_and(|entry| entry.kept_at(at) == Some(revision));
                 if revision.main <= self.compacted && !is_kept_at(self.compacted) {
                     return Ok(true);

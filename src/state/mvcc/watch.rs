@@ -2,7 +2,8 @@
 //!
 //! The [`WatchHub`] knows which ranges are watched. Apply [publishes](WatchHub::publish) each commit once; the hub finds the groups of
 //! watchers whose range the commit matches and hands each watcher a pointer to one shared [`Batch`], which is encoded once and then copied
-//! into each stream. A [`Session`] is the receiving side: the watches of one client stream, polled by the task that sends to the client.
+//! into each stream. A [`Session`] is the receiving side: the watches of one client stream, polled by the task that sends to the client. A
+//! watch may ask for each event's *previous pair*: the key-value pair that the event has replaced.
 //!
 //! | file | purpose |
 //! |---|---|
@@ -46,18 +47,18 @@
 //!
 //! A step also spends time on each of its watches. With more than 512 watches, as when a proxy resumes, the step's limits therefore grow in
 //! proportion. Under steady writes, a new commit would always arrive before the result of such a step, and the watches would never become
-//! synced. So the last, short step runs directly on the polling thread, unless it has to read a long write. One step serves at most 2048
-//! watches; any others are served by later steps, in rotation.
+//! synced. So the last, short step runs directly on the polling thread, unless one of the new commits is a long write, which may have
+//! changed very many keys. One step serves at most 2048 watches; any others are served by later steps, in rotation.
 //!
 //! While a step is in flight, its watches stay in the *behind* state, and only the step's result advances them; the next step reads the
-//! events published in the meantime. A watch that is canceled during the step receives none of the step's events. Serial numbers
-//! distinguish it from a new watch with the same id.
+//! events published in the meantime. A watch that is canceled during the step receives none of the step's events. Each watch has a serial
+//! number, which distinguishes the canceled watch from a new one with the same id.
 //!
 //! # Memory
-//! A published batch and its encoding count once, however many streams send them. A client's step counts as a
-//! [read](crate::budget::memory::Ticket) until its events are sent. A step that outgrows the free memory drops its events, waits for enough
-//! memory, and starts over. Synced watches never wait for memory: they fall behind if there is none for their events. A [`LargeRevision`]
-//! is never in memory as a whole.
+//! Events are charged to the member's memory for clients. A published batch and its encoding are charged once, however many streams send
+//! them. A catch-up step is charged like a [read](crate::budget::memory::Ticket) until its events are sent. A step that outgrows the free
+//! memory drops its events, waits for enough memory, and starts over. Synced watches never wait for memory: they fall behind if there is
+//! none for their events. A revision whose events are too large to hold is read from the history while it is sent ([`LargeRevision`]).
 //!
 //! # Invariants
 //! A watch receives each matching event exactly once, in revision order. The events of one revision arrive in one response, unless the
@@ -109,13 +110,13 @@ pub(crate) struct WatchLimits {
     pub catch_up_events: usize,
     /// Maximum number of index entries that one step visits to find its records. A step whose ranges have more keys scans the history.
     pub lookup_entries: usize,
-    /// Maximum number of watches in one catch-up step, or in one part of a round of progress responses. The polling thread visits each of
-    /// them, which takes a few milliseconds.
+    /// Maximum number of watches that one catch-up step serves, or that one poll sends periodic progress responses to. The polling thread
+    /// visits each of them, which takes a few milliseconds.
     pub step_watches: usize,
 }
 
 impl WatchLimits {
-    /// Whether a response with `bytes` of events takes a further revision of `size` bytes.
+    /// Whether a response with `bytes` of events has room for a further revision of `size` bytes.
     pub fn has_room(&self, bytes: usize, size: usize) -> bool {
         bytes == 0 || (bytes < self.response_bytes && size <= self.response_bytes)
     }

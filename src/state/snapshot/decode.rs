@@ -1,4 +1,5 @@
-//! Reading a snapshot.
+//! Reading a snapshot: a stream of checksummed frames that hold the *items*, which are named values (*metas*) and records of the history.
+//! The [parent module](super) describes the format.
 
 use std::fs::File;
 use std::io::Read;
@@ -176,7 +177,7 @@ pub(super) struct FrameReader<R> {
     /// Bytes read so far.
     pub(super) offset: u64,
     pub(super) sequence: u64,
-    /// The hash of all bytes read so far; `None` if the stream ends in zeros.
+    /// The hash of all bytes read so far; `None` for a transfer between members that has zeros in place of the sha256.
     pub(super) sha: Option<Sha256>,
 }
 

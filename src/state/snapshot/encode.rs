@@ -1,4 +1,5 @@
-//! Writing a snapshot.
+//! Writing a snapshot: a stream of checksummed frames that hold the *items*, which are named values (*metas*) and records of the history.
+//! The [parent module](super) describes the format.
 
 use bytes::{BufMut, Bytes, BytesMut};
 
@@ -33,7 +34,7 @@ pub struct Encoder {
     out: BytesMut,
     sequence: u64,
     size: u64,
-    /// `None` if the stream ends in zeros.
+    /// The hash of all bytes so far; `None` for a transfer between members that has zeros in place of the sha256.
     sha: Option<Sha256>,
     summary: Option<Summary>,
 }

@@ -1,4 +1,8 @@
-//! Backup metrics: the number of successes and failures, the time of the newest good backup, and the progress of continuous backups.
+//! Backup metrics: the number of successes and failures, the time of the newest good backup, and the progress of continuous backups. The
+//! status page reads the same state.
+//!
+//! The *store* here is the backup store: a directory or an object store. For continuous backups, one member *ships* the log, which means
+//! that it uploads new log entries to the store at each interval.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard};
@@ -15,7 +19,7 @@ use crate::util::unix_time;
 /// How long a scheduled backup may take before it counts as missed, unless the next backup is due sooner.
 const GRACE: Duration = Duration::from_secs(3600);
 
-/// How long a write may stay unsaved, beyond two intervals of continuous backups, before health reports it.
+/// Continuous backups count as late once a write has stayed unsaved for two intervals plus this time.
 const SHIPPING_GRACE: Duration = Duration::from_secs(10);
 
 /// The progress of continuous backups, on the member that ships the log.
@@ -25,7 +29,7 @@ pub(crate) struct Shipping {
     /// The backup store has all writes up to this revision. It is 0 while the revision is unknown, or while other servers could not restore
     /// from the store.
     pub saved_revision: i64,
-    /// When the oldest unsaved entry was committed, or when this member took over, if that is later.
+    /// When the oldest unsaved entry was committed, or when this member began to ship the log, if that is later.
     pub unsaved_since: Option<Instant>,
     /// The error of the last attempt, if it has failed.
     pub failure: Option<String>,
@@ -49,10 +53,10 @@ impl Shipping {
     }
 }
 
-/// The kinds of problems with a backup store. An earlier one may be the cause of the later ones.
+/// The kinds of problems with a backup store. A problem may be the cause of those that are listed after it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum StoreProblem {
-    /// The cluster started empty beside the backups of an earlier one.
+    /// The cluster started empty, although the store has the backups of an earlier cluster. Those backups are *stranded*.
     Stranded,
     /// Objects that the leader has written are gone.
     ChainLost,
@@ -127,7 +131,7 @@ impl Backups {
         lock(&self.shipping)
     }
 
-    /// The settings that this member reports to the others; `None` until they are known.
+    /// The backup settings that this member reports to the other members, which compare them with their own; `None` until they are known.
     pub(crate) fn setup(&self) -> MutexGuard<'_, Option<BackupSetup>> {
         lock(&self.setup)
     }
@@ -141,7 +145,7 @@ impl Backups {
     /// long, and must not hide the others.
     pub(crate) fn store_problems(&self) -> [Option<String>; 2] {
         let [stranded, lost, disagreement, other] = lock(&self.problems).clone();
-        // Stranded backups also leave the store without a latest state, which needs no remedy of its own.
+        // With stranded backups, the store also has no latest state to restore. That shows up as `Other`, and needs no remedy of its own.
         let other = other.filter(|_| stranded.is_none());
         [stranded, lost.or(disagreement).or(other)]
     }

@@ -74,7 +74,7 @@ impl CloseReason {
 pub(crate) struct ClosedConnections {
     /// For each reason, a counter and the limiter of its log line.
     reasons: [(Counter, LogLimiter); CloseReason::ALL.len()],
-    /// Where full ports and failed accepts are recorded, for the member's health.
+    /// Records, for the member's health status, that the connection limit was reached or that an accept has failed.
     shortage: Arc<RecentShortage>,
     /// See [`include`](Self::include).
     included: OnceLock<Arc<ClosedConnections>>,
@@ -97,7 +97,7 @@ impl ClosedConnections {
         self.shortage.record(&Error::io("accept", "a connection", error));
     }
 
-    /// Counts a connection to `remote`, and logs it unless this reason was logged just before.
+    /// Counts a closed connection, and logs it unless this reason was logged just before.
     pub fn record(&self, reason: CloseReason, remote: impl fmt::Display) {
         self.count(reason);
         if reason == CloseReason::TooManyConnections {
@@ -112,7 +112,7 @@ impl ClosedConnections {
         }
     }
 
-    /// Counts a connection that the caller has logged.
+    /// Counts a closed connection that the caller has already logged.
     pub fn count(&self, reason: CloseReason) {
         self.reasons[reason as usize].0.inc();
         environment::count("connections closed");

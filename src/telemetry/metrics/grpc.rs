@@ -147,7 +147,7 @@ impl Drop for InFlight {
     }
 }
 
-/// The values of the label `client_api_version`. A client that sends none of them counts as the last, as one that sends nothing does.
+/// The values of the label `client_api_version`. A client that sends another version, or none, counts as `unknown`.
 const CLIENT_VERSIONS: [&str; 8] = ["3.3", "3.4", "3.5", "3.6", "3.7", "3.8", "3.9", "unknown"];
 
 /// The number of unary and of streaming calls, for each of [`CLIENT_VERSIONS`].

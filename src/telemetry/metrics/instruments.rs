@@ -84,6 +84,7 @@ impl MillisecondLatency {
     }
 
     pub fn observe(&self, took: Duration) {
+        // `Latency` works in seconds. Scale the duration so that its numbers come out in milliseconds.
         self.0.observe(took.saturating_mul(1000));
     }
 

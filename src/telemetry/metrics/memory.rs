@@ -8,6 +8,7 @@ use prometheus_client::metrics::MetricType;
 use super::text::Page;
 use crate::budget::memory::{Buffer, ClientMemory, Part, Queued, Standing};
 
+/// The values of the label `use` for used memory, each with the parts of the pool that it adds up.
 const USES: [(&str, &[Part]); 9] = [
     ("state", &[Part::State]),
     ("connections", &[Part::Standing(Standing::Connections), Part::Windows]),
@@ -24,6 +25,7 @@ const fn queued(part: Queued) -> Part {
     Part::Buffer(Buffer::Queued(part))
 }
 
+/// The values of the label `use` for waiting work, each with its queue.
 const QUEUES: [(&str, Queued); 5] = [
     ("uploads", Queued::Uploads),
     ("results", Queued::Results),

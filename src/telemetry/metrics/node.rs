@@ -92,7 +92,8 @@ impl<T> fmt::Debug for Computed<T> {
 /// The metrics of an embedded node.
 #[derive(Debug, Default)]
 pub struct NodeFigures {
-    /// Whether the node can read, and whether it can write. Until it is set, the series of access, replacements and endpoints are omitted.
+    /// Whether the node can read, and whether it can write. While this is `None`, the series for access, replacements and endpoints are
+    /// omitted.
     access: Mutex<Option<(bool, bool)>>,
     write_access: Mutex<Option<WriteAccess>>,
     is_bootstrapping: Mutex<Option<bool>>,
@@ -120,7 +121,7 @@ impl NodeFigures {
         lock(&self.write_access).clone()
     }
 
-    /// Takes over the host's access from the metrics of the node's former role, until the next probe.
+    /// Copies the write access from the metrics of the node's former role, so that it stays known until the next probe of the servers.
     pub(crate) fn inherit_write_access(&self, former: &Self) {
         let access = former.write_access();
         *lock(&self.write_access) = access;
@@ -155,7 +156,7 @@ impl NodeFigures {
         *lock(&self.replacements) = Some(figures);
     }
 
-    /// Counts the promotion of a node in the place of its machine's former server.
+    /// Counts a *succession*: the promotion of a client node to replace the dead server on the same machine.
     pub(crate) fn count_succession(&self) {
         self.successions.fetch_add(1, Ordering::Relaxed);
     }

@@ -88,7 +88,8 @@ pub struct PeerMetrics {
     disconnected: Counter,
     sent_snapshots: Transfers,
     received_snapshots: Transfers,
-    /// The snapshot chunks that the member has acknowledged, and its reports of a running installation. Not exported.
+    /// Counts signs of progress with a snapshot: each chunk that the member acknowledges, and each of its reports that it is still
+    /// installing the snapshot. This is not exported as a metric.
     snapshot_steps: Counter,
 }
 
@@ -161,7 +162,7 @@ impl PeerMetrics {
 #[derive(Debug, Default)]
 pub struct Peers {
     members: Mutex<BTreeMap<u64, Arc<PeerMetrics>>>,
-    /// The members that are unfit to lead, each with the cause. The list may include this member.
+    /// The members that are unfit to lead, each with the cause, such as a full or stalled disk. The list may include this member.
     unfit: Mutex<Vec<(u64, &'static str)>>,
 }
 

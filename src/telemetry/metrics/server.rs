@@ -171,6 +171,7 @@ pub(super) fn encode(page: &mut Page<'_>, counters: &Counters, gauges: &Gauges) 
     let help = "The total size of put kv pairs seen by this member";
     page.gauge("etcd_debugging_mvcc_total_put_size_in_bytes", help, counters.put_bytes.get())?;
     page.counter("quorate_backend_written_bytes", "Bytes written to the backend", gauges.backend_written_bytes)?;
+    // Default gauges have a histogram without buckets. Write empty buckets then, so that the series exist from startup.
     let none = Histogram { bounds: &SYNC_BUCKETS, ..Histogram::default() };
     let fsync = if gauges.wal_fsync.bounds.is_empty() { &none } else { &gauges.wal_fsync };
     page.histogram("etcd_disk_wal_fsync_duration_seconds", "The latency distributions of fsync called by WAL", fsync)?;
@@ -194,7 +195,7 @@ pub(crate) struct WriteGauges {
     pub disk_full: bool,
     pub damaged: bool,
     pub diverged: bool,
-    /// The Unix time of the last complete scrub, and the bytes that all scrubs have read.
+    /// The Unix time of the last complete scrub, and the bytes that all scrubs have read. A scrub reads all stored data to find damage.
     pub scrubbed_at: u64,
     pub scrubbed_bytes: u64,
     /// The kind, size and limit of each debt: work that writes have left for the background writer.

@@ -1,7 +1,8 @@
-//! Combines the published statuses of several members or nodes into one verdict.
+//! Combines the published statuses (`/status.json`) of several members or nodes into one list of problems, and one *verdict*: a summary in
+//! a few words.
 //!
-//! One of them is the basis: that of a writable node if there is one, because a node that is cut off sees only a part of its cluster.
-//! Problems that only other nodes report, such as a stale mirror, are added to it.
+//! One status is chosen as the *basis*. The status of a node that can write is preferred, because a node that is cut off sees only a part
+//! of its cluster. Problems that only other nodes report, such as a stale mirror, are added to those of the basis.
 
 use std::cmp::Reverse;
 
@@ -102,15 +103,17 @@ impl Combined {
         let misses_server = basis.problems.iter().any(Problem::is_about_server);
         for other in others {
             // For a node of another cluster, report only the mismatch. Its own remedies could do harm: a former member would advise forcing
-            // yet another cluster. The exception is an abandoned restore, whose own remedy is right.
+            // yet another cluster. The exception is a node that has abandoned its restored cluster because the old cluster still runs. That
+            // node's own remedy is right.
             if let Some(problem) = other.other_cluster(&basis).filter(|_| !other.has_problem("restore-abandoned")) {
-                // Omit the mismatch too if the basis reports a divergence, whose remedy needs the servers of both sides.
+                // Omit the mismatch too if the basis reports a divergence, in which each of two clusters has writes that the other lacks.
+                // The remedy for that needs the servers of both clusters.
                 problems.extend((!basis.has_problem("diverged")).then_some((problem, None)));
                 continue;
             }
 
-            // If the basis misses a server, and only one of the two nodes can write, assume a partition between them. The other node's
-            // problems then describe the same outage from its side, and are left out unless they are local to that node.
+            // If the basis reports a problem with a server, and only one of the two nodes can write, assume a partition between them. The
+            // other node's problems then describe the same outage from its side, and are left out unless they are local to that node.
             let is_cut_off = other.refusal.is_some() != basis.refusal.is_some() && misses_server;
             for mut problem in other.problems {
                 // A new node that has yet to find the cluster is not critical while the cluster accepts writes.
@@ -118,6 +121,8 @@ impl Combined {
                     problem.severity = Severity::Warning;
                 }
 
+                // Skip duplicates, and the view from the other side of a partition. But always keep a problem that explains one of the
+                // basis.
                 let is_cause = basis.problems.iter().any(|known| known.is_effect_of(&problem));
                 let is_other_side = is_cut_off && !problem.is_local;
                 let is_known = problems.iter().any(|(known, _)| (&known.id, &known.title) == (&problem.id, &problem.title));
@@ -156,7 +161,7 @@ impl Combined {
         self.basis.problems.iter().find(|problem| ["no-quorum", "no-server"].contains(&problem.id.as_str()))
     }
 
-    /// The document of the basis with these conclusions, and without its samples.
+    /// The basis's document, with the combined problems and verdict, and without its history of load samples.
     pub fn to_json(&self) -> Value {
         let problems = self.problems.iter().map(|(problem, reporter)| {
             let mut problem = problem.to_json();

@@ -1,4 +1,4 @@
-//! Human-readable numbers and times, and the words of commands.
+//! Formats numbers and times for people, and arguments for the commands that the status page suggests.
 
 use std::time::{Duration, SystemTime};
 

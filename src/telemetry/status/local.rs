@@ -1,4 +1,5 @@
-//! The health of one process, and the one table of the obstacles that fail each check.
+//! The health of one process. The facts in a [`LocalHealth`] yield *obstacles*, such as a missing leader or an alarm. [`Obstacle::fails`]
+//! is the only place that decides which checks an obstacle fails.
 //!
 //! ```text
 //! LocalHealth ──> obstacles ──> Check::Ready      the log line "ready to serve", systemd
@@ -8,8 +9,8 @@
 //!                           ──> Check::Routing    whether a node's client uses its own server
 //! ```
 //!
-//! The checks differ because their clients do: a load balancer must avoid a member without a leader, but gRPC's clients, as with etcd, keep
-//! it for serializable reads.
+//! The checks differ because their users have different needs. For example, a load balancer must avoid a member without a leader. But gRPC
+//! clients keep using such a member for serializable reads, as they do with etcd.
 //!
 //! # Invariants
 //! - Taking a [`LocalHealth`] calls no other process and waits for no disk, so that a check answers during any outage.
@@ -36,11 +37,11 @@ pub(crate) struct LocalHealth {
     pub is_learner: bool,
     /// The raised alarms, sorted by type as in etcd.
     pub alarms: Vec<AlarmMember>,
-    /// Whether the member's state differs from the majority's.
+    /// Whether the member is *quarantined*, because its state differs from the majority's.
     pub is_quarantined: bool,
     /// Whether the members' states differ, and none is known to be that of a majority.
     pub is_inconsistent: bool,
-    /// Set if the cluster has met another that has writes of its own.
+    /// Set if the cluster has met another cluster of its deployment, and each has writes that the other lacks.
     pub divergence: Option<Divergence>,
     /// The most serious reason why the member cannot serve, even if the cluster is healthy.
     pub unfit: Option<Cause>,
@@ -55,8 +56,8 @@ pub(crate) struct LocalHealth {
     pub is_shedding: bool,
 }
 
-/// The index of keys and the leases leave too little of `memory-limit` for clients, or are near the bound at which writes stop. That bound
-/// is derived from `memory-ceiling`. This fails no check.
+/// The state (the index of keys, and the leases) takes too much memory. Either it leaves too little of `memory-limit` for clients, or it is
+/// near the *bound* at which writes stop, which is derived from `memory-ceiling`. Low memory fails no check.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct LowMemory {
     pub state_bytes: u64,
@@ -71,7 +72,7 @@ pub(crate) enum Leader {
     /// The process has no member, and leaves elections to the servers.
     #[default]
     Untracked,
-    /// The leader was heard from recently or, if this member leads, a quorum was.
+    /// This member has recently heard from the leader or, if it is the leader, from a quorum.
     Live { id: u64, term: u64 },
     /// `unreachable` has the labels of the voters to which there is no connection.
     Missing { unreachable: Vec<String> },
@@ -102,15 +103,15 @@ pub(crate) enum Obstacle<'a> {
     Stopped,
     Quarantined,
     Inconsistent,
-    /// With the reason of a [`Divergence`] that stops the writes.
+    /// A [`Divergence`] stops the writes. Holds its reason.
     Fenced(&'a str),
-    /// With the `AlarmType`, which may be unknown.
+    /// An alarm is raised. Holds the `AlarmType`, which may be unknown.
     Alarm(i32),
-    /// With the cause of a [`Shortage`] that blocks writes.
+    /// A [`Shortage`] blocks writes. Holds its cause.
     Shortage(&'a str),
     Unfit(Cause),
     Waiting(&'a str),
-    /// With the unreachable voters.
+    /// Holds the labels of the unreachable voters.
     NoLeader(&'a [String]),
     QuorumFull,
     Shedding,
@@ -125,8 +126,8 @@ impl Obstacle<'_> {
         let failed: &[Check] = match self {
             // `Health` is not listed: `/health` also performs a read, and reports that read's error, as etcd does.
             Obstacle::Stopped | Obstacle::Shedding => &[Ready, Serving, Writes],
-            // `Ready` is not listed: the alarm is disarmed only after the member has been restarted, so that restart must be able to
-            // complete.
+            // `Ready` is not listed: the CORRUPT alarm is disarmed only after the member has been restarted, so the restart must be able to
+            // complete while the alarm is raised. The alarm itself fails `Health`.
             Obstacle::Quarantined => &[Serving, Writes],
             Obstacle::Inconsistent | Obstacle::QuorumFull => &[Writes],
             Obstacle::Alarm(alarm) if alarm == AlarmType::Nospace as i32 => &[Health, Writes],
@@ -164,7 +165,8 @@ impl fmt::Display for Obstacle<'_> {
 }
 
 impl LocalHealth {
-    /// The health of a client whose servers report these alarms. It cannot tell whether a majority agrees, so it assumes that none does.
+    /// The health of a client whose servers report these alarms. With a CORRUPT alarm, a client cannot tell whether a majority of the
+    /// members have the same state, so it assumes that they do not.
     pub fn of_client(alarms: Vec<AlarmMember>) -> LocalHealth {
         let health = LocalHealth { alarms, ..LocalHealth::default() };
         LocalHealth { is_inconsistent: health.has_alarm(AlarmType::Corrupt), ..health }

@@ -1,4 +1,5 @@
-//! The part of a status that comes from outside the member: an embedded node's zones and other clusters, and the warnings of either mode.
+//! The part of a status that comes from outside the member. For an embedded node, that is the servers' zones, other clusters that it has
+//! found, and its warnings. A standalone member has warnings too.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,6 +15,7 @@ pub(crate) type NotesSource = Arc<dyn Fn() -> NodeNotes + Send + Sync>;
 /// The status details of an embedded node. A standalone member has only some of the warnings.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct NodeNotes {
+    /// The cluster id that the nodes agreed on at bootstrap.
     pub cluster: Option<u128>,
     /// Addresses in `JOIN` that belong to another cluster.
     pub foreign_nodes: Vec<String>,
@@ -30,7 +32,7 @@ pub(crate) struct NodeNotes {
     pub is_starting: bool,
     /// Whether the node has no cluster yet only because the nodes check the backup store, or restore from it.
     pub awaits_restore: bool,
-    /// Whether the members are standalone, and replace a lost one by themselves.
+    /// Whether this is a standalone member with `initial-cluster-state` set to `auto`, which rejoins by itself after the loss of its data.
     pub is_auto: bool,
     pub has_backup_store: bool,
     /// The clients that a server has heard from in the last day. They are filled in only when a whole [`Status`] is collected.
@@ -58,14 +60,15 @@ pub(crate) struct TroubledClient {
 pub(crate) enum NodeWarning {
     /// The cluster is read-only, because it has discovered an older cluster.
     OlderCluster(String),
-    /// A server of an older cluster has stopped the writes for a while.
+    /// A server of an older cluster was seen, which has stopped this cluster's writes for a while.
     OlderClusterSeen(String),
-    /// The cluster has met another that has writes of its own.
+    /// The cluster has met another cluster of its deployment, and each has writes that the other lacks.
     Diverged(String),
-    /// This directory has the last writes of a lost cluster, which its successor lacks.
+    /// This node's directory still holds the last writes of a lost cluster, which that cluster's successor lacks.
     WritesSetAside(String),
-    /// This node has restored a cluster whose predecessor turned out to run.
+    /// This node has restored a cluster, but does not start it, because the old cluster is still running.
     RestoreAbandoned(String),
+    /// The data directory was used with the other `KV_BACKEND`.
     BackendSwitched(String),
     /// The server of a supervised node has failed, and the node keeps running without it.
     ServerFailed(String),
@@ -82,7 +85,7 @@ pub(crate) enum NodeWarning {
     SettingMisread(String),
     /// The cluster started empty, and its backup store has the backups of an earlier one.
     StrandedBackups(String),
-    /// The backup store is misspelled, cannot be listed, or does not let old backups be removed.
+    /// The backup store has a problem. For example, its location is misspelled, it cannot be listed, or old backups cannot be removed.
     BackupStore(String),
     DuplicateNode(String),
     ClockOffset(String),
@@ -114,7 +117,7 @@ impl Expiry {
 }
 
 impl NodeWarning {
-    /// As [`Problem::is_local`](super::problems::Problem::is_local).
+    /// Whether the warning is about this node itself. Other warnings may appear only because the node is cut off from its cluster.
     pub(super) fn is_local(&self) -> bool {
         use NodeWarning::*;
         match self {

@@ -1,4 +1,5 @@
-//! Derives the problems of a [`Status`], with their remedies.
+//! Derives the problems of a [`Status`], with their remedies. They come from the answers of the servers, from the health of this node's
+//! member, and from the *notes*: facts from outside the member, including the node's warnings.
 //!
 //! Text between backquotes is a command or a setting. A command is complete, except for the words in capitals, which the operator replaces.
 //!
@@ -73,7 +74,8 @@ impl Problem {
         }
     }
 
-    /// Whether one server does not take its full part in the cluster. Other nodes report problems as JSON, so only the id can tell.
+    /// Whether the problem is that one server is down, lagging or unfit. This goes by the id, because problems from other nodes arrive as
+    /// JSON.
     pub(super) fn is_about_server(&self) -> bool {
         matches!(self.id.as_str(), "server-away" | "server-failed" | "server-lags" | "server-unfit")
     }
@@ -236,7 +238,8 @@ fn describe(node: &str, role: NodeRole, found: &NodeWarning) -> Problem {
 impl Status {
     /// Returns the current problems, worst first.
     pub(super) fn problems(&self) -> Vec<Problem> {
-        // Report nothing else for a removed server. The others no longer answer it, so they would wrongly appear to be down.
+        // If this server has been removed, report only that. The other servers no longer answer it, so they would wrongly appear to be
+        // down.
         if self.health.is_leaving {
             return vec![warning(
                 "leaving",
@@ -268,7 +271,7 @@ impl Status {
         // Add the node's warnings, except those that another problem explains.
         let is_effect = |found: &NodeWarning| match found {
             NodeWarning::NotRedundant(_) => has_server_problem,
-            // The server of an abandoned restore must never start.
+            // The server of an abandoned restore is not meant to start, so its failure is no problem of its own.
             NodeWarning::ServerFailed(_) => self.notes.warnings.iter().any(|it| matches!(it, NodeWarning::RestoreAbandoned(_))),
             NodeWarning::MemoryPressure(_) => self.health.is_short_of_memory,
             NodeWarning::JoinUnreachable(_) => self.awaits_choice(),
@@ -289,7 +292,8 @@ impl Status {
         problems
     }
 
-    /// Whether the operator has to choose between two clusters. That explains missing servers and foreign nodes, and their usual remedies
+    /// Whether the operator has to choose between two clusters: either they have diverged, or this node has restored a cluster while the
+    /// old one still runs. That explains missing servers, and nodes in `JOIN` that belong to another cluster. The usual remedies for those
     /// would do harm.
     fn awaits_choice(&self) -> bool {
         self.notes.warnings.iter().any(|found| matches!(found, NodeWarning::Diverged(_) | NodeWarning::RestoreAbandoned(_)))
@@ -333,6 +337,7 @@ impl Status {
         let reason = self.access.refusal.as_ref()?;
         let obstacle = self.health.obstacle(Check::Writes);
         let awaits_leader = matches!(obstacle, Some(Obstacle::NoLeader(_) | Obstacle::Waiting(_) | Obstacle::Stopped));
+        // If a standalone member does not serve clients yet although its cluster has a leader, it is only finishing its start.
         let catches_up = self.role == NodeRole::Member && matches!(obstacle, Some(Obstacle::Waiting(_))) && self.leader().is_some();
         if catches_up || (self.notes.is_starting && (awaits_leader || obstacle.is_none())) {
             let starting = warning(
@@ -356,7 +361,7 @@ impl Status {
                  fill the store."
             }
             Some(Obstacle::Shedding) => "Use the other servers until this one has caught up. If it does not, check its disk and network.",
-            // A node without a certificate cannot ask the servers.
+            // A client node may know no servers at all: without a certificate, for example, it cannot query them.
             _ if self.role == NodeRole::Client && self.servers.is_empty() => {
                 "Check that the servers run, and that this node reaches them. Only if their data is lost for good, run \
                  `quorate node recover`, with all remaining nodes in `JOIN` (docs/recovery.md)."
@@ -386,7 +391,8 @@ impl Status {
     /// The problem of a node that has no working cluster: it still waits for one, or the quorum is lost.
     fn no_cluster(&self) -> Option<Problem> {
         let reason = self.access.refusal.as_ref()?;
-        // With `notes.is_starting`, the node already belongs to a cluster, and `failing_writes` reports it.
+        // The role `Starting` covers the whole start of a node, whereas `notes.is_starting` is set only once the node belongs to a cluster.
+        // `failing_writes` reports that later phase.
         if self.role == NodeRole::Starting && !self.notes.is_starting {
             let action = if self.notes.awaits_restore {
                 "Wait a minute while the nodes check the backup store and restore. If this lasts, start all nodes of `JOIN`, and run \
@@ -506,6 +512,7 @@ impl Status {
         ))
     }
 
+    /// Whether a CORRUPT alarm names this server.
     fn is_named_corrupt(&self, server: &ServerStatus) -> bool {
         let id = server.member.id;
         id != 0 && self.health.alarms.iter().any(|raised| raised.alarm == AlarmType::Corrupt as i32 && raised.member_id == id)
@@ -559,7 +566,7 @@ impl Status {
             }
             (true, false) => ("The quota is used up", raise(&more_quota)),
             (false, true) => ("The memory for keys, revisions and leases is used up", raise(&more_memory)),
-            // Another server may have raised the alarm, or room has just been made.
+            // Both limits are near, or neither is. If neither is, another server may have raised the alarm, or room has just been made.
             _ => ("The store is full", raise(&format!("{more_quota}, or {more_memory}"))),
         };
 
@@ -642,7 +649,8 @@ impl Status {
         Some(node_problem(&self.name, self.role, &NodeWarning::BackupStore(reason)))
     }
 
-    /// Like [`store_problem`](Self::store_problem), for stranded backups. It keeps the id that standalone members have always used.
+    /// Like [`store_problem`](Self::store_problem), for *stranded* backups: those of an earlier cluster, beside which this cluster has
+    /// started empty. The problem keeps the id `backup-store`, which standalone members have always used for it.
     fn stranded_problem(&self) -> Option<Problem> {
         let reason = self.backups.as_ref()?.stranded.clone().filter(|_| self.role == NodeRole::Member)?;
         Some(Problem { id: "backup-store".into(), ..node_problem(&self.name, self.role, &NodeWarning::StrandedBackups(reason)) })

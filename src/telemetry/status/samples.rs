@@ -28,7 +28,7 @@ pub(super) const SERIES: [(&str, &str, &str); 4] = [
     ("syncMs", "Mean disk sync latency", "ms"),
 ];
 
-/// Cumulative counts since startup. `None` and 0 mean that this node does not know the value.
+/// Cumulative counts since startup. If this node does not know a value, the field is `None` or has a count of 0.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Totals {
     pub revision: Option<u64>,

@@ -89,7 +89,7 @@ impl<'a> KeyFile<'a> {
     fn read(option: &str, path: &'a str) -> Result<KeyFile<'a>> {
         match read_up_to(Path::new(path), KEY_BYTES_MAX) {
             Err(err) => {
-                // The setting may hold the secret itself.
+                // An operator may have put the secret itself in place of a path, so do not show a `priv-key` that names no file.
                 let path = if option == "priv-key" && !Path::new(path).exists() { "not a file" } else { path };
                 Err(Error::io("read", path, err)
                     .unless_shortage(|err| invalid(option, path, format_args!("the file cannot be read: {err}"))))

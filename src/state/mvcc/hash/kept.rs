@@ -1,7 +1,8 @@
 //! The compacted revisions that a hash includes, collected from the index.
 //!
-//! To ask the index whether a record is kept, the hash would need the record's key, which costs a disk read for a large record. Instead,
-//! one walk over the index lists the kept revision of each key, and the hash looks each record's revision up in that list.
+//! Of the records at or below the last compaction, a hash of the history includes at most one for each key: the *kept* record. To ask the
+//! index whether a record is kept, the hash would need the record's key, which costs a disk read for a large record. Instead, one walk over
+//! the index lists the kept revision of each key, and the hash looks each record's revision up in that list.
 //!
 //! The list has a maximum size, so it covers only a range of revisions: its *window*.
 //!

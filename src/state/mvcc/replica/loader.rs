@@ -1,4 +1,4 @@
-//! Builds a [`Replica`] from a listing, without holding the pairs twice.
+//! Builds a [`Replica`] from a *listing*, which is all its key-value pairs as of one revision. The pairs are never held in memory twice.
 //!
 //! A listing is sorted by key, and a history by revision, so all pairs have to arrive before the first is stored. Until then each is kept
 //! in its own allocation, which is freed when the pair moves into the history. Call [`ReplicaLoader::add`] and [`ReplicaLoader::step`] on
@@ -90,6 +90,7 @@ impl ReplicaLoader {
             }
             self.store.replay(&changes);
         }
+        // Pack the new records into blocks.
         self.store.history.sync()?;
         Ok(!self.pairs.is_empty())
     }

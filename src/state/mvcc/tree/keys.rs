@@ -84,7 +84,8 @@ impl<'a> Parts<'a> {
         }
         let a = self.skip(shorter);
         let b = other.skip(shorter);
-        // At most one of the two keys has bytes of its prefix left.
+        // At most one of the two keys has bytes of its prefix left; call that key `front`. Compare those `next` bytes with the other key's
+        // rest, and then compare what follows.
         let next = a.prefix.len().max(b.prefix.len());
         let (front, back) = if a.prefix.is_empty() { (b, a) } else { (a, b) };
         let middle = common(front.prefix, back.rest);

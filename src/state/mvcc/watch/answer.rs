@@ -1,5 +1,9 @@
-//! A [`WatchAnswer`] is one response of a session. Just before it is sent, it is cut to size: first between revisions, and then into
+//! A [`WatchAnswer`] is one response on a watch stream. Just before it is sent, it is cut to size: first between revisions, and then into
 //! fragments if its watch allows them.
+//!
+//! Its events come in *batches*, one for each revision. Two kinds of batch get a response of their own. A *long* batch is slow to encode,
+//! because the previous key-value pairs of its events must be read. A *large* batch is too big to hold in memory, so its events are read
+//! from the history while they are sent.
 
 use std::sync::Arc;
 
@@ -42,11 +46,12 @@ impl WatchAnswer {
         self.batches.first().filter(|batch| self.prev_kv && batch.is_long(store))
     }
 
-    /// The events, if they have to be read while they are sent. They replace the [bodies](Self::bodies).
+    /// A reader for the events, if the response consists of a large batch. The caller then sends these events instead of the
+    /// [bodies](Self::bodies).
     pub fn large_revision(&self, store: &Arc<Store>) -> Option<LargeRevision> {
         let (range, filter) = self.selection.as_deref()?;
-        // Only a batch with a response of its own is read this way. Another stream may mark a shared batch as large at any time, but
-        // `split_off_excess` has already found the batches of a combined response cheap to encode.
+        // A response with several batches never needs a reader. Another stream may since have marked one of its shared batches as large,
+        // but `split_off_excess` has found them all cheap to encode.
         let [batch] = &self.batches[..] else { return None };
         batch.is_large(self.prev_kv).then(|| LargeRevision::new(store, batch.revision, range.clone(), *filter, self.prev_kv))
     }
@@ -70,7 +75,7 @@ impl WatchAnswer {
         let mut kept = 0;
         for batch in &self.batches {
             let size = match self.prev_kv {
-                // Another thread has to encode these, so each counts as a revision that needs a response of its own.
+                // A large or long batch cannot be encoded here. Give it a size above the limit, so that it gets a response of its own.
                 _ if batch.is_large(self.prev_kv) => limits.response_bytes + 1,
                 true if batch.is_long(store) => limits.response_bytes + 1,
                 true => batch.body(true, store)?.bytes.len(),

@@ -1,5 +1,15 @@
-//! A [`CatchUpStep`] reads a bounded part of the history for those watches of a stream that are behind, and returns the events for each
-//! group of watches. It can run on any thread. The [watch](super) module docs describe the cost.
+//! Catch-up for watches that are *behind*: they have missed published events, and read them from the history instead.
+//!
+//! A [`CatchUpStep`] reads a bounded part of the history for those watches of one client stream (a *session*). Watches with the same range
+//! and options form a *group*, and the step returns the events of each group, in one [`Batch`] per revision. It works in three phases:
+//!
+//! - It finds the records, either through the store's index or by scanning the history. The stream's [`Credit`], which limits the cost of
+//!   an index lookup, decides between the two.
+//! - It collects the matching events until a limit is reached. A group gets all events of a revision or none, so it may have to *defer* a
+//!   revision to the next step. A revision that is too large to hold is *omitted*: the session reads it again while sending it.
+//! - It encodes the events, with the previous key-value pairs if the group wants them.
+//!
+//! A step can run on any thread. The [watch](super) module docs describe the cost.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -37,6 +47,7 @@ pub(super) struct BehindWatches {
 }
 
 impl BehindWatches {
+    /// Groups the watches. `ranges` has the range, the filter and `prev_kv` of each watch, in the same order as `watches`.
     pub(super) fn new(watches: Vec<(i64, u64)>, ranges: Vec<(KeyRange, EventFilter, bool)>) -> Self {
         let keys = BTreeMap::new();
         let spans = Intervals::new();
@@ -75,7 +86,7 @@ pub(super) struct CatchUpStep {
     pub(super) watches: Vec<(i64, u64)>,
     /// The range, the filter and `prev_kv` of each watch; empty if `watches_behind` already has them.
     pub(super) ranges: Vec<(KeyRange, EventFilter, bool)>,
-    /// The index that the previous step built, if it served the same watches.
+    /// The groups that the previous step built, if it served the same watches.
     pub(super) watches_behind: Option<Arc<BehindWatches>>,
     /// The revision that each watch reads next, and the lowest of these revisions.
     pub(super) nexts: Vec<i64>,
@@ -85,19 +96,20 @@ pub(super) struct CatchUpStep {
     pub(super) credit: Credit,
     /// Whether the session can send a [`LargeRevision`](super::LargeRevision), so that its events need not be collected.
     pub(super) omits_large_revisions: bool,
-    /// Canceled when the session is dropped, because a step of one large revision takes long.
+    /// Interrupts the step if the session is dropped. A step that reads one large revision could otherwise run for a long time in vain.
     pub(super) allowance: Allowance,
 }
 
 /// The events that a step has read.
 pub(super) struct CatchUpResult {
     pub(super) watches_behind: Arc<BehindWatches>,
+    /// The revision that each watch was to read next when the step began.
     pub(super) nexts: Vec<i64>,
-    /// The events of each group.
+    /// The events of each group, in the order of the groups.
     pub(super) histories: Vec<GroupHistory<Arc<Batch>>>,
-    /// The number of those events.
+    /// The total number of events in `histories`.
     pub(super) events: usize,
-    /// Their memory.
+    /// The memory of those events, in bytes.
     pub(super) bytes: usize,
     /// The revision up to which the history was read.
     pub(super) position: i64,
@@ -160,7 +172,8 @@ impl CatchUpStep {
         // The main revision that is being visited, and whether a limit has ended the step after it.
         let mut last = from - 1;
         let mut is_cut = false;
-        // The groups that have events of the current revision. The first gets all of it, however large, so that each step makes progress.
+        // The groups that have events of the current revision. The first of them never defers the revision, so that each step makes
+        // progress.
         let mut served: Vec<usize> = Vec::new();
         // By group: a revision that is too large to collect, and the number of its events. The session sends it as a `LargeRevision`.
         let mut omitted: BTreeMap<usize, (i64, usize)> = BTreeMap::new();
@@ -181,6 +194,7 @@ impl CatchUpStep {
             }
 
             allowance.charge(1)?;
+            // Read only the beginning of the record, which has the key. `None` means that a compaction has just removed the record.
             let Some(head) = lazy.head()? else { return Ok(true) };
             records += 1;
             read_bytes += head.len();
@@ -207,9 +221,10 @@ impl CatchUpStep {
                     continue;
                 }
 
-                // A group gets all of a revision or none of it. So once the step is full, a group that has not begun this revision defers
-                // it to the next step. If the group has begun it, the later half of the served groups defer it, which frees room for the
-                // rest. Deferring all but one would take a step for each group.
+                // A group gets all of a revision or none of it. So once the step is full, there are two cases. If this group has no event
+                // of the revision yet, it defers the revision to the next step. Otherwise, the later half of `served` defer the revision,
+                // which frees room for the earlier half. If all groups but one deferred it, the revision would take one step for each
+                // group.
                 let is_served = batches.last().is_some_and(|(begun, _)| *begun == main);
                 let is_full = events >= limits.catch_up_events || event_bytes >= limits.queue_bytes;
                 if is_full && !served.is_empty() {
@@ -268,12 +283,13 @@ impl CatchUpStep {
             None => history.scan_lazy(Revision { main: from, sub: 0 }, Revision { main: upto + 1, sub: 0 }, &mut visit)?,
         }
 
+        // Find the revision that the step has reached, and update the credit. A scan earns credit for each record that no watch needed.
         let position = if is_cut { last } else { listed.as_ref().map_or(upto, |listed| listed.upto) };
         let reached_newest = position == upto;
         if reached_newest {
             credit = Credit::default();
         } else if listed.is_some() {
-            // The next lookup will probably save as many records as this one, unless fewer are left.
+            // The next lookup will probably avoid scanning as many records as this one has, unless fewer are left.
             let saved = (position + 1 - from - records as i64).min(upto - position);
             credit = Credit::new(usize::try_from(saved).unwrap_or(0));
         } else {
@@ -298,12 +314,13 @@ impl CatchUpStep {
                 let batch = Batch::new(main, events);
                 bytes += batch.memory_bytes();
                 let body_bytes = if prev_kv { batch.measure(&store, &allowance)? } else { batch.cost };
-                // An encoding that is too large is never built, and takes no memory, if the session can send a `LargeRevision` instead. Any
-                // other session copies the previous pairs, however large they are.
+                // If the session can send a `LargeRevision`, an oversized encoding is never built, and so takes no memory. Any other
+                // session copies the previous pairs, however large they are, so their memory is reserved.
                 let is_held = !omits_large_revisions || !prev_kv || body_bytes <= ENCODED_BYTES_MAX;
                 bytes += if is_held { body_bytes } else { 0 };
                 ticket.grow_to(bytes)?;
 
+                // Both calls cache the encoding in the batch.
                 if prev_kv {
                     batch.prepare(&store, &allowance)?;
                 } else {
@@ -326,7 +343,7 @@ impl CatchUpStep {
     }
 }
 
-/// The slot for the result of a step that runs on another thread.
+/// The slot for the result of a step that runs on another thread, and for the step's memory reservation.
 pub(super) type PendingResult = Arc<Mutex<Option<(Result<CatchUpResult>, Ticket)>>>;
 
 /// A step that a session hands to another thread.
@@ -338,7 +355,8 @@ pub(crate) struct PendingStep {
     pub(super) ticket: Ticket,
     pub(super) result: PendingResult,
     pub(super) queue: Arc<EventQueue>,
-    /// The step is overdue once the store reaches this revision. If the step waited longer, its watches would fall further behind.
+    /// The step may wait for a thread until the store reaches this revision. After that it is overdue, because its watches would fall
+    /// further behind.
     pub due_revision: i64,
     /// The events of the session's last step. Freeing them takes as long as sending them, so they are freed on the thread that runs the
     /// step.

@@ -1,5 +1,9 @@
 //! A [`Batch`] holds the events of one revision, shared by all their watchers. The first stream that sends a batch encodes it; a batch from
-//! the history is encoded by the step that reads it.
+//! the history is encoded by the catch-up step that reads it.
+//!
+//! A batch has two encodings: a plain one, and one with each event's *previous pair*, the key-value pair that the event has replaced. The
+//! second needs reads from the store. If those reads are slow, the batch is *long*, and another thread encodes it. If the result would be
+//! too big to hold, the batch is *large*, and each stream reads its events from the history while it sends them.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
@@ -20,15 +24,15 @@ use crate::util::sync::lock;
 /// Bytes charged for each queued batch, in addition to its events.
 pub(super) const BATCH_OVERHEAD: usize = 64;
 
-/// Maximum number of events in a batch that the sending thread encodes with their previous pairs. Larger batches are encoded on another
-/// thread, and so are those whose previous pairs exceed the inline limits of a Range.
+/// Maximum number of events in a batch that the sending thread encodes with their previous pairs. A batch with more events is long. So is a
+/// batch whose previous pairs need more reading than a Range may do on the calling thread.
 const PREV_INLINE: usize = 256;
 
 /// If a batch has at most this many events, a stream reads their previous pairs itself rather than wait for another stream that is already
 /// reading them.
 const UNSHARED_EVENTS_MAX: usize = 4;
 
-/// A stream gets events with more bytes than this, including their previous pairs, as a [`LargeRevision`](super::LargeRevision).
+/// The maximum size of an encoding with previous pairs. A batch that exceeds it is sent as a [`LargeRevision`](super::LargeRevision).
 pub(super) const ENCODED_BYTES_MAX: usize = LIMITS.queue_bytes;
 
 /// The memory of a batch, and of each of its events, besides their pairs.
@@ -81,7 +85,7 @@ impl Batch {
         Arc::new(Batch { revision, events, cost, ..Batch::default() })
     }
 
-    /// Stands in for this many events of a [`LargeRevision`](super::LargeRevision).
+    /// A batch without events that stands in for the `omitted` events of a [`LargeRevision`](super::LargeRevision).
     pub(super) fn omitting(revision: i64, omitted: usize) -> Arc<Self> {
         Arc::new(Batch { revision, omitted, cost: BATCH_OVERHEAD, ..Batch::default() })
     }
@@ -148,18 +152,20 @@ impl Batch {
     /// becomes [large](Self::is_large) instead.
     ///
     /// # Errors
-    /// A record cannot be read, or `allowance` has ended. Another call starts over.
+    /// A record cannot be read, or `allowance`, which limits the work before other reads get to run, is used up. Another call starts over.
     pub fn prepare(&self, store: &Store, allowance: &Allowance) -> Result<()> {
         let _only_one = match self.preparing.try_lock() {
             Ok(guard) => Some(guard),
             Err(_) if self.events.len() <= UNSHARED_EVENTS_MAX => None,
-            // Wait for the other stream only in a turn (see `Allowance`), because a read's first step must not block its thread for long.
+            // Another stream is preparing the batch. Waiting for it may take long, so first require a turn: one of the few permits for long
+            // reads.
             Err(_) => Some(allowance.require_turn().map(|()| lock(&self.preparing))?),
         };
         if self.with_prev.get().is_some() || self.is_large(true) {
             return Ok(());
         }
 
+        // The work below cannot resume after an interruption. So if this call has a turn, let it run to the end.
         allowance.lift_in_turn();
         let bytes = self.measure(store, allowance)?;
         let lacks_memory = |charge: &Charge| bytes > SMALL_BYTES && charge.pool().is_full(Buffer::Events);

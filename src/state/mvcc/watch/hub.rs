@@ -1,4 +1,7 @@
-//! The [`WatchHub`]: which ranges are watched, and the delivery of each commit to the groups of watchers that it matches.
+//! The [`WatchHub`] knows which ranges are watched, and delivers each commit to the watches that it matches.
+//!
+//! Each client stream has a *session* with one [`EventQueue`]. A watch is *synced* while it receives its events through that queue. If the
+//! queue has no room, the watch falls *behind*: its queued events are dropped, and the session reads them from the history instead.
 //!
 //! ```text
 //! WatchHub::publish(commit) -> each WatchGroup (one range, the same filters) -> EventQueue::push, for each of its watches
@@ -41,7 +44,8 @@ struct WatchGroup {
     members: BTreeMap<(u64, i64), Arc<EventQueue>>,
     /// The group's index in the list of [`MatchedEvents`] while a commit is being published.
     share: Cell<Option<usize>>,
-    /// The last [large commit](large_commit) that has matched the group, and the group's index in that commit's list.
+    /// Like `share`, for a commit that is [published in steps](large_commit): the revision of the last such commit that has matched the
+    /// group, and the group's index in that commit's list.
     large_share: Cell<Option<(i64, usize)>>,
 }
 
@@ -92,16 +96,17 @@ pub(super) struct Registry {
     /// The newest store, once the original store has been replaced.
     store: Option<Arc<Store>>,
     error: Option<Error>,
-    /// The memory for events that was still in use after the last [`WatchHub::drop_queues`]. Those events had already left their queues, so
-    /// dropping queues cannot free them.
+    /// The bytes of events that were still in memory after the last [`WatchHub::drop_queues`]. Those events had already left their queues,
+    /// so dropping queues cannot free them.
     undroppable_bytes: usize,
 }
 
 impl Registry {
     /// Collects the events of a commit by the groups that they match.
     ///
-    /// Ranges may overlap, so an event can be collected many times. A group's events are dropped as soon as they exceed the queue size, or
-    /// if the group matches another event after the total for all groups has exceeded [`COMMIT_QUEUES`] times the queue size.
+    /// Ranges may overlap, so an event can be collected many times. A group's events are dropped as soon as they exceed the queue size. The
+    /// total for all groups is limited too, to [`COMMIT_QUEUES`] times the queue size. Beyond that total, any group that matches another
+    /// event loses its events.
     pub(super) fn match_events(&self, events: &[Event], limits: WatchLimits) -> Vec<MatchedEvents<'_>> {
         let mut shares: Vec<MatchedEvents<'_>> = Vec::new();
         let mut total = 0usize;
@@ -169,7 +174,7 @@ impl WatchHub {
         }
     }
 
-    /// Counts further watches and queued events in `memory`.
+    /// From now on, charges new watches and queued events to `memory`.
     pub fn count_in(&self, memory: Arc<ClientMemory>) {
         self.memory.get_or_init(|| memory);
     }
@@ -209,7 +214,8 @@ impl WatchHub {
         }
     }
 
-    /// Frees half of the memory for events by letting watches fall behind, first those of the long queues. Returns their wakers.
+    /// Drops queued events, aiming to bring their memory down to half of its limit. Their watches fall behind. Returns the wakers of the
+    /// affected sessions.
     fn drop_queues(&self, memory: &ClientMemory) -> Vec<Waker> {
         let mut woken = Vec::new();
         let mut registry = lock(&self.registry);
@@ -245,7 +251,7 @@ impl WatchHub {
         if registry.watches == 0 {
             return woken;
         }
-        // Lower the estimate as those events are sent and freed.
+        // Lower `undroppable_bytes` as the events that it counts are sent and freed.
         if let Some(memory) = self.memory.get() {
             registry.undroppable_bytes = registry.undroppable_bytes.min(memory.used(Buffer::Events));
         }
@@ -371,8 +377,8 @@ impl WatchHub {
         registry.watches -= usize::from(was_removed);
     }
 
-    /// Marks the given watches as synced if their next revision has not been published yet, which means that they have caught up. Returns
-    /// whether all of them are synced.
+    /// Takes pairs of a watch id and the revision that the watch reads next. Marks a watch as synced if that revision has not been
+    /// published yet, which means that the watch has caught up. Returns whether all of them are synced.
     pub(super) fn mark_synced(&self, queue: &EventQueue, watches: impl IntoIterator<Item = (i64, i64)>) -> bool {
         let registry = lock(&self.registry);
         let mut state = lock(&queue.state);
@@ -390,7 +396,8 @@ impl WatchHub {
         all
     }
 
-    /// The revision up to which a session has received everything; `None` while events are queued or a watch is behind.
+    /// The revision up to which a session has received everything; `None` while events are queued, a watch is behind, or a commit is being
+    /// published in steps.
     pub(super) fn synced_revision(&self, queue: &EventQueue) -> Option<i64> {
         let registry = lock(&self.registry);
         let state = lock(&queue.state);

@@ -3,8 +3,8 @@
 //! A response begins with its length, so the revision is visited twice: once for the sizes, and once for the bytes.
 //!
 //! # Invariants
-//! - No pin is held, so a paused client delays no compaction. If a compaction overtakes the reading, the stream fails, perhaps in the
-//!   middle of a message. Clients resume their watches after such a failure, and then learn of the compaction.
+//! - The revision is not pinned, so a paused client delays no compaction. If a compaction removes records that are still to be read, the
+//!   stream fails, perhaps in the middle of a message. Clients resume their watches after such a failure, and then learn of the compaction.
 
 use std::sync::Arc;
 
@@ -45,7 +45,8 @@ impl LargeRevision {
     /// Skips all events, and adds their sizes to `sizes`.
     ///
     /// # Errors
-    /// As [`read`](Self::read). If `allowance` has ended, the call may be repeated.
+    /// As [`read`](Self::read). Also fails if `allowance`, which limits the work before other reads get to run, is used up. Another call
+    /// then continues where this one stopped.
     pub fn measure(&mut self, sizes: &mut EventSizes, allowance: &Allowance) -> Result<()> {
         let prev_kv = self.prev_kv;
         self.visit(allowance, |event, store| {
@@ -56,7 +57,7 @@ impl LargeRevision {
         })
     }
 
-    /// Encodes the next events, until they have `bytes`.
+    /// Encodes the next events, until their size reaches `bytes` or the revision ends.
     ///
     /// # Errors
     /// A record cannot be read; `Unavailable` if the revision has been compacted.

@@ -1,8 +1,10 @@
-//! Finds the records of a catch-up step through the index, instead of scanning the history for them.
+//! Finds the records of a catch-up step through the index, instead of scanning the history for them. A catch-up step reads past events for
+//! the watches of a stream that have fallen behind.
 //!
-//! The index lists the revisions of each key. A lookup thus costs time for the keys that are watched, and a scan for the records that were
-//! written. Which of the two is less cannot be known in advance, so each stream decides by its [`Credit`]: a lookup may cost as much as the
-//! stream has spent on records that it did not need.
+//! The index lists the revisions of each key. The cost of a lookup thus grows with the number of watched keys, whereas the cost of a scan
+//! grows with the number of written records. Which is cheaper cannot be known in advance, so each stream decides by its [`Credit`]: a
+//! lookup may cost as much as the stream has spent on scanning records that it did not need. For example, for a watch that is 20,000 writes
+//! behind:
 //!
 //! | watch, 20,000 writes behind | steps |
 //! |---|---|
@@ -12,8 +14,8 @@
 //!
 //! # Invariants
 //! - A result has every write of the ranges up to its last revision, so no revision is delivered in part.
-//! - A compaction removes from the index the same revisions as from the history. A lookup that it overtakes lacks only events of watches
-//!   that are then canceled, as after a scan.
+//! - A compaction removes from the index the same revisions as from the history. If a compaction runs during a lookup, the result may lack
+//!   events, but only those of watches that the compaction cancels anyway. The same holds for a scan.
 
 use std::collections::VecDeque;
 use std::sync::Mutex;
@@ -29,14 +31,15 @@ const ENTRIES_PER_RECORD: usize = 16;
 /// The credit of a stream that has just fallen behind, in records. Only the results of lookups that cost more are shared.
 const INITIAL_CREDIT: usize = 64;
 
-/// The maximum number of shared results, beyond which the oldest is dropped, and of the revisions in one. A longer result is not shared.
+/// Limits on shared results. Beyond `SHARED_MAX` results, the oldest is dropped. A result with more than `SHARED_REVISIONS_MAX` revisions
+/// is not shared.
 const SHARED_MAX: usize = 64;
 const SHARED_REVISIONS_MAX: usize = 4096;
 
 /// The amount of work that a stream may spend on its next lookup.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Credit {
-    /// The credit, in records: those that the last lookup saved the stream from scanning, plus those scanned in vain since.
+    /// The credit, in records: the records that the last lookup has avoided scanning, plus the unneeded records that were scanned since.
     records: usize,
     /// The credit that is needed before the next lookup is tried. After a lookup has run out of credit, the next one needs twice as much,
     /// so all failed lookups together cost at most twice as much as the last.
@@ -94,7 +97,7 @@ pub(super) struct Writes {
     pub revisions: Vec<Revision>,
     /// The revision up to which the list is complete.
     pub upto: i64,
-    /// The list ends with the main revision in which it reaches this length.
+    /// The length at which the list is cut. The cut comes after the last write of a main revision, so the list may be longer.
     limit: usize,
     /// The length after the last trim.
     trimmed: usize,
@@ -143,7 +146,7 @@ impl Writes {
     }
 }
 
-/// Collects the writes of one range from revision `from` on, and charges `budget` for each entry. Returns `None` if that is too small.
+/// Collects the writes of one range from revision `from` on, and charges `budget` for each entry. Returns `None` if the budget runs out.
 fn walk(store: &Store, range: &KeyRange, from: i64, mut writes: Writes, budget: &mut usize) -> Option<Writes> {
     let Some((start, end)) = range.span() else {
         if let Some(entry) = store.state().index.get(range.start()) {

@@ -1,5 +1,8 @@
-//! The [`EventQueue`] between the hub and one session: the hub pushes published events, and the session pops them. It holds one
-//! [`WatchQueue`] per watch of the session.
+//! The [`EventQueue`] between the hub, which publishes commits, and one session, which serves the watches of a client stream. The hub
+//! pushes events, and the session pops them. The queue holds one [`WatchQueue`] per watch of the session.
+//!
+//! If the queue has no room for a watch's events, the watch falls *behind*: its queued events are dropped, and it gets no further ones. The
+//! session reads them from the history instead, until the watch has caught up and is *synced* again.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -34,8 +37,8 @@ pub(super) struct SessionQueueState {
     pub client: ClientId,
 }
 
-/// The watches that have queued events, in FIFO order. Each watch has a ticket, which allows removing the watch without a scan. This
-/// matters because all watches of a stalled stream may be removed at once, under the hub's lock.
+/// The watches that have queued events, in FIFO order. Each watch has a *ticket*, its number in that order, which allows removing the watch
+/// without a scan. This matters because all watches of a stalled stream may be removed at once, under the hub's lock.
 #[derive(Default)]
 pub(super) struct ReadyWatches {
     by_ticket: BTreeMap<u64, i64>,
@@ -103,7 +106,8 @@ impl SessionQueueState {
         self.behind.insert(id, from);
     }
 
-    /// Makes a watch read from the history from `revision` on, whose events have already left its queue.
+    /// Marks a watch as behind at `revision`, although that revision's events have already been popped. The watch reads them again from the
+    /// history.
     pub fn rewind(&mut self, id: i64, revision: i64) {
         self.mark_behind(id, revision);
         self.behind.entry(id).and_modify(|next| *next = revision.min(*next));

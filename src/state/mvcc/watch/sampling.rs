@@ -1,5 +1,6 @@
-//! Reports watches to the [samples](crate::telemetry::sampler) of `quorate top`: creations, events and reads of the history as they
-//! happen, and the open watches at the end of a sample. Events count under the first key of their watch.
+//! Reports watches to the [samples](crate::telemetry::sampler) of `quorate top`. A sample measures the load over a period of time.
+//! Creations, events and reads of the history are reported as they happen. The open watches are reported at the end of a sample. Events are
+//! attributed to the first key of their watch's range.
 
 use std::ops::Bound;
 use std::sync::Arc;

@@ -1,5 +1,12 @@
-//! A [`Session`]: the watches of one client stream, polled by the task that sends to the client. It pops published events from its queue,
-//! and lets the watches that are behind [catch up](super::catch_up). See the [watch](super) module docs for an overview.
+//! A [`Session`]: the watches of one client stream, polled by the task that sends to the client. That task, or whatever else polls the
+//! session, is its *owner*.
+//!
+//! A *synced* watch gets its events from the session's queue, into which the [`WatchHub`] publishes each commit. A watch that is *behind*
+//! reads them from the history instead, in bounded [catch-up steps](super::catch_up). One step serves many watches, and the session has at
+//! most one step in flight. See the [watch](super) module docs for an overview.
+//!
+//! A step reserves memory through a [`Ticket`] as it reads. If the ticket is denied memory, the session waits for its *admission*, and
+//! repeats the step. The result stays [charged](Charge) until its events are sent.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::atomic::Ordering;
@@ -34,7 +41,8 @@ use crate::util::sync::lock;
 /// for the next step.
 const DELIVERED_MAX: usize = if cfg!(test) { 3 } else { 256 << 10 };
 
-/// A catch-up step spends time on each of its watches. To amortize that, its limits apply once for every this many watches.
+/// A catch-up step spends time on each of its watches. To amortize that, its limits on records and bytes are multiplied by the number of
+/// watches, divided by this constant and rounded up.
 const STEP_WATCHES: usize = 512;
 
 struct OpenWatch {
@@ -60,7 +68,7 @@ struct OpenWatch {
 pub(crate) struct Session {
     hub: Arc<WatchHub>,
     store: Arc<Store>,
-    /// The value of `WatchHub::stores` that `store` belongs to.
+    /// The hub's count of store replacements (`WatchHub::stores`) when `store` was fetched. A snapshot replaces the store.
     stores: u64,
     queue: Arc<EventQueue>,
     watchers: BTreeMap<i64, OpenWatch>,
@@ -79,7 +87,8 @@ pub(crate) struct Session {
     watches_behind: Option<Arc<BehindWatches>>,
     /// The number of revisions that the last step read; `None` if the step reached the newest revision.
     last_step_revisions: Option<i64>,
-    /// The revision that the last step has read up to, if that was the newest one, and a commit has since kept its watches from syncing.
+    /// Set if the last step read up to the newest revision, but its watches did not all become synced, usually because another commit
+    /// arrived meanwhile. It is the revision that the step reached.
     missed_sync_at: Option<i64>,
     /// If more watches are behind than fit into one step, they are served in rotation. This is the id at which the next step begins.
     first_in_step: i64,
@@ -87,7 +96,8 @@ pub(crate) struct Session {
     is_turn_extended: bool,
     /// The work that the next step may spend on finding its records through the index.
     credit: Credit,
-    /// The events of the last step, for the next step to free, and their number.
+    /// The events of the last step, and their number. Freeing many events is slow, so they are left for the next step to free on its
+    /// thread.
     delivered_events: Vec<GroupHistory<Arc<Batch>>>,
     delivered_count: usize,
     /// Responses that are sent before all queued events: creations, cancellations, and events that have left the queue.
@@ -99,9 +109,9 @@ pub(crate) struct Session {
     next_to_notify: Option<i64>,
     /// Whether this poll catches up before it takes queued events. It flips with each poll.
     prefers_catch_up: bool,
-    /// See [`counted`](Self::counted).
+    /// The connection's memory account; see [`counted`](Self::counted).
     account: Option<Account>,
-    /// See [`copying`](Self::copying).
+    /// Whether the owner copies the published events; see [`copying`](Self::copying).
     copies_events: bool,
     /// Set once there was no memory for a new watch.
     refusal: Option<Error>,
@@ -115,7 +125,8 @@ pub(crate) struct Session {
     /// When the last catch-up step and the last long encoding began, if a sample was running then.
     step_began: Option<Instant>,
     encoding_began: Option<Instant>,
-    /// Encodes long batches on another thread. If `None`, the caller of [`WatchAnswer::bodies`] does that work.
+    /// Encodes *long* batches, whose previous key-value pairs are slow to read, on another thread. If `None`, the caller of
+    /// [`WatchAnswer::bodies`] does that work.
     encoder: Option<LongEncoder>,
     /// The encoding that the first of the `answers` waits for. The lock only keeps the session `Sync`.
     encoding: Option<Mutex<BoxFuture<'static, Result<()>>>>,
@@ -227,20 +238,21 @@ impl Session {
         self.step_charge.is_some() || self.admission.is_some() || self.step.is_some()
     }
 
-    /// Returns a response only once encoding it is cheap, or as a [large revision](WatchAnswer::large_revision). For a session whose
-    /// responses are sent as bytes.
+    /// Leaves slow encodings to `encoder`. Use this for a session whose responses are sent as bytes. Each response is then either cheap to
+    /// encode, or a [large revision](WatchAnswer::large_revision), whose events the owner reads from the history while it sends them.
     pub fn encoding_elsewhere(mut self, encoder: LongEncoder) -> Self {
         self.encoder = Some(encoder);
         self
     }
 
-    /// Leaves it to tasks to free many events, and to remove many watches when the session is dropped.
+    /// Moves two slow jobs to background tasks: freeing many events, and removing many watches when the session is dropped.
     pub fn closing_elsewhere(mut self, closer: Spawner) -> Self {
         self.closer = Some(closer);
         self
     }
 
-    /// Counts the session's watches and steps in a connection's memory. The host's own sessions never wait, and are never refused.
+    /// Charges the session's watches and steps to a connection's memory account. A session without an account, such as one of the host
+    /// program, never waits for memory and is never refused.
     pub fn counted(mut self, account: Account) -> Self {
         self.account = Some(account);
         self
@@ -252,7 +264,7 @@ impl Session {
         self.counted(account)
     }
 
-    /// Reports the session's watches and events to the samples of `sampler`, as those of `client`.
+    /// Attributes the session's watches and events to `client` in the load samples of `quorate top`.
     pub fn attribute_to(&mut self, client: ClientId, sampler: &Arc<Sampler>) {
         lock(&self.queue.state).client = client;
         self.sampler = Some(sampler.clone());
@@ -371,8 +383,8 @@ impl Session {
             self.next_id += 1;
         }
 
-        // Sync immediately, not on the first poll, because a compaction in between would cancel a watch that starts at the current
-        // revision.
+        // Mark the watch as synced now, not on the first poll. A compaction cancels only watches that are behind, so in between it could
+        // cancel a watch that starts at the current revision.
         if !self.hub.mark_synced(&self.queue, [(id, start)]) && request.start_revision == 0 {
             // Another thread has published a commit in the meantime, so start after that commit.
             loop {
@@ -551,13 +563,13 @@ impl Session {
         ready!(self.poll_answer(cx)).transpose().map_or(Poll::Pending, Poll::Ready)
     }
 
-    /// Returns whether there is memory for the owner's [copy](Self::copying) of these published events.
+    /// Reserves memory for the owner's [copy](Self::copying) of these published events. Returns whether there is enough.
     fn reserve_copy(&mut self, id: i64, batches: &[Arc<Batch>]) -> Result<bool> {
         let Some(account) = &self.account else { return Ok(true) };
         let wants_pairs = self.watchers.get(&id).is_some_and(|watcher| watcher.prev_kv);
         let mut bytes = 0;
         for batch in batches {
-            // Such an owner's store is in memory, so measuring does not block.
+            // On a mirror, measuring reads only memory. On a member, it reads a previous pair from the disk if its size is not cached.
             bytes += batch.memory_bytes() + if wants_pairs { batch.measure(&self.store, &Allowance::default())? } else { 0 };
         }
         if bytes <= SMALL_BYTES {
@@ -582,6 +594,7 @@ impl Session {
             self.answers.push_front(excess);
         }
 
+        // The owner reads a large revision while sending it, so it is neither encoded nor split into fragments here.
         if answer.large_revision(&self.store).is_some() {
             return Poll::Ready(Ok(Some(answer)));
         }
@@ -616,13 +629,15 @@ impl Session {
         sampling::record(self.sampler.as_deref(), &self.queue, key, load);
     }
 
-    /// Queues a response with these events. `revision` 0 means the revision of the last batch.
+    /// Queues a response with these events. `revision` is for the header; 0 means the revision of the last batch.
     fn answer(&mut self, id: i64, batches: Vec<Arc<Batch>>, revision: i64) {
         let Some(watcher) = self.watchers.get_mut(&id) else { return };
         watcher.busy = true;
         self.hub.counters.events.add(batches.iter().map(|batch| (batch.events.len() + batch.omitted) as u64).sum());
         sampling::record(self.sampler.as_deref(), &self.queue, watcher.range.start(), || sampling::load_of(&batches, watcher.prev_kv));
 
+        // A large revision is read again from the history, which needs the watch's range and filters. With `prev_kv`, a batch may turn out
+        // to be large only later, when its previous pairs are measured.
         let may_be_large = self.encoder.is_some() && (watcher.prev_kv || batches.iter().any(|batch| batch.is_large(false)));
         self.answers.push_back(WatchAnswer {
             selection: may_be_large.then(|| Arc::new((watcher.range.clone(), watcher.filters))),
@@ -702,7 +717,7 @@ impl Session {
 
         // Under steady writes, a new commit always arrives before the result of a step with many watches, so they would never become
         // synced. If only such commits are left to read, run the step on this thread. Their records are few and in memory, unless one of
-        // the commits is a long write.
+        // the commits is a long write, which may have changed very many keys.
         let is_final = step.watches.len() > STEP_WATCHES && missed_sync_at.is_some_and(|revision| step.from > revision);
         let executor = if is_final && self.store.last_long_write() < step.from { None } else { self.executor.as_ref() };
         self.step_began = sampling::start_timer(self.sampler.as_deref());
@@ -714,8 +729,8 @@ impl Session {
 
         let result = PendingResult::default();
         self.step = Some(result.clone());
-        // A short step, as for a watch that starts right after a client has listed the keys, is due at once. A longer step is due once half
-        // as many revisions have been written as the step is expected to read.
+        // The executor may delay a step until it is *due*. A short step is due at once; a watch that starts right after a client has listed
+        // the keys needs such a step. A longer step is due once half as many revisions have been written as the step is expected to read.
         let revisions = self.last_step_revisions.unwrap_or(self.hub.limits.catch_up_records as i64);
         let due_revision = if step.upto - step.from < revisions / 4 { step.upto } else { step.upto + revisions / 2 };
         let delivered_events = std::mem::take(&mut self.delivered_events);
@@ -797,6 +812,8 @@ impl Session {
             if delivered > DELIVERED_MAX {
                 break;
             }
+            // `cut` is the first revision that the step has deferred for this watch's group. The group's batches may begin before `next`,
+            // because another watch of the group may be further behind.
             let upto = history.cut.map_or(position, |cut| cut - 1);
             let unsent: Vec<_> = history.batches.iter().filter(|batch| batch.revision >= next).cloned().collect();
             delivered += unsent.len();

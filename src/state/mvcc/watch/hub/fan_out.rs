@@ -7,11 +7,11 @@ use super::{GroupsByFilter, Registry, WatchHub};
 use crate::state::mvcc::STEP_KEYS;
 use crate::util::sync::lock;
 
-/// The maximum number of deliveries to watches that are made at once, which takes a few milliseconds.
+/// The maximum number of deliveries that are made without a pause, which takes a few milliseconds. A delivery hands events to one watch.
 const INLINE_DELIVERIES: usize = 8 * STEP_KEYS;
 
-/// The number of deliveries to assume for each watched range if a commit's keys are unknown. It is a compromise: a short delete may match a
-/// range with each of its up to [`STEP_KEYS`] keys, but most deletes match few ranges.
+/// The number of deliveries to assume for each watched range if a commit's keys are unknown. It is a compromise: a delete of up to
+/// [`STEP_KEYS`] keys may match a range once for each key, but most deletes match few ranges.
 const DELIVERIES_PER_RANGE: usize = if cfg!(test) { 4 } else { 64 };
 
 /// An estimate of the deliveries of consecutive commits. Each method returns whether the total is still within [`INLINE_DELIVERIES`]. The

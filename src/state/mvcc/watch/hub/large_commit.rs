@@ -1,5 +1,8 @@
 //! Publishes a commit with many events, or for many watches, in steps, so that watches can be created and canceled meanwhile.
 //!
+//! First the events are collected for each *group*, which is the watches with the same range and filters. Then they are queued for each
+//! watch. If a group's events exceed a limit, its watches fall *behind*, and read the revision from the history instead.
+//!
 //! The revision counts as published from the first step on. A watch that is created or catches up afterwards therefore either starts after
 //! that revision, or reads it from the history. In both cases its queue ignores the events that are collected here.
 
@@ -72,9 +75,9 @@ impl Collector {
 }
 
 impl WatchHub {
-    /// As [`publish`](Self::publish), on a thread that may block. Calls `pause` between its steps, without holding a lock.
-    /// If the commit has dropped its events, they are read from the tail of `store`, so call this before the log entry is committed to the
-    /// history.
+    /// As [`publish`](Self::publish), on a thread that may block. Calls `pause` between its steps, without holding a lock. If the writer
+    /// has dropped the commit's events to save memory, they are read back from the tail of the history. So call this before
+    /// `History::commit`, after which the records may leave the tail.
     pub fn publish_in_steps(&self, committed: &Committed, store: &Store, pause: &dyn Fn()) {
         let events = &committed.events;
         let is_small = |mut fan_out: FanOut<'_>| events.len() <= STEP_KEYS && events.iter().all(|event| fan_out.add_key(&event.key));
