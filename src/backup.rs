@@ -1,5 +1,7 @@
 //! Backups: on-demand and scheduled creation, verification, retention, and restore into a new cluster.
 //!
+//! Backups are kept in a *store*, which is a directory or an object store. In this module the word does not mean the key-value store.
+//!
 //! ```
 //! # fn main() -> Result<(), Box<dyn std::error::Error>> {
 //! # tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
@@ -61,7 +63,7 @@
 //! | `owner` | who owns the files that root creates |
 //! | `format`, `segment`, `heartbeat` | the contents of a backup, and of the objects of the shipped log |
 //! | `catalog`, `listing` | the backups and logs that a store has; their verification |
-//! | `heads`, `parallel` | the cache of the heads of backups; overlapping requests to a store |
+//! | `heads`, `parallel` | caches the origin that each backup records at its beginning; overlaps requests to a store |
 //! | `choice`, `replay` | chooses a backup and its log for a restore; applies that log |
 //! | `reader`, `ends` | reads a store that may hang; finds the states that the store offers to a recovery |
 //! | `watch` | tells whether the clusters that write to a store have stopped |
@@ -75,14 +77,15 @@
 //! | `check`, `export` | predicts the conversion of etcd's data directory, and reverses it |
 //!
 //! # Invariants
-//! - One backup runs at a time. Meanwhile on-demand backups wait, and a scheduled backup is skipped unless the running one fails.
+//! - One backup runs at a time. An on-demand backup waits for the running one. A scheduled backup is skipped instead, and is made later
+//!   only if the running one fails or is a base.
 //! - The schedule ends only at shutdown. A missed backup is made later.
 //! - A listed backup was synced, read back and verified when it was written. A failed backup, even on a full disk, leaves no files, reports
 //!   the cause, and does not block later backups.
 //! - No backup is removed before a new one is complete, so the store needs space for one more backup than the number retained.
 //! - Metrics and health consider only backups of the member's or node's own cluster. Listings show all backups, each with its cluster.
-//! - A directory shared by members or nodes is locked per backup; the leader waits up to five minutes for the lock, and the others a few
-//!   seconds.
+//! - A directory shared by members or nodes is locked per backup. The leader waits up to five minutes for the lock, and any other process
+//!   waits a few seconds.
 //! - Retention removes only earlier states of the timeline that was just backed up. Backups of a lost cluster stay until the operator
 //!   removes them.
 //!
@@ -91,7 +94,7 @@
 //!   `bucket` for the guarantees.
 //! - A backup is a copy of one member's data. Each member may back up to its own directory. A learner cannot, because it does not know how
 //!   far it lags behind the leader.
-//! - A restore loses all writes made after the backup, so systems that depend on those writes may be inconsistent with the store.
+//! - A restore loses all writes made after the backup, so systems that depend on those writes may be inconsistent with the restored data.
 
 #[cfg(fuzzing)]
 use std::path::Path;
@@ -238,7 +241,9 @@ pub struct Status {
 /// Runs on-demand, scheduled and continuous backups until dropped. See the [module docs](self).
 #[must_use = "dropping this stops the backups"]
 pub struct Backups {
+    /// Makes the backups, and tracks all tasks.
     maker: Arc<BackupMaker>,
+    /// Ships the log, and reports the store's health. `None` if the store is not shared and there are no continuous backups.
     supervisor: Option<Arc<Supervisor>>,
     executor: Executor,
 }
@@ -323,6 +328,8 @@ impl Backups {
     /// # Errors
     /// `Config` for invalid settings, and `Io` if no file descriptor is free.
     pub(crate) fn of_node(client: Client, mut config: BackupConfig, counters: Arc<Counters>, node: NodeSite) -> Result<Backups> {
+        // `node.leads` is `None` on a client node, which runs no schedule. Without continuous backups every node still lists the store, and
+        // the `Expectation` decides which missing backups this node reports as overdue.
         let is_only_server = node.leads.is_some() && client.last_members().len() == 1;
         let expectation = config.continuous.is_none().then(|| Expectation::new(&config, counters.clone(), is_only_server));
         let expectation = expectation.transpose()?.map(Arc::new);
@@ -405,8 +412,8 @@ impl Backups {
         self.maker.activity().pruning_failure.clone()
     }
 
-    /// Stops the schedule, cancels any backup in progress, and unlocks the directory. Continuous backups first get a second to ship the
-    /// rest of the log.
+    /// Stops the schedule, cancels any backup in progress, and unlocks the directory. Continuous backups first get up to one second to ship
+    /// the rest of the log.
     pub async fn shutdown(self) {
         self.close().await;
     }
@@ -426,7 +433,7 @@ impl Backups {
     pub(crate) fn close(&self) -> BoxFuture<'_, ()> {
         Box::pin(async move {
             if let Some(shipper) = self.supervisor.as_ref().and_then(|supervisor| supervisor.shipper.clone()) {
-                // The caller may be on another executor.
+                // Spawn the flush on the backups' own runtime, because the caller may be on another executor.
                 let _ = self.maker.tasks.spawn_on(environment::owned(async move { shipper.flush().await }), &self.executor.handle).await;
             }
             self.maker.stop.cancel();

@@ -1,8 +1,10 @@
 //! Detects servers with different backup settings before one of them becomes the leader.
 //!
-//! Each server publishes a [`BackupSetup`]. The leader compares its setup with that of every other server. Each other server also compares
-//! its own setup with the leader's, because the leader may have no backups configured, and then runs no comparison. Equal paths may lead to
-//! different disks, so with continuous backups each server also looks for the leader's base in its own store.
+//! Each server publishes its settings as a [`BackupSetup`]. The leader compares its setup with that of every other server. Each other
+//! server also compares its own setup with the leader's, because the leader may have no backups configured, and then runs no comparison.
+//!
+//! With continuous backups the leader ships a *chain*: a full backup, called the *base*, and the log that follows it. Equal paths may lead
+//! to different disks, so each server also looks for the leader's base in its own backup store.
 //!
 //! # Caveats
 //! - With only a schedule the stores are not compared: each server may have a directory of its own.
@@ -28,8 +30,8 @@ use crate::runtime::tasks::join_few;
 use crate::telemetry::metrics::backups::StoreProblem;
 use crate::util::sync::lock;
 
-/// A difference takes three polls to reach the leader's health: a follower learns the name of the base, then looks for it in its own store,
-/// and then the leader fetches the result.
+/// How often the setups are compared in each period of the backup heartbeat. A difference takes three polls to reach the leader's health: a
+/// follower learns the name of the base, then looks for it in its own store, and then the leader fetches the result.
 const POLLS_PER_HEARTBEAT: u32 = 4;
 
 /// How often an object store is checked again for a base that was already found there. Each request may cost money.
@@ -111,8 +113,10 @@ impl<'a> Agreement<'a> {
         }
     }
 
+    /// Keeps looking for the leader's base in this server's store, and publishes the result for the leader to fetch.
     async fn look_for_base(&self) {
         let is_remote = BackupLocation::is_object_store(&self.maker.config.dir);
+        // Publishes whether the store has the base (`None` if that is unknown), and the store's error, which is empty if there is none.
         let set_view = |has_base, failure| drop(self.publish(|own| (own.has_base, own.failure) = (has_base, failure)));
         // The base that was last looked for, and when an object store is due to be checked for it again.
         let mut last: Option<(String, Instant)> = None;
@@ -128,7 +132,7 @@ impl<'a> Agreement<'a> {
                 continue;
             }
 
-            // A shutdown does not wait for this thread.
+            // The store may hang, so use a thread that a shutdown does not wait for.
             let store = self.maker.store.clone();
             let name = base.clone();
             let mut check = pin!(environment::blocking(move || store.exists(&name)));
@@ -139,7 +143,8 @@ impl<'a> Agreement<'a> {
                 }
             };
 
-            // Record the store's path on a follower too, because it may become the leader after the next restart.
+            // Note the store's path in the data directory, so that after a restart an unmounted share is not created again on the local
+            // disk. A follower does that too, because it may be the leader by then.
             if matches!(found, Ok(true))
                 && !std::mem::replace(&mut has_found, true)
                 && let Some(shipper) = self.shipper
@@ -165,7 +170,7 @@ fn difference((leader, leaders): (&str, &BackupSetup), (server, servers): (&str,
         format!("{with} has {setting}, and {without} does not")
     };
 
-    // During a rotation, the servers have the same keys in another order.
+    // Only the writer's first key encrypts. The reader may have it in any position, because the order differs during a key rotation.
     let lacks_key = |reader: &BackupSetup, writer: &BackupSetup| writer.keys.first().is_some_and(|key| !reader.keys.contains(key));
 
     Some(if leaders.is_continuous != servers.is_continuous {
@@ -187,8 +192,8 @@ fn difference((leader, leaders): (&str, &BackupSetup), (server, servers): (&str,
     })
 }
 
-/// Whether the servers that could not restore the leader's chain are at least as many as those that could. The leader counts among the
-/// latter.
+/// Whether at least half of the servers could not restore the leader's chain. The leader counts as able to restore it, and servers whose
+/// answer is unknown are left out. While this holds, the leader reports no revision as saved.
 fn is_disputed(leader: &BackupSetup, others: &[(String, BackupSetup)]) -> bool {
     let can_restore = |other: &BackupSetup| {
         // A server with a key file does not restore an unencrypted backup without an operator.

@@ -1,10 +1,13 @@
 //! A backup's place among the [timelines](crate::raft::timeline), and the relations between two backups. This module does no I/O.
 //!
+//! A *point* is one state of a timeline: a revision and a log index. A *rollback* is an operator's restore over a cluster's data directory,
+//! which gives up all later writes of that cluster.
+//!
 //! # Invariants
 //! - Removing a backup needs proof that it is an [ancestor](Lineage::descends_from) of a newer one. Choosing a backup to restore destroys
 //!   nothing, so the weaker relation [`supersedes`](Lineage::supersedes) is enough for that.
-//! - Timestamps never decide between different states. They can only make the order uncertain: for backups without a timeline id, and for a
-//!   rollback.
+//! - A later timestamp is never a reason to prefer a state. Timestamps can only cast doubt on an order, and do so in two cases: for backups
+//!   without a timeline id, and after a rollback.
 
 use crate::proto::internal::fork::Consent;
 use crate::proto::internal::{Fork, TimelinePoint};
@@ -17,7 +20,8 @@ pub(super) struct Lineage {
     /// For each earlier timeline, the last point that the backup's timeline contains or replaces.
     pub predecessors: Vec<TimelinePoint>,
     pub forks: Vec<Fork>,
-    /// The incarnations of the members. They identify a cluster in backups without a timeline id; a sole member records none.
+    /// The incarnations of the members: random numbers, one for each data directory. They identify a cluster in backups without a timeline
+    /// id. A sole member records none.
     pub incarnations: Vec<u64>,
     /// The peer URLs of the cluster's voters, and those in the member list with which it was restored; empty if they are unknown.
     pub peer_urls: Vec<String>,
@@ -44,8 +48,8 @@ impl Lineage {
         let own = &self.point;
         let other = &earlier.point;
 
-        // Timeline 0 means that a backup has no timeline id. A cluster id alone may be repeated by an empty start, so compare the members'
-        // incarnations instead or, failing that, the times.
+        // Timeline 0 means that a backup has no timeline id. The cluster id proves nothing then, because members that lose their disks and
+        // start empty get the same id again. So compare the members' incarnations or, if those are missing, the times.
         if own.cluster_id == other.cluster_id && (own.timeline == 0 || other.timeline == 0) {
             if !self.incarnations.is_empty() && !earlier.incarnations.is_empty() {
                 return self.shares_member(earlier) && other.order() <= own.order();
@@ -55,6 +59,7 @@ impl Lineage {
                 return other.order() <= own.order() && other.created_ms <= own.created_ms;
             }
         }
+        // This timeline contains or replaces the point `other`, or an operator has rejected that point in a recovery or by a rollback.
         self.points().any(|point| point.reaches(other)) || is_decided_over(&self.forks, other) || self.rolls_back(earlier)
     }
 
@@ -108,8 +113,11 @@ impl Lineage {
     }
 }
 
-/// Whether a recovery has chosen the timeline with these `forks` over the point `other`. The rejected cluster may keep writing to the store
-/// until it learns of the decision.
+/// Whether a recovery has chosen the timeline with these `forks` over the point `other`.
+///
+/// The rejected cluster may keep writing to the store until it learns of the decision. Such later points are covered only if the operator
+/// has agreed to lose all its writes. Otherwise the decision reaches up to `surveyed_revision`, the last revision that the recovery saw.
+/// `decision` is 0 in a fork that no recovery has made.
 pub(super) fn is_decided_over(forks: &[Fork], other: &TimelinePoint) -> bool {
     forks.iter().any(|fork| {
         let is_same_timeline = fork.cluster_id == other.cluster_id && [0, fork.timeline].contains(&other.timeline);

@@ -69,7 +69,7 @@ mod tests;
 use settings::{Stores, connect};
 
 /// Bytes uploaded or read back per request; further writes block until the part is sent. Stores accept 10,000 parts per object, which
-/// allows for backups of 80 GB, or ten times a member's quota.
+/// allows for backups of 80 GB.
 const PART_BYTES: usize = 8 << 20;
 
 /// Size of the first read of a backup; large enough for the header and the first frame, even if they are encrypted.
@@ -79,11 +79,11 @@ const HEADER_BYTES: u64 = 132 << 10;
 const OBJECTS_MAX: usize = 100_000;
 
 /// Maximum requests in flight for one reader. Each request blocks a calling thread, and has its own connection. At 100 ms per request,
-/// reading a full chain of segments then takes 3 s.
+/// reading the 4096 log segments that may follow a backup then takes 3 s.
 const REQUESTS_MAX: usize = 128;
 
-/// Maximum requests in flight when the heads of backups are read. It is lower, because a running node reads heads too, and shares its
-/// process with the host. Reading 2000 heads takes 3 s.
+/// Maximum requests in flight when a listing reads the *head* of each backup: the first bytes, which name its cluster and timeline. The
+/// limit is lower, because a running node reads heads too, and shares its process with the host. Reading 2000 heads takes 3 s.
 const HEAD_REQUESTS_MAX: usize = 64;
 
 /// The number of objects that a listing fetches per batch. For most stores this is one page.
@@ -168,6 +168,8 @@ impl Bucket {
             stop: stop.clone(),
         };
 
+        // The cache of heads is shared with earlier clients of this URL. A restore would begin at the newest backups, so evict those, to
+        // find out whether they are still readable.
         let heads = config.cache.get::<Heads>(url, &keys.ids);
         heads.evict_newest();
         Ok(Bucket { client: Arc::new(client), keys, heads })
@@ -422,7 +424,7 @@ impl BackupStore for Bucket {
     }
 
     fn list(&self) -> Result<Vec<BackupInfo>> {
-        // In a backup's name, `PREFIX` is followed by a digit.
+        // In a backup's name, `PREFIX` is followed by a digit, so list only that range of names.
         let objects = self.client.list("", PREFIX..&format!("{PREFIX}{AFTER_DIGITS}"), OBJECTS_MAX)?;
         let backups = objects.into_iter().filter_map(|(name, bytes)| BackupInfo::of_name(&name, self.client.path(&name), bytes));
         self.heads.complete(backups.collect(), HEAD_REQUESTS_MAX, |backup| {
@@ -435,6 +437,7 @@ impl BackupStore for Bucket {
                 Err(error) if is_missing(&error) || is_withheld(&error) => Ok(None),
                 // The store is unavailable, so skip the remaining headers.
                 Err(err @ (Error::Io { .. } | Error::Stopped)) => Err(err),
+                // The backup is damaged, or cannot be decrypted. With `None` it is still listed, but without its cluster and timeline.
                 Err(_) => Ok(None),
             }
         })
@@ -485,7 +488,7 @@ impl BackupStore for Bucket {
 
     fn write_last_try(&self, last: &LastTry) -> Result<()> {
         let written = self.client.put(LAST_TRY, &last.to_text().into());
-        // After a failed backup the store is probably unavailable, which has already been logged.
+        // After a failed backup the store is probably unavailable. That has already been logged, so drop this second error.
         if last.outcome.is_err() { Ok(()) } else { written }
     }
 
@@ -641,7 +644,7 @@ impl ObjectWriter {
 
         let path = self.client.path(&name);
         let (head, stored) = format::verify(self.keys.decrypt(Box::new(self.client.reader(&name)), &path)?, &path).map_err(as_damage)?;
-        // The summary has the size of the plain text, so the sizes are comparable only without encryption.
+        // `stored.size` is the size of the plain text, so it equals the bytes sent only without encryption.
         let has_other_size = !self.keys.encrypts() && stored.size != self.sent;
         if (stored.header.cluster_id, stored.header.revision) != (cluster_id, revision) || has_other_size {
             return Err(Error::Corrupt {
@@ -669,7 +672,7 @@ impl ObjectWriter {
             let is_removed = |outcome| matches!(outcome, Ok(()) | Err(object_store::Error::NotFound { .. }));
             let mut all_removed = true;
             if let Some(upload) = upload {
-                // Any request that held the lock has been cancelled.
+                // This does not wait for a hung upload, because any request that held the lock has been cancelled.
                 all_removed &= is_removed(upload.lock().await.abort().await);
             }
             if let Some(key) = object {

@@ -10,7 +10,11 @@
 //!   reserved-r1000000970                                  a restored cluster has started at this revision
 //! ```
 //!
-//! Any backup can be the base of a [`Chain`]: the backup and the segments that follow it without a gap. Only the module [`read`] and
+//! A *segment* is one object of the shipped log. Its name has its first and last entry, the last term (`t`), and a lower bound of the
+//! revision at its end (`r`). The leader rewrites the *heartbeat* periodically, with the last entry that it has shipped.
+//!
+//! A [`Chain`] is a backup, called its *base*, and the segments that follow it without a gap. Any backup can be a base, but retention of
+//! the log counts only the `.base` files, which continuous backups make for that purpose. Only the module [`read`] and
 //! [`StoredSegment::read`] do I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -122,7 +126,7 @@ pub(super) struct Chain {
 pub(super) struct Catalog {
     pub backups: Vec<BackupInfo>,
     pub logs: BTreeMap<TimelineKey, StoredLog>,
-    /// The highest revision that a restore has reserved.
+    /// The highest revision that a restored cluster has reserved as its start. The next restore has to start above it.
     pub reserved: i64,
 }
 
@@ -186,8 +190,8 @@ impl Catalog {
             let (index, revision) = log.end();
             end.index = end.index.max(index);
             end.revision = end.revision.max(revision);
-            // The heartbeat advances the end even if the cluster is idle. A restore that is made while the cluster still runs is a
-            // rehearsal, and must not supersede that cluster.
+            // The heartbeat advances the end's time even if the cluster is idle. That keeps a trial restore, made while the cluster still
+            // runs, from superseding that cluster: the cluster's end moves past the point that the restore has replaced.
             end.created_ms = end.created_ms.max(log.heartbeat.unwrap_or_default().at_ms);
         }
         end
@@ -239,7 +243,8 @@ impl Catalog {
         of_backups.chain(of_logs).chain([self.reserved]).filter(|revision| *revision <= REVISION_MAX).max().unwrap_or(0)
     }
 
-    /// The index up to which a timeline's log may be removed: that of the oldest of its [`CHAINS_MAX`] newest bases. 0 if it has no base.
+    /// The index up to which a timeline's log may be removed, or 0 if the timeline has no base. The log is kept for the [`CHAINS_MAX`]
+    /// newest bases, so this is the index of the oldest of those.
     pub fn last_expired(&self, timeline: TimelineKey) -> u64 {
         let bases = self.backups_of(timeline).into_iter().rev().filter(|backup| backup.kind() == BackupKind::Base);
         bases.take(CHAINS_MAX).map(|base| base.point().index).min().unwrap_or(0)

@@ -64,6 +64,7 @@ pub fn check_import(etcd_dir: impl AsRef<Path>, options: &RestoreOptions) -> Res
     check.refusals.extend(etcd.member_refusal());
     check.warnings.clone_from(&etcd.notes);
 
+    // Only a refusal matters here: the conversion may reject the location of the log.
     check.unless_refused(converted_log(&options.data_dir, options.etcd_wal_dir.as_deref()))?;
     if etcd.uncommitted() > 0 && check.members.len() > 1 {
         let count = etcd.uncommitted();
@@ -74,6 +75,7 @@ pub fn check_import(etcd_dir: impl AsRef<Path>, options: &RestoreOptions) -> Res
     check.unless_refused(trial)?;
 
     let target = options.data_dir.join(MEMBER);
+    // The target may not exist yet, so measure its nearest existing parent. `u64::MAX` means that the free space is unknown.
     check.free_bytes = target.ancestors().find(|dir| dir.exists()).map(files::free_bytes).filter(|free| *free != u64::MAX);
     if let Some((needed, free)) = check.needed_bytes.zip(check.free_bytes).filter(|(needed, free)| needed > free) {
         check.refusals.push(format!("the conversion needs {needed} bytes, but only {free} are free in {}", options.data_dir.display()));

@@ -1,9 +1,13 @@
 //! Chooses the backup and the segments to restore from a [`Catalog`]. The choice is pure; only warnings and explanations read the store.
 //!
+//! A *segment* is one object of the shipped log. A [`Chain`] is a backup, called its *base*, and the segments that follow it without a gap.
+//! A *deployment* is one set of machines, and is identified by their peer URLs. A *bystander* is a copy of the deployment's cluster that
+//! has run only on other machines, such as a trial restore; its backups are ignored.
+//!
 //! # Invariants
 //! - The latest state lacks no entry that the store knows of. A gap is refused, and the operator accepts the loss by naming a revision.
-//! - Once there is a key, an unencrypted backup is restored only if the operator names it, because anyone who can write to the store could
-//!   have forged it.
+//! - Once there is an encryption key, only encrypted backups are *trusted*. An unencrypted backup is restored only if the operator names
+//!   it, because anyone who can write to the store could have forged it.
 
 use std::collections::BTreeSet;
 use std::time::SystemTime;
@@ -74,8 +78,8 @@ pub(super) fn latest_for(catalog: &Catalog, own_urls: &[String], has_key: bool) 
 
 /// Refuses `base` if it belongs to a copy of this deployment's cluster that has run at none of `own_urls`.
 ///
-/// Such a copy is not a [bystander](lineage::bystanders) if its machine was still a voter in the deployment's last backup. It may then be a
-/// trial or a real restore, so the operator has to choose.
+/// The caller has already dropped the [bystanders](lineage::bystanders). But a copy does not count as one if its machine was still a voter
+/// in the deployment's last backup. It may then be a trial or a real restore, so the operator has to choose.
 pub(super) fn refuse_copy(base: &BackupInfo, catalog: &Catalog, own_urls: &[String]) -> Result<(), Refusal> {
     match lineage::own_original(base, &catalog.backups, own_urls) {
         Some(original) => Err(Refusal::Diverged(vec![original.clone(), base.clone()])),
@@ -109,7 +113,8 @@ pub(super) fn continued(catalog: &Catalog, base: &BackupInfo) -> Result<Chain, R
         return Ok(chain);
     }
 
-    // The log may start over at a backup that cannot be read, for example for lack of its key.
+    // The chain ends before its timeline does. That is no gap if the log continues from a later backup that cannot be read, for example for
+    // lack of its key. An unreadable backup has no `lineage`.
     match catalog.backups.iter().rfind(|backup| backup.lineage.is_none() && backup.revision >= chain.end.revision) {
         Some(unreadable) => Err(Refusal::Unreadable(unreadable.clone().into())),
         None => Err(gap_after(catalog, chain)),
@@ -131,7 +136,7 @@ pub(super) fn at_revision(catalog: &Catalog, revision: i64, has_key: bool) -> Re
         chain_towards(catalog, &backups, revision)
     });
 
-    // Only one timeline may reach the revision. If none is known to, take the one that comes closest.
+    // If several timelines reach the revision, the operator has to choose. If none is known to, take the one that comes closest.
     let (mut reaching, short): (Vec<Chain>, Vec<Chain>) = chains.partition(|chain| catalog.end(chain.end.key()).revision >= revision);
     if reaching.len() > 1 {
         return Err(Refusal::Diverged(reaching.into_iter().map(|chain| chain.base).collect()));
@@ -164,6 +169,7 @@ pub(super) fn before_time(catalog: &Catalog, time: SystemTime, has_key: bool) ->
     }
 }
 
+/// The chain of one timeline from which to restore `revision`; `None` if all of its `backups` are later.
 fn chain_towards(catalog: &Catalog, backups: &[&BackupInfo], revision: i64) -> Option<Chain> {
     let before = backups.iter().rfind(|backup| backup.revision < revision).map(|base| catalog.chain(base));
     let Some(exact) = backups.iter().find(|backup| backup.revision == revision) else { return before };
@@ -174,7 +180,8 @@ fn chain_towards(catalog: &Catalog, backups: &[&BackupInfo], revision: i64) -> O
     Some(before.unwrap_or_else(|| catalog.chain(exact)))
 }
 
-/// Lists the chains that a restore would choose from, and returns the catalog with a warning for the running cluster, if there is one.
+/// Checks, for the health of a running cluster, that its store could be restored. Returns the catalog, now with the chains that a restore
+/// would choose from, and a warning if there is a problem.
 pub(super) fn review(ends: Catalog, store: &dyn BackupStore, own_urls: &[String]) -> Result<(Catalog, Option<String>), Error> {
     let read = |mut catalog: Catalog| {
         catalog.list_open_chains(store)?;
@@ -184,7 +191,7 @@ pub(super) fn review(ends: Catalog, store: &dyn BackupStore, own_urls: &[String]
     ends.conclude(store, read, |(_, warning)| warning.is_some())
 }
 
-/// A warning if a cluster seems to lack its key, or if its store could not be restored without an operator.
+/// A warning if the key file seems to have been forgotten, or if the store could not be restored without an operator.
 fn warning(catalog: &Catalog, store: &dyn BackupStore, own_urls: &[String]) -> Option<String> {
     if !store.keys().encrypts() && catalog.backups.iter().any(BackupInfo::is_encrypted) {
         return Some(FORGOTTEN_KEY.into());

@@ -15,8 +15,8 @@
 //! # Invariants
 //! - A backup gets its final name only after it has been synced, read back and verified. The rename is atomic and synced.
 //! - On any failure before the rename, such as a full disk, the unfinished file is removed immediately to free its space.
-//! - A directory that has vanished is not created again: its share may be unmounted, and the backups would go to the local disk. After a
-//!   restart, this protection holds only with continuous backups, which record that the directory existed.
+//! - A directory that has vanished is not created again: it may be on a network share that is unmounted, and the backups would go to the
+//!   local disk. After a restart, this protection holds only with continuous backups, which record that the directory existed.
 //! - Files that root creates get the directory's [owner](Owner).
 
 use std::fs::{self, File, OpenOptions};
@@ -65,6 +65,7 @@ pub(super) struct BackupDirectory {
     /// Whether the directory is known to have existed at some time.
     has_existed: AtomicBool,
     keys: Keys,
+    /// Caches the cluster and timeline of each backup, so that a listing need not read every file again.
     heads: Heads,
     progress: Progress,
 }
@@ -253,6 +254,8 @@ impl BackupStore for BackupDirectory {
         }
         self.heads.complete(backups, self.concurrency(), |backup| {
             let head = self.open(&backup.name).and_then(|file| format::head(file, &backup.path));
+            // A backup whose beginning is unreadable is still listed, without its cluster and timeline. Only a shortage of descriptors or
+            // threads fails the listing.
             if_usable(head.inspect_err(|error| tracing::debug!(%error, name = %backup.name, "cannot read the header of a backup")))
         })
     }
@@ -339,6 +342,7 @@ impl BackupStore for BackupDirectory {
         let path = self.path.join(LAST_TRY);
         let text = last.to_text();
         match files::write_whole(&self.path, LAST_TRY, text.as_bytes()) {
+            // There is no room for a new copy. Remove the partial one, and overwrite the existing file in place; its size is fixed.
             Err(err) if err.is_disk_full() => {
                 remove(&path.with_extension("new"))?;
                 let overwrite = || -> io::Result<()> {

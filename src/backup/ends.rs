@@ -1,8 +1,8 @@
 //! The states that the backup store offers to a [recovery](crate::recovery): the end of each timeline that has not been replaced by
 //! another. Such a timeline is *open*.
 //!
-//! `restore --latest` and a self-restore [choose](super::choice) among the same ends, and refuse if there are several. A recovery compares
-//! the ends with the data of the surviving servers.
+//! `restore --latest` and a self-restore, in which servers without data restore their cluster by themselves, [choose](super::choice) among
+//! the same ends, and refuse if there are several. A recovery compares the ends with the data of the surviving servers.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -23,13 +23,15 @@ use crate::proto::recovery::{LogEnd, LogSummary, Source, Watermark};
 use crate::raft::log_summary::is_write;
 use crate::telemetry::status::unix_ms;
 
-/// Maximum segments that are searched for a timeline's last write. Beyond it, the last entry of the next segment is assumed to be a write.
+/// Maximum log segments that are searched, newest first, for a timeline's last write. If they have none, the last entry before them is
+/// assumed to be a write.
 const SEARCHED_SEGMENTS_MAX: usize = 64;
 
 /// The content of a store at one time.
 #[derive(Debug)]
 pub(crate) struct StoreContent {
     pub(super) catalog: Catalog,
+    /// For each open timeline: its description for the recovery's plan, and the backup and log entry from which to restore it.
     pub ends: Vec<(Source, RestorePoint)>,
     /// A description of data that may be newer than the ends, but cannot be used.
     pub warning: Option<String>,
@@ -38,6 +40,7 @@ pub(crate) struct StoreContent {
 impl StoreContent {
     /// Reads a store, without the backups that are named in `damaged`.
     pub(super) fn read(store: &dyn BackupStore, damaged: &[String]) -> Result<StoreContent> {
+        // These results may only mean that the store changed during the listing. `conclude` then reads it again.
         let is_fault = |content: &StoreContent| {
             content.warning.is_some() || content.ends.is_empty() || content.ends.iter().any(|(source, _)| !source.gap.is_empty())
         };
@@ -59,6 +62,8 @@ impl StoreContent {
             _ => None,
         };
 
+        // Leave out the damaged backups and, if there is a key, the unencrypted ones, which could be forged. An earlier backup may then
+        // become the start of a timeline's log, so list the logs again.
         let mut usable = catalog.clone();
         usable.backups.retain(|backup| !damaged.contains(&backup.name) && super::store::is_trusted(backup, has_key));
         usable.list_open_chains(store)?;
@@ -69,7 +74,8 @@ impl StoreContent {
     }
 }
 
-/// Describes the end of a chain as a source for a recovery. `usable` is the catalog `all` without the damaged and the untrusted backups.
+/// Describes the end of a chain, which is a backup and the log that follows it, as a source for a recovery. `usable` is the catalog `all`
+/// without the damaged and the untrusted backups.
 fn describe(chain: Chain, usable: &Catalog, all: &Catalog, store: &dyn BackupStore) -> Result<(Source, RestorePoint)> {
     let base = &chain.base;
     let (header, timeline) = format::timeline(store.open(&base.name)?, &base.path).map_err(as_damage)?;
@@ -106,7 +112,7 @@ fn describe(chain: Chain, usable: &Catalog, all: &Catalog, store: &dyn BackupSto
     Ok((source, point))
 }
 
-/// The last entry in a chain's segments that may hold a write.
+/// The last entry in a chain's segments that may hold a write. A segment that cannot be read is assumed to end with one.
 fn last_write(chain: &Chain, store: &dyn BackupStore) -> Option<LogEnd> {
     chain.segments.iter().rev().enumerate().find_map(|(searched, stored)| {
         match (searched < SEARCHED_SEGMENTS_MAX).then(|| stored.read(store)) {

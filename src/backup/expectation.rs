@@ -74,7 +74,8 @@ impl Expectation {
 
     fn set(&self, new: Expected, now: SystemTime) {
         let mut expected = lock(&self.expected);
-        // A new leader's directory lacks the backups that other leaders made, so its deadline counts from now.
+        // A new leader's directory lacks the backups that other leaders made. So extend its deadline by the age of the newest backup that
+        // it knows, which makes the deadline count from now.
         let excused = match (*expected, new) {
             (Expected::All, _) => return,
             (Expected::Nothing, Expected::Own) => Duration::from_secs(self.counters.backups.age(now)),
@@ -94,7 +95,8 @@ impl Expectation {
             return;
         }
 
-        // An older attempt may be this node's own, from before a restart.
+        // The attempt was scheduled if a scheduled time lies shortly before it. Only times since this node's start count, because an older
+        // attempt may be this node's own, from before a restart.
         let after = begun.checked_sub(self.jitter + START_TOLERANCE).map_or(self.started, |after| after.max(self.started));
         if schedule.next(after).is_some_and(|due| due <= begun) {
             self.set(Expected::All, now);

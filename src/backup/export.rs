@@ -5,8 +5,9 @@
 //! entries become etcd's database. The later ones become WAL entries of the same terms, which etcd's next leader commits or replaces.
 //!
 //! A quorate entry is a batch, but etcd needs an entry for each request. Indexes are therefore mapped by a rule that all members apply
-//! alike: an entry ends at `index * SLOTS + revision`. That leaves a slot for each request that creates a revision, and [`SLOTS`] more for
-//! others, such as lease grants. Unused slots are filled with empty entries.
+//! alike: a quorate entry ends at the etcd index `index * SLOTS + revision`, with the revision after that entry. That leaves an etcd index,
+//! or *slot*, for each request that creates a revision, and [`SLOTS`] more for others, such as lease grants. Unused slots are filled with
+//! empty entries. In this example entry 7 is committed, and entries 8 and 9 are not:
 //!
 //! ```text
 //! quorate   7, revision 50   8: put, put, grant         9: failed txn
@@ -17,7 +18,8 @@
 //! # Invariants
 //! - Two logs match at an etcd index if, and only if, they matched at the quorate entry that maps to this index. So etcd elects a member
 //!   that quorate could have elected, and that member has every acknowledged write.
-//! - A majority of the voters has been converted, so a member that still has etcd's directory, with its smaller indexes, is never elected.
+//! - The export is refused unless a majority of the voters has run quorate. So a member that was never converted from etcd, and whose
+//!   indexes are therefore smaller, is never elected.
 //! - Only requests that succeed here are written, and only if etcd cannot reject them. Otherwise the export is refused.
 
 use std::io::Write;
@@ -107,9 +109,10 @@ pub fn export(data_dir: impl AsRef<Path>) -> Result<Option<Exported>> {
 
     // The log is outside the member if `--wal-dir` says so, or if the default path is a link. `linked` is the target of that link.
     let linked = if is_default { linked_log(data_dir)? } else { None };
-    // A log directory outside the member is shared with etcd's WAL for a moment. Each program ignores the other's files.
+    // A log directory outside the member is not replaced with it, so for a moment it holds both the log and etcd's new WAL. Each program
+    // ignores the other's files.
     let shared = if is_default { linked.clone() } else { Some(wal_dir.clone()) };
-    // This directory may be a copy, whose original is running on the same log.
+    // Lock the log too: this data directory may be a copy, whose original is running on the same log.
     let _log_lock = shared.as_deref().map(|wal| log_dir::lock(&member, wal)).transpose()?;
 
     let source = ExportedMember { data_dir, identity: &identity, wal_dir: &wal_dir };
@@ -210,11 +213,13 @@ impl ExportedMember<'_> {
         }
 
         let known = lock(&machine.members);
-        // Only quorate publishes incarnations, so one that is committed shows that a majority has followed a leader of quorate.
+        // An incarnation is the random id of a data directory, and only quorate members publish one. So a committed incarnation shows that
+        // a majority has followed a quorate leader.
         if membership.nodes().count() > 1 && membership.nodes().all(|(id, _)| known.incarnation(*id).is_none()) {
             return Err(refused(self.data_dir, &format!("{NEVER_SERVED} {COMMIT_FIRST}")));
         }
 
+        // A member that was added as a voter may stay a learner until it has caught up. etcd has no such state.
         if let Some((id, _)) = membership.nodes().find(|(id, member)| member.voter_to_be && !is_voter(membership, **id)) {
             return Err(refused(
                 self.data_dir,
@@ -285,7 +290,7 @@ fn write_database(machine: &StateMachine, position: &EtcdPosition, snap_dir: &Pa
         while !writer.is_finished() {
             let mut chunks = writer.step().map_err(|err| std::io::Error::other(failure.insert(err).to_string()))?;
             if writer.is_finished() {
-                // Only a snapshot ends with a checksum.
+                // Drop the trailing checksum: etcd's snapshots have one, but its database file does not.
                 chunks.pop_back();
             }
             chunks.iter().try_for_each(|chunk: &Bytes| file.write_all(chunk))?;

@@ -1,4 +1,5 @@
-//! The cache of the heads of backups. A listing needs the head of every backup, and an old store has thousands.
+//! The cache of the *heads* of backups: the cluster and timeline that each backup records at its beginning. A listing needs the head of
+//! every backup, and an old store has thousands.
 //!
 //! # Invariants
 //! - Backups are immutable, so an intact head is read only once. The exception is that each new reader of a bucket checks the newest backup
@@ -19,8 +20,8 @@ use crate::util::sync::lock;
 pub(super) struct Heads(Mutex<BTreeMap<(String, u64), Head>>);
 
 impl Heads {
-    /// Sorts the backups, oldest first, and adds their origins. Calls `read_head` for each backup whose head is not cached, on up to
-    /// `threads` threads.
+    /// Sorts the backups, oldest first, and adds their heads. Calls `read_head` for each backup whose head is not cached, on up to
+    /// `threads` threads. `read_head` returns `None` for an unreadable backup, which then stays in the list without a head.
     ///
     /// # Errors
     /// The first error of `read_head`. The heads that were read until then stay cached.

@@ -10,7 +10,7 @@ use crate::util::unix_time;
 /// The longest time between two heartbeats. An idle cluster makes few other requests to its store.
 pub(super) const PERIOD_MAX: Duration = Duration::from_secs(20);
 
-/// A cluster that ships its log more often than once a second has a heartbeat after this many intervals.
+/// The time between two heartbeats, in shipping intervals, unless that exceeds [`PERIOD_MAX`].
 const INTERVALS_PER_BEAT: u32 = 20;
 
 /// A larger heartbeat is ignored.
@@ -29,8 +29,8 @@ pub(super) fn quiet_time(last: Option<Heartbeat>) -> Duration {
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Heartbeat {
-    /// The writer's clock, in milliseconds since 1970. A [watch](super::watch) compares it only with earlier heartbeats, never with the
-    /// reader's clock.
+    /// The writer's clock, in milliseconds since 1970. The [check that a cluster has stopped](super::watch) compares it only with earlier
+    /// heartbeats, never with the reader's clock.
     pub at_ms: u64,
     pub period: Duration,
     /// The index of the last shipped entry, and a lower bound of the revision at that entry.
@@ -66,7 +66,7 @@ impl Heartbeat {
     }
 }
 
-/// The latest of the `heartbeat` and `saved` times, ignoring those that come from a wrong clock.
+/// The latest of the `heartbeat` time and the times at which objects were `saved`, ignoring those that come from a wrong clock.
 ///
 /// If the writer's clock was ahead and has been corrected, saved objects keep their future times, but the heartbeat is rewritten. So a
 /// future time is ignored if there is a heartbeat that is not in the future.

@@ -8,8 +8,8 @@
 //!
 //! # Invariants
 //! - The directory's data is never modified. The state is copied first, because sled writes to the files it opens.
-//! - The recovered store always reflects all log entries up to some index, without gaps, unless the caller asks for a
-//!   [salvage](super::salvage).
+//! - The recovered store always reflects all log entries up to some index, without gaps. The exception is a [salvage](super::salvage),
+//!   which the caller has to ask for: it keeps the intact records of a damaged state, and reports the others as lost.
 
 use std::fs;
 use std::io::Write;
@@ -115,6 +115,7 @@ pub fn inspect(options: &InspectOptions) -> Result<Inspection> {
     let parent = options.save.as_deref().map_or_else(std::env::temp_dir, |file| files::parent_of(file).to_owned());
     let scratch = scratch_dir(&parent)?;
     let stored = found.unless_damaged(OfflineState::open_copy(&member.join("state"), &scratch.path().join("copy")))?;
+    // Opening the copy may have skipped damage and loaded an older state, so verify the original's checksums too.
     if stored.is_some() {
         found.unless_damaged(Sled::verify_file(&member.join("state")))?;
     }

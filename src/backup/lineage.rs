@@ -1,6 +1,10 @@
 //! Uses the [ancestry](super::ancestry) of backups to find the latest backup of a store, and the backups that a restore replaces. This
 //! module does no I/O.
 //!
+//! A backup *supersedes* another if it contains all of that backup's writes, or if an operator has chosen it instead. The *end* of a
+//! timeline is its last backup, and an end is *open* if no other timeline has replaced it. Below, A, B and C are clusters, and `r10` is a
+//! backup at revision 10:
+//!
 //! ```text
 //! A   r10 ── r20 ── r30          A's r20 was restored as B, while the store had r30
 //!             └ B   r1020        the latest is B's r1020
@@ -76,11 +80,12 @@ pub(super) enum RivalBackup<'a> {
     Unclaimed(&'a BackupInfo),
 }
 
-/// Finds the rival of the running cluster `live` among the backups. The forks of `live` already record an operator's choice that no backup
-/// may show yet.
+/// Finds the rival of the running cluster `live` among the backups. `live` describes the cluster's present timeline, whose forks may record
+/// an operator's choice that is in none of its backups yet.
 pub(super) fn rival_of<'a>(live: &Lineage, backups: &'a [BackupInfo]) -> Option<RivalBackup<'a>> {
     let id = live.point.cluster_id;
     let (own, mut others): (Vec<_>, Vec<_>) = ends(readable(backups)).into_iter().partition(|(_, end)| end.point.cluster_id == id);
+    // Drop the clusters that a recovery has rejected, and those that this cluster's backups supersede.
     others.retain(|(_, other)| !is_decided_over(&live.forks, &other.point) && !own.iter().any(|(_, end)| end.supersedes(other)));
     // A restored cluster may have no backup of its own yet, so also drop the states that its live timeline has replaced.
     others.retain(|(_, other)| !live.predecessors.iter().any(|point| point.reaches(&other.point)));
@@ -88,7 +93,8 @@ pub(super) fn rival_of<'a>(live: &Lineage, backups: &'a [BackupInfo]) -> Option<
         others.iter().filter(|(_, other)| is_meant(other)).map(|(backup, _)| *backup).max_by_key(|backup| backup.revision)
     };
 
-    // Check the other cluster's forks too, because a descendant may have pruned all backups of this cluster.
+    // A rival is either related to this cluster, or has run on its machines. Check the other cluster's forks too, because a descendant may
+    // have pruned all backups of this cluster.
     let is_related =
         |other: &Lineage| other.forks.iter().any(|fork| fork.cluster_id == id) || own.iter().any(|(_, end)| end.is_related(other));
     let is_near = |other: &Lineage| is_related(other) || other.has_run_at(&live.peer_urls);
@@ -106,8 +112,8 @@ pub(super) enum Doubt<'a> {
     Diverged(Vec<&'a BackupInfo>),
 }
 
-/// The latest readable backup or, if there is none, the candidates between which an operator has to choose. A cluster that is superseded
-/// only by its own copies is included too, because its servers have no use for the copies.
+/// The backup that supersedes all readable ones or, if there is none, the candidates between which an operator has to choose. The end of a
+/// cluster that is superseded only by its own copies is included too, because that cluster's servers have no use for the copies.
 pub(super) fn open_ends(backups: &[BackupInfo]) -> Vec<&BackupInfo> {
     let mut open = superseding(backups).map_or_else(|candidates| candidates, Vec::from_iter);
     let ends = ends(readable(backups));

@@ -113,7 +113,8 @@ impl Listing {
                 Err(error) => soundness_after(error),
             };
 
-            // The defect may lie in an earlier chain, which a restore of the latest state does not read.
+            // The defect may lie in the log before the newest backup, which a restore of the latest state does not read. So verify the
+            // segments after that backup separately.
             if log.soundness != Soundness::Verified
                 && let Some(chain) = needed.as_ref().filter(|chain| chain.end.key() == timeline)
                 && let Err(error) = verify_log(store, &chain.segments)
@@ -124,7 +125,7 @@ impl Listing {
     }
 
     fn of(catalog: &Catalog, store: &dyn BackupStore) -> Listing {
-        // A cluster that was lost before its first base has left only a heartbeat.
+        // Skip the logs without entries: a cluster that was lost before its first backup has left only a heartbeat.
         let shipped = catalog.logs.iter().filter(|(_, log)| log.end().0 > 0);
         let mut logs: Vec<LogInfo> = shipped.map(|(timeline, _)| LogInfo::of(catalog, *timeline, store)).collect();
         logs.sort_by_key(|log| log.last_revision);
@@ -151,7 +152,7 @@ fn verify_log(store: &dyn BackupStore, segments: &[StoredSegment]) -> Result<()>
     let mut last_expired = 0;
     read_ahead(store, segments, |stored, fetched| {
         if fetched.as_ref().is_err_and(is_missing) {
-            // A base that was made after the listing may have let this segment expire, so list the backups again.
+            // Retention may have removed this segment, because a new backup was made after the listing. List the backups again to find out.
             if stored.span.last > last_expired {
                 last_expired = Catalog { backups: store.list()?, ..Catalog::default() }.last_expired(stored.timeline);
             }
@@ -161,6 +162,7 @@ fn verify_log(store: &dyn BackupStore, segments: &[StoredSegment]) -> Result<()>
         }
 
         let (segment, _) = fetched?;
+        // Check that this segment agrees with the last entry of the segments before it.
         check_link(store, stored, &segment, last)?;
         last = last.max(link_of(&segment));
         Ok(true)
@@ -172,6 +174,7 @@ impl LogInfo {
         let backups = catalog.backups_of(timeline);
         let first_revision = backups.iter().find(|base| choice::continued(catalog, base).is_ok()).map(|base| base.revision);
         let is_in_archive = |backup: &BackupInfo| store.open(&backup.name).is_err_and(|error| is_archived(&error));
+        // `None` means that the timeline has no readable backup. The first two arms look for a cause other than damage.
         let soundness = match backups.last().map(|newest| choice::continued(catalog, newest)) {
             None if catalog.backups.iter().filter(|backup| backup.lineage.is_none()).any(is_in_archive) => Soundness::Archived,
             None if catalog.backups.iter().any(|backup| backup.is_encrypted() && backup.lineage.is_none()) => {

@@ -3,6 +3,8 @@
 //! If several processes share a store, only the one that is [*on duty*](BackupMaker::is_on_duty), normally the leader, makes the scheduled
 //! backups. Before each, it looks in the store for a successor of its cluster, because a cluster that has been replaced must not write
 //! there.
+//!
+//! A *regular* backup is a scheduled or on-demand one. The other kind is a *base*, which continuous backups make as the start of their log.
 
 use std::future::pending;
 use std::sync::{Arc, Mutex, MutexGuard, Weak};
@@ -208,6 +210,7 @@ impl BackupMaker {
     }
 
     /// Checks a shared store for a successor of this cluster, which may fence the cluster. Returns false if the check failed or timed out.
+    /// True does not mean that there is no successor: the caller learns that from `is_on_duty`.
     async fn check_for_successor(&self) -> bool {
         let member = match &self.scope {
             BackupScope::Member { .. } => None,
@@ -219,9 +222,9 @@ impl BackupMaker {
         matches!(tokio::time::timeout(STORE_CHECK_TIMEOUT, check).await, Ok(Ok(())))
     }
 
-    /// Waits for the verdict of the member's arbiter, if one of the `stored` backups claims its cluster. If that successor has writes, the
-    /// arbiter stops this cluster. An upload before the verdict would make the two timelines diverge in the store, which then has no latest
-    /// state.
+    /// If one of the `stored` backups claims the member's cluster, waits for the verdict of the member's arbiter, the component that
+    /// compares its cluster with others. If that successor has writes, the arbiter fences this cluster. An upload before the verdict would
+    /// make the two timelines diverge in the store, which then has no latest state.
     pub async fn await_verdict(&self, member: &Member, stored: &[BackupInfo]) -> Result<()> {
         if !lineage::is_claimed(member.identity.cluster_id, stored) {
             return Ok(());
@@ -239,7 +242,8 @@ impl BackupMaker {
         Ok(())
     }
 
-    /// Returns whether this process makes the backup that is due now, and updates a node's [`Expectation`] accordingly.
+    /// Returns whether this process makes the backup that is due now. On a node, also tells the [`Expectation`], which decides whether this
+    /// node reports a missing backup as overdue.
     fn accept_duty(&self) -> bool {
         let is_responsible = self.is_on_duty();
         if let BackupScope::Node { expectation: Some(expectation), .. } = &self.scope {
@@ -261,7 +265,7 @@ impl BackupMaker {
             tokio::time::sleep(backoff.next_delay()).await;
         };
 
-        // If the store cannot be listed, an attempt now reports why, long before the scheduled time.
+        // If the store cannot be listed, return at once. The attempt that follows reports the cause, long before the scheduled time.
         let Ok(mut stored) = self.list().await else { return };
         // A backup that is ahead of the cluster belongs to an earlier cluster with the same id.
         stored.retain(|backup| backup.revision <= committed.revision && backup.kind() == BackupKind::Regular);

@@ -17,9 +17,9 @@ const KEEP_INTERVAL: Duration = Duration::from_secs(1);
 /// The owner of a directory that is about to be written. It has no effect unless this process is root and the owner is not.
 #[derive(Clone, Debug)]
 pub(crate) struct Owner {
-    /// The user and the group.
+    /// The user and the group; `None` if there is nothing to change.
     ids: Option<(u32, u32)>,
-    /// The outermost of the directory and its parents that did not exist.
+    /// The topmost directory of the path that did not exist yet; `None` if the whole path existed.
     missing: Option<PathBuf>,
     /// Files that root owns, and that were last modified before this Unix time, keep their owner.
     since: i64,
@@ -78,8 +78,8 @@ impl Owner {
 pub(crate) struct OwnerKeeper(Vec<(Owner, PathBuf)>);
 
 impl OwnerKeeper {
-    /// Adds `dir`, unless root owns `marker`. The marker is a file that the server creates, so root owns it if the server usually runs as
-    /// root.
+    /// Adds `dir`, unless root owns `marker`. The marker is a path that the server creates. If root owns it, the server usually runs as
+    /// root, and nothing has to be handed over.
     pub fn add(&mut self, marker: &Path, dir: &Path) {
         let owner = Owner::of(marker);
         let target = Owner::of(dir);
@@ -88,7 +88,8 @@ impl OwnerKeeper {
             return;
         }
 
-        // Subtract a second, because file timestamps come from a clock that lags a little.
+        // Only files that are modified from now on are handed over. Subtract a second, because file timestamps come from a clock that lags
+        // a little.
         let since = (unix_ms(environment::now()) / 1000) as i64 - 1;
         self.0.push((Owner { since, ..target.clone() }, target.missing.unwrap_or_else(|| files::resolved(dir))));
     }

@@ -1,8 +1,11 @@
 //! Replays the shipped log onto a restored backup, with the code that applies entries in a running member.
 //!
+//! The log is stored in *segments*. A *chain* is a backup, called its *base*, and the segments that follow it without a gap.
+//!
 //! # Invariants
 //! - Each entry is applied once, in order. Segments may overlap, because committed entries are equal on all members.
-//! - Each segment must agree with the last applied entry. Otherwise two copies of a member have shipped different histories.
+//! - Each segment must agree with the last applied entry, which is checked by that entry's checksum, or *fingerprint*. A mismatch means
+//!   that two copies of a member have shipped different histories.
 
 use std::path::Path;
 use std::sync::{Arc, mpsc};
@@ -86,7 +89,8 @@ impl RestorePlan {
         }
 
         let has_key = store.keys().encrypts();
-        // `planned_index` is set for a self-restore or a recovery. It is the last entry that the store had when the restore was planned.
+        // `planned_index` is set if a server restores by itself, or for a recovery. It is the last entry that the store had when that
+        // restore was planned.
         let chosen = match (&named, options.to_revision, options.planned_index) {
             (None, Some(revision), _) => choice::at_revision(&catalog, revision, has_key),
             // The latest state of this deployment, ignoring the backups of copies that have run on other machines.
@@ -98,7 +102,8 @@ impl RestorePlan {
             }
             // The chain must reach the end of its timeline.
             (Some(base), None, None) => choice::continued(&catalog, base),
-            // The chain may end earlier, but must reach the planned entry. Only the replay shows whether it reaches a revision.
+            // The chain need not reach the end of its timeline, but must reach the planned entry, if there is one. Whether it reaches
+            // `to_revision` shows only in the replay.
             (Some(base), _, planned_index) => match catalog.chain(base) {
                 chain if planned_index.is_some_and(|planned| chain.end.index < planned) => Err(choice::gap_after(&catalog, chain)),
                 chain => Ok(chain),
@@ -204,8 +209,8 @@ impl RestorePlan {
         }
     }
 
-    /// Checks a chain that ends at `revision`, before the wanted time. Fails if the store knows of later entries, which may precede that
-    /// time.
+    /// Handles a restore to a time whose log has run out at `revision`, before that time was reached. Fails if the store knows of later
+    /// entries, because they may have been written before that time too.
     fn check_log_end(&self, revision: i64) -> Result<()> {
         let end = self.chain.end;
         if self.catalog.end(end.key()).index > end.index {
@@ -215,7 +220,8 @@ impl RestorePlan {
             )));
         }
 
-        // The first backups of a successor may have expired, so the time at which it took over is unknown.
+        // A successor may already have served at the wanted time. Only warn of that: its first backups may have expired, so the time at
+        // which it took over is unknown.
         let mut backups = readable(&self.catalog.backups);
         if let Some((first, _)) = backups.find(|(_, lineage)| lineage.predecessors.iter().any(|point| point.key() == end.key())) {
             tracing::warn!(
@@ -227,6 +233,7 @@ impl RestorePlan {
         Ok(())
     }
 
+    /// The error for a replay that has ended at the revision `reached` instead of `wanted`.
     fn unreachable(&self, wanted: i64, reached: i64) -> Error {
         let mut chain = self.chain.clone();
         chain.end.revision = reached;

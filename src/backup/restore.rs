@@ -5,22 +5,26 @@
 //! compacted. This cancels existing watches, and ensures that a revision that clients have already seen is never reused for different data.
 //! The new cluster's [timeline](crate::raft::timeline) forks from the backup's.
 //!
+//! The distance by which the revision is raised is the *bump*. A [`Takeover`] says which earlier clusters the new cluster claims to
+//! replace.
+//!
 //! To restore several members, use the same file, member list and token on each machine: the shared IDs are derived from these three
 //! inputs. A single member gets random IDs.
 //!
 //! A restore from a store also [replays](super::replay) the log that was shipped after the backup. The new cluster's revision, ids and
 //! timeline then follow from the replayed state.
 //!
-//! An etcd data directory is the exception: it is [converted](crate::etcd_data) into a member of the same cluster, unless the options
-//! specify a different membership.
+//! An etcd data directory is the exception to the new cluster ID: it is [converted](crate::etcd_data) into a member of the same cluster,
+//! unless the options specify a different membership.
 //!
 //! # Invariants
 //! - The backup is read and verified in one pass; if it is damaged, the partial output is removed.
 //! - Files that root creates get the [owner](Owner) of the data directory.
 //!
 //! # Caveats
-//! - Members restored from different files cannot form a cluster, because their cluster IDs differ. Restoring the same file with the same
-//!   member list over an earlier restore is rejected unless the bump is raised, or, without a bump, the token differs.
+//! - Members restored from different files cannot form a cluster, because their cluster IDs differ.
+//! - Restoring the same file with the same member list over an earlier restore is rejected, because it would reuse that restore's
+//!   revisions. A larger bump makes it possible. If the bump is 0, another token does.
 //! - A backup may be old, so leases restart with their full TTL once the cluster has a leader, and alarms are not restored. Restoring etcd
 //!   files without a revision bump is treated as a migration: alarms are kept, and leases keep the remaining TTL of their last checkpoint.
 //! - Only the member is replaced. To restore the other state of an embedded node too, use [`embed::restore`](crate::embed::restore()).
@@ -142,6 +146,7 @@ pub(crate) fn restore_as(file: &Path, options: &RestoreOptions, destination: Des
 
     let restore = |plan| restore_planned(file, plan, options, destination, takeover, &owner);
     let run = || {
+        // Replay the log if the operator asks for a state of the store, or if a server has planned the restore up to a log entry.
         if options.chooses_state() || options.planned_index.is_some() {
             RestorePlan::run(file, options, |plan| restore(Some(plan)))
         } else {
@@ -205,7 +210,9 @@ pub(super) fn restore_planned(
     };
     let source = Restorable::open(file, options)?;
 
-    // A restore of the latest state over a cluster's directory may not be meant as a rollback. Only the store can tell.
+    // The takeover may be a rollback: a restore over a cluster's data directory, which gives up all later writes of that cluster. With
+    // `--latest` the operator may not mean that. `of_latest` decides by whether the cluster has shipped its log, which only the store can
+    // tell.
     let takeover = &match &plan {
         Some(RestorePlan { chain, catalog, .. }) if options.latest && options.to_revision.is_none() && options.to_time.is_none() => {
             takeover.of_latest(chain.end.cluster_id, catalog.logs.contains_key(&chain.end.key()))
@@ -213,8 +220,8 @@ pub(super) fn restore_planned(
         _ => takeover.clone(),
     };
 
-    // The new cluster must start above every revision that is known: to the stores, to the data directory, or to a recovery's survey. A
-    // recovery reuses the store's content from its survey, because the store may hang.
+    // The new cluster must start above every known revision: those in the backup stores, those in the data directory, and those that a
+    // recovery has seen on other servers. A recovery has already read the store, and reuses that content, because the store may hang.
     let catalogs = match &plan {
         None if takeover.is_recovery() => takeover.store.iter().map(|content| content.catalog.clone()).collect(),
         plan => known_stores(file, plan.as_ref(), options),
@@ -371,8 +378,9 @@ impl NewMember<'_> {
             Some(plan) => self.write_replayed_state(&dir.state(), plan)?,
             None => self.write_state(&dir.state())?,
         };
-        // Only a restore that a server has planned reserves its revision. An operator's restore leaves the store untouched: it may be a
-        // rehearsal, or one of several members' restores, which must all arrive at the same revision.
+        // A reservation in the store makes later restores start above this revision. Only a restore that a server has planned makes one. An
+        // operator's restore leaves the store untouched: it may be a rehearsal, or one of several members' restores, which must all arrive
+        // at the same revision.
         if let (Some(plan), Some(_)) = (plan, self.options.planned_index) {
             plan.reserve(restored.revision);
         }
@@ -381,6 +389,8 @@ impl NewMember<'_> {
         seed::write_log(dir.wal(), &seed, &mut std::iter::empty())?;
         dir.claim_log()?;
         revision::record(dir.member(), restored.revision)?;
+        // The verdict file holds the conditions for the first start, such as that the replaced clusters have stopped writing to the store.
+        // It also caches the timeline, which is costly to read from the state.
         if let Some(timeline) = timeline {
             let confirmation = Some(self.takeover.confirmation(&timeline, &self.catalogs));
             let file = VerdictFile { cluster_id: restored.cluster_id, timeline: Some(timeline), confirmation, ..VerdictFile::default() };
@@ -410,8 +420,8 @@ impl NewMember<'_> {
         let restored = &mut cluster.restored;
         let has_more_to_apply = file.is_dir() || (self.is_embedded && self.has_auth);
         (restored.revision, restored.keys, restored.alarms) = match &mut self.source {
-            // The reader has already validated each item as startup does. Reading the state back would lengthen the downtime of a migration
-            // by a fifth.
+            // Do not open the state just to count its keys: that would lengthen the downtime of a migration by a fifth. The reader of
+            // etcd's snapshot has already validated each item as startup does.
             Restorable::Etcd(snapshot) if !has_more_to_apply => (restored.revision, snapshot.count_keys(), self.alarms),
             _ => {
                 let state = OfflineState::open(path)?;
@@ -452,8 +462,8 @@ impl NewMember<'_> {
         let of_timeline = timeline.as_ref().map(|timeline| (META_TIMELINE, timeline.encode_to_vec().into()));
         let metas = compacted.into_iter().chain(of_timeline).chain([seed.membership_meta()]).collect();
 
-        // A snapshot in etcd's format has the cluster id 0. The restore can then claim only the cluster of the data directory, so any claim
-        // counts.
+        // The new cluster is a successor if it claims the backup's cluster. A snapshot in etcd's format has the cluster id 0, and then any
+        // claim counts, because such a restore can claim only the cluster of the data directory.
         let is_on_source = |fork: &Fork| fork.is_claim() && [0, fork.cluster_id].contains(&backup.header.cluster_id);
         let is_successor = timeline.as_ref().is_some_and(|timeline| timeline.forks.iter().any(is_on_source));
 
@@ -492,6 +502,7 @@ impl NewMember<'_> {
             if is_migration || key == META_COMPACTED {
                 return Ok(Some(Item::Meta { key, value }));
             }
+            // Leases and users are restored, and `renewed` gives each lease its full TTL again. Members and alarms are dropped.
             if is_kept(&key) {
                 let value = renewed(&key, value).map_err(|what| Error::Corrupt { path: self.file.to_owned(), offset: None, what })?;
                 return Ok(Some(Item::Meta { key, value }));
@@ -508,25 +519,29 @@ impl NewMember<'_> {
         }
 
         let mut source = format::lineage(&backup.header, &self.former);
+        // Listings date a backup by its name. Use the same time, so that this point equals the listed one.
         if let Some((_, created)) = location::store_of(self.file) {
             source.point.created_ms = unix_ms(created);
         }
         let peer_urls = self.options.peer_urls();
         let stored: Vec<_> = self.catalogs.iter().flat_map(Catalog::states).collect();
         let mut replaced = lineage::replaced_by(&source, &stored, &self.takeover.given_up);
-        // Do not replace the backups of a bystander, so that health keeps reporting them.
+        // A bystander is a copy of the cluster that has run only on other machines. Do not replace its backups, so that health keeps
+        // warning of them.
         let bystanders = lineage::bystanders(&stored, &peer_urls);
         replaced.retain(|point| !bystanders.contains(&point.cluster_id));
 
         // A restore to a revision may have applied only a part of its last entry, so the fork is placed one entry earlier.
         let mut parent = source.point;
         parent.index = parent.index.saturating_sub(u64::from(self.options.to_revision.is_some()));
+        // Build the forks, at first all as claims. They include the claims of the clusters that the operator gives up.
         let mut takeover = self.takeover.clone();
         takeover.inherit(lineage::readable(&stored).map(|(_, other)| (other.point.cluster_id, &other.forks[..])));
         let forks = takeover.forks(parent, backup.header.applied.term, &replaced);
         let mut timeline =
             Timeline { first_revision, peer_urls, ..self.former.timeline().fork(source.point, &replaced) }.with_forks(&forks);
 
+        // Then withdraw the unintended claims, such as those on unrelated clusters that merely share the store.
         let strangers = lineage::readable(&stored).filter(|(_, other)| !source.is_of_family(other));
         let strangers: Vec<u64> = strangers.map(|(_, other)| other.point.cluster_id).collect();
         takeover.limit_claims(&mut timeline.forks, source.point.cluster_id, &strangers);

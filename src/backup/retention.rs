@@ -36,7 +36,8 @@ impl Retention {
 
         let surplus = if self.keep == 0 { 0 } else { ancestors.len().saturating_sub(self.keep - 1) };
         if new.kind() == BackupKind::Base {
-            // Always keep the previous base. Without it, a mistake made just before the new base could not be undone.
+            // A base is a backup from which the shipped log is replayed. Always keep the previous one: without it, a mistake made just
+            // before the new base could not be undone.
             ancestors.pop();
         }
 

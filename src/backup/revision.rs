@@ -1,5 +1,5 @@
 //! The revision at which a restored cluster starts. It lies far above all revisions that the data directory or the backup store knows of,
-//! so that no revision is reused for different data.
+//! so that no revision is reused for different data. The *bump* is the amount that is added to the backup's revision (`--bump-revision`).
 //!
 //! # Caveats
 //! - If an earlier cluster has left neither a data directory nor a backup, its revisions are unknown. The operator then has to raise the
@@ -59,8 +59,8 @@ pub(super) fn record(member: &Path, revision: i64) -> Result<()> {
     files::write_whole(member, RESTORED_AT, format!("{revision}\n").as_bytes())
 }
 
-/// The highest revision of the member in a data directory, and of earlier members that were set aside there; 0 if there are none. The
-/// result may miss the last seconds of writes. The members must not be running, and are not changed.
+/// The highest revision of the member in a data directory, and of the earlier members whose files were moved to subdirectories of it; 0 if
+/// there are none. The result may miss the last seconds of writes. The members must not be running, and are not changed.
 ///
 /// # Errors
 /// A [shortage](Error::is_shortage) of file descriptors or threads.
@@ -72,6 +72,7 @@ pub(super) fn known_in(data_dir: &Path) -> Result<i64> {
             dirs.extend(if_usable(files::list_with_prefix(parent, prefix))?.into_iter().flatten().map(|(_, path)| path));
         }
     }
+    // A standalone member keeps its files in `member`, and an embedded node in `server/member`.
     let members: Vec<PathBuf> = dirs.iter().flat_map(|dir| [dir.join("member"), dir.join("server/member")]).collect();
 
     let mut revisions = Vec::new();

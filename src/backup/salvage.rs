@@ -1,8 +1,9 @@
 //! Builds a state from the intact records of a damaged one, and determines which keys the loss may affect.
 //!
-//! The key in a damaged record cannot be trusted, so the record may have been a put or a deletion of any key that has no later record.
-//! However, each put raises its key's version by one. If the gaps in the versions account for all lost records, only overwritten values are
-//! lost:
+//! A *record* is one put or deletion in the history. The key in a damaged record cannot be trusted, so the record may have been a put or a
+//! deletion of any key that has no later record. However, each put raises its key's version by one. If the gaps in the versions account for
+//! all lost records, only overwritten values are lost. Each line below is a history, in which `a v1` is the put that wrote version 1 of the
+//! key a:
 //!
 //! ```text
 //! a v1   lost   c v1   b v2      one record is lost, and b lacks v1: every key is current
@@ -82,6 +83,7 @@ pub(super) fn salvage(dir: &Path, scratch: &Path, log: &Wal, log_dir: &Path, ext
     // A key that the replayed log has overwritten or deleted is no longer stale.
     let is_stored = |key: &Bytes| store.begin().current(key).is_some_and(|found| found.revision.main <= stored_revision);
     report.possibly_stale_keys.retain(is_stored);
+    // Compact past the holes in the history, unless that has been done already, so that no read or watch misses a record.
     if !report.lost_revisions.is_empty() && store.revisions().1 < stored_revision {
         store.compact(stored_revision)?;
     }
@@ -116,9 +118,11 @@ fn copy_intact(dir: &Path, copy: &Path, built: &Path) -> Result<Salvage> {
     })?;
 
     let compacted = metas.get(META_COMPACTED).and_then(|mark| mark[..].try_into().ok()).map_or(-1, i64::from_be_bytes);
-    // If the gaps in the keys' versions account for every lost record, only overwritten values are lost.
+    // If the gaps in the keys' versions account for every lost record, only overwritten values are lost. That cannot be concluded if some
+    // damage could not be located, because the number of lost records is then only an estimate.
     let are_keys_current = !losses.is_unlocated && versions.missing_after(compacted) == losses.records;
-    // The store takes its revision from its last record, or from the compaction mark.
+    // The store takes its revision from its last record, or from the compaction mark. The last record may be among the lost ones, so set
+    // the mark, or the revision would go back.
     if !are_keys_current {
         metas.insert(META_COMPACTED.to_vec(), Bytes::copy_from_slice(&newest.to_be_bytes()));
     }
@@ -170,7 +174,7 @@ struct Put {
 
 impl Versions {
     fn add(&mut self, rev: Revision, record: &Record) {
-        // Opening the new state reports a malformed record.
+        // Skip a malformed record here. It is reported when the new state is opened.
         let Ok(kv) = KeyValueRef::parse(&record.bytes) else { return };
         if record.tombstone {
             self.live.remove(kv.key);

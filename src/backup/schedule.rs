@@ -5,7 +5,7 @@
 //! ```
 //!
 //! If a scheduled time has passed since the newest backup, for example while the process was down, the missed backup is made late. A failed
-//! backup is retried with backoff, until it succeeds or the next scheduled time comes first.
+//! backup is retried with backoff. A retry that would fall after the next scheduled time is dropped.
 
 use std::time::{Duration, SystemTime};
 

@@ -1,4 +1,6 @@
-//! Continuous backups: ships a member's committed log to the store, as [segments](super::segment) that follow a base.
+//! Continuous backups: ships a member's committed log to the backup store, as [segments](super::segment) that follow a full backup, the
+//! *base*. A base and the segments that follow it without a gap are a *chain*. Only the member that is *on duty*, normally the leader,
+//! ships. A write is *saved* once the store has a chain that contains it.
 //!
 //! Committed entries are equal on all members, so two leaders may upload the same ones, and no lock is needed. The store is the only record
 //! of progress: each new leader [resumes](resume) where the stored log ends.
@@ -13,8 +15,8 @@
 //!
 //! # Invariants
 //! - Writes never wait for the store, and nothing is queued in memory. Unsaved entries stay in the Raft log, within the same limit as the
-//!   entries for a lagging follower. If they are purged, a new base replaces them, at most once a minute. A nearly full disk retains no log
-//!   for backups.
+//!   entries for a lagging follower; a nearly full disk retains none. If unsaved entries are purged, a new base replaces them, at most once
+//!   a minute.
 //! - A revision is reported as saved only if the store has a base and an unbroken log up to it. A lost chain is noticed within one
 //!   heartbeat period. A single lost segment is noticed by the next round of maintenance.
 
@@ -72,8 +74,8 @@ struct Cursor {
     revision: i64,
     /// The entry's [`fingerprint`]; `None` if the entry is the last of a base.
     fingerprint: Option<u32>,
-    /// The index and the revision that earlier leaders have shipped. The heartbeat never reports less, so that it still reveals lost
-    /// segments.
+    /// The index and the revision that earlier leaders have shipped. The heartbeat never reports less, because a heartbeat that is ahead of
+    /// the stored log reveals that the last segments were lost.
     shipped_before: (u64, i64),
     /// When earlier leaders last had all writes saved. The heartbeat repeats this time until the current leader has caught up.
     saved_before: Option<SystemTime>,
@@ -84,7 +86,7 @@ struct Cursor {
 struct State {
     /// `None` while another member is responsible.
     cursor: Option<Cursor>,
-    /// `None` unless the store is believed to have a whole chain up to the cursor.
+    /// The names of the chain's base and last segment. `None` unless the store is believed to have a whole chain up to the cursor.
     chain: Option<presence::ChainEnds>,
     /// Whether the cursor is known to match the store. During an outage the cluster may have been replaced, so nothing more is written
     /// until the shipper has [resumed](resume).
@@ -93,7 +95,8 @@ struct State {
     is_disputed: bool,
     /// The listing from which the shipper has resumed. The first round of maintenance reuses it.
     resumed_from: Option<(Cursor, resume::Stored)>,
-    /// The number of backups that this member had made before the last listing, and that listing. The supervisor takes both.
+    /// The last listing of the store, for the supervisor to take. The number counts the backups that this member had made before it, so
+    /// that the supervisor can tell an outdated listing.
     listed: Option<(u64, Catalog)>,
     heartbeat_failure: Option<String>,
     growth: maintenance::Growth,
@@ -166,10 +169,12 @@ impl Shipper {
         }
 
         let mut cursor = position()?;
-        // The stopping server grants this request after it has answered its last call, and waits until the grant is dropped.
+        // Ask the server to keep its log open for one last read. It grants that after it has answered its last call, and then waits until
+        // the grant is dropped.
         let last_read = self.member.controls().request_last_read();
         Some(async move {
-            // The share may have been unmounted. Check now, because the member forgets its chain once it hands over its leadership.
+            // The store's directory may have been unmounted. Check now, because the member forgets its chain once it hands over its
+            // leadership.
             if !BackupLocation::is_object_store(&self.maker.config.dir) && !matches!(self.check_chain().await, Ok(true)) {
                 return;
             }
@@ -207,6 +212,8 @@ impl Shipper {
                 }
 
                 let failure = error.to_string();
+                // The store is missing, and the shipper has not resumed yet. `watch_chain` has no chain to check then, so report the loss
+                // here.
                 if is_missing(&error) && self.cursor().is_none() {
                     self.member.counters().backups.set_problem(StoreProblem::ChainLost, Some(failure.clone()));
                 }
@@ -254,9 +261,9 @@ impl Shipper {
                 self.maintenance_due.notify_one();
             }
 
-            // Wait for the next round, but wake up early if the shipper has to resume or the term changes. The interval may be much longer
-            // than the heartbeat period. Heartbeats pause until the shipper has resumed, so the cluster would look lost to a self-restore.
-            // After an election, they would report an outdated cursor.
+            // Wait for the next round. The interval may be much longer than the heartbeat period, so wake up early in two cases. If the
+            // shipper has to resume, heartbeats pause until it has, and servers that restore by themselves would take the cluster for lost.
+            // If the term has changed, heartbeats would report an outdated cursor.
             while Instant::now() < next_round && self.is_resumed() && self.member.leadership.term() == term {
                 sleep_until(next_round.min(Instant::now() + POLL_INTERVAL_MAX)).await;
             }
@@ -286,6 +293,7 @@ impl Shipper {
     /// Uploads all entries that are committed now. Returns false if a new base is needed first.
     async fn upload(&self) -> Result<bool> {
         let _uploading = self.uploading.lock().await;
+        // A fenced cluster has stopped its writes because of another cluster, and must upload nothing, not even a base.
         if self.member.controls().is_fenced() {
             return Ok(true);
         }
@@ -297,8 +305,8 @@ impl Shipper {
         }
 
         while cursor.index < end {
-            // Check a directory before each upload: its share may be unmounted for less than a heartbeat period, and the check costs no
-            // money.
+            // Check a directory before each upload. It may be unmounted for less than a heartbeat period, which `watch_chain` could miss.
+            // An object store is not checked here, because each request may cost money.
             if !BackupLocation::is_object_store(&self.maker.config.dir) && !self.check_chain().await? {
                 return Ok(false);
             }
@@ -382,8 +390,8 @@ impl Shipper {
             let now_ms = unix_ms(environment::now());
             at_ms = now_ms.max(at_ms + 1);
             let unsaved_age = self.report(|state| state.unsaved_age()).unwrap_or_default().as_millis() as u64;
-            // After the clock was set back, `at_ms` stays ahead of the clock, because it must keep rising. `saved_ms` must not be in the
-            // future.
+            // `saved_ms` is when the store last had all writes. It is derived from `now_ms`, because it must not be in the future: `at_ms`
+            // has to keep rising, and so stays ahead of a clock that was set back.
             let saved_ms = cursor.saved_before.map_or(now_ms.saturating_sub(unsaved_age), unix_ms).min(now_ms);
             let unsaved_ms = at_ms - saved_ms;
             let beat = Heartbeat { at_ms, period, index, revision, unsaved_ms };
@@ -404,7 +412,8 @@ impl Shipper {
     async fn monitor(&self) {
         let backups = &self.member.counters().backups;
         let mut last_poll = Instant::now();
-        // A follower samples its committed index periodically, and retains the entries after the older of the last two samples.
+        // A follower does not know which entries the leader has shipped, but needs the others if it is elected. So it samples its committed
+        // index periodically, and retains the entries after the older of the last two samples.
         let mut marks = [0, self.committed().0];
         let mut next_mark = last_poll + self.interval + TAKEOVER_TIME;
         loop {
@@ -435,7 +444,8 @@ impl Shipper {
 
     /// The index of the last entry that is known to be committed, and a lower bound of the revision at that entry.
     fn committed(&self) -> (u64, i64) {
-        // An entry is exposed before it is applied, so the revision must be read first.
+        // `exposed` is the newest committed entry that this member has begun to apply, or has announced to a peer. It never lags the
+        // revision, so the revision is a lower bound if it is read first.
         let revision = self.member.store().revision();
         let exposed = self.member.machine.exposed().map_or(0, |id| id.index);
         (exposed, revision)

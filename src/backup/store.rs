@@ -90,7 +90,7 @@ pub(super) trait BackupStore: Send + Sync + 'static {
     /// The path or URL of an object.
     fn path(&self, name: &str) -> PathBuf;
 
-    /// The complete backups, oldest first. Only their beginnings are read.
+    /// The complete backups, oldest first. Only the beginning of each is read, for its cluster and timeline.
     fn list(&self) -> Result<Vec<BackupInfo>>;
 
     /// Starts writing a backup with the start time `begun`, and removes unfinished backups. Only one backup may be written at a time.
@@ -247,7 +247,7 @@ pub struct BackupInfo {
     pub bytes: u64,
     /// Whether the backup's content is valid.
     pub soundness: Soundness,
-    /// `None` if the beginning of the backup is unreadable.
+    /// The backup's place among the timelines; `None` if the beginning of the backup is unreadable.
     pub(super) lineage: Option<Lineage>,
     /// No write in the backup is later than this time, in milliseconds since 1970.
     pub(super) state_ms: u64,
@@ -286,8 +286,10 @@ impl BackupInfo {
         if self.name.trim_end_matches(ENCRYPTED).ends_with(BASE_SUFFIX) { BackupKind::Base } else { BackupKind::Regular }
     }
 
-    /// Adds the cluster id and the lineage from the backup's head. The lineage's time becomes the time in the backup's name, and `state_ms`
-    /// becomes the later of the two.
+    /// Adds the cluster id and the lineage, which were read from the beginning of the backup.
+    ///
+    /// A backup has two times: its name says when it began, and its header when the state was taken. The lineage gets the time in the name,
+    /// and `state_ms` gets the later of the two.
     pub(super) fn with_head(self, Head { cluster_id, mut lineage }: Head) -> BackupInfo {
         let mut state_ms = self.state_ms;
         if let Some(lineage) = &mut lineage {

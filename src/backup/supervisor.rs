@@ -1,7 +1,9 @@
 //! Supervises the backups of a member or a node, and keeps their part of its health up to date.
 //!
-//! The [`ListingMode`] of a process says how it learns the content of the backup store. A member that shares the store also
-//! [compares](super::agreement) its settings with the leader's.
+//! With continuous backups it runs the *shipper*, which uploads the log. The [`ListingMode`] of a process says how it learns the content of
+//! the backup store. A member that shares the store also [compares](super::agreement) its settings with the leader's.
+//!
+//! Backups are *stranded* if they belong to an earlier cluster, and the present cluster has started empty instead of restoring them.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -34,7 +36,7 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(60);
 pub(crate) struct NodeSite {
     /// The servers' cluster id.
     pub cluster: Option<u64>,
-    /// `None` on a client, which leaves scheduled backups to the servers.
+    /// Returns whether this node leads, and so runs the schedule. `None` on a client, which leaves scheduled backups to the servers.
     pub leads: Option<RunsSchedule>,
     pub member: Option<Arc<Member>>,
     /// Returns when and how the cluster was created, once the node knows that.
@@ -44,7 +46,7 @@ pub(crate) struct NodeSite {
 /// The process whose backups are supervised.
 pub(super) enum Subject {
     Member(Arc<Member>),
-    /// The expectation is `None` with continuous backups.
+    /// The `Expectation` decides which missing backups the node reports as overdue. It is `None` with continuous backups.
     Node(NodeSite, Option<Arc<Expectation>>),
 }
 
@@ -55,9 +57,10 @@ enum ListingMode<'a> {
     Never,
     /// A member with continuous backups uses the listings of its shipper, while it is responsible for the store.
     ByShipper(&'a Shipper),
-    /// A standalone member without them lists the store when it becomes responsible for it, and after each backup.
+    /// Without continuous backups, a standalone member lists the store when it becomes responsible for it, and after each backup.
     AfterBackups,
-    /// A node without them also lists the store at this interval, in any role, because its host may ask for the newest backup.
+    /// Without continuous backups, a node lists the store after each backup and at this interval. It does so in any role, because its host
+    /// may ask for the newest backup.
     Periodic(Duration),
 }
 
@@ -162,7 +165,7 @@ impl Supervisor {
     fn take_listing(&self, shipper: &Shipper) {
         let Some((made, catalog)) = shipper.take_listing() else { return };
 
-        // A backup that was made after the listing is newer than all backups in it.
+        // If this member has made a backup since the listing, the listing must not set the time of the newest backup back.
         if made == self.counters.backups.made.get() {
             self.see(&catalog.backups, None);
         }
@@ -170,7 +173,8 @@ impl Supervisor {
         self.expect_schedule();
     }
 
-    /// Makes a leader's health report missed backups. Call this after a listing, so that the backups of earlier leaders are known.
+    /// Passes the schedule to the leader's health, which then warns of missed backups. Call this after a listing, so that the backups of
+    /// earlier leaders are known.
     fn expect_schedule(&self) {
         if self.subject.expectation().is_none() {
             self.counters.backups.expect(self.maker.config.timetable().unwrap_or_default(), self.maker.config.jitter);
@@ -178,12 +182,13 @@ impl Supervisor {
     }
 
     async fn list(&self) {
-        // A new leader may not have applied the entry with its timeline's id yet.
+        // Catch up first, because a new leader may not have applied the entry with its timeline's id yet. If that fails, list anyway.
         if let Subject::Member(member) = &self.subject {
             let _ = member.reads.barrier().await;
         }
 
-        // Several clusters of nodes may share a store, as long as none of them ships its log.
+        // Only a standalone member checks that the store could be restored. A node gets here only without continuous backups, and then
+        // several clusters may share the store, which the check would report as diverged timelines.
         let checks_content = matches!(self.subject, Subject::Member(_));
         let own_urls: Vec<String> = self.subject.member().into_iter().flat_map(|member| member.voter_urls().into_keys()).collect();
         let read = move |store: &dyn BackupStore| {
@@ -247,11 +252,12 @@ impl Supervisor {
         self.counters.backups.set_problem(StoreProblem::Stranded, warning);
     }
 
-    /// If this cluster started empty, returns the last backup of an earlier cluster in the store. Such backups are *stranded*.
+    /// If this cluster started empty, returns the last backup of an earlier cluster in the store: the best of the stranded backups.
     fn stranded<'a>(&self, catalog: &'a Catalog) -> Option<&'a BackupInfo> {
         let stored = &catalog.backups;
         let end_of = |backup: &BackupInfo| catalog.logs.get(&backup.point().key()).map_or(0, |log| log.end().1).max(backup.revision);
         let readable = stored.iter().filter(|backup| backup.cluster_id.is_some());
+        // The backups of other clusters, and the time at which this cluster started.
         let (others, since_ms): (Vec<&BackupInfo>, u64) = match &self.subject {
             Subject::Node(node, _) => {
                 let origin = (node.origin)().filter(|origin| !origin.is_restored)?;

@@ -9,7 +9,8 @@
 //! | no answer, or no directory, which may be a missing mount | wait |
 //!
 //! # Invariants
-//! - A cluster counts as gone only after its store was [seen unchanged](super::watch) for more than two heartbeats.
+//! - A cluster counts as gone only after its store was [seen unchanged](super::watch) for the *quiet time*: more than two periods of the
+//!   heartbeat, an object that the leader keeps rewriting in the store.
 //!
 //! # Caveats
 //! - A cluster without continuous backups has no heartbeat, and neither has a cluster that cannot reach its store. Both look stopped.
@@ -55,7 +56,7 @@ pub(crate) struct RestorePoint {
 }
 
 impl RestorePoint {
-    /// The end of a chain, whose base has this header.
+    /// The end of a chain, which is a backup and the log that follows it. `header` is that of the backup.
     pub(super) fn of(chain: Chain, catalog: &Catalog, header: &Header) -> RestorePoint {
         let created = catalog.saved_at(&chain);
         let Chain { base, segments, end } = chain;
@@ -81,8 +82,8 @@ impl RestorePoint {
         }
     }
 
-    /// Makes a restore of [`base`](Self::base) with these options replay the log up to this point. Only one member may do that, because the
-    /// restore reserves its revision in the store.
+    /// Makes a restore of [`base`](Self::base) with these options replay the log up to this point. Only one member may run such a restore:
+    /// it records its first revision in the store, so a second member would start at a higher one.
     pub fn apply_to(&self, options: &mut RestoreOptions, config: &BackupConfig) {
         options.set_credentials(config);
         options.planned_index = Some(self.index);
@@ -106,6 +107,7 @@ pub(crate) struct StoreSurvey {
     reader: StoreReader<(Catalog, Finding)>,
     /// The ends of the logs and their finding, if the last read has succeeded.
     last: Option<(Catalog, Finding)>,
+    /// Measures how long the store has been unchanged.
     watch: Watch,
     /// The last reason to wait, and until when it is repeated without reading the store.
     waiting: Option<(String, Instant)>,
@@ -197,7 +199,8 @@ impl StoreSurvey {
 /// reused, so that the chain is not listed again.
 pub(super) fn examine(store: &dyn BackupStore, own_urls: &[String], last: Option<&(Catalog, Finding)>) -> Result<(Catalog, Finding)> {
     let read = |ends: Catalog| {
-        // A reservation may be the caller's own, and is no sign of a running cluster.
+        // Leave out two things whose changes do not show that this deployment's cluster runs. One is the revision that a restore has
+        // reserved, which may be the caller's own. The other is the backups of bystanders: copies that have run only on other machines.
         let ends = choice::without_bystanders(Catalog { reserved: 0, ..ends }, own_urls);
         let finding = match last {
             Some((earlier, finding @ Finding::Restore(_))) if *earlier == ends => finding.clone(),

@@ -3,6 +3,9 @@
 //! Both depend on the [`Kind`] of the restore. The result is stored in the new timeline's [forks](crate::raft::timeline::forks). When a
 //! server of an earlier cluster meets the new cluster, the [recovery rule](crate::recovery::rule) reads those forks.
 //!
+//! Each fork has a [`Consent`], which says what an operator has agreed to lose of the earlier timeline: nothing, the lost suffix, or all
+//! later writes. A fork can also be marked as unclaimed.
+//!
 //! # Example
 //! Cluster A runs on the `auto` members a, b and c, with continuous backups. Its last backup ends at entry 300, and its shipped log at
 //! entry 360. All three machines go down when A has writes up to entry 365, all in one term. Cluster B is then restored in one of these
@@ -16,8 +19,8 @@
 //! | from the backup, over the directories of a and b | `Rollback` | 300 | all writes | joins B |
 //! | with `--latest`, over the directories of a and b | `Latest` | 360 | the suffix | joins B, and reports the lost writes |
 //!
-//! Except for `Copy` and `Rollback`, B also [checks](Takeover::confirmation) in the backup store that A has stopped, before it first
-//! serves.
+//! Before B first serves, it [checks](Takeover::confirmation) in the backup store that A has stopped. `Copy` and `Rollback` skip this
+//! check.
 //!
 //! Now suppose that the operator repeats the first restore on d, over the directory of the copy B, and gets cluster C. That is a rollback
 //! of B. [`Takeover::forks`] first claims both B and the backup's cluster A. But the operator gave no `--rejoin`, and A is not in B's
@@ -62,8 +65,8 @@ enum Kind {
     /// Like `Rollback`, but restores the latest state of the cluster `source`. The operator does not mean to undo writes of `source`, so
     /// only its lost suffix is accepted.
     Latest { directory: Directory, source: u64 },
-    /// A recovery from a backup. It claims all sides, and accepts the loss of the source's suffix and of the sides that the operator has
-    /// rejected.
+    /// A recovery from a backup. It claims all clusters that the recovery has found. It accepts the loss of the source's suffix, and of the
+    /// writes of the diverged clusters that the operator has rejected.
     RecoveryFromBackup,
     /// Like `RecoveryFromBackup`, but from a surviving server. That server followed its cluster's leaders until the disaster, so the
     /// accepted suffix excludes writes of later terms.
@@ -87,8 +90,9 @@ pub(crate) struct Takeover {
     /// The clusters whose writes the operator gives up by restoring over their directories, for example after an empty start. A standalone
     /// cluster that started empty may have the same id as the backup's cluster.
     pub(super) given_up: Vec<u64>,
+    /// The operator's decision: the forks from the timelines to replace and, in a recovery, the watermarks that must not advance.
     resolution: Resolution,
-    /// The backup store as a recovery's survey has read it. It is not read again, because it may hang.
+    /// The content of the backup store when a recovery was planned. It is not read again, because the store may hang.
     pub(super) store: Option<Arc<StoreContent>>,
 }
 
@@ -165,8 +169,8 @@ impl Takeover {
     /// Adjusts this takeover for a restore of the latest state of the cluster `source`. `has_log` says whether that cluster shipped its
     /// log.
     ///
-    /// A [`Kind::Rollback`] stays a rollback only if it replaces a server's data with a backup that has no log after it. Otherwise it
-    /// becomes [`Kind::Latest`], which does not give up the writes of `source`.
+    /// A [`Kind::Rollback`] stays a rollback only if the directory is a server's, and `source` has no shipped log. Otherwise it becomes
+    /// [`Kind::Latest`], which does not give up the writes of `source`.
     pub(super) fn of_latest(&self, source: u64, has_log: bool) -> Takeover {
         let mut adjusted = self.clone();
         if let Kind::Rollback(directory) = self.kind
@@ -199,8 +203,13 @@ impl Takeover {
         &self.resolution.forks
     }
 
-    /// The forks that the restore adds to the new timeline: one from `parent`, whose last entry has `term`; those that the operator has
-    /// decided on; and one for each timeline in `replaced`. [`limit_claims`](Self::limit_claims) may then withdraw some of their claims.
+    /// The forks that the restore adds to the new timeline:
+    ///
+    /// - one from `parent`, the restored state, whose last entry has `term`;
+    /// - those that the operator has decided on;
+    /// - one for each timeline in `replaced`, whose backups in the store the new timeline supersedes.
+    ///
+    /// [`limit_claims`](Self::limit_claims) may then withdraw some of their claims.
     pub(crate) fn forks(&self, parent: TimelinePoint, term: u64, replaced: &[TimelinePoint]) -> Vec<Fork> {
         let consent = if self.kind == Kind::SelfRestore { Consent::None } else { Consent::LostSuffix };
         let parent = Fork { covers_later_terms: self.kind != Kind::RecoveryFromServer, ..Fork::at(parent, term, consent) };
@@ -234,7 +243,8 @@ impl Takeover {
         forks::disclaim(forks, |fork| self.kind == Kind::Copy || is_on_stranger(fork) || is_outside_family(fork));
     }
 
-    /// The conditions for the first start of the cluster with this timeline, given the stores that the restore has read.
+    /// The conditions for the first start of the cluster with this timeline: the watermarks that must not have advanced by then. `stores`
+    /// are the backup stores that the restore has read.
     pub(super) fn confirmation(&self, timeline: &Timeline, stores: &[Catalog]) -> Confirmation {
         // A claimed cluster must have stopped, unless the operator has given up all its writes.
         let must_have_stopped = |cluster_id: u64| {

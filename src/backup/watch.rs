@@ -1,5 +1,9 @@
-//! Tells from successive reads of a store whether the clusters that write to it have stopped. A cluster that is merely cut off from the
-//! reader still ships its log, and renews its heartbeat. A self-restore, `recover` and a restored server all decide by this one rule:
+//! Tells from successive reads of a backup store whether the clusters that write to it have stopped. This has nothing to do with etcd's
+//! watches of keys.
+//!
+//! A cluster that is merely cut off from the reader still ships its log, and renews its heartbeat. So it counts as stopped only after its
+//! *quiet time*, a little over two heartbeat periods, has passed without a change. Servers that restore by themselves, the `recover`
+//! commands and a restored server all decide by this one rule:
 //!
 //! | a timeline's [`Watermark`] | conclusion |
 //! |---|---|

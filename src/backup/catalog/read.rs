@@ -1,5 +1,8 @@
 //! Builds a [`Catalog`] by listing a store. Only the needed parts of the logs are listed.
 //!
+//! The shipped log consists of *segments*. A *chain* is a backup, called its *base*, and the segments that follow it without a gap. The
+//! *heartbeat* is an object that names the last shipped entry.
+//!
 //! A store may hold hundreds of thousands of segments. Their names sort by their first entries, so a listing can begin anywhere:
 //!
 //! ```text
@@ -72,6 +75,8 @@ impl Catalog {
         // List the backups after the logs, so that they include the base of every listed segment.
         catalog.backups = store.list()?;
 
+        // Without a heartbeat, nothing of a log has been listed yet. List it from the last entry that the backups know of: the timeline's
+        // own last backup, or the point at which a restore has replaced the timeline.
         for (timeline, refusal) in without_heartbeat {
             let predecessors = readable(&catalog.backups).flat_map(|(_, lineage)| &lineage.predecessors);
             let replaced_at = predecessors.filter(|point| point.key() == timeline).map(|point| point.index).max();
@@ -158,7 +163,7 @@ impl Catalog {
         self.confirm_gaps(store, timeline, index)
     }
 
-    /// Lists a log again if it lacks an entry between `index` and the end of its timeline, and adds the segments that were missed.
+    /// If a log lacks an entry between `index` and the end of its timeline, lists it again, and adds the segments that were missed.
     fn confirm_gaps(&mut self, store: &dyn BackupStore, timeline: TimelineKey, index: u64) -> Result<()> {
         let end = self.end(timeline).index;
         let Some(log) = self.logs.get_mut(&timeline) else { return Ok(()) };
@@ -186,7 +191,8 @@ impl Catalog {
 
 impl StoredLog {
     /// Reads the heartbeat, and then lists the segments after it. In this order, an upload in between cannot put the heartbeat ahead of the
-    /// log. If the store [withholds](is_withheld) the heartbeat, that error is returned beside an unlisted log.
+    /// log. Without a heartbeat, no segment is listed. If the store [denies access](is_withheld) to the heartbeat, that error is returned
+    /// too, for the caller to judge.
     fn read_end(store: &dyn BackupStore, timeline: TimelineKey) -> Result<(StoredLog, Option<Error>)> {
         let mut log = StoredLog { listed_from: INDEX_END, ..StoredLog::default() };
         match read_heartbeat(store, timeline) {

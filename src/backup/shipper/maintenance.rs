@@ -1,4 +1,5 @@
-//! Keeps the stored chain short and free of gaps. This runs concurrently with the uploads, so that a slow base delays no segment.
+//! Keeps the stored *chain* short and free of gaps. A chain is a full backup, called its *base*, and the log segments that follow it. This
+//! runs concurrently with the uploads, so that a slow base delays no segment.
 //!
 //! Each round lists the current chain, so it also detects objects that were removed, for example by a bucket's lifecycle rule. The shipper
 //! then makes a new base.
@@ -24,7 +25,8 @@ const CHAIN_SEGMENTS_MAX: u64 = 4096;
 /// A chain also ends at this age, so that even an idle cluster has a backup from the last day.
 const CHAIN_AGE_MAX: Duration = Duration::from_secs(23 * 3600);
 
-/// A round is due whenever the log has grown by a chain's limit divided by this number, and after [`ROUND_INTERVAL`] in any case.
+/// A round is due whenever the log has grown by this fraction (1 / `ROUNDS_PER_CHAIN`) of a chain's limit in bytes or in segments, and
+/// after [`ROUND_INTERVAL`] in any case.
 const ROUNDS_PER_CHAIN: u64 = 4;
 const ROUND_INTERVAL: Duration = Duration::from_secs(30 * 60);
 
@@ -74,15 +76,19 @@ impl Shipper {
         }
     }
 
-    /// Returns a problem of the store that needs an operator, if there is one.
+    /// Checks the stored chain, begins a new one if it is full, and removes expired segments. Returns a problem of the store that needs an
+    /// operator, if there is one.
     async fn run_round(&self, cursor: Cursor) -> Result<Option<String>> {
+        // If the shipper has just listed the store in order to resume, reuse that listing, with the cursor of that time.
         let resumed_from = self.state().resumed_from.take();
         let (Cursor { timeline, index, .. }, stored) = match resumed_from {
             Some(listing) => listing,
             None => (cursor, self.read_stored(cursor.timeline).await?),
         };
 
-        // A copy of this member may have written to the store. Its backups must not be pruned as if they were ours.
+        // A copy of this member may have written to the store, and its backups must not be pruned as if they were ours. After the barrier
+        // this member has all entries that its own cluster has shipped, so any other entry is a copy's. The shipper then has to resume,
+        // which begins a new timeline, and this round ends.
         self.member.reads.barrier().await?;
         if self.contradicts(&stored, timeline).await? {
             self.start_over();
@@ -102,7 +108,8 @@ impl Shipper {
         if is_full(&chain) {
             let base = self.maker.back_up(BackupKind::Base).await?;
             if self.is_resumed() {
-                // Segments were uploaded while the base was made.
+                // Segments may have been uploaded while the base was made. The last one belongs to the new chain only if it ends after the
+                // base.
                 let is_ahead = self.cursor().is_some_and(|cursor| cursor.index > base.point().index);
                 let last = self.state().chain.as_ref().and_then(|ends| ends.last.clone()).filter(|_| is_ahead);
                 self.set_chain(base.name, last);

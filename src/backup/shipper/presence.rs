@@ -1,5 +1,6 @@
-//! Detects within one heartbeat period that the store has lost the chain, as when a share is unmounted, emptied or rolled back. Uploads do
-//! not reveal the loss, because they still succeed after a gap.
+//! Detects within one heartbeat period that the store has lost the *chain*: the base backup, and the log segments that follow it. That
+//! happens when a network share is unmounted, emptied or rolled back. Uploads do not reveal the loss, because they still succeed after a
+//! gap.
 //!
 //! Only the ends of the chain are checked, so that an idle cluster stays cheap. [Maintenance](super::maintenance) finds a lost segment in
 //! between.

@@ -1,5 +1,7 @@
 //! Finds the entry after which a member ships its log, when it starts or is elected.
 //!
+//! A *chain* is a full backup, called its *base*, and the log segments that follow it without a gap.
+//!
 //! | the store has | the member |
 //! |---|---|
 //! | an intact chain up to the end of the timeline, from this release and with the current key | continues it |
@@ -27,7 +29,7 @@ use crate::runtime::environment;
 /// The stored part of the member's own timeline.
 pub(super) struct Stored {
     pub catalog: Catalog,
-    /// The index and the fingerprint of the last shipped entry, if its segment is readable.
+    /// The index and the fingerprint (a checksum) of the last shipped entry, if its segment is readable.
     last: Option<(u64, u32)>,
     /// The chain to continue, if any.
     chain: Option<Chain>,
@@ -42,6 +44,7 @@ impl Shipper {
     /// Returns the cursor, and the end of the stored chain if a new base is to replace it; `None` if the caller has to start over.
     pub(super) async fn resume(&self) -> Result<Option<(Cursor, Option<Cursor>)>> {
         self.member.reads.barrier().await?;
+        // Have the cluster commit an id for its timeline, if it has none yet.
         self.member.name_timeline().await;
         let timeline = self.timeline();
         // The log's folder is named after the timeline's id, which is 0 until the cluster has committed one.
@@ -49,8 +52,10 @@ impl Shipper {
             return Err(Error::Config("continuous backups begin once all members are upgraded, and the cluster accepts writes".into()));
         }
 
+        // Report a chain that has vanished meanwhile. The result is not needed, because the listing decides how to go on.
         self.check_chain().await?;
         let stored = self.read_stored(timeline).await?;
+        // If the store has a successor of this cluster, wait until the member has decided whether it may still write there.
         self.maker.await_verdict(&self.member, &stored.catalog.backups).await?;
 
         // After this barrier, the member has every entry that its cluster could have shipped before the listing.
@@ -108,8 +113,8 @@ impl Shipper {
         Ok(stored)
     }
 
-    /// Whether the store has entries of the timeline that are not in this member's history. Call this after a barrier that
-    /// follows the listing.
+    /// Whether the store has entries of the timeline that are not in this member's history. Between the listing and this call, the caller
+    /// must pass a read barrier, or a member that merely lags would see a contradiction.
     pub(super) async fn contradicts(&self, stored: &Stored, timeline: TimelineKey) -> Result<bool> {
         let (index, revision) = self.committed();
         let end = stored.catalog.end(timeline);
