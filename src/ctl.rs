@@ -9,7 +9,7 @@
 //!
 //! # Invariants
 //! - Every command finds its cluster through [`Cluster::find`].
-//! - Nothing here judges a member: the [health model](crate::telemetry::status) does.
+//! - This module never decides whether a member is healthy. The [health model](crate::telemetry::status) does.
 
 mod cluster;
 mod members;

@@ -1,9 +1,14 @@
 //! Decides between the timelines of a cluster, for embedded nodes and for members with `initial-cluster-state=auto`. Each mode supplies its
 //! own transport, file layout and bootstrap.
 //!
-//! A recovery, a self-restore or a restore with `--rejoin` makes a *successor*: a new cluster that claims the place of an earlier one. The
-//! successor's timeline records where it forked, and which later writes an operator has agreed to lose. The old servers may return at any
-//! time, or may never have stopped. Any other restore makes a *copy*, which claims nothing.
+//! A *successor* is a new cluster that claims the place of an earlier one. It is made by a recovery, by a *self-restore* (servers without
+//! data restore their cluster from the backup store by themselves), by a restore with `--rejoin`, or by a *rollback* (a restore over the
+//! cluster's own data directories). Any other restore makes a *copy*, which claims nothing. The successor's timeline records where it
+//! forked, and which later writes an operator has agreed to lose.
+//!
+//! The old servers may return at any time, or may never have stopped. A server that joins the successor *sets its data aside*: it moves the
+//! files to a subdirectory, and deletes nothing. If the clusters have diverged instead, each version of the data is a *side*, and an
+//! operator keeps one with `recover`. That command begins with a *survey*, which asks every node or member what data it has.
 //!
 //! ```text
 //! two clusters meet   each server applies the rule: it joins the other, or both have diverged. The verdict is stored
@@ -34,7 +39,7 @@
 //! - *No flip:* after two sides have met, at most one takes writes, and no restart or election changes which.
 //! - *A way out:* once the faults end, the cluster serves, or its status names a command that makes it serve.
 //! - *Saved means restorable:* a revision that health reports as saved can be restored from the backup store.
-//! - *No bystander effect:* a stranger or a copy, running or in the backup store, causes at most a warning.
+//! - *No bystander effect:* a stranger or a copy causes at most a warning, whether it is running or only has backups in the store.
 //! - *No needless stop:* a cluster with a quorum refuses writes only after it has met another quorum of its deployment, or a successor
 //!   that has writes. The exception is a cluster that has started empty: see [`rule`], and the embedded state `older-cluster`.
 //! - *A stopped side is silent:* a server that has stopped its writes for another cluster writes nothing to the backup store.

@@ -12,7 +12,7 @@
 //! | `quorate-log` and a helper | make the Raft log durable |
 //! | `quorate-store-<name>` | writes the state to disk, compacts, defragments |
 //! | `quorate-flush` | flushes the state's database; one more during a rewrite, and while a snapshot is installed |
-//! | one, and up to [`BLOCKING_THREADS`] plus [password threads](password::threads) | long reads, backups and logins; kept once started |
+//! | `quorate-read-<name>` | long reads, backups and logins; up to [`BLOCKING_THREADS`] plus [password threads](password::threads) |
 //!
 //! # Order
 //! - Start: [convert](from_etcd) an etcd directory; open and lock the directory; check that it is not [another member's](misplaced); open
@@ -88,8 +88,8 @@ pub(crate) use bind::bind_all;
 #[cfg(feature = "dns")]
 pub(crate) use srv::service_urls;
 
-/// The number of threads for long reads and backup steps. Further work is queued; no job waits for a client. Password hashing gets
-/// additional threads, because it would otherwise occupy all of these threads while clients log in.
+/// The number of threads for long reads and backup steps. They are kept once started. Further work is queued; no job waits for a client.
+/// Password hashing gets additional threads, because it would otherwise occupy all of these threads while clients log in.
 const BLOCKING_THREADS: usize = 4;
 
 /// How often a started member polls for a leader, to announce that it is ready.
@@ -146,8 +146,9 @@ pub(crate) struct NodeHooks {
     pub handler: BootstrapHandler,
     /// Replaces the certificate files, if the cluster has its own CA. `http` listeners then accept TLS too.
     pub tls: Option<Tls>,
+    /// Supplies the node's part of the status page.
     pub notes: NotesSource,
-    /// Whether the client port is also the node's local endpoint, which refuses web pages.
+    /// Whether the client port is also the node's local etcd endpoint. It then refuses requests that a browser sends for a web page.
     pub is_local_endpoint: bool,
     pub interceptor: Option<Arc<dyn TestHooks>>,
     /// Aborts a state transfer during startup. For a node, the `cancel` token of [`Server::start_with`] only ends waits for other members.
@@ -395,8 +396,9 @@ async fn run(
     origin: &Origin,
     started: &mut Option<oneshot::Sender<Result<Started>>>,
 ) -> Result<Shutdown> {
-    // Startup stops waiting for other members once it has `given_up`, and interrupts a state transfer only once it `is_aborted`. Both hold
-    // if the caller has dropped the start's future. They differ only for a node, which has a separate token for the abort.
+    // A start can be cancelled in two degrees. `given_up` ends the waits for other members, and `is_aborted` also interrupts a state
+    // transfer. Both hold if the caller has dropped the start's future. They differ only for a node, which has a separate token for the
+    // abort.
     let is_abandoned = || started.as_ref().is_none_or(oneshot::Sender::is_closed);
     let given_up = || cancel.is_cancelled() || is_abandoned();
     let is_aborted = || node.as_ref().map_or(cancel, |node| &node.abort).is_cancelled() || is_abandoned();

@@ -1,7 +1,7 @@
 //! A member as the binary runs it: a [`Server`] with backups, a root password, and `initial-cluster-state=auto`.
 //!
-//! With `auto`, a member without usable data asks the listed members for their state, and acts on the answers. No member manages another:
-//! each decides only about itself.
+//! With `auto`, a member without usable data asks the *listed* members, those in `initial-cluster`, for their state, and acts on the
+//! answers. No member manages another: each decides only about itself.
 //!
 //! ```text
 //!           +-- a leader answers ------------ join, in place of its former member --+
@@ -22,16 +22,16 @@
 //! | [`admin`] | `quorate cluster shrink` and `recover` |
 //!
 //! # Reserved ids
-//! Only the member with the first name bootstraps. It asks each of the other members to reserve a random id, and then surveys them again.
-//! If the ids are unchanged, all members were empty at the same moment. These ids become the member ids, so all listed members vote from
-//! the first entry on. A process keeps its reserved id only in memory, and drops it when it reserves another id or leaves the empty state.
-//! So an outdated answer does not bind the process.
+//! Only the member whose name sorts first bootstraps. It asks each of the other members to reserve a random id, and then asks them all
+//! again. A process keeps its reserved id only in memory, and drops it when it reserves another id or stops being empty. So if the ids are
+//! unchanged, all members were empty at the same moment. These ids become the member ids, so all listed members vote from the first entry
+//! on. A process joins only under the id that it still holds, so a bootstrap from an outdated answer cannot include it.
 //!
 //! # Invariants
 //! - A member id is used by one data directory only, and each bootstrap has a new cluster id.
 //! - A cluster is created only if all listed members are empty. A member that is silent, or was removed, is not empty.
 //! - A member is replaced only if it is silent, and its replacement answers at its URL.
-//! - Data that may hold a write is set aside, never deleted, and only once a cluster has accepted the member.
+//! - Data that may hold a write is never deleted. It is moved to a subdirectory, and only once a cluster has accepted the member.
 //! - Only an operator's order recovers a lost quorum, or starts a copy of a cluster at other URLs.
 //!
 //! # Caveats

@@ -27,7 +27,8 @@ pub struct Cluster {
     options: RemoteOptions,
     /// Set for a cluster of embedded nodes.
     admin: Option<Admin>,
-    /// Whether the nodes use an external etcd. `endpoints` then has only a node's health port, if any, which serves nothing but the status.
+    /// Set if the nodes use an external etcd, and so run no members. `endpoints` then has at most a node's health port, which serves
+    /// nothing but the status.
     is_health_port: bool,
 }
 
@@ -81,7 +82,7 @@ impl Cluster {
     /// endpoints are split evenly between clusters.
     pub async fn client(&self) -> Result<Client> {
         let (urls, client) = self.endpoints_and_client().await?;
-        // Several endpoints from the operator may lead to different clusters. Keep only those of the largest.
+        // Several endpoints from the operator may lead to different clusters. Keep only those of the cluster with the most answers.
         if self.admin.is_some() || urls.len() < 2 {
             return Ok(client);
         }

@@ -42,7 +42,7 @@ impl Connected {
         let name = destination.url.to_string();
         let client = client.pinned(destination).await.map_err(explain)?;
         let header = client.member_status().await.map_err(explain)?.header.unwrap_or_default();
-        // A learner does not list the members.
+        // A learner refuses this call, so an error just leaves the list empty.
         let listed = client.member_list().await.unwrap_or_default();
         Ok(Connected { name, header, clients: vec![client], listed })
     }
@@ -133,8 +133,9 @@ pub(super) async fn connect(client: &Client, endpoints: &[Url]) -> Result<(Vec<C
     let newest = search.found.values().filter(|member| !member.listed.is_empty()).max_by_key(|member| member.header.revision);
     let listed = newest.map(|member| member.listed.clone()).unwrap_or_default();
 
-    // Try the advertised URLs of the members that were not found, or maybe only through a proxy. An embedded node's local endpoint is such
-    // a proxy: it answers with a member's id, and lists its own URL after that member's.
+    // Try the advertised URLs of the members that were not found, and of those that may have been reached only through a proxy. An embedded
+    // node's local endpoint is such a proxy: it answers with a member's id, and appends its own URL to that member's client URLs. So an
+    // endpoint that is not a member's first URL may be a proxy.
     let may_be_proxied = |member: &Member| client_urls(member).skip(1).any(|url| endpoints.contains(&url));
     let remaining = listed.iter().filter(|member| !search.found.contains_key(&member.id) || may_be_proxied(member));
     let further: Vec<Url> = remaining.flat_map(client_urls).filter(|url| !endpoints.contains(url)).collect();

@@ -65,12 +65,12 @@ impl ClusterStatus {
         Some(printable(&format!("the quorum is lost. {}", self.combined.lost_quorum()?.detail)))
     }
 
-    /// The document, without the samples.
+    /// The status in the format of `/status.json`, without the samples of recent load.
     pub fn as_json(&self) -> &Value {
         &self.document
     }
 
-    /// The verdict and the problems, with a blank line after each.
+    /// The one-line summary of the cluster's health, and then the problems, with a blank line after each.
     pub fn verdict(&self) -> String {
         let reason = self.write_refusal().map(|reason| format!(": {reason}")).unwrap_or_default();
         let mut lines = vec![format!("{}{reason}", self.combined.verdict), String::new()];
@@ -123,7 +123,7 @@ impl ClusterStatus {
             Some((newest, now)) => format!("{}; the leader may know a newer one", past(newest, now)),
             None if self.document["backups"].is_null() => "unknown".into(),
             None if self.combined.basis.leads => "none".into(),
-            // Followers do not list the store.
+            // Only the leader lists the backup store, so a follower may not know of any backup.
             None => "unknown: ask the leader, or run `quorate backup list`".into(),
         };
         let backup = match self.document["backups"]["continuous"]["savedRevision"].as_i64() {

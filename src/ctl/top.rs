@@ -1,6 +1,7 @@
 //! The report of `quorate top`: the samples of all members, merged and ranked.
 //!
-//! A row ranks by its share of the volume or by its share of the time, whichever is larger. A client that dominates either has a row.
+//! A row ranks by its share of the *volume* or by its share of the time, whichever is larger, so a client that dominates either has a row.
+//! The volume (`Load::weight`) is the bytes transferred, plus a fixed amount for each request, watch, event and deleted key.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -32,7 +33,7 @@ const BRIEF_CONNECTIONS_MIN: usize = 3;
 /// If a table cannot list all connections, those with a smaller [share] than this get one row for each IP address and name.
 const OWN_ROW_SHARE_MIN: u128 = SHARE_ALL / 20;
 
-/// The [share] of a load that is the total.
+/// The [share] that stands for 100%. Shares are fixed-point numbers.
 const SHARE_ALL: u128 = 1 << 40;
 
 /// The load of a cluster during one sample.

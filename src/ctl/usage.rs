@@ -73,7 +73,7 @@ impl UsageReport {
         self.with_rest(&self.response.largest_keys, |rest| rest.keys).map(|(name, space)| [size(space.current_bytes), name]).collect()
     }
 
-    /// The old revisions, their size, and the name of each of the keys with the largest history.
+    /// A row for each of the keys with the largest history: the number of its old revisions, their size, and the key.
     pub fn rewritten_keys(&self) -> Vec<[String; 3]> {
         let rows = self.with_rest(&self.response.rewritten_keys, |rest| rest.history_revisions);
         rows.map(|(name, space)| [space.history_revisions.to_string(), size(space.history_bytes), name]).collect()

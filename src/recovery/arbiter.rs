@@ -1,5 +1,9 @@
-//! Tracks one server, running or stopped. The arbiter updates the server's [verdicts](super::verdicts) from its log and from its meetings
-//! with other servers, and stores them beside its data. It also gathers the facts for the [lifecycle](super::lifecycle).
+//! Tracks one server, running or stopped. The arbiter updates the server's [verdicts](super::verdicts) from its log and from its
+//! *meetings*, in which it exchanges profiles with another server, and stores them beside its data. It also gathers the facts for the
+//! [lifecycle](super::lifecycle), which decides whether the server may start.
+//!
+//! A verdict may tell the server to *leave* its cluster in two ways. With `Join`, the server moves its data aside and joins the successor.
+//! With `Abandon`, its restored cluster must never serve, because the cluster that it was to replace still runs.
 //!
 //! ```text
 //! meet a server of another cluster --> Join or Abandon: the caller stops the server, and lets the arbiter `decide`
@@ -59,7 +63,7 @@ const VOTER_TIMEOUT: Duration = Duration::from_secs(6);
 #[derive(Clone, Default)]
 pub(crate) struct StoreSettings {
     pub store: Option<BackupConfig>,
-    /// Whether self-restore is enabled.
+    /// Whether self-restore is enabled: servers without data then restore their cluster from the store, without an operator.
     pub restores: bool,
 }
 
@@ -74,7 +78,9 @@ pub(crate) struct Arbiter {
     state: Mutex<State>,
     /// The verdicts as they are on disk. The lock is held during all disk I/O.
     stored: Arc<tokio::sync::Mutex<VerdictFile>>,
+    /// Checks that the clusters which this restored cluster replaces have stopped writing to the backup store.
     store_check: tokio::sync::Mutex<StoreCheck>,
+    /// Searches the backup store for a successor of this cluster.
     store_reader: tokio::sync::Mutex<StoreReader<Vec<LogSummary>>>,
     failures: LogLimiter,
     told_to_leave: Notify,
@@ -140,7 +146,8 @@ impl Arbiter {
         state
     }
 
-    /// For an embedded node: restricts its cluster's claims to `clusters`, plus any clusters that a recovery has decided on.
+    /// For an embedded node: restricts its cluster's claims to `clusters`, plus any clusters that a recovery has decided on. This is needed
+    /// because earlier releases stored the claims of a restore only in the node's cluster record, not in the forks.
     pub fn set_adopted(&self, clusters: Vec<u64>) {
         self.state().verdicts.adopted = Some(clusters);
     }
@@ -177,7 +184,8 @@ impl Arbiter {
     pub(super) async fn readable_summary(&self) -> Option<LogSummary> {
         self.refresh().await;
         let verdicts = &self.state().verdicts;
-        // `log_summary` counts the unreadable part of a log as writes. A recovery can use only the readable part, so take its positions.
+        // `log_summary` counts the unreadable part of a log as writes. A recovery can use only the readable part, so take the positions
+        // from that. `with_separate` repeats the unclaimed clusters in the field that release 0.1.5 reads.
         let LogSummary { end, last_write, committed, .. } = *verdicts.log.as_ref()?;
         let log_summary = LogSummary { end, last_write, committed, ..verdicts.log_summary()?.with_separate() };
         (end.is_some() && verdicts.file.abandoned.is_empty()).then_some(log_summary)
@@ -250,7 +258,8 @@ impl Arbiter {
         }
         self.refresh().await;
 
-        // A machine that has moved from one cluster to the other must not count towards the majority of both.
+        // A machine that has moved from one cluster to the other must not count towards the majority of both. So stop counting our voter at
+        // the other server's address, and let `seen_by` discount the other cluster's voter at ours.
         let own = self.profile();
         if let Some(replaced) = own.voter_replaced_by(other) {
             self.state().heard.remove(&replaced);
@@ -265,6 +274,7 @@ impl Arbiter {
         let verdict = {
             let mut state = self.state();
             let verdict = state.verdicts.judge(other, meeting);
+            // A manual restore that was already abandoned stays where it is, so a further `Abandon` needs no action.
             if matches!(verdict, Verdict::Join(_)) || (verdict == Verdict::Abandon && !state.verdicts.stays_abandoned()) {
                 state.leaving = Some((other.clone(), meeting));
                 state.was_serving |= state.has_leader || own.log_summary.is_some_and(|own| own.has_recent_write);
@@ -276,6 +286,7 @@ impl Arbiter {
         verdict
     }
 
+    /// Handles the profile of another server of this cluster: notes whether it runs and has writes, and copies its rivals.
     async fn meet_peer(&self, peer: &ServerProfile) {
         let has_writes = peer.log_summary.as_ref().map(|log_summary| log_summary.last_write.is_some());
         {
@@ -328,7 +339,8 @@ impl Arbiter {
         }
     }
 
-    /// Returns the fate of the stopped server. A pending verdict to leave is first checked against the final log.
+    /// Returns whether the stopped server stays in its cluster, is replaced, or is abandoned. A pending verdict to leave is first checked
+    /// against the final log.
     async fn fate(&self) -> Fate {
         if self.must_leave() {
             self.detach();
@@ -353,8 +365,8 @@ impl Arbiter {
                 let has_loss_to_report = lost_writes.is_some();
                 self.set_yielded(true, lost_writes);
 
-                // Health reports a lost suffix from the verdict file. If that file cannot be written, the server stays, and tries again at
-                // the next meeting.
+                // The health warning about the lost writes is read from the verdict file. If that file cannot be written, the loss would be
+                // silent, so the server stays, and tries again at the next meeting.
                 let is_recorded = self.persist().await || !has_loss_to_report;
                 if !is_recorded {
                     self.set_yielded(false, None);
@@ -369,15 +381,15 @@ impl Arbiter {
         }
     }
 
-    /// Records whether the server has left for a successor, and the lost writes that health is to report.
+    /// Records whether the server has left for a successor, and a description of the lost writes for the health warning.
     fn set_yielded(&self, has_yielded: bool, lost_writes: Option<String>) {
         let file = &mut self.state().verdicts.file;
         file.has_yielded = has_yielded;
         file.lost_writes = lost_writes.unwrap_or_default();
     }
 
-    /// Saves the data of the stopped server as a backup, if `successor` lacks some of it. Returns a description of a loss that health has
-    /// to report.
+    /// Saves the data of the stopped server as a backup, if `successor` lacks some of it. Returns a description of the lost writes if the
+    /// operator has to be warned of them, and otherwise `None`.
     pub(super) async fn give_up(&self, successor: &LogSummary, loss: Loss) -> Option<String> {
         environment::count(match loss {
             Loss::None => "joins without a loss",
@@ -392,15 +404,17 @@ impl Arbiter {
         // The last revision of this cluster that the successor has.
         let kept = rule::forks_from(successor, &own).map(|fork| fork.revision).max().unwrap_or(0);
 
-        // A rollback that started while cut off from the old cluster wins, even if the old cluster was still serving. The operator may not
-        // have intended that, so the loss is reported.
+        // A rollback is a restore over the old cluster's directories. If it started while cut off from the old cluster, it wins even though
+        // that cluster was still serving. The operator may not have intended that, so the loss is reported.
         let is_overruled = self.state().was_serving && rule::is_rollback_of(successor, &own);
         let dir = self.dir.clone();
         let data_dir = self.data_dir.clone();
+        // A failure to save does not stop the server from leaving, because its files are kept too.
         let saved = environment::try_blocking(move || Ok(dir.save_given_up(&own, &data_dir))).await.ok().flatten();
 
         let cluster = self.cluster_id;
-        // With this flag stored, `rule::is_suffix_unacknowledged` does not take the rollback for consent, so health keeps the report.
+        // A rollback normally counts as consent to the loss, which would end the warning. With this flag stored it does not; see
+        // `rule::is_suffix_unacknowledged`.
         self.state().verdicts.file.has_recent_write |= is_overruled;
         (loss == Loss::Suffix || is_overruled).then(|| match saved {
             Some((file, last)) => {
@@ -425,7 +439,8 @@ impl Arbiter {
         self.state().verdicts.file.timeline.as_ref().map(|timeline| timeline.peer_urls.clone()).unwrap_or_default()
     }
 
-    /// See [`Verdicts::check_rollback`]. Call this only before the server starts.
+    /// If this server was restored to roll back a cluster that still serves among the `others`, returns the evidence; see
+    /// [`Verdicts::check_rollback`]. Call this only before the server starts.
     pub async fn check_rollback(&self, others: &[ServerProfile], subject: Subject) -> Option<String> {
         if !self.is_unconfirmed().await {
             return None;
@@ -453,7 +468,7 @@ impl Arbiter {
         activity
     }
 
-    /// Commits an operator's choice of this server's cluster to its log.
+    /// Commits an operator's choice of this server's cluster to its log. `forks` are the claims on the rejected timelines.
     ///
     /// # Errors
     /// As for any write.
@@ -508,6 +523,8 @@ impl Arbiter {
         let (log_summary, timeline) = if is_unchanged { read()? } else { environment::try_blocking(read).await? };
 
         let verdicts = &mut self.state().verdicts;
+        // Copy into the verdict file what is needed while the server is stopped. Before the cluster has had a leader, the file keeps what
+        // the restore wrote, if anything.
         if log_summary.has_served() {
             verdicts.file = VerdictFile { timeline: Some(timeline), peer_urls, member_id, voters, ..std::mem::take(&mut verdicts.file) };
         }
@@ -539,9 +556,9 @@ impl Arbiter {
         let (log_summary, is_whole, membership) = read.await?;
 
         let mut state = self.state();
-        // The verdict file lags the log, so its list of voters may be stale or empty. A cluster's first member would then consider itself a
-        // majority, and a new member could not report its address. So take the voters from the log, but only if the whole log is readable:
-        // a partial log may be older than the file.
+        // The verdict file lags the log, so its list of voters may be stale or empty. With a stale list, a cluster's first member would
+        // consider itself a majority. With an empty one, a new member could not report its address. So take the voters from the log, but
+        // only if the whole log is readable: a partial log may be older than the file.
         if let Some((member_id, voters)) = membership.filter(|_| is_whole && log_summary.has_served()) {
             state.verdicts.file.member_id = member_id;
             state.verdicts.file.voters = voters;

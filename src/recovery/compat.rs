@@ -14,9 +14,11 @@ impl LogSummary {
         LogSummary { cluster_id, end, last_write: end, forks, ..LogSummary::default() }
     }
 
-    /// Makes the claims agree with the list `adopts` in a node's record. Adds a claim for each adopted cluster without a fork, because
-    /// releases up to 0.1.3 restored without a timeline. Withdraws claims on clusters that are neither adopted nor decided on by a
-    /// recovery, because releases 0.1.4 and 0.1.5 recorded a restore's `--rejoin` only in `adopts`.
+    /// Makes the claims agree with `adopted`, the clusters that an embedded node's cluster record lists as replaced (its field `adopts`).
+    ///
+    /// Adds a claim for each adopted cluster without a fork, because releases up to 0.1.3 restored without a timeline. Withdraws claims on
+    /// clusters that are neither adopted nor decided on by a recovery, because releases 0.1.4 and 0.1.5 recorded a restore's `--rejoin`
+    /// only in `adopts`.
     pub(super) fn apply_adopted(&mut self, adopted: &[u64]) {
         for &id in adopted {
             if self.forks.iter().all(|fork| fork.cluster_id != id) {

@@ -1,7 +1,7 @@
 //! Checks in the backup store that the clusters which a successor replaces have stopped.
 //!
-//! The operator's command [watches](Watch) the store before anything is changed. The new server [checks](StoreCheck) the store again before
-//! it is installed, and before its first start, which may be much later.
+//! The operator's command [polls](Watch) the store for activity before anything is changed. The new server [checks](StoreCheck) the store
+//! again before it is installed, and before its first start, which may be much later.
 //!
 //! For example, an operator restores cluster A's backup as cluster B, with `--rejoin`. The restore records A's [`Watermark`]: its last
 //! entry and heartbeat in the store. If the watermark stays unchanged for its quiet period, B starts. If A was only cut off from the
@@ -29,7 +29,10 @@ pub(crate) struct StoreCheck {
 }
 
 impl StoreCheck {
-    /// Reads the store for the successor `cluster_id`. `restores` says whether self-restore is still enabled.
+    /// Reads the store on behalf of the successor `cluster_id`. `confirmation` has the watermarks that its restore has recorded. `restores`
+    /// says whether self-restore, in which servers restore their cluster without an operator, is still enabled.
+    ///
+    /// `Activity::Unknown` means that there is no evidence either way, and lets the server go on.
     pub async fn poll(&mut self, cluster_id: u64, confirmation: &Confirmation, store: Option<&BackupConfig>, restores: bool) -> Activity {
         let Some(store) = store else { return Activity::Unknown };
         if confirmation.watermarks.is_empty() {
@@ -59,7 +62,7 @@ impl StoreCheck {
 
     /// Interprets the store's `watermarks`. Returns `None` if the store has neither the successor nor any of the former clusters.
     fn judge(&mut self, cluster_id: u64, confirmation: &Confirmation, mut watermarks: Vec<Watermark>) -> Option<Activity> {
-        // Other members of the successor have passed this check, and have served.
+        // If the successor itself has written to the store, its other members have already passed this check.
         if watermarks.iter().any(|watermark| watermark.cluster_id == cluster_id) {
             return Some(Activity::Stopped);
         }
@@ -67,8 +70,8 @@ impl StoreCheck {
         watermarks.retain(|watermark| watermark.is_among(&confirmation.watermarks));
         let mut watch = Watch::of_final(&confirmation.watermarks, *self.since.get_or_insert_with(Instant::now));
         (!watermarks.is_empty()).then(|| match watch.observe(&watermarks) {
-            // Only a manual restore waits out the quiet period here. A recovery or a self-restore has already watched the store before it
-            // began.
+            // Only a manual restore waits out the quiet period here. A recovery or a self-restore has already waited for that long before
+            // it began.
             Activity::Wait(..) if confirmation.cause() != Cause::ManualRestore => Activity::Stopped,
             activity => activity,
         })

@@ -1,7 +1,11 @@
 //! Carries out a plan that an operator has confirmed, for `quorate node recover` and `quorate cluster recover`.
 //!
-//! The plan may be stale by the time the operator confirms it, so it is recomputed until the backup store has been quiet for long enough.
-//! The order is given only if the new plan gives up no more data than the confirmed plan. Each mode supplies a [`Transport`].
+//! The plan chooses a *side*, which is one version of the data. The *order* tells the node or member with that data to carry out the
+//! choice. Each mode supplies a [`Transport`] for it.
+//!
+//! The order has to wait until the clusters that are presumed lost have written nothing to the backup store for long enough; a [`Watch`]
+//! measures that. The plan may become stale meanwhile, so it is recomputed on each poll. The order is given only if the new plan gives up
+//! no more data than the one that the operator has confirmed.
 
 use std::time::Duration;
 
@@ -16,6 +20,7 @@ use crate::member::membership::promotion::{ineligible, reason};
 #[cfg(test)]
 mod tests;
 
+/// Reason codes of `Error::Ineligible`.
 pub(crate) const AMBIGUOUS: &str = "Ambiguous";
 pub(crate) const HAS_QUORUM: &str = "HasQuorum";
 pub(crate) const UNREACHABLE: &str = "Unreachable";
@@ -108,6 +113,7 @@ async fn try_order<T: Transport>(transport: &mut T, confirmed: &Plan, watch: &mu
     let Some((current, answers)) = transport.replan().await? else { return Ok(OrderStatus::Given) };
     let choice = current.choice.as_ref().ok_or_else(changed)?;
 
+    // The new plan has the current watermarks of the clusters that are presumed lost.
     match watch.observe(&choice.resolution.watermarks) {
         Activity::Wait(delay, _) => Ok(OrderStatus::Postponed(delay)),
         Activity::Running(evidence) => Err(ineligible(

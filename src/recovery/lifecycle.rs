@@ -1,5 +1,8 @@
 //! Decides whether a directory with data may start, must wait, is set aside, or is installed. It is pure, and the same for both modes.
 //!
+//! Data is *set aside* when its server joins another cluster: the files are moved to a subdirectory, and kept. A recovery first builds its
+//! new cluster in a separate directory. That *staged* cluster is *installed* when it takes the place of the current server.
+//!
 //! The caller starts with the [`Facts`] that it already has, and adds a fact whenever [`next_step`] asks for a [`Check`]. Safety depends on
 //! the order of the checks, and this design keeps that order in one place:
 //!
@@ -28,7 +31,7 @@ use super::confirm::Activity;
 #[cfg(test)]
 mod tests;
 
-/// How often a rollback asks whether the former cluster has been stopped.
+/// How often a server that was restored over its own directory (a *rollback*) asks whether the former cluster has been stopped.
 const ROLLBACK_POLL: Duration = Duration::from_secs(1);
 
 /// The owner of the directory.
@@ -68,8 +71,9 @@ pub(crate) enum Fate {
     Stays,
     /// A successor has all of the server's writes, except those whose loss an operator has accepted.
     Replaced,
-    /// The server's restored cluster must never serve. `has_met_predecessor` is set if the server has met the running cluster, and so knows
-    /// which cluster to join.
+    /// The server's restored cluster must never serve, because the cluster that it was to replace still runs. `is_manual` is set if an
+    /// operator made the restore. `has_met_predecessor` is set if the server has met the running cluster, and so knows which cluster to
+    /// join.
     Abandoned {
         reason: String,
         is_manual: bool,
@@ -141,8 +145,8 @@ pub(crate) fn next_step(facts: &Facts) -> Step {
         None => return Step::Check(Check::Log),
         Some(Fate::Stays) => {}
         Some(Fate::Replaced) => return Step::SetAside("another cluster has replaced its cluster".into()),
-        // A standalone member finds the running cluster through `initial-cluster`. An embedded node must have met the cluster that it is to
-        // join.
+        // After a restore that was not manual, the server joins the running cluster by itself, if it can find it. A standalone member finds
+        // it through `initial-cluster`. An embedded node must have met it.
         Some(Fate::Abandoned { reason, is_manual: false, has_met_predecessor })
             if *has_met_predecessor || facts.subject == Subject::Member =>
         {

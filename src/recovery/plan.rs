@@ -1,7 +1,12 @@
 //! Groups all surveyed data into sides, and decides what a recovery does. All of it is pure.
 //!
-//! A *side* is a source that has writes which the others lack, together with the copies that it makes redundant. If there is only one side,
-//! the plan chooses it. Otherwise the operator must name a side. [`choice`] then works out the action and the forks for that side.
+//! In a *survey*, the operator's command asks each node or member for its *sources*, the copies of data from which it could rebuild a
+//! cluster. A source is its server, a backup, or data that was *set aside*: the files that a former server left behind when it joined
+//! another cluster.
+//!
+//! A *side* is a source that has writes which the others lack, called its *head*, together with the copies that the head *covers*, or makes
+//! redundant. If there is only one side, the plan chooses it. Otherwise the operator must name a side. [`choice`] then works out the action
+//! and the forks for that side.
 //!
 //! For example, cluster A ran on a, b and c, and only c answers. Its log ends at entry 90, and the backup store has A's log up to entry
 //! 100. The backup has all of c's writes, so there is one side. That side has no quorum, so cluster B is [rebuilt](Action::Rebuild) from
@@ -52,7 +57,8 @@ pub(crate) struct Participant {
 /// One copy of a cluster's data.
 #[derive(Clone, Debug)]
 pub(crate) struct Candidate {
-    /// The participant that has this copy; `None` for a rival that is known only from a stored verdict.
+    /// The id of the participant that has this copy. `None` if the data is unreachable: the copy then stands for a rival that is known only
+    /// from a participant's stored verdict.
     pub holder: Option<u128>,
     pub holder_name: String,
     pub source: Source,
@@ -79,7 +85,7 @@ pub(crate) struct Side {
 pub(crate) enum Action {
     /// The side serves, and all other clusters join it by themselves.
     None,
-    /// The side has a quorum, and commits the resolution to its log.
+    /// The side has a quorum, and commits the operator's choice to its log.
     Keep,
     /// A new cluster is built from the side's head.
     Rebuild,
@@ -89,6 +95,8 @@ pub(crate) enum Action {
 pub(crate) struct Choice {
     pub side: Side,
     pub action: Action,
+    /// The record of the choice: a fork from each timeline that the side replaces, and the watermarks of the timelines that are presumed to
+    /// have stopped.
     pub resolution: Resolution,
 }
 
@@ -134,8 +142,8 @@ impl Candidate {
             return loss == Loss::None;
         }
 
-        // This copy may have more writes only because `other` has replaced it, as in a rollback. An operator has then accepted the loss of
-        // those writes, so they must not make this copy win again.
+        // `other` may have replaced this copy, as when an operator restores an older backup on purpose. This copy then has more writes, but
+        // the operator has accepted their loss, so they must not make it win again.
         if matches!(rule::loss(theirs, own), Loss::Chosen | Loss::Suffix) {
             return false;
         }
@@ -202,11 +210,15 @@ fn candidates(participants: &[Participant]) -> Vec<Candidate> {
             is_serving: false,
         };
         for source in &participant.sources {
+            // Release 0.1.4, or a member without `auto`, sends no log summary. Assume then that the last entry is a write, and that the
+            // cluster has none of the writes of its former clusters. Release 0.1.5 lists the clusters that it does not claim in a field of
+            // their own, which `without_separate` converts into unclaimed forks.
             let assumed = || LogSummary::assumed(*cluster_id, source.end, former_clusters);
             let log_summary = source.log_summary.clone().map_or_else(assumed, LogSummary::without_separate);
             let has_quorum = participant.is_in_majority && source.kind() == Kind::Server;
             all.push(Candidate { has_quorum, ..candidate(Some(*id), &participant.name, source.clone(), log_summary) });
         }
+        // Add the rivals, so that a diverged cluster forms a side even if none of its servers has answered.
         all.extend(
             participant.rivals.iter().filter_map(|rival| Some(candidate(None, &rival.name, Source::default(), rival.log_summary.clone()?))),
         );
@@ -276,8 +288,10 @@ fn sides(candidates: &[Candidate]) -> Vec<Side> {
         }
     }
 
-    // Set-aside writes that health reports form a side of their own only if there is exactly one other side, and that side is serving. So
-    // they never delay a rebuild. The operator can then keep the serving side to accept their loss, or choose them instead.
+    // A server that has joined a successor may have set aside writes that the successor lacks. If the cluster's health warns of that loss,
+    // the source has `is_reported` set. Make such a source a side, so that the operator can either accept the loss by keeping the serving
+    // side, or choose those writes instead. Do so only if the serving side is the only other one, so that these writes never delay a
+    // rebuild.
     if let [only] = heads[..]
         && only.is_serving
     {
@@ -369,8 +383,9 @@ impl Plan {
             }
         };
 
-        // Every watched timeline must still be visible. If the backup store fails during the watch, that is no evidence that a cluster has
-        // stopped.
+        // Before a rebuild, the command polls the backup store, to make sure that the timelines in `resolution.watermarks` no longer
+        // advance. Each of them must still be in the new plan. One that is missing could not be read, which is no evidence that its cluster
+        // has stopped.
         let is_watched = now.action != Action::Rebuild
             || before.resolution.watermarks.iter().all(|watermark| watermark.is_among(&now.resolution.watermarks));
         has_no_new_side && keeps_as_much && is_watched

@@ -1,5 +1,8 @@
-//! The work of the node or member that a plan has chosen: it stages a new cluster from one of its sources, and confirms that the plan still
-//! holds. Only then does the embedded or standalone mode install the result.
+//! The work of the node or member that a recovery's plan has chosen. The operator's command sends it an *order*, which names one of the
+//! *sources* that it has offered: its server, the files of a former server, or a backup.
+//!
+//! The node *stages* a new cluster from that source, which means that it builds the cluster in a separate directory, and confirms that the
+//! plan still holds. Only then does the embedded or standalone mode install the result in place of the current server.
 //!
 //! # Invariants
 //! - A failure leaves the node's existing data unchanged. So does a crash, because an order is never stored.
@@ -83,8 +86,8 @@ impl Rebuilder {
         Rebuilder { sources, state: Mutex::default(), ordered: Notify::new(), job: Arc::default() }
     }
 
-    /// Accepts an order to rebuild the cluster from an offered source. A repeated order has no further effect. `own` is the profile of
-    /// this node's server.
+    /// Accepts an order to rebuild the cluster from an offered source. A repeated order has no further effect. `resolution` is the
+    /// operator's decision, with the timelines to replace. `own` is the profile of this node's server.
     ///
     /// # Errors
     /// `Busy` if the last survey had no such source, or if the source's cluster has a quorum again.
@@ -102,6 +105,7 @@ impl Rebuilder {
             return Err(ineligible(reason::BUSY, "the server has a leader again"));
         }
 
+        // The takeover determines which clusters the new cluster claims, and which of their writes may be lost.
         let takeover = Takeover::recovery(resolution, store, offer.source.kind() == Kind::Backup);
         let order = Some(Order { offer, takeover });
         *state = State { order, is_rebuilding: true, failure: String::new() };
@@ -222,7 +226,8 @@ impl Rebuilder {
         }
     }
 
-    /// Applies the rule to this node's own server, as the other servers do when they meet the new cluster.
+    /// Decides whether the `new` cluster may replace this node's own server, by the same rule that the other servers apply when they meet
+    /// it. If the server has writes that are given up, saves them as a backup.
     async fn replace_server(&self, server: Option<&Arbiter>, new: &LogSummary) -> Fate {
         let Some(server) = server else { return Fate::Replaced };
         let Some(own) = server.readable_summary().await else { return Fate::Replaced };
@@ -246,6 +251,7 @@ fn build(Order { offer, takeover }: &Order, options: RestoreOptions, staging: &d
         Location::Directory(dir) => {
             let found = dir.save(&file)?;
             let end = found.recoverable.map(|contents| LogEnd { term: contents.term, index: contents.index });
+            // The survey read only the log. Saving has verified the state too, and may have recovered less than was offered.
             if end.map(LogEnd::rank) < offer.source.end.map(LogEnd::rank) {
                 return Ok(Built::Damaged { end, detail: found.damage.join("; ") });
             }

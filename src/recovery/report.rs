@@ -1,4 +1,6 @@
 //! A [plan](super::plan) as the operator sees it, in both modes.
+//!
+//! A *side* is one version of the data that a recovery could keep. There are several if clusters have diverged.
 
 use std::ops::RangeInclusive;
 use std::time::{Duration, SystemTime};
@@ -74,7 +76,7 @@ pub struct Outline {
     pub missing: Vec<String>,
     /// Descriptions of data that could not be considered.
     pub warnings: Vec<String>,
-    /// How long the backup store is watched before anything is changed.
+    /// How long the command polls the backup store before anything is changed, to make sure that the lost servers no longer write to it.
     pub watch: Duration,
 }
 
@@ -132,8 +134,8 @@ fn describe(side: &Side, plan: &Plan, sources: &[&Source]) -> RecoverySide {
     let revision = own.revision.max(head.revision);
     let is_range_known = revision > last_shared && !others().any(|other| other.shares_timeline(own));
 
-    // `revision` does not include entries that are only in the log. Without a quorum, a server cannot apply its uncommitted writes, and a
-    // backup's revision is only a lower bound.
+    // Whether `revision` covers all of the side's writes. It need not for a server without a quorum, which cannot apply its uncommitted
+    // entries. It never does for a backup, whose revision is only a lower bound.
     let has_all_applied = match head.kind() {
         Kind::Server => side.head.has_quorum() || own.last_write.is_none_or(|write| write.index <= own.committed),
         Kind::SetAside => true,

@@ -1,8 +1,9 @@
 //! The rule for two clusters that meet. It is pure, and asks three questions.
 //!
-//! 1. **Do both belong to one deployment?** They do if they are of one [family](crate::raft::timeline::forks), or list each other. Any
-//!    other cluster is a stranger, and has no effect. A [self-restored cluster](rests_on_self_restore) with its own list and its own backup
-//!    store is a stranger too.
+//! 1. **Do both belong to one deployment?** They do if they are of one [family](crate::raft::timeline::forks), or *list* each other: each
+//!    has the other's address in `JOIN`, `initial-cluster` or its membership. Any other cluster is a stranger, and has no effect. A cluster
+//!    whose servers have [restored it without an operator](rests_on_self_restore) is a stranger too, if it has its own list and its own
+//!    backup store.
 //! 2. **Does one claim the other's place?** Only then does a server ever join another cluster by itself.
 //! 3. **What would be lost, and who has a quorum?** A cluster has a quorum if a majority of its voters runs, with or without a leader.
 //!
@@ -10,9 +11,8 @@
 //! that would lose writes without an operator's consent. Otherwise the clusters have *diverged*: both keep their data, and at most one
 //! takes writes.
 //!
-//! Without a claim, neither side joins the other. A side without a quorum gives way to a side with a quorum, and if both have a quorum,
-//! both stop their writes. However, if only one of the two quorums has ever taken a write, and it lacks none of the other side's inherited
-//! writes, it keeps serving.
+//! Without a claim, neither side joins the other. If only one side has a quorum, the other side stops its writes. If both have a quorum,
+//! both stop, with one exception: a side keeps serving if the other has never taken a write, and has inherited none that the first lacks.
 //!
 //! For example, cluster A runs on a, b and c. An operator believes that a and b are lost, and recovers cluster B from c. If a returns with
 //! a write that had not reached c, it joins B and reports that write. If a and b were only cut off and have gone on writing, A and B both
@@ -26,6 +26,9 @@
 //! | [`is_empty`] | the cluster was bootstrapped, not restored, and this log has no write |
 //! | `has_majority` | the cluster has a quorum. Stays false if the cluster stopped for its successor while it had no quorum |
 //! | `has_recent_write` | the server has received a write since its process started, so its cluster has kept serving |
+//!
+//! In the functions below, the *keeper* is the copy of the data that would take the place of the other. A *rollback* is an operator's
+//! restore over a data directory of the earlier cluster.
 //!
 //! # Invariants
 //! - Terms and indexes are compared only within one timeline.
@@ -60,9 +63,9 @@ pub(crate) enum Verdict {
     Apart,
     /// This cluster goes on, and has all of the other cluster's writes, except those whose loss was accepted.
     Prevail,
-    /// This server sets its data aside, and joins the other cluster.
+    /// This server moves its data to a subdirectory, and joins the other cluster.
     Join(Loss),
-    /// This server's restored cluster must never serve.
+    /// This server's restored cluster must never serve, because a cluster that was presumed lost still runs.
     Abandon,
     /// All data stays in place, until an operator has chosen.
     Diverged { stops_writes: bool },
@@ -103,6 +106,7 @@ pub(crate) fn meet(own: &LogSummary, other: &LogSummary, meeting: Meeting) -> Ve
         return if meeting.other_is_running && must_have_stopped(own, other) { Verdict::Abandon } else { Verdict::Apart };
     }
     if succeeds(own, other) {
+        // This cluster is the successor. It stops only if the old cluster has a quorum, and so may have kept serving.
         return match loss(own, other) {
             Loss::Unaccepted => Verdict::Diverged { stops_writes: other.has_majority },
             _ => Verdict::Prevail,
@@ -126,7 +130,8 @@ fn meet_successor(own: &LogSummary, successor: &LogSummary) -> Verdict {
 /// The verdict when two clusters belong to one deployment but neither claims the other, for example after two independent recoveries.
 fn meet_without_claim(own: &LogSummary, other: &LogSummary, meeting: Meeting) -> Verdict {
     let lacks_writes = loss(own, other) == Loss::Unaccepted;
-    // A server without entries does not know its cluster's writes yet, and a new empty cluster may still dissolve by itself.
+    // Wait in two cases. A server without entries does not know its cluster's writes yet. And a new cluster that has never had a leader may
+    // still dissolve by itself, so it needs no verdict unless it lacks writes of the other.
     if own.end.is_none() || (!lacks_writes && !own.has_served()) {
         return Verdict::Apart;
     }
@@ -168,15 +173,15 @@ pub(crate) fn successor_in_store<'a>(own: &LogSummary, ends: &'a [LogSummary]) -
         return None;
     }
 
-    // A successor counts only if it has a write that this cluster lacks, so this cluster is the keeper in `loss`. Its log is taken as
-    // complete, because a server that lags gets the rest of its own timeline from its peers.
+    // A successor counts only if it has a write that this cluster lacks, so ask what would be lost if this cluster took the successor's
+    // place. Treat this server's log as endless for that: if it lags, it gets the rest of its own timeline from its peers.
     let whole = LogSummary { end: Some(LogEnd { term: u64::MAX, index: u64::MAX }), ..own.clone() };
     let is_successor = |end: &&LogSummary| succeeds(end, own) && forks_from(end, own).any(Fork::is_claim);
     ends.iter().filter(is_successor).find(|end| loss(&whole, end) != Loss::None)
 }
 
-/// Describes a cluster that `staged` presumes lost, but that has a quorum. That cluster may have returned during the recovery, or may be
-/// unreachable only for the operator.
+/// Describes a cluster that has a quorum, although `staged`, the new cluster of a recovery, presumes it lost. That cluster may have
+/// returned during the recovery, or may be unreachable only for the operator.
 pub(crate) fn running_predecessor(staged: &LogSummary, others: &[ServerProfile]) -> Option<String> {
     let abandons = |other: &&ServerProfile| {
         other.log_summary.as_ref().is_some_and(|it| meet(staged, it, Meeting::with(other, false)) == Verdict::Abandon)
@@ -227,8 +232,8 @@ pub(crate) fn is_chosen_over(keeper: &LogSummary, other: &LogSummary) -> bool {
     succeeds(keeper, other) && forks_from(keeper, other).any(|fork| fork.consent() == Consent::All)
 }
 
-/// Whether an operator has yet to acknowledge the loss of the set-aside writes in `suffix`. False if `keeper` does not replace their
-/// cluster, for example because that cluster was kept after all.
+/// Whether an operator has yet to acknowledge the loss of the writes in `suffix`, the data that a server left behind when it joined a
+/// successor. False if `keeper` does not replace that server's old cluster, for example because that cluster was kept after all.
 pub(crate) fn is_suffix_unacknowledged(keeper: &LogSummary, suffix: &LogSummary) -> bool {
     // Check the fork's consent too, because `loss` sees only the readable part of a damaged suffix, which may show no loss.
     let is_left_behind = forks_from(keeper, suffix).any(|fork| fork.consent() == Consent::LostSuffix) || loss(keeper, suffix) != Loss::None;
@@ -247,7 +252,8 @@ pub(crate) fn loss(keeper: &LogSummary, other: &LogSummary) -> Loss {
     let mut worst = loss_on_timeline(keeper, other);
 
     // `other` also holds the writes of its ancestors. A keeper that has any entry of `other`'s timeline has those writes too. Any other
-    // keeper must be checked against each ancestor. A fork's index is the last entry that the keeper has of that timeline.
+    // keeper must be checked against each ancestor, up to the entry at which `other` forked from it. A fork with index 0 means that no
+    // entry of that timeline was kept.
     let shares_an_entry = keeper.shares_timeline(other) || forks_from(keeper, other).any(|fork| fork.index > 0);
     if !shares_an_entry {
         for &Fork { cluster_id, timeline, term, index, .. } in other.forks.iter().filter(|fork| fork.is_ancestor) {
@@ -285,9 +291,9 @@ fn loss_on_timeline(keeper: &LogSummary, other: &LogSummary) -> Loss {
     }
 
     let at_fork = |fork: &Fork| {
-        // The consent is for the last writes before a disaster. It does not cover a server that has kept serving. Writes of a later term
-        // may be from after the disaster too, so the consent covers them only if the successor was built from a backup, and the old cluster
-        // has no quorum.
+        // `Consent::LostSuffix` is for the last writes before a disaster. It does not cover a server that has kept serving. Writes of a
+        // later term than the fork's may be from after the disaster too. The consent covers those only if the old cluster has no quorum,
+        // and the successor was built from a backup, which may predate any number of elections (`covers_later_terms`).
         let is_of_later_term = fork.term != 0 && write.term > fork.term;
         let is_beyond_suffix = other.has_recent_write || (is_of_later_term && (other.has_majority || !fork.covers_later_terms));
         if includes_write(LogEnd { term: fork.term, index: fork.index }) {

@@ -12,10 +12,10 @@ use crate::storage::wal::Wal;
 use crate::storage::{files, log_dir, verdict_file, wal};
 use crate::util::shortage::if_usable;
 
-/// The name prefix of the backups that hold the data of a side that was given up.
+/// The name prefix of the backups that a server makes of its own data, before it joins a cluster that lacks some of that data.
 pub(super) const GIVEN_UP: &str = "given-up-";
 
-/// The files of a server, in use or set aside.
+/// The files of a server. They are either in use, or were *set aside*: moved to a subdirectory when the server was replaced.
 #[derive(Clone, Debug)]
 pub(crate) struct ServerDir {
     /// The name shown to the operator: the name of an entry in the data directory.
@@ -73,7 +73,8 @@ impl ServerDir {
 
         let Some((log, _)) = if_usable(self.readable_log())? else { return Ok(None) };
         let log_summary = LogSummary::of_log(file.cluster_id, &timeline.unwrap_or_default(), &log, 0, None);
-        // For a loss that health reports, keep the fact that the server was still taking writes: a rollback does not acknowledge those.
+        // `lost_writes` is set if the cluster's health has to warn that these writes are lost. Then also pass on whether the server was
+        // still taking writes, because in that case a restore over the cluster's directories does not count as consent to the loss.
         let has_recent_write = file.has_recent_write && !file.lost_writes.is_empty();
         Ok(log_summary.end.is_some().then_some(LogSummary { has_recent_write, ..log_summary }))
     }
@@ -100,8 +101,8 @@ impl ServerDir {
         Ok(None)
     }
 
-    /// Saves a side that is given up as a backup in `data_dir`. Returns the file and its revision. A failure is only logged, because the
-    /// server's files are kept too.
+    /// Saves the data that this server gives up as a backup in `data_dir`. Returns the file and its revision. A failure is only logged,
+    /// because the server's files are kept too.
     pub(super) fn save_given_up(&self, log_summary: &LogSummary, data_dir: &Path) -> Option<(PathBuf, i64)> {
         let file = given_up_file(log_summary, data_dir);
         let save = || {

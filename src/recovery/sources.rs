@@ -1,4 +1,7 @@
-//! The data from which one node or member could rebuild a cluster: its server, the servers that it has set aside, and its backup store.
+//! The *sources* from which one node or member could rebuild a cluster: its server, its backup store, and the servers that it has *set
+//! aside*. Those are the files of its former servers, which it moved to subdirectories when it joined another cluster.
+//!
+//! The operator's command asks for the sources in a *survey*, and may then send an *order* to rebuild from one of them.
 //!
 //! # Invariants
 //! - An order can name only a source of the last survey, and never a path.
@@ -23,8 +26,8 @@ use crate::runtime::environment;
 use crate::util::log_limiter::LogLimiter;
 use crate::util::sync::lock;
 
-/// How long a meeting waits for the list of clusters in the backup store, and how long that list is reused. A slower read continues in the
-/// background, and a later meeting uses its result.
+/// How long the check of another server's profile waits for the list of clusters in the backup store, and how long that list is reused. A
+/// slower read continues in the background, and a later check uses its result.
 const CLUSTERS_TIMEOUT: Duration = Duration::from_secs(1);
 const CLUSTERS_AGE_MAX: Duration = Duration::from_secs(5);
 
@@ -110,8 +113,11 @@ impl Sources {
         self.find_lost_suffixes().await;
     }
 
-    /// Whether two clusters that do not list each other are strangers. They are if only a [self-restore](rule::rests_on_self_restore)
-    /// relates them, and the claimed cluster's backup store has no backup of the self-restored cluster.
+    /// Whether two clusters that do not have each other's addresses in their lists are strangers.
+    ///
+    /// A staging cluster that restores itself from a copy of another cluster's backups claims that cluster, just as a real successor does.
+    /// So the two are strangers if only such a [self-restore](rule::rests_on_self_restore) relates them, and the claimed cluster's backup
+    /// store has no backup of the self-restored cluster.
     pub async fn is_foreign_self_restore(&self, own: &ServerProfile, other: &ServerProfile) -> bool {
         let has_self_restored = |claimant: &ServerProfile, claimed: &ServerProfile| {
             let family: Vec<u64> = claimed.log_summary.iter().flat_map(LogSummary::family).chain([claimed.cluster_id]).collect();
@@ -255,8 +261,8 @@ impl Sources {
         }
     }
 
-    /// Describes the lost suffixes that are still unacknowledged. An operator acknowledges them by choosing the cluster with the log
-    /// summary `current`.
+    /// Describes the lost suffixes that are still unacknowledged, for a health warning. An operator acknowledges them by keeping the
+    /// present cluster in a recovery. `current` is that cluster's log summary.
     pub fn unacknowledged_suffixes(&self, current: &LogSummary) -> Option<String> {
         let state = lock(&self.state);
         let open = state.lost_suffixes.iter().filter(|(suffix, _)| rule::is_suffix_unacknowledged(current, suffix));
@@ -271,7 +277,8 @@ fn with_verdicts(dirs: Vec<ServerDir>) -> Result<impl Iterator<Item = (ServerDir
     Ok(read?.into_iter().flatten())
 }
 
-/// The source that a set-aside server offers; `None` if its cluster was abandoned, or has never served.
+/// The source that a set-aside server offers. `None` if its cluster has never had a leader, or was abandoned: it was restored while the
+/// cluster that it was to replace still ran.
 fn read_copy((dir, file): (ServerDir, VerdictFile)) -> Result<Option<Offer>> {
     if !file.abandoned.is_empty() {
         return Ok(None);
@@ -280,7 +287,7 @@ fn read_copy((dir, file): (ServerDir, VerdictFile)) -> Result<Option<Offer>> {
     let revision = dir.given_up_revision(&log_summary)?.unwrap_or(0);
     let mut offer = Offer::of_directory(Kind::SetAside, dir, log_summary);
     offer.source.revision = revision;
-    // Health warns of the lost writes that a verdict file names.
+    // Tell the plan whether the cluster's health warns of this source's lost writes, which it does if the verdict file names any.
     offer.source.is_reported = !file.lost_writes.is_empty();
     Ok(Some(offer))
 }

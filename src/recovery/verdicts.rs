@@ -32,7 +32,7 @@ const RIVALS_MAX: usize = 16;
 #[derive(Clone, Debug, Default)]
 pub(super) struct Verdicts {
     pub file: VerdictFile,
-    /// The summary of the log alone.
+    /// The summary of the log alone, without the facts that `log_summary` adds. `None` until the log has been read, or if that has failed.
     pub log: Option<LogSummary>,
     /// Whether the log is damaged or missing, and so may have entries beyond the readable ones.
     pub is_cut_short: bool,
@@ -44,7 +44,8 @@ pub(super) struct Verdicts {
     pub has_majority: bool,
     /// The voters known to be running. Other voters are tracked only while this server has no leader.
     pub running_voters: Vec<u64>,
-    /// For an embedded node: the list `adopts` in its cluster record, which names the clusters that this cluster replaces.
+    /// For an embedded node: the clusters that this cluster replaces, according to the node's cluster record. Earlier releases stored
+    /// claims only there, so this list corrects the claims in the forks.
     pub adopted: Option<Vec<u64>>,
 }
 
@@ -76,7 +77,8 @@ impl Verdicts {
         Some(log_summary)
     }
 
-    /// The server's description of itself, except for `name` and `has_quorum`, which the arbiter fills in.
+    /// The server's description of itself, except for `name` and `has_quorum`, which the arbiter fills in. `with_separate` repeats the
+    /// unclaimed clusters in the field that release 0.1.5 reads.
     pub fn profile(&self) -> ServerProfile {
         ServerProfile {
             cluster_id: self.file.cluster_id,
@@ -137,7 +139,8 @@ impl Verdicts {
     /// Copies the rivals of another server of this cluster, so that the whole cluster stops together.
     pub fn adopt(&mut self, peer: &ServerProfile) {
         let own = self.log_summary().unwrap_or_default();
-        // A peer that has just started has not read its log yet. Its next profile says whether it had a majority.
+        // A peer that has just started has not read its log yet, and sends no summary. Assume that it had no majority when it met the
+        // rival; its next profile corrects that.
         let witness = peer.log_summary.clone().unwrap_or_else(|| LogSummary { has_majority: false, ..own.clone() });
         for rival in &peer.rivals {
             // Skip settled rivals: the peer may not have applied the entry that settles them yet.
@@ -151,6 +154,7 @@ impl Verdicts {
     /// rival.
     fn add_rival(&mut self, rival: &Rival, witness: &LogSummary) {
         let last_write = |rival: &Rival| rival.log_summary.as_ref().and_then(|log_summary| log_summary.last_write).map(LogEnd::rank);
+        // Store whether this cluster was serving, and had a majority, at the meeting. Otherwise a restart could change the verdict.
         self.file.has_recent_write |= witness.has_recent_write;
         self.file.had_majority |= rival.stops_writes && witness.has_majority;
 
@@ -192,17 +196,20 @@ impl Verdicts {
             self.file.had_majority = false;
         }
 
-        // The confirmation and the abandonment only guard a restored cluster's first start, so both are obsolete once it has served. Even
-        // an abandoned cluster may have served, if it was started by an earlier release, which ignores this file.
+        // `confirmation` holds the conditions for a restored cluster's first start, and `abandoned` the reason why it must not start. Both
+        // are obsolete once the cluster has served. Even an abandoned cluster may have served, if it was started by an earlier release,
+        // which ignores this file.
         if self.log.as_ref().is_some_and(LogSummary::has_served) {
             self.file.confirmation = None;
             self.file.abandoned.clear();
         }
     }
 
-    /// Looks for a cluster that this server would [roll back while it serves](rule::is_premature_rollback), and returns the evidence. If
-    /// this server is the rollback's sole voter, the rollback is abandoned; otherwise it would win at the old cluster's next restart. If
-    /// there are several voters, this server may wait until the others are restored too.
+    /// For a server that an operator has restored over its old directory (a *rollback*): returns the evidence if the old cluster
+    /// [still serves](rule::is_premature_rollback).
+    ///
+    /// If this server is the rollback's sole voter, the rollback is abandoned, because it would otherwise win at the old cluster's next
+    /// restart. If there are several voters, this server may wait until the others are restored too.
     pub fn check_rollback(&mut self, others: &[ServerProfile], is_sole_voter: bool) -> Option<String> {
         let own = self.log_summary().filter(|_| self.is_manual_restore())?;
         let ServerProfile { cluster_id, name, .. } = others.iter().find(|other| rule::is_premature_rollback(&own, other))?;
@@ -217,6 +224,7 @@ impl Verdicts {
         self.file.confirmation.as_ref().is_some_and(|confirmation| confirmation.cause() == Cause::ManualRestore)
     }
 
+    /// Records that this server's restored cluster must never serve, because the cluster that it was to replace still runs.
     pub fn abandon(&mut self, evidence: &str) {
         if self.file.abandoned.is_empty() {
             environment::count("abandoned");

@@ -47,7 +47,7 @@ pub(crate) enum IdScheme {
     Sha256,
 }
 
-/// The information that a client receives when it is promoted to a member.
+/// The information that a client node of the embedded mode receives when it is promoted to a member.
 #[derive(Clone, Debug)]
 pub(crate) struct Promotion {
     /// The promoted node's member id, and the id of the cluster.
@@ -135,8 +135,8 @@ pub(crate) fn bootstrap_identity(config: &Config, peer_urls: &[Url], ids: IdSche
         cluster_id: ids.cluster_id(members.iter().map(|(id, ..)| *id).collect()),
         member_id: *member_id,
         name: config.name.clone(),
-        // A `joined` member never bootstraps from derived ids. That matters if the ids were given: they are not stored, so a later start
-        // would derive different ones.
+        // With `initial-cluster-state=auto` the ids are given instead of derived, and are not stored. If the first start were interrupted,
+        // the next one would derive different ids, and bootstrap from those. Marking the member as `joined` prevents that.
         joined: !config.member_ids.is_empty(),
         incarnation: 0,
     })
@@ -294,7 +294,7 @@ fn find_member(config: &Config, configured: &[(String, Vec<Url>)], reply: &Membe
 
 /// The identity of a process that joins as `member`.
 fn joined(config: &Config, reply: &MembersResponse, member: &ListedMember) -> Result<Identity> {
-    // A member publishes its name when it first runs, and votes only after it has started.
+    // A member publishes its name when it first runs, and gets its vote only after it has started. Either shows that it has run before.
     if member.published || member.votes {
         return Err(bootstrapped(member.id));
     }

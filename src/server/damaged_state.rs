@@ -1,4 +1,5 @@
-//! Replaces a state that is found damaged at startup: fetches a snapshot from another member, and sets the old state aside.
+//! Replaces a state that is found damaged at startup: fetches a snapshot from another member, and *sets the old state aside* by renaming
+//! its directory.
 //!
 //! The state is the result of applying the log. If it is lost or damaged, a single member can only refuse to start, because its log does
 //! not go back far enough. A member with peers can get a state from a peer:
@@ -68,7 +69,8 @@ pub(super) fn peer_urls(dir: &DataDir, config: &Config, identity: &Identity) -> 
     }
 }
 
-/// Adds the remedy to an error about a damaged log, if there are other members. The status of an embedded node has its own remedy.
+/// Adds the remedy to an error about a damaged log, if there are other members. An embedded node's error is left unchanged, because its
+/// status page gives another remedy.
 pub(super) fn explain_lost_log(err: Error, config: &Config, is_embedded: bool, peers: &[String], identity: &Identity) -> Error {
     match err {
         Error::Corrupt { path, offset, what } if !peers.is_empty() && !is_embedded => {
@@ -151,6 +153,7 @@ pub(super) async fn replace_state(
     }
     opener.counters.state_rebuilds.inc();
 
+    // If no entry was purged, no snapshot is needed: Raft applies the whole log to an empty state.
     let Some(purged) = log.purged else {
         tracing::info!("the log is complete: rebuilding the state from it alone");
         return set_aside(dir, had_state);

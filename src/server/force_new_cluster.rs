@@ -30,7 +30,7 @@ use crate::storage::dir::DataDir;
 use crate::storage::wal::Wal;
 
 /// Makes this member the sole member of a new cluster. `membership` is the latest membership in the directory. Returns whether the
-/// directory has a new cluster id; it has not if the member was alone already, or if the flag was applied before.
+/// directory has a new cluster id: false if the member was alone already, or if the flag was applied before.
 ///
 /// # Errors
 /// `Config` if the responding members form a majority with this member; `Removed`; `Io`.
@@ -45,7 +45,8 @@ pub(super) async fn leave_others(dir: &mut DataDir, wal: &Wal, membership: &Memb
 
     let mut identity = dir.identity().cloned().ok_or_else(|| Error::Failed("the data directory has no identity".into()))?;
     if membership.nodes().all(|(id, _)| *id == identity.member_id) {
-        // The member is alone, or is starting for the first time. Members that join later are kept.
+        // The member is alone, or is starting for the first time. Mark the flag as applied anyway, so that a later start does not drop the
+        // members that have joined by then.
         dir.set_forced(true)?;
         return Ok(false);
     }

@@ -36,7 +36,7 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 /// How often an unchanged reason for waiting is logged.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Which program responds at a member's peer URLs. If its URLs differ, the variant that is listed last counts.
+/// Which program responds at a member's peer URLs. If its URLs give different results, the variant that is declared last wins.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Peer {
     Unreachable,
@@ -176,7 +176,7 @@ async fn wait_for_peers(
     }
 }
 
-/// Whether a quorum of the cluster confirms that it has no member with this directory's id, nor another at its URLs.
+/// Whether this member was removed: a peer's member list, read linearizably (`newest`), has neither this directory's id nor its URLs.
 async fn is_removed(etcd: &EtcdDirectory, connector: &ChannelConnector) -> bool {
     let (own, others): (Vec<_>, Vec<_>) = etcd.members.members.iter().partition(|(id, _)| **id == etcd.member_id);
     let is_own = |listed: &ListedMember| listed.id == etcd.member_id || own.iter().any(|(_, own)| own.peer_urls == listed.peer_urls);
@@ -197,7 +197,8 @@ async fn probe(url: &str, etcd: &EtcdDirectory, id: u64, connector: &ChannelConn
     }
 }
 
-/// Whether a reply is from the member `id`, and lists the member `own`. Earlier releases send the id 0, and no list until they serve.
+/// Whether a reply is from the member `id`, and lists the member `own`. Earlier releases send 0 as their id, and an empty list until they
+/// serve, so less is required of them.
 fn confirms(reply: &MembersResponse, id: u64, own: u64) -> bool {
     let lists = |id| reply.members.iter().any(|member| member.id == id);
     match reply.member_id {

@@ -69,7 +69,8 @@ pub(super) fn gauges(member: Arc<Member>, limits: [Arc<Limits>; 3], compacted_at
     })
 }
 
-/// Returns the function that reads the conditions for writes. It does not keep the [`Member`] alive.
+/// Returns the function that reads the gauges for whatever blocks or slows writes, such as alarms and backlogs. It does not keep the
+/// [`Member`] alive.
 pub(super) fn write_gauges(member: &Arc<Member>) -> Arc<dyn Fn() -> WriteGauges + Send + Sync> {
     let member = Arc::downgrade(member);
     Arc::new(move || {

@@ -91,7 +91,7 @@ struct ClientApps {
 }
 
 impl OpenMember {
-    /// Opens the listeners and begins to serve: first the peers, and after the check for corruption the clients.
+    /// Opens the listeners and begins to serve. Peers are served first, and clients only after the check for corruption.
     pub(super) async fn listen(
         &self,
         config: &Config,
@@ -150,8 +150,8 @@ impl OpenMember {
         for listener in client_http {
             serving.push(Serving::start_on(threads.clone(), listener, limits.client.clone(), apps.client_http.clone()));
         }
-        // Keep metrics out of `threads`. It gives the member's own thread to one connection, and a scraper's permanent connection would
-        // take that place from the first client.
+        // Do not serve the monitoring port on `threads`. That pool runs one connection on the member's own thread, and a scraper's
+        // permanent connection would take that place from the first client.
         for listener in monitoring {
             serving.push(Serving::start(listener, limits.monitoring.clone(), apps.monitoring.clone()));
         }
@@ -251,7 +251,7 @@ impl OpenMember {
 
         // With a separate HTTP port, the client port serves only gRPC, as in etcd.
         let shared_http = if config.listen_client_http_urls.is_empty() { client_http.http.clone() } else { None };
-        // As the `gate`, the member turns gRPC clients away during its startup delay.
+        // The `gate` turns gRPC clients away while the member has a startup delay, for example until a new member has caught up.
         let client = App { grpc: Some(grpc), http: shared_http, gate: Some(self.member.clone()), ..App::default() };
 
         // The monitoring port accepts any host name, and its status page needs no login.

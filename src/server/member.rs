@@ -43,8 +43,9 @@ pub(super) mod client_port;
 #[cfg(feature = "testing")]
 pub(super) mod memory;
 
-/// The source of the identity of a member without data. `Founder` and `Promoted` are servers of embedded nodes; their [`OtherVotersAt`]
-/// reveals a data directory that was rolled back to a time when the member was the only voter.
+/// Where a member without data gets its identity. `Founder` and `Promoted` are servers of embedded nodes. Their [`OtherVotersAt`] is the
+/// node's record that the cluster has had other voters. It reveals a data directory that was rolled back to a time when this member was the
+/// only voter, and would elect itself.
 #[derive(Clone, Debug)]
 pub(crate) enum Origin {
     /// The identity is derived from the configuration.
@@ -129,13 +130,15 @@ impl OpenMember {
         let Storage { clock, wal, history, metrics, machine } =
             Box::pin(open_storage(config, origin, &dir, &identity, connector.clone(), cancellation)).await?;
 
-        // The state has passed its checks: keep its files as they are now, and clear the marker of a rebuild.
+        // The state has passed its checks. Until `accept`, closing it would restore its original files. Also clear the marker that says
+        // that a damaged state is being rebuilt.
         machine.store().history().backend().accept()?;
         dir.set_rebuilt()?;
         // Mark the log as this member's. If the disk is full, the next start does that instead.
         ignore_full_disk(dir.claim_log())?;
 
         let membership = Self::checked_membership(config, origin, &identity, &wal, &machine)?;
+        // Refuse the directory of another member or another cluster. A member that cannot have a write yet has nothing to protect.
         if matches!(origin, Origin::Configured) && !config.force_new_cluster && !is_blank(&identity, &wal, &machine) {
             super::misplaced::check(config, &identity, &membership, &connector).await?;
         }
@@ -196,7 +199,8 @@ impl OpenMember {
 
         let mut identity = dir.identity().cloned().ok_or_else(|| Error::Failed("the data directory has no identity".into()))?;
         if identity.incarnation == 0 {
-            // The directory is new, or was created by a release without incarnations.
+            // The incarnation is a random id of the directory, by which peers notice a member that returns without its data. It is missing
+            // if the directory is new, or was created by an earlier release.
             identity.incarnation = rand::random::<u64>().max(1);
             dir.set_identity(identity.clone())?;
         }
@@ -295,8 +299,8 @@ impl OpenMember {
         let raft = Box::pin(Raft::new(identity.member_id, raft_config, network.clone(), log_store, applier)).await;
         let raft = raft.map_err(|err| wal.failed().unwrap_or(Error::failed(err)))?;
 
-        // A new log gets the initial membership, unless the member joins an existing cluster. A member that bootstraps with given ids is
-        // marked as `joined` too; see `bootstrap_identity`.
+        // A new log gets the initial membership, unless the member joins an existing cluster. There is one exception: with
+        // `initial-cluster-state=auto`, the member that bootstraps is marked as `joined` too, and is recognized by having `member_ids`.
         let initialized = Box::pin(raft.is_initialized()).await.map_err(Error::failed)?;
         if !initialized && (!identity.joined || !config.member_ids.is_empty()) {
             let members = initial_membership(config, &identity)?;
@@ -433,8 +437,9 @@ async fn open_storage(
     Ok(Storage { clock, wal, history, metrics, machine })
 }
 
-/// Whether a member that was given its id has yet to receive an entry that could hold a write. Entry 0 is the initial membership. Entry 1
-/// is either the first leader's empty entry or the state from an automatic restore, and such a restore can be repeated.
+/// Whether a member is *blank*: it was given its id instead of deriving it, and has yet to receive an entry that could hold a write. Entry
+/// 0 is the initial membership. Entry 1 is either the first leader's empty entry or the state from an automatic restore, and such a restore
+/// can be repeated.
 pub(crate) fn is_blank(identity: &Identity, wal: &Wal, machine: &StateMachine) -> bool {
     let last = wal.log_state().last.map(|id| id.index).max(machine.applied_log_id().map(|id| id.index));
     identity.joined && last <= Some(1)

@@ -15,7 +15,8 @@
 //! [recovery](crate::recovery) compares the two clusters by their writes.
 //!
 //! # Invariants
-//! - A directory is never treated as foreign if a member of its own cluster responds, or merely because of `force-new-cluster`.
+//! - A directory is never taken for another cluster's if a member of its own cluster responds. The new id that `force-new-cluster` gives a
+//!   cluster is no reason either.
 //! - Members that are down prove nothing. If they later come up as another cluster, both sides reject and log each other's calls.
 
 use std::collections::BTreeSet;

@@ -9,9 +9,9 @@
 //! numbers as names until they publish their own.
 //!
 //! # Invariants
-//! - A failed lookup never shortens the list, because members with different lists would bootstrap different clusters. Both services are
-//!   taken from the same name of the search list, and a record whose host has no address yet is kept.
-//!   If the lookup of either service fails there, the member exits. A name server's refusal counts as "no records".
+//! - A failed lookup never shortens the list of members, because members with different lists would bootstrap different clusters. Both
+//!   services are taken from the same domain of the resolver's search list, and the member exits if the lookup of either fails there. A
+//!   name server's refusal is not a failure, but counts as "no records". A record whose host has no address yet is kept.
 
 use std::io;
 

@@ -86,7 +86,8 @@ impl MemberStatus {
         WriteAccess::update(&mut lock(&self.access), refusal).clone()
     }
 
-    /// The write access to report. In an embedded node this is the result of the node's probes, because the host relies on that result.
+    /// The write access to report. An embedded node probes the cluster periodically, and its host relies on the result, so a node's member
+    /// reports that result.
     ///
     /// The probes tolerate a short outage. So if they still succeed while this member refuses writes, the refusal is reported, unless the
     /// node sends its requests to other servers.

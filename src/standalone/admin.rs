@@ -1,6 +1,8 @@
 //! The commands `quorate cluster shrink` and `quorate cluster recover`.
 //!
 //! They take a member's settings, and call the peer ports. So they need the cluster's token, but neither a password nor a quorum.
+//!
+//! The *listed* members are those in the command's `initial-cluster`. A *survey* sends the same request to all members that are known.
 
 use std::time::Duration;
 
@@ -67,6 +69,7 @@ impl ClusterAdmin {
     /// Asks the listed members, and then any further members that their answers or the previous list name.
     async fn survey(&self, order: Option<Order>) -> Vec<Answer> {
         let mut answers = self.caller.survey(&self.listed, order.clone()).await;
+        // An address may have been reused by another deployment. Discard its answer, so that its members are not asked too.
         let urls: Vec<String> = self.listed.iter().chain(&self.previous).flat_map(|peer| peer.peer_urls.clone()).collect();
         decision::dismiss_strangers(&mut answers, &urls);
 
@@ -130,7 +133,8 @@ impl ClusterAdmin {
             }
 
             // Find the member with the newest log, which knows the latest membership. Ignore the members of a replaced cluster: they are
-            // about to leave, and their terms do not compare with the successor's.
+            // about to leave, and their terms do not compare with the successor's. `holders` returns the running members that have data and
+            // no successor. It fails if they belong to unrelated clusters, which is reported further down.
             let current_cluster = decision::holders(&answers).ok().and_then(|holders| Some(holders.first()?.1.cluster_id));
             let members = || {
                 let running = answers.iter().filter_map(Answer::running);
@@ -146,8 +150,9 @@ impl ClusterAdmin {
                 return Err(format!("cannot shrink the cluster: {}", obstacle.as_deref().unwrap_or("it makes no progress")));
             }
 
-            // If no member answers, the command may succeed only if no unlisted member is known: such a member is about to be stopped, and
-            // may have the only data. `survey` returns extra answers for the unlisted members that it has heard of.
+            // `allows_unreachable` lets the command succeed if no member answers. That is unsafe if an unlisted member is known: the
+            // operator is about to stop it, and it may have the only data. `survey` returns extra answers for the unlisted members that it
+            // has heard of.
             let knows_unlisted = has_ever_had_unlisted || answers.len() != self.listed.len();
             let allows_silence = allows_unreachable && !knows_unlisted;
 

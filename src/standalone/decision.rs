@@ -2,6 +2,9 @@
 //!
 //! A member is *blank* until it receives its first entry that could hold a write. A running member that is not blank is a *holder* of its
 //! cluster's data.
+//!
+//! A process is *empty* if its data directory has no member. The member that bootstraps a cluster asks each empty process to *reserve* a
+//! random id, which the process keeps in memory, and which becomes its member id.
 
 use super::peers::Answer;
 use crate::proto::recovery::{LogSummary, ServerProfile};
@@ -77,8 +80,9 @@ pub(super) fn next_step(name: &str, own: Option<&Empty>, answers: &[Answer]) -> 
 /// Discards the answers from members of other deployments that happen to have the same token. `urls` are the peer URLs known to the caller,
 /// which has no data.
 ///
-/// A member belongs to the deployment if it lists one of `urls`, or is of one family with a member that does. If no member lists any of
-/// `urls`, as while a cluster grows, a member must instead have the name that the caller lists for it.
+/// A member belongs to the deployment if its `initial-cluster` or its membership has one of `urls`, or if it is of one family with such a
+/// member. While a cluster grows, no member may know any of `urls` yet. A member then belongs if it has the name that the caller's list
+/// gives for its address.
 pub(super) fn dismiss_strangers(answers: &mut [Answer], urls: &[String]) {
     let family = |profile: ServerProfile| -> Vec<u64> {
         profile.log_summary.iter().flat_map(LogSummary::family).chain([profile.cluster_id]).collect()
@@ -106,6 +110,7 @@ fn obstacle(own: &Empty, Answer { peer: Peer { name, .. }, state, .. }: &Answer)
         }
         Ok(State::Removed(_)) => has_former_data(name),
         Ok(State::Joining(_) | State::Starting(_) | State::Running(_)) => format!("{name} is starting"),
+        // A bug that only the simulation injects, to prove that its checks find it.
         Err(_) if has_fault(Fault::SilentMembersIgnored) => return None,
         Err(why) => format!("{name} does not answer ({why})"),
     })
@@ -152,7 +157,8 @@ pub(super) fn is_removed(cluster_id: u64, answers: &[Answer]) -> bool {
     answers.iter().filter_map(Answer::running).any(|peer| peer.cluster_id == cluster_id && peer.leader != 0 && peer.is_caller_removed)
 }
 
-/// Whether a member has nothing to lose, and waits for a cluster that will not form: its bootstrap or its join was interrupted.
+/// Whether the member `own` has nothing to lose, and waits for a cluster that will never form, because its bootstrap or its join was
+/// interrupted.
 pub(super) fn is_stranded(own: &Running, answers: &[Answer]) -> bool {
     let running = answers.iter().filter_map(Answer::running).chain([own]);
     let (peers, strangers): (Vec<_>, Vec<_>) = running.partition(|member| member.cluster_id == own.cluster_id);
@@ -168,7 +174,8 @@ pub(super) fn is_stranded(own: &Running, answers: &[Answer]) -> bool {
         return false;
     }
 
-    // The cluster can form only if a majority of its voters runs, or is empty and still holds its reserved id.
+    // The cluster can form only if a majority of its voters are present. A voter is present if it runs, or if an empty process still holds
+    // its reserved id.
     let present: Vec<u64> = peers.iter().map(|peer| peer.member_id).chain(answers.iter().filter_map(Answer::reserved_id)).collect();
     !peers.iter().any(|peer| has_majority(&peer.membership, &present))
 }

@@ -2,6 +2,8 @@
 //!
 //! The directory is locked only during a change, and read anew for each decision. So a disk that is mounted late, or a restore by the
 //! operator, ends a member's wait.
+//!
+//! The data of a former member is *set aside*: it is moved to a subdirectory `old-<time>`, and kept.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -18,7 +20,8 @@ use crate::util::shortage::if_usable;
 /// The file in `member` that exists until a new member may serve its first client.
 const FIRST_START: &str = "first-start";
 
-/// The file in `member` with the id of a cluster that this empty member has seen running in its backup store.
+/// The file in `member` with the id of a cluster that was seen writing to the backup store while this member had no data. The member must
+/// not restore that cluster by itself, even after a restart.
 const SEEN_RUNNING: &str = "seen-running";
 
 /// A recovery stages its member in `RECOVERING`, and renames that directory to `RECOVERED` once it is confirmed. After the rename, every
@@ -56,7 +59,7 @@ pub(super) fn read(config: &Config) -> Result<Content> {
         return Ok(Content::Etcd);
     }
 
-    // A disk that is mounted in the middle of the first attempt looks like a foreign directory.
+    // Try twice: if a disk is mounted in the middle of the first attempt, the directory looks like a foreign one.
     match open(config).or_else(|_| open(config)) {
         Ok(dir) => Ok(dir.identity().cloned().map_or(Content::Empty, Content::Member)),
         Err(Error::Removed) => Ok(Content::Removed),
@@ -101,7 +104,8 @@ pub(super) fn retire(config: &Config) -> Result<()> {
     }
 }
 
-/// Deletes a [blank](crate::server::is_blank) member, unless another disk has taken its place.
+/// Deletes a [blank](crate::server::is_blank) member, which cannot have a write. Does nothing if the directory now holds another member,
+/// because another disk was mounted there.
 pub(super) fn discard(config: &Config, blank: &Identity) -> Result<()> {
     if dir::identity_in(&member_dir(config))?.as_ref() != Some(blank) {
         return Ok(());
@@ -178,6 +182,8 @@ pub(super) fn former_members(config: &Config) -> Result<Vec<ServerDir>> {
     for parent in [config.effective_data_dir(), member_dir(config)].iter().filter(|parent| parent.is_dir()) {
         for (time, path) in files::list_with_prefix(parent, OLD)? {
             let Some(identity) = if_usable(dir::identity_in(&path.join(MEMBER)))?.flatten() else { continue };
+            // By default the log has moved with its member. A `--wal-dir` is shared by all former members, so search it for this member's
+            // log. A member whose log is not found is left out.
             let own_log = log_dir::last_used(&path.join(MEMBER))?;
             let wal_dir = if own_log.starts_with(&path) { Some(own_log) } else { log_dir::find(&own_log, identity.as_log_owner())? };
             former.extend(wal_dir.is_some().then(|| ServerDir { name: format!("{OLD}{time}"), path, wal_dir }));

@@ -4,8 +4,8 @@
 //! through does no harm.
 //!
 //! # Invariants
-//! - Users are changed only by a member that has never served, in a cluster that has never had a key, and whose users have not been changed
-//!   in any other way.
+//! - This module changes users only if three conditions hold: the member has never served, the cluster has never stored a key, and its
+//!   users have not been changed in any other way.
 
 use std::time::Duration;
 
@@ -63,7 +63,7 @@ fn is_in_membership(member: &Member) -> bool {
 /// The next change towards enabling authentication; `None` if it is enabled, or the users have had any other change.
 fn next_change(auth: &AuthStore, Password(password): &Password) -> Option<Change> {
     let has_role = auth.roles_of(ROOT).is_ok_and(|roles| roles == [ROOT]);
-    // Each change raises the revision by one.
+    // The auth revision starts at 1, and each change raises it by one. So it tells which step is due.
     Some(match (auth.revision(), auth.user(ROOT), auth.role(ROOT)) {
         _ if auth.is_enabled() => return None,
         (1, ..) => Change::UserAdd(AuthUserAddRequest { name: ROOT.into(), password: password.clone(), ..Default::default() }),

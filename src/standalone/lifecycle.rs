@@ -2,6 +2,10 @@
 //!
 //! Only a member with `initial-cluster-state=auto` looks for a cluster, or starts over. It has an [`Arbiter`], which compares its cluster
 //! with other clusters, and decides whether its data may still be used. Any other member has no arbiter, and runs its server once.
+//!
+//! The *listed* members are those in `initial-cluster`, and a *survey* asks each of them for its state. A member whose data may no longer
+//! be used is *retired*: its directory is marked as removed, and the data is *set aside* in a subdirectory once the member has joined
+//! again. A *self-restore* happens with `--restore=auto`, when all members are empty and the backup store has data.
 
 use std::collections::BTreeMap;
 use std::future::{pending, ready};
@@ -79,7 +83,8 @@ pub(crate) struct Lifecycle<'a, M> {
 enum StartMode {
     /// The directory and the settings have all that the server needs.
     Ordinary,
-    /// This member creates the cluster for all listed members. The map has their [reserved ids](super#reserved-ids), by name.
+    /// This member creates the cluster for all listed members. The map has their member ids by name: the random
+    /// [ids that they have reserved](super#reserved-ids) for this bootstrap.
     Bootstrap(BTreeMap<String, u64>),
 }
 
@@ -122,7 +127,7 @@ async fn close_backups(backups: Option<Backups>) {
 impl<M: Machine> Lifecycle<'_, M> {
     /// Runs the member until `stop` is cancelled, or it fails.
     pub async fn run(mut self) -> Result<()> {
-        // Wrong settings must fail before anything is written. The survey is created only to validate the backup settings.
+        // Wrong settings must fail before anything is written. The `StoreSurvey` is created only to validate the backup settings.
         let password = root_password::read(self.options)?;
         self.options.backups().map(|store| StoreSurvey::new(store, Vec::new())).transpose()?;
 
@@ -185,7 +190,8 @@ impl<M: Machine> Lifecycle<'_, M> {
         }
         let caller = self.port.caller(self.machine.listen().await?);
 
-        // The survey of the backup store outlives an attempt, because it measures how long the store has been quiet.
+        // The observer of the backup store outlives an attempt. It measures how long the store has been unchanged, because a self-restore
+        // has to wait until the old cluster is known to have stopped.
         let mut store = None;
         let mut logged_at = Instant::now();
         loop {
@@ -219,7 +225,7 @@ impl<M: Machine> Lifecycle<'_, M> {
             _ => self.port.close_arbiter(self.config),
         }
 
-        // A member that was held back stays held until its checks pass, and an empty process keeps its reserved id.
+        // A member whose checks have kept it from starting stays `Held` until they pass, and an empty process keeps its reserved id.
         match content {
             Content::Member(_) if self.port.is_held() => {}
             Content::Member(_) | Content::Etcd => self.port.enter(Phase::Starting),
@@ -241,7 +247,7 @@ impl<M: Machine> Lifecycle<'_, M> {
         let mut answers = caller.survey(&self.others(), None).await;
         decision::dismiss_strangers(&mut answers, &self.port.peer_urls);
         if answers.iter().any(|answer| answer.running().is_some()) {
-            // That cluster may write to the store, so earlier observations of it no longer count.
+            // A running member may write to the backup store, so the time for which the store was unchanged no longer counts.
             *store = None;
         }
 
@@ -254,15 +260,16 @@ impl<M: Machine> Lifecycle<'_, M> {
         }
     }
 
-    /// Checks a member's data before Raft runs: together with other old members it could elect a leader, and accept writes.
+    /// Decides whether the member in the directory may start. This is checked before Raft runs, because if its cluster has been replaced,
+    /// the member could elect a leader with other old members, and accept writes.
     async fn resume(&self, caller: &Caller, identity: &Identity) -> Result<Attempt> {
         let Identity { cluster_id, member_id, .. } = *identity;
         let arbiter = self.port.open_arbiter(self.config, identity)?;
         let mut peer_urls = directory::peer_urls(self.config)?;
 
-        // A restore without `initial-cluster` creates a one-member cluster at the default peer URL, which the listed members could never
-        // join. Such a member must not start, but it has no peers whose URLs `is_copy` could find foreign. So pass the default URL as if
-        // it were a peer's.
+        // `is_copy` below refuses a directory whose stored peers are all at URLs that the settings do not have. It would miss one case: a
+        // restore without `initial-cluster`, which has not served yet. That is a one-member cluster at the default peer URL, which the
+        // listed members could never join, and it has no stored peers. So pass the default URL as if it were a peer's.
         let has_listed_peers = !self.others().is_empty();
         if has_listed_peers && arbiter.is_unconfirmed().await && arbiter.restored_urls().is_empty() {
             peer_urls.extend(Config::default().listen_peer_urls.iter().map(ToString::to_string));
@@ -295,8 +302,8 @@ impl<M: Machine> Lifecycle<'_, M> {
         let held = match step {
             DataStep::SetAside(reason) => {
                 if !arbiter.profile().abandoned.is_empty() {
-                    // This member's restored cluster is abandoned. Report that as the failure of the recovery, because the operator's
-                    // command may still be waiting for the new cluster.
+                    // This member's restored cluster must never serve, because the former cluster still runs. Report that as the failure of
+                    // the recovery, because the operator's command may still be waiting for the new cluster.
                     self.port.rebuilder.finish(Some(reason.clone()));
                 }
                 directory::retire(self.config)?;
@@ -357,6 +364,7 @@ impl<M: Machine> Lifecycle<'_, M> {
                 Finding::Empty => None,
                 Finding::Restore(point) => Some(point),
                 Finding::Wait(why) => {
+                    // If a cluster was seen writing to the store, remember that across restarts, so that it is never restored here.
                     directory::set_seen_running(self.config, store.seen_running)?;
                     return Ok(Attempt::Wait(format!("restore is auto: {why}"), STORE_POLL));
                 }
@@ -475,7 +483,8 @@ impl<M: Machine> Lifecycle<'_, M> {
         if directory::read(self.config)? == Content::Member(identity) { directory::retire(self.config) } else { Ok(()) }
     }
 
-    /// Opens the server to clients, starts the backups, and then watches the root password.
+    /// Opens the server to clients, starts the backups, and then keeps checking that the root password is in effect. `outlast` retries a
+    /// step during a shortage of descriptors or threads.
     async fn open(&self, server: &Server, is_first_start: bool, password: Option<&Password>, backups: &mut Option<Backups>) -> Result<()> {
         let member = server.member();
         if is_first_start {
@@ -499,6 +508,7 @@ impl<M: Machine> Lifecycle<'_, M> {
     /// Returns when the member has lost its place in the cluster. Never returns for a member without `auto`, which has no arbiter.
     async fn watch(&self, member: &Member, arbiter: Option<&Arbiter>) -> End {
         let Some(arbiter) = arbiter else { return pending().await };
+        // Warn in the member's health of writes that are only in its set-aside data, until an operator has acknowledged their loss.
         let report_lost_suffixes = async {
             let sources = &self.port.rebuilder.sources;
             sources.find_lost_suffixes().await;
@@ -519,6 +529,7 @@ impl<M: Machine> Lifecycle<'_, M> {
     /// Periodically polls the disconnected peers, and the listed members that are not in the membership. Polls all peers while this member
     /// has no leader, or has a divergence to pass on.
     async fn poll_others(&self, member: &Member, arbiter: &Arbiter) -> End {
+        // A bug that only the simulation injects, to prove that its checks find it.
         if has_fault(Fault::StrandedMembersStay) {
             return pending().await;
         }
@@ -558,8 +569,8 @@ impl<M: Machine> Lifecycle<'_, M> {
         }
     }
 
-    /// Replaces this member with the sole member of a new cluster. If staging fails, the member is unchanged, and the next survey reports
-    /// the failure.
+    /// Replaces this member with the sole member of a new cluster, which is first built (*staged*) in a separate directory. If that fails,
+    /// the member is unchanged, and reports the failure when the operator's command next asks.
     async fn recover(&mut self, order: rebuild::Order) -> Result<()> {
         self.port.enter(Phase::Starting);
         let caller = self.port.caller(self.machine.listen().await?);

@@ -1,5 +1,5 @@
-//! Compares a member's cluster with the clusters of the members in `initial-cluster`: before each start, and then for as long as a listed
-//! member is not a connected peer.
+//! Compares a member's cluster with the clusters of the members in `initial-cluster`. This happens before each start, and is repeated for
+//! as long as any of those members is not a connected peer.
 //!
 //! Each call carries the caller's profile, and each response carries the receiver's, so both apply the [rule](crate::recovery::rule). A
 //! member with another token counts as silent. A member with the same token belongs to the deployment if each lists the other, or if a
@@ -32,8 +32,9 @@ impl Visitor<'_> {
         let sent_majority = has_majority();
         let answers = self.visit(peers).await;
 
-        // A stopped member reads its log summary only once it meets another cluster, and counts its peers only once they answer. If the
-        // first round has changed either, send the profile again: the other cluster needs both before this member serves.
+        // A stopped member reads its log summary only once it meets another cluster, and knows whether it has a majority only once its
+        // peers answer. If the first round has changed either, send the profile again: the other cluster needs both for its verdict before
+        // this member serves.
         if sent_majority == has_majority() { answers } else { self.visit(peers).await }
     }
 
@@ -50,7 +51,8 @@ impl Visitor<'_> {
         let mut met: Vec<_> = answers.iter().filter_map(|answer| Some((answer.profile()?, answer.lists(&self.port.peer_urls)))).collect();
         met.sort_by_key(|(profile, _)| profile.cluster_id != cluster_id);
         for (profile, lists_this_member) in met {
-            // A cluster that does not list this member, and is related only by a self-restore, may belong to another deployment.
+            // Skip a cluster that does not list this member, and is related only because one of the two restored itself from the other's
+            // backups. It may belong to another deployment, such as a staging cluster.
             if lists_this_member || !self.port.rebuilder.sources.is_foreign_self_restore(&self.arbiter.profile(), &profile).await {
                 self.arbiter.meet(&profile, lists_this_member).await;
             }
@@ -59,20 +61,21 @@ impl Visitor<'_> {
     }
 }
 
-/// Whether the directory is a copy of a member from elsewhere: its cluster, whose other members are at `peer_urls`, has no address in
-/// common with the settings. Such a member would dial the original's peers.
+/// Whether the directory was copied from a member of another deployment: neither its stored peers, at `peer_urls`, nor its own stored URLs
+/// have an address in common with the settings. Such a member would dial the original's peers.
 pub(super) async fn is_copy(config: &Config, member_id: u64, peer_urls: &[String]) -> Result<bool> {
     let advertised = config.initial_advertise_peer_urls.iter().map(ToString::to_string);
     let configured: Vec<String> = listed(config).into_iter().flat_map(|peer| peer.peer_urls).chain(advertised).collect();
 
-    // The scheme changes during a move to TLS.
+    // Ignore the scheme, because it changes during a move to TLS.
     let address = |url: &String| url.rsplit("://").next().map(str::to_ascii_lowercase);
     let is_foreign = |urls: &[String]| !urls.is_empty() && urls.iter().all(|url| configured.iter().all(|own| address(own) != address(url)));
     if config.force_new_cluster || config.initial_cluster.is_empty() || !is_foreign(peer_urls) {
         return Ok(false);
     }
 
-    // `initial-cluster` may date from before the cluster grew, so the member's own URLs decide, if it has stored them yet.
+    // Unknown peers prove nothing, because `initial-cluster` may date from before the cluster grew. So the member's own URLs decide, if it
+    // has stored them yet. Try the verdict file first, because the state is costly to open.
     let dir = directory::server(config);
     let own_urls = environment::try_blocking(move || {
         if let Some(file) = dir.verdicts()?.filter(|file| !file.peer_urls.is_empty()) {

@@ -1,4 +1,4 @@
-//! Calls to the listed members.
+//! Calls to the peer ports of the *listed* members, which are those in `initial-cluster`.
 
 use std::time::Duration;
 
@@ -50,7 +50,7 @@ impl Answer {
         })
     }
 
-    /// Whether the process has one of these URLs in its list or its membership, apart from its own.
+    /// Whether the process knows another member at one of these URLs, from its `initial-cluster` or from its membership.
     pub fn lists(&self, urls: &[String]) -> bool {
         let members = self.running().into_iter().flat_map(|member| &member.membership);
         self.details.listed.iter().chain(members).any(|peer| peer.is_at(urls) && !peer.is_at(&self.peer.peer_urls))
@@ -69,7 +69,7 @@ impl Answer {
         if let Ok(State::Running(running)) = &self.state { Some(running) } else { None }
     }
 
-    /// The reserved id of an empty process, if it has one.
+    /// The member id that a process without data has reserved for a bootstrap, if any.
     pub fn reserved_id(&self) -> Option<u64> {
         match &self.state {
             Ok(State::Empty(empty)) if empty.reserved_id != 0 => Some(empty.reserved_id),

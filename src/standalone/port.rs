@@ -1,4 +1,5 @@
-//! Answers the other members and `quorate cluster`, with or without a running server.
+//! Answers the other members and `quorate cluster`, with or without a running server. A request asks for this process's state, and may
+//! carry an *order*, such as to admit a new member. The *listed* members are those in `initial-cluster`.
 //!
 //! An order that changes the cluster needs its `initial-cluster-token`. The token keeps out commands meant for another deployment. It does
 //! not stop an attacker, who could send Raft messages too; only peer certificates do. The commands of 0.1.4 send no token, and are not
@@ -33,8 +34,8 @@ use crate::storage::verdict_file;
 use crate::util::member_ids;
 use crate::util::sync::lock;
 
-/// How long only the listed members may join after a shrink. A supervisor may restart the removed members before they are stopped for good.
-/// The bar expires so that the cluster heals if the shrink is abandoned.
+/// How long the members that a shrink has removed are barred from joining. A supervisor may restart them before they are stopped for good,
+/// and they would join again by themselves. The bar expires so that the cluster heals if the shrink is abandoned.
 const BAR: Duration = Duration::from_secs(300);
 
 /// The phase of the process, as the others see it.
@@ -42,7 +43,7 @@ const BAR: Duration = Duration::from_secs(300);
 pub(super) enum Phase {
     #[default]
     Starting,
-    /// The member has data, and does not start yet.
+    /// The member has data, but waits for the backup store or for an operator before it starts.
     Held,
     Empty {
         /// The [reserved id](super#reserved-ids); 0 until a bootstrap asks for one.
@@ -64,11 +65,12 @@ pub(crate) struct Port {
     token: String,
     token_digest: u64,
     store: StoreSettings,
-    /// See [`Empty::settings`].
+    /// A digest of the settings on which the members of a new cluster must agree.
     settings: u64,
     /// Whether the member takes part in verdicts and recoveries.
     is_auto: bool,
     shared: Mutex<Shared>,
+    /// Lists the data from which this member could rebuild the cluster, and carries out an order to do so.
     pub(super) rebuilder: Rebuilder,
 }
 
@@ -78,7 +80,7 @@ struct Shared {
     reason: Option<String>,
     /// The members that the last shrink listed, and the time at which its [`BAR`] expires.
     allowed_joiners: Option<(Vec<Peer>, Instant)>,
-    /// The verdicts of the member in the directory.
+    /// The member in the directory, and its arbiter, which compares its cluster with other clusters and keeps the verdicts.
     arbiter: Option<(Identity, Arc<Arbiter>)>,
     /// The cluster of a removed member, and its predecessors.
     former: Option<ServerProfile>,
@@ -143,6 +145,7 @@ impl Port {
         let dir = directory::server(config);
         let file = verdict_file::read(&dir.member(), identity.cluster_id)?;
         let arbiter = Arc::new(Arbiter::open(file, &config.name, dir, config.effective_data_dir(), self.store.clone()));
+        // Any damage that a recovery has found was in the directory's previous member.
         self.rebuilder.sources.forget_damage(&arbiter.dir.name);
         lock(&self.shared).arbiter = Some((identity.clone(), arbiter.clone()));
         Ok(arbiter)
@@ -150,7 +153,7 @@ impl Port {
 
     /// Notes that the directory has no member, or a removed one.
     pub(super) fn close_arbiter(&self, config: &Config) {
-        // The profile of a former member is only a hint, so a shortage need not fail the call.
+        // The profile of a former member is only a hint, so ignore a failure to read it.
         let former = directory::server(config).verdicts().ok().flatten().map(|file| {
             let log_summary = LogSummary::of_state(file.cluster_id, &file.timeline.unwrap_or_default(), None, 0);
             ServerProfile { cluster_id: file.cluster_id, log_summary: Some(log_summary), ..ServerProfile::default() }
@@ -219,9 +222,10 @@ impl Port {
 
         let arbiter = self.arbiter();
         if let (Some(arbiter), Some(theirs)) = (&arbiter, &profile) {
-            // The caller lists this member, or it would not have called. The meeting counts only if this member also lists the caller, or
-            // claims its cluster. A claim by the caller is not enough: the caller may be a clone in another deployment, with a wrong entry
-            // in its list.
+            // Compare the two clusters only if they belong to one deployment. The caller lists this member, or it would not have called. In
+            // addition, this member must list the caller, or claim its cluster. A claim by the caller is not enough: the caller may be a
+            // clone in another deployment, with a wrong entry in its list. This member's claim is not enough either if it stems only from
+            // an automatic restore that the caller does not recognize (`is_foreign_self_restore`).
             let own = arbiter.profile();
             let members = member.as_deref().map(membership_of).unwrap_or_default();
             let is_listed = self.listed.iter().chain(&members).any(|peer| peer.is_at(&caller_urls));
@@ -349,7 +353,8 @@ impl Port {
             return Err("the member's initial-cluster-state is not auto: start it once with --force-new-cluster".into());
         }
 
-        // The command of release 0.1.4 chooses only the member, so choose the source here.
+        // The order normally names the data to rebuild from (`source`), and has the operator's decision (`resolution`). The command of
+        // release 0.1.4 sends neither, so plan the recovery here, from this member's data alone.
         if resolution.is_none() {
             let request = SurveyRequest { without_backups, ..SurveyRequest::default() };
             let sources = self.rebuilder.sources.survey(self.arbiter().as_deref(), &request).await.sources;
@@ -378,7 +383,7 @@ async fn remove_one_unlisted(member: &Member, listed: &[Peer]) -> Result<(), Str
     }
 
     let done = if leaving.iter().any(|peer| peer.id == member.identity.member_id) {
-        // A random choice, because the last attempt may have failed on an unfit member.
+        // Choose the new leader at random, because the last attempt may have failed on a member that is unfit to lead.
         member.transfer.move_leader_when_ready(up[environment::random() as usize % up.len()].id).await
     } else {
         member.membership.remove(next.id).await

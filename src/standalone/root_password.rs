@@ -73,6 +73,7 @@ pub(super) async fn watch(member: &Member, options: &StandaloneOptions, mut pass
         }
 
         tokio::time::sleep(POLL_INTERVAL).await;
+        // The file may have been changed. If it is unreadable or invalid now, keep the last password.
         password = read(options).ok().flatten().unwrap_or(password);
     }
 }

@@ -73,7 +73,7 @@ fn export(data_dir: &Path) -> Result<String, Error> {
     Ok(format!("exported member {member_id:x} of cluster {cluster_id:x}, at revision {revision}\n{size}\n{kept}{next}\n"))
 }
 
-/// The key file from the flag, or else the one that a node or a member would use in this environment.
+/// The encryption key file from the flag, or else the one that a node or a member would use in this environment.
 fn key_file_or_default(flag: Option<PathBuf>) -> Option<PathBuf> {
     flag.or_else(|| BackupCommand::default_key_file(std::env::vars_os()))
 }
@@ -193,7 +193,7 @@ pub fn restore(mut command: RestoreCommand) -> ExitCode {
 }
 
 /// The name of a server in `JOIN` or `--initial-cluster` whose cluster has a leader. Members whose peer port needs a certificate cannot be
-/// asked.
+/// asked. The name is only needed for a warning, so any failure gives `None`.
 fn serving_server(command: &RestoreCommand) -> Option<String> {
     let ask = async {
         if command.node {

@@ -76,7 +76,7 @@ fn flush(limit: Duration) {
 /// Installs a panic hook that flushes the log, because a panic may abort the process.
 ///
 /// If standard error is an output of the log, the panic message goes through that output's queue. The default hook would block on a full
-/// pipe, and so hang a thread that could have continued: sled's panics are caught.
+/// pipe. That would hang a thread that could have continued, because some panics, such as sled's, are caught.
 fn handle_panics(stderr: Option<Output>) {
     let default_hook = panic::take_hook();
     panic::set_hook(Box::new(move |info| {

@@ -20,7 +20,8 @@ use super::{block_on, report, unsupported};
 /// The condition under which a promoted node starts serving.
 const RESTART: &str = "once restarted; `quorate embed` restarts by itself";
 
-/// How long the servers may take to accept writes after `resume`, and how often they are asked.
+/// How long the servers may take to accept writes after `quorate node resume`, and how often they are asked. That command dismisses the
+/// older clusters for which this cluster has stopped its writes.
 const RESUME_TIMEOUT: Duration = Duration::from_secs(10);
 const RESUME_POLL: Duration = Duration::from_millis(250);
 

@@ -2,6 +2,9 @@
 //!
 //! A *side* is one version of the data that the recovery could keep. There are several if clusters have diverged, and the operator then
 //! chooses one with `--keep`.
+//!
+//! A side's *source* is its newest data: a server, a backup, or data that was *set aside*, which a former server has left in a subdirectory
+//! when it was replaced.
 
 use std::io::Write as _;
 
@@ -169,6 +172,7 @@ fn advice(outline: &Outline, chosen: &RecoverySide) -> &'static str {
     "If the missing servers can be started or reached again with their data, do that first: they may have later writes. "
 }
 
+/// Explains the delay before the recovery begins: the command first polls the backup store, to see whether the old cluster still writes.
 fn announce_watch(outline: &Outline) {
     if !outline.watch.is_zero() {
         print(&format!("Watching the backup store for up to {:?}, to make sure that the missing servers do not run.\n", outline.watch));

@@ -1,4 +1,8 @@
-//! Works out the consequences of keeping one side: the action, the forks that record the decision, and the timelines to watch meanwhile.
+//! Works out the consequences of keeping one *side*, which is one version of the data: the action, the forks that record the decision, and
+//! the timelines that must have stopped writing to the backup store.
+//!
+//! A *candidate* is one copy of data that the survey of all nodes or members has found. It *covers* another if it may take that copy's
+//! place without an operator's choice. A side's *head* is the candidate that has all its writes.
 //!
 //! The kept side gets a fork from every other timeline that the survey has found or heard of, so that servers on those timelines join the
 //! kept side when they return. The fork's consent says which writes such a server may lose by joining.
@@ -65,7 +69,7 @@ impl Survey<'_> {
         for id in self.other_clusters(kept) {
             self.add_claim(&mut decided, &Fork::replacing(id, ANY_TIMELINE, Consent::None), kept);
         }
-        // So do the clusters that any candidate has claimed before.
+        // The clusters that any candidate has claimed before have to join as well.
         for claim in self.known_forks().filter(|fork| fork.is_claim()) {
             self.add_claim(&mut decided, claim, kept);
         }
@@ -76,7 +80,7 @@ impl Survey<'_> {
             decided.retain(|fork| !kept.log_summary.is_on(fork.cluster_id, fork.timeline));
         }
 
-        // This decision overrides all earlier ones.
+        // Number this decision above all earlier ones. If two clusters claim each other, the higher number wins.
         let decision = self.known_forks().map(|fork| fork.decision).max().unwrap_or(0).saturating_add(1);
         forks::merged(&[&decided]).into_iter().map(|fork| Fork { decision, ..fork }).collect()
     }
@@ -88,9 +92,9 @@ impl Survey<'_> {
     /// Whether the operator, by keeping `side`, consents to losing all writes of `other` that `side` lacks.
     fn is_given_up(&self, other: &Candidate, side: &Side) -> bool {
         let kept = &side.head;
-        // A source `is_reported` if it is data that was set aside, and health warns that the cluster lacks its last writes. If the operator
-        // keeps such a source, the rebuilt cluster has those writes. But the directory remains, and the warning ends only once the fork
-        // from its timeline has `Consent::All`. So the kept source itself counts as given up.
+        // A source `is_reported` if a server left it behind on joining a successor, and the successor's health warns that it lacks the
+        // source's last writes. If the operator keeps such a source, the rebuilt cluster has those writes. But the directory remains, and
+        // the warning ends only once the fork from its timeline has `Consent::All`. So the kept source itself counts as given up.
         if kept.source.is_reported && other.log_summary == kept.log_summary {
             return true;
         }
@@ -110,6 +114,8 @@ impl Survey<'_> {
             return;
         }
 
+        // `inherited` keeps consent to lose all writes. It drops consent to lose only a suffix, because the kept side may lack more than
+        // that.
         if !is_in(&kept.log_summary.forks) {
             decided.push(Fork { surveyed_revision: revision, ..claim.inherited() });
         } else if self.participants.iter().any(|it| it.cluster_id == cluster_id) {

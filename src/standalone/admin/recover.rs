@@ -1,4 +1,8 @@
 //! `quorate cluster recover`: the plan of a [recovery](crate::recovery), and the transport through which the [driver] reaches the members.
+//!
+//! The command asks each member for its *inventory* of *sources*: the copies of data from which it could rebuild the cluster. The plan
+//! groups them into *sides*, one for each version of the data. The *order* to keep a side goes to its *holder*, the member with its newest
+//! data.
 
 use std::time::Duration;
 
@@ -27,6 +31,7 @@ pub struct RecoveryPlan {
     pub outline: Outline,
     plan: Plan,
     answers: Vec<Answer>,
+    /// Measures how long the clusters that are presumed lost have written nothing to the backup store.
     watch: Watch,
     keep: Option<String>,
     without_backups: bool,
@@ -166,8 +171,8 @@ impl Transport for Members<'_> {
         let holder = answers.iter().find(|it| Some(id_of(&it.peer)) == head.holder).expect("a side without a holder cannot be chosen");
         let is_rebuild = choice.action == Action::Rebuild;
 
-        // A holder that sends no inventory runs release 0.1.4, or without `auto`. It would ignore the resolution, so it cannot carry out a
-        // choice between sides.
+        // A holder that sends no inventory runs release 0.1.4, or without `auto`. It would ignore the order's `resolution`, which records
+        // the operator's decision, so it cannot carry out a choice between sides.
         if holder.details.inventory.is_none() && (!is_rebuild || plan.sides.len() > 1) {
             return Err(Error::Failed(format!(
                 "cannot recover: {} runs release 0.1.4, or without initial-cluster-state=auto, and so cannot choose a side. Restart it \
@@ -215,6 +220,7 @@ impl Transport for Members<'_> {
             return Ok(Observation::Diverged(divergence.reason));
         }
 
+        // A running member has finished joining once it votes in the new cluster, and has received entries (is no longer blank).
         let needs_no_wait = |answer: &Answer| match answer.running() {
             Some(member) => member.cluster_id == new.cluster_id && !member.is_blank && answer.peer.is_among(&new.membership),
             // A member closes its port while it switches clusters, so a silent member is still awaited if it answered before the order.

@@ -37,7 +37,8 @@ pub fn check(mut config: BackupConfig, max_age: Option<Duration>, json: bool) ->
     let age = began.duration_since(current_at).unwrap_or_default();
     let too_old = max_age.filter(|max| age > *max);
     let too_old = too_old.map(|max| format!("the store was last up to date {} s ago, and --max-age is {max:?}", age.as_secs()));
-    // A store whose time lies in the future would pass any --max-age. So fail too if it is ahead of the present by more than that limit.
+    // If the writer's clock was ahead, `current_at` lies in the future, and would pass any --max-age. So also fail if it is more than
+    // --max-age ahead of the present.
     let too_old = too_old.or_else(|| {
         let ahead = current_at
             .duration_since(began)

@@ -14,7 +14,7 @@ const MOVED: [(&str, &str); 7] = [
     ("quorate::tls", "quorate::net::tls"),
 ];
 
-/// Repeats each directive that names a former target for the current one, unless the filter already names that.
+/// For each directive that names a former target, adds the same directive for the current target, unless the filter already has one.
 pub fn with_moved_targets(filter: Targets) -> Targets {
     let mut moved = Vec::new();
     for (target, level) in &filter {
