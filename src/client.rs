@@ -255,14 +255,16 @@ impl Client {
         self.remote_backend().is_ok_and(|remote| remote.is_ready())
     }
 
-    /// Makes a remote client check its token before the next call, because a call has had no response.
+    /// Makes a remote client check its login token before the next call. Use it after a call has had no response: a restored etcd lets
+    /// calls with an older token hang.
     pub(crate) fn doubt_token(&self) {
         if let Ok(remote) = self.remote_backend() {
             remote.doubt_token();
         }
     }
 
-    /// Returns this client with a gate that can reject its writes and linearizable reads. Lease renewals and revocations bypass the gate.
+    /// Returns this client with a gate, through which a node rejects writes and linearizable reads at once while the store cannot serve
+    /// them. Lease renewals and revocations bypass the gate.
     pub(crate) fn gated(self, gate: Arc<Gate>) -> Client {
         Client { gate: Some(gate), ..self }
     }

@@ -3,9 +3,10 @@
 //! [`Error`] is what the host program and the operator see: a failed start, a damaged file, a stopped member. It names the operation and
 //! its target. How to *react* depends on its [kind](Error::kind), which is the same for in-process and remote [clients](crate::Client).
 //!
-//! [`ApplyError`] is the *deterministic* outcome of a request: every member that applies the same log entry to the same state gets the same
-//! error. Its codes and texts are etcd's, because etcd's client libraries match on the text. Anything else that goes wrong while applying
-//! is not a response but a fault, and stops the member.
+//! [`ApplyError`] has the errors of etcd's API. Its codes and texts are etcd's, because etcd's client libraries match on the text. Some,
+//! such as `NoLeader`, arise outside the log. Those that result from applying a log entry are *deterministic*: every member that applies
+//! the same entry to the same state gets the same error. Anything else that goes wrong while applying is not a response but a fault, and
+//! stops the member.
 //!
 //! ```
 //! use quorate::ApplyError;
@@ -86,7 +87,7 @@ pub enum Error {
 
     /// A change to a cluster's servers was rejected, and nothing was changed.
     Ineligible {
-        /// A stable name; see [`embed::membership`](crate::embed::membership).
+        /// A stable name for the reason; see [`embed::membership`](crate::embed::membership).
         reason: String,
         /// The server, and the requirement that it fails.
         what: String,
@@ -139,7 +140,7 @@ pub enum Error {
         age: Option<std::time::Duration>,
     },
 
-    /// A key without a lease lies under the name of a lock or an election. It counts as the holder, and would never expire.
+    /// A key without a lease has the prefix `name/` of a lock or an election. It counts as the holder, and would never expire.
     QueueBlocked {
         /// The key.
         key: bytes::Bytes,
@@ -319,12 +320,13 @@ impl Error {
         self.kind().nothing_was_done() || self.kind() == ErrorKind::OutcomeUnknown
     }
 
-    /// Whether a write may have been executed. Below the public API, `Stopped` also ends writes that are in flight.
+    /// Whether a write may have been executed. `Stopped` counts too: inside the crate it also ends writes that are in flight, until
+    /// `in_flight` converts it.
     pub(crate) fn is_outcome_unknown(&self) -> bool {
         matches!(self, Error::Stopped) || self.kind() == ErrorKind::OutcomeUnknown
     }
 
-    /// Converts the error of a write that was in flight for the public API, where `Stopped` means that nothing was done.
+    /// Prepares the error of a write that was in flight for the public API. There, `Stopped` means that nothing was done.
     pub(crate) fn in_flight(self) -> Self {
         match self {
             Error::Stopped => Error::OutcomeUnknown("the member or the client stopped before the response".into()),
@@ -424,8 +426,9 @@ macro_rules! apply_errors {
     };
 }
 
-// The errors are in the order of etcd's table, except for the last group. Call terminations (`request canceled`, and the timeouts that only
-// etcd distinguishes) are omitted, because they are not responses to the request, and the client classifies them by code.
+// The errors are in the order of etcd's table, except for the last group. The errors that merely end a call are omitted: `request
+// canceled`, and the timeouts that only etcd distinguishes. They are not responses to the request, and the client classifies them by their
+// code.
 apply_errors! {
     /// A request without a key.
     EmptyKey = INVALID_ARGUMENT, "etcdserver: key is not provided";

@@ -232,7 +232,8 @@ impl Default for Form {
 #[derive(Clone, Default)]
 struct Received {
     known: KeyValue,
-    /// Unknown fields with their keys, one after the other. The buffer is never longer than the message they came in.
+    /// Unknown fields as they were encoded, each with its tag, one after the other. The buffer is never longer than the message they came
+    /// in.
     unknown: Vec<u8>,
 }
 

@@ -1,5 +1,7 @@
 //! Serves the etcd API in front of a cluster: as the local endpoint of a node, and as `quorate grpc-proxy start`.
 //!
+//! A proxy may have a *mirror*: a local copy of some key prefixes, which stays readable while the store is unreachable.
+//!
 //! ```text
 //! caller ── serializable read or watch within the mirror ──> the mirror, if every caller may read those keys
 //!        ── any other call ────────────────────────────────> the store, with the caller's token, and with failover
@@ -9,17 +11,18 @@
 //! |---|---|
 //! | `services` | the list of methods, and how each is forwarded |
 //! | `renewals` | lease renewals, which are pipelined |
-//! | `watch` | watch streams, whose watches may be local or forwarded |
+//! | `watch` | watch streams, whose watches are served from the mirror or forwarded |
 //! | `standalone` | [`GrpcProxy`]: endpoints, listeners, registration |
 //! | `in_process` | a channel without a socket, for the host of a node |
 //!
 //! # Invariants
 //! - The proxy never uses its own credentials on behalf of a caller in another process.
-//! - Web pages are refused unless their origin is named, because the store may admit the proxy by its certificate or its address.
+//! - Requests from web pages are refused unless the configuration allows their origin. The store may admit the proxy by its certificate or
+//!   its address, and a page must not gain that access.
 //! - No write is executed twice: if the outcome of a write is unknown, the call fails, as it would on a member.
 //! - A read sees every change that the proxy has acknowledged, whichever call made it, unless the store has become unreachable since.
-//! - The revision of serializable reads within the mirror does not fall when they move between the mirror and a server. The exceptions are
-//!   a restore, and a mirror that is behind when the store is lost.
+//! - The revision of serializable reads within the mirror does not fall when they move between the mirror and a server. There are two
+//!   exceptions: the store was restored, or it has become unreachable while the mirror was behind.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicI64;
@@ -66,8 +69,9 @@ pub(crate) struct Proxy {
     written: AtomicI64,
     /// The highest revision that a serializable read of mirrored keys has returned. Later such reads must not return a lower one.
     shown: AtomicI64,
-    /// The pages of the node whose endpoint this proxy is.
+    /// The HTTP paths and the status page of the node, if this proxy is a node's local endpoint.
     node_pages: Option<(ExtraPaths, Arc<dyn StatusSource>)>,
+    /// The state of the Lock and Campaign calls that wait in this proxy.
     queue_calls: QueueCalls,
     stop: CancellationToken,
 }
@@ -201,6 +205,7 @@ impl Checks for Proxy {
 
     fn read(&self, serializable: bool) -> BoxFuture<'_, Result<()>> {
         Box::pin(async move {
+            // The serializable check is the one for liveness, which must not depend on the store.
             if serializable {
                 return Ok(());
             }

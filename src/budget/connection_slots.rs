@@ -6,7 +6,8 @@
 //! # Invariants
 //! - All kinds together never hold more than the total.
 //! - A kind can always get its reserved slots, however many connections the other kinds open.
-//! - Monitoring and uncertified callers, which need no credentials, also have a maximum. Probes get only their reserved slots.
+//! - The kinds that need no credentials also have a maximum: monitoring, and peers without a certificate. Probes (health checks at a full
+//!   client port) get only their reserved slots.
 
 use std::sync::{Arc, Mutex};
 
@@ -35,6 +36,7 @@ const PORTS: usize = Port::Probe as usize + 1;
 pub(crate) struct ConnectionSlots {
     total: usize,
     reserved: [usize; PORTS],
+    /// The maximum of each kind.
     most: [usize; PORTS],
     taken: Mutex<[usize; PORTS]>,
 }

@@ -1,11 +1,11 @@
 //! The memory pool for clients, and the policy that decides which work is admitted, which waits, and which is refused. It does no I/O.
 //!
-//! Without `memory-limit` the pool is practically unlimited, so only the fixed maximum of each [part](Part) applies. The state (keys and
-//! leases) is subtracted from the pool first. Clients use the rest in two ways:
+//! Without `memory-limit` the pool is practically unlimited, so only the fixed maximum of each [part](Part) applies. A *part* is one use of
+//! memory, with its own counter. The state (keys and leases) is subtracted from the pool first. Clients use the rest in two ways:
 //!
 //! - *Standing* memory is held for as long as the client likes, so waiting for it is pointless: when it runs short, new work is
 //!   [refused](ClientMemory::try_charge). All standing parts count in one sum, but each is refused at a different level of that sum.
-//!   Watches are refused first and short calls last, which leaves a reserve for short calls.
+//!   Watches are refused first and short calls last, so short calls still work when watches have taken all that they may.
 //! - *Buffers* are freed as work completes, so large work [waits](Ticket) for them in a [fair queue](queue) before it begins. Buffers get
 //!   half of what remains after standing memory and an allowance for busy connections. They get only half because their data is copied on
 //!   its way, and because the allocator keeps each thread's peak.
@@ -21,12 +21,14 @@
 //! # Invariants
 //! - Each [kind](Buffer::kind) of buffer may use all buffer memory that the other kinds leave free, and at least a quarter of the total. So
 //!   writes that wait for a quorum cannot starve reads, and the slow reader of a huge result cannot starve gets.
-//! - Work of any size is admitted while its kind is below that limit. So a kind exceeds its limit by at most one piece of work, plus the
-//!   [reserve for modest work](MODEST_BYTES). Even work that is larger than the pool runs, unless it would exceed the [`ceiling`].
-//! - A call takes its buffers in one order: upload, read or result, conversion. It never waits for a kind that it holds, or for an earlier
-//!   kind, so waiting cannot deadlock. The transport closes connections that hold buffers and make no progress.
+//! - Work of any size is admitted while its kind is below that limit. So a kind exceeds its limit by at most one piece of work, plus a
+//!   [reserve](MODEST_BYTES) for work of modest size. Even work that is larger than the pool runs, unless it would exceed the [`ceiling`],
+//!   at which the process would be killed.
+//! - A call takes its buffers in a fixed order: first for its upload, then for its read or the result of its write, and last for the
+//!   conversion to JSON. It never waits for a kind that it holds, or for an earlier kind, so waiting cannot deadlock. The transport closes
+//!   connections that hold buffers and make no progress.
 //! - Clients keep a quarter of the pool, however large the state is. If the state takes more than the rest, the member exceeds
-//!   `memory-limit`, and health warns.
+//!   `memory-limit`, and its status shows a warning.
 //!
 //! # Caveats
 //! - When a limit shrinks, memory that was already granted is not revoked.
@@ -67,7 +69,7 @@ const MODEST_BYTES: usize = 256 << 10;
 /// The upper bound on the limit of each kind of buffer, however large the pool is.
 const BUFFER_BYTES_MAX: usize = 512 << 20;
 
-/// Memory counts as low once the state has reached this [fraction of its bound](Ceiling::fill).
+/// Memory counts as low once the state has reached this [fraction](Ceiling::fill) of its *bound*, the most that the ceiling lets it take.
 const LOW_FILL: f64 = 0.8;
 
 /// Maximum memory for the large headers of one connection or call.
@@ -82,7 +84,7 @@ pub(crate) struct ClientMemory {
     lines: [Line; Queued::ALL.len()],
     /// The id of the next [`Account`].
     accounts: AtomicU64,
-    /// The bytes that several connections may hold together.
+    /// The size of the buffers that several connections share, such as one JSON response that goes to many watches.
     shared: Arc<AtomicUsize>,
     /// Notified when work begins to wait, or finds its buffers used up.
     pub shortage: Notify,
@@ -208,7 +210,7 @@ impl ClientMemory {
         self.line(part).len.load(SeqCst)
     }
 
-    /// The lowest limit that holds up any work; `None` if there is no shortage.
+    /// The lowest limit among the buffers that currently hold up work; `None` if there is no shortage.
     pub fn scarcest_limit(&self) -> Option<usize> {
         let awaited = Queued::ALL.into_iter().filter(|part| self.waiting(*part) > 0).map(Buffer::Queued);
         let full = [Buffer::Responses, Buffer::Events].into_iter().filter(|part| self.is_full(*part));
@@ -221,6 +223,7 @@ impl ClientMemory {
             let line = self.line(part);
             while self.waiting(part) > 0 && !self.is_full(part) {
                 let mut queue = lock(&line.queue);
+                // Check again under the lock, because another thread may have admitted work meanwhile.
                 let next = if self.is_full(part) { None } else { queue.pop() };
                 let Some((bytes, (account, waiter))) = next else { break };
                 let charge = account.charge(part, bytes);
@@ -247,6 +250,7 @@ impl ClientMemory {
     /// Records the memory of the state; 0 once the member has stopped.
     pub fn set_state(&self, bytes: usize) {
         self.used[Part::State.index()].store(bytes, SeqCst);
+        // A running member reports its needs to the ceiling itself. A stopped one no longer does, so clear them here.
         if let Some(ceiling) = self.ceiling.as_ref().filter(|_| bytes == 0) {
             ceiling.set_needed(0, 0);
         }
@@ -298,7 +302,8 @@ impl ClientMemory {
     }
 }
 
-/// Tracks the buffers of one connection. Fair queueing and eviction both work per connection.
+/// Tracks the buffers of one connection. Fair queueing works per connection. So does eviction: in a lasting shortage, the server closes the
+/// stalled connections that hold the most.
 #[derive(Clone, Debug)]
 pub(crate) struct Account {
     pub memory: Arc<ClientMemory>,
@@ -382,8 +387,9 @@ impl Charge {
         self.memory.release(self.part, freed);
     }
 
-    /// Resizes a charge for [headers](Part::Headers). Returns whether the headers are acceptable: either this charge is small, or it is
-    /// within [`HEADER_BYTES_MAX`] and all headers together fit into a quarter of the pool and into [`BUFFER_BYTES_MAX`].
+    /// Resizes a charge for [headers](Part::Headers). Returns whether the headers are acceptable. A small charge always is. A larger one
+    /// must be within [`HEADER_BYTES_MAX`], and the headers of all connections together must fit into a quarter of the pool and into
+    /// [`BUFFER_BYTES_MAX`].
     pub fn resize_headers(&mut self, bytes: usize) -> bool {
         self.resize(bytes);
         let pool = self.memory.bytes;

@@ -1,4 +1,5 @@
-//! Reports that clients wait for [memory](super::memory) or are refused: to the clients, the metrics, the log and the status.
+//! Reports a shortage of [memory](super::memory), in which requests wait or are refused. The reports go to the clients, the metrics, the
+//! log and the status page.
 
 use std::sync::Mutex;
 use std::sync::atomic::AtomicU64;
@@ -50,6 +51,7 @@ impl Pressure {
     pub fn refuse(&self, reason: Refusal) -> Error {
         self.count(reason);
         *lock(&self.last_shortage) = Some(Instant::now());
+        // These three kinds are unary calls that were not executed, so they get the text after which the Go client retries any call.
         let text = if matches!(reason, Refusal::Locks | Refusal::Requests | Refusal::Reads) { NOT_RECEIVED } else { SHORT_OF_MEMORY };
         Error::Refused { code: tonic::Code::Unavailable as i32, message: text.into() }
     }

@@ -29,14 +29,17 @@ use router::Router;
 pub(super) enum ClientBackend {
     InProcess(LocalBackend),
     Remote(RemoteBackend),
+    /// The client of an embedded node. Its current *route* sends calls to the member in this process, or to the other servers.
     Routed(Arc<Router>),
 }
 
-/// Defines the calls that all backends support. The expression after a signature is the call's kind. An idempotent call in flight is
-/// repeated when a [`Router`] changes its route.
+/// Defines the calls that all backends support. The expression after a signature is the call's `CallKind`, which says whether it is a read
+/// and whether it is idempotent. An idempotent call in flight is repeated when a [`Router`] changes its route.
 ///
-/// A remote call runs in a task. Otherwise a caller that stops polling would leave its response unread, and a server delays a connection's
-/// other calls while it holds many unread bytes.
+/// A remote call runs in a task. Otherwise a caller that stops polling would leave its response unread, and a server delays all calls of a
+/// connection that has many unread bytes.
+///
+/// If the client stops while a remote write is in flight, `in_flight` turns `Stopped` into `OutcomeUnknown`.
 ///
 /// Each call uses some of the caller's tokio budget. An in-process call may complete at once, and a loop of those would never yield.
 macro_rules! calls {
@@ -183,8 +186,8 @@ impl ClientBackend {
         }
     }
 
-    /// Converts an error of the member in this process. A host takes `Stopped` as final, so it gets `Unavailable` instead if only
-    /// the member has stopped, and its node keeps running.
+    /// Converts an error of the member in this process. The host program takes `Stopped` as final. So if only the member has stopped, while
+    /// its node keeps running, the error becomes `Unavailable`.
     pub fn member_error(&self, err: Error) -> Error {
         match (self, err) {
             (ClientBackend::Routed(router), Error::Stopped) if router.timers.check().is_ok() => {

@@ -183,6 +183,8 @@ impl<T> Reflector<T> {
         });
     }
 
+    /// Forgets a key, and returns its removal; `None` if the key never had a valid value. `known` holds only pairs that were decoded
+    /// before, so decoding one again does not fail.
     fn remove(&mut self, key: &[u8]) -> Option<Change<T>> {
         (self.decode)(&self.known.remove(key)?).ok().map(Change::Removed)
     }

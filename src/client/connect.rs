@@ -32,6 +32,8 @@ impl Client {
     /// As [`remote`](Self::remote), on the given runtime.
     pub(crate) fn remote_on(executor: Executor, endpoints: Endpoints, mut options: RemoteOptions) -> Result<Client> {
         options.tls.resolve_paths();
+        // The sentinel is a future that must run on the runtime. It completes when the last client is gone, and then releases the executor.
+        // If the runtime drops it earlier, that tells the client that its runtime has shut down.
         let (shutdown, sentinel) = RuntimeShutdown::with_sentinel();
         let client = {
             let _entered = executor.handle.enter();

@@ -98,8 +98,8 @@ impl Leadership {
         self.entry.own.held_condition()
     }
 
-    /// The leader's session. Leadership is lost when the session is [lost](Session::lost). The tenure of a
-    /// [candidacy](Client::candidacy) also reports a deleted key.
+    /// The leader's session. Leadership is lost when the session is [lost](Session::lost). To learn also that the leader's key was deleted,
+    /// use a [candidacy](Client::candidacy).
     pub fn session(&self) -> &Session {
         &self.entry.own.session
     }
@@ -116,6 +116,8 @@ impl Leadership {
             let _turn = proclaiming.lock().await;
             own.put(value).await.map(drop)
         };
+        // Run in a task, so that a caller which stops polling does not keep the mutex. If the client stops meanwhile, the outcome is
+        // unknown.
         self.session().in_task(proclaim).await.map_err(Error::in_flight)
     }
 

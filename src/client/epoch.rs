@@ -1,7 +1,7 @@
 //! The signal that the store was replaced: restored from a backup, recovered, or exchanged for another cluster.
 //!
 //! An *epoch* is the time between two replacements, as one client has noticed them. Whichever part of the client finds proof of a
-//! replacement ends the epoch, and all parts obey:
+//! replacement ends the epoch, and all parts react to that:
 //!
 //! | part | proof that it can find | at the end of its epoch |
 //! |---|---|---|
@@ -17,13 +17,14 @@
 //! | sign | harmless cause |
 //! |---|---|
 //! | a lower revision in a renewal, or in a Txn that only compares | any member answers from its own state |
-//! | a lower revision in a Txn that wrote nothing, or in a get until a range confirms it | the leasing cache of `etcd grpc-proxy` |
-//! | a watch was confirmed at a revision that the store lacks | `grpc-proxy` has merged it with another, and made up the header |
-//! | the store has a change that a watch has not delivered | `grpc-proxy` has merged it while it was catching up |
+//! | a lower revision in a Txn that wrote nothing, or in the read of a single key | `etcd grpc-proxy` has answered from its leasing cache |
+//! | a watch was confirmed at a revision that the store lacks | `grpc-proxy` has merged two watches, and made up the header |
+//! | the store has a change that a watch has not delivered | `grpc-proxy` has merged the watch with another during its catch-up |
 //!
 //! # Invariants
-//! - A response without a quorum proves nothing, because its member may lag or belong to an abandoned cluster.
-//! - Proof refers to an epoch, and ends only that one. So a part that notices a replacement late does not end the handles of the new store.
+//! - A response that no quorum has confirmed proves nothing, because its member may lag or belong to an abandoned cluster.
+//! - Each proof belongs to one epoch, and ends only that epoch. So a part that notices a replacement late does not end the sessions and
+//!   watches that were opened on the new store.
 
 use std::sync::{Arc, Mutex};
 
@@ -59,7 +60,8 @@ pub(super) struct Baseline {
 }
 
 impl Baseline {
-    /// The epoch of a later response without a quorum. `None` if it may come from a replacement that has not been noticed yet.
+    /// The epoch of a response that is later than this baseline, and that no quorum has confirmed. `None` if the header contradicts the
+    /// baseline: the response may then come from a replacement that has not been noticed yet.
     pub fn epoch_of(&self, header: &ResponseHeader) -> Option<Epoch> {
         (!self.is_other_cluster(header) && !self.is_ahead_of(header)).then_some(self.epoch)
     }
@@ -116,6 +118,7 @@ impl Epochs {
     /// Checks the response of a quorum against the baseline from before its request. Returns whether this has ended the epoch.
     pub(super) fn confirm(&self, before: Baseline, header: &ResponseHeader) -> bool {
         let mut state = lock(&self.0);
+        // Ignore a response whose request belongs to an earlier epoch, or that comes from another cluster than the node's.
         if state.baseline.epoch != before.epoch || state.own_cluster.is_some_and(|own| own != header.cluster_id) {
             return false;
         }

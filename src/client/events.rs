@@ -64,6 +64,7 @@ impl WatchMessage {
 /// # Errors
 /// The reason that the watch was refused.
 pub(super) fn confirm_creation(session: &mut Session) -> Result<i64> {
+    // The store queues this response when the watch is created, so one poll is enough.
     let Poll::Ready(answer) = session.poll_next(&mut Context::from_waker(Waker::noop())) else {
         return Err(Error::Failed("the store has not confirmed a watch".into()));
     };

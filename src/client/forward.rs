@@ -23,7 +23,8 @@ use crate::proto::etcdserverpb::{
 
 impl Client {
     /// Returns a client that shares this connection and acts for the caller with this token. An in-process client is returned unchanged.
-    /// The client of embedded nodes keeps following its route, because their store has no users.
+    /// The client of an embedded cluster ignores the token, because that store has no users. It still chooses between the node's own member
+    /// and the other servers.
     pub(crate) fn on_behalf_of(&self, token: Option<HeaderValue>) -> Client {
         let backend = match &self.backend {
             ClientBackend::Routed(router) if router.route().is_embedded() => ClientBackend::Routed(router.forwarding()),
@@ -32,6 +33,7 @@ impl Client {
         Client { backend, namespace: self.namespace.clone(), gate: self.gate.clone() }
     }
 
+    /// The backend for calls that are forwarded without being decoded. An in-process client has none.
     pub(super) fn remote_backend(&self) -> Result<RemoteBackend> {
         match &self.backend {
             ClientBackend::Remote(remote) => Ok(remote.clone()),
@@ -45,6 +47,7 @@ impl Client {
         if method.kind.needs_leader {
             self.check_writable().await?;
         }
+        // `relaying` passes the server's errors on unchanged, even those that this crate does not know.
         self.remote_backend()?.relaying().unary(method, request).await
     }
 
@@ -76,7 +79,8 @@ impl Client {
         self.gate.as_deref().is_some_and(Gate::refuses_reads)
     }
 
-    /// Whether no member with a leader serves the watches. A node knows that from its probes, and any other client from its streams.
+    /// Whether the watches are cut off from the store: no member that has a leader serves them. A node learns that by probing the servers,
+    /// and any other client from the failures of its watch streams.
     pub(crate) fn are_watches_cut_off(&self) -> bool {
         match (&self.gate, &self.backend) {
             (None, ClientBackend::Remote(remote)) => remote.are_watches_cut_off(),
@@ -94,6 +98,7 @@ impl Client {
 
     /// Serves a serializable Range from a mirror, if the mirror has the keys and all callers may see them.
     pub(crate) async fn range_from(&self, mirror: &Mirror, request: &RangeRequest) -> Option<RangeResponse> {
+        // An error becomes `None` too. The proxy then forwards the request, which reports the error.
         let prefixed = self.namespace.as_ref().map(|namespace| namespace.range(request.clone())).transpose().ok()?;
         let response = mirror.answer_publicly(prefixed.as_ref().unwrap_or(request), self.is_store_lost()).await?;
         match &self.namespace {
@@ -108,7 +113,8 @@ impl Client {
         Watcher::new(self.backend.clone(), self.namespace.clone(), cursor)
     }
 
-    /// Creates a watch on a mirror, if the mirror has the keys and all callers may see them. Also returns the mirror's revision.
+    /// Creates a watch on a mirror, if the mirror has the keys and all callers may see them. Otherwise the result is `None`, and the watch
+    /// has to be forwarded. Also returns the mirror's revision.
     pub(crate) async fn watch_from(&self, mirror: &Mirror, request: &WatchCreateRequest, account: Account) -> Option<(Watcher, i64)> {
         mirror.watch_publicly(self, self.namespaced_watch(request.clone()), account).await
     }

@@ -1,4 +1,6 @@
 //! Fails the calls of a node's client immediately while the store is known to be unreachable.
+//!
+//! The node probes the servers, and sets the gate from the result. The gate has one switch for writes, and another for linearizable reads.
 
 use std::sync::Mutex;
 use std::time::Duration;

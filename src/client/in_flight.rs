@@ -76,8 +76,8 @@ async fn sleep(backend: ClientBackend, pause: Duration) {
         return;
     }
 
-    // A client that has stopped has no timers, and the caller's executor may have none either. The thread ends early if this future is
-    // dropped.
+    // A client that has stopped has no timers, and the caller's executor may have none either. So a thread measures the pause. It ends
+    // early if this future is dropped.
     let (_cancel, cancelled) = mpsc::channel::<()>();
     let (wake, woken) = oneshot::channel();
     let timer = std::thread::Builder::new().name("quorate-pause".into()).spawn(move || wake.send(cancelled.recv_timeout(pause)));

@@ -1,7 +1,8 @@
 //! The in-process backend: calls go to the same methods as those from the network, which check the permissions.
 //!
-//! Most calls run in the caller's future, because they only wait for a reply. Those that hold one of the member's locks, or pin a revision,
-//! run in a [task](super::runtime), as do those that need tokio's timers. [`HostCall`] only counts a call for `quorate top`.
+//! Most calls run in the caller's future, because they only wait for a reply. A call runs in a [task](super::runtime) instead if it holds
+//! one of the member's locks or pins a revision, because the caller may stop polling at any time. So does a call that needs tokio's timers.
+//! [`HostCall`] only counts a call for `quorate top`.
 
 use std::future::poll_fn;
 use std::sync::Arc;
@@ -51,9 +52,9 @@ pub(super) struct InProcess {
 pub(super) enum Identity {
     /// The program that runs the member.
     Host,
-    /// A user, without any credentials.
+    /// A user that the host has named with `Client::as_user`. No password or token is checked.
     User(Arc<str>),
-    /// A remote caller of a member's service that is implemented on top of this client.
+    /// A remote caller of the Lock or Election service. The member implements those services on top of this client.
     Client(Arc<RemoteCaller>),
 }
 
@@ -112,7 +113,7 @@ impl InProcess {
         Task::call(self.member().runtime(), call(self.clone()).boxed())
     }
 
-    /// The size is not limited, because nothing is transferred.
+    /// Ignores `_bytes_max`, which limits only what is transferred over the network.
     pub async fn range(&self, request: RangeRequest, _bytes_max: usize) -> Result<RangeResponse> {
         // These reads need no task: a single key is read in one step, and the member's own services never stop polling a call.
         if request.range_end.is_empty() || matches!(self.identity, Identity::Client(_)) {
@@ -172,7 +173,8 @@ impl InProcess {
         call.end(self.api().keep_alive(&self.caller(), request).await)
     }
 
-    /// The member forwards the renewal to the leader, and retries every few milliseconds while there is no leader.
+    /// An urgent renewal is an ordinary one here. The member itself forwards it to the leader, and retries every few milliseconds while
+    /// there is no leader.
     pub async fn lease_renew_urgently(&self, id: i64, _: Duration, _: bool) -> Result<i64> {
         Ok(self.lease_renew(id).await?.ttl)
     }
@@ -182,11 +184,13 @@ impl InProcess {
         let call = HostCall::without_key(self, methods::LEASE_TIME_TO_LIVE, &request);
         let lease = self.as_caller(request, |caller, request| async move { self.api().time_to_live(&caller, request, None).await }).await;
         let lease = call.end(lease)?;
+        // As in etcd, a TTL of -1 means that the lease does not exist.
         Ok((lease.ttl >= 0).then_some(LeaseTime { granted: lease.granted_ttl, remaining: lease.ttl, keys: lease.keys }))
     }
 
     pub async fn leases(&self) -> Result<Vec<i64>> {
         let call = HostCall::without_key(self, methods::LEASE_LEASES, &());
+        // `Api::leases` reads only this member's state, so first wait until that has every acknowledged write.
         self.member().reads.barrier().await?;
         Ok(call.end(self.api().leases(&self.caller(), None).await)?.leases.into_iter().map(|lease| lease.id).collect())
     }
@@ -287,6 +291,7 @@ member_changes! {
 
 /// A watch on the member in this process.
 pub(super) struct InProcessWatch {
+    /// The store's watch stream, which is unrelated to a lease session. The member owns it, so that it ends with the member.
     session: Kept<Session>,
     health: watch::Receiver<Health>,
     /// Ticks when a progress notification is due, if notifications were requested.
@@ -301,13 +306,16 @@ impl InProcessWatch {
     pub fn new(local: &InProcess, request: &WatchCreateRequest, account: Option<Account>) -> Result<(Self, i64)> {
         local.check_running()?;
         let member = local.member();
+        // A quarantined member knows that its state is corrupt.
         if member.is_quarantined() {
             return Err(ApplyError::Corrupt.into());
         }
         let mut session = member.watch();
+        // Count the watch and its events in `quorate top`.
         session.attribute_to(local.client_id(), &member.sampler);
         member.create_watch(&mut session, Ok(local.caller()), request);
         let revision = confirm_creation(&mut session)?;
+        // Attach the account only after the creation, because the proxy has already charged the watch itself.
         if let Some(account) = account {
             session = session.copying(account);
         }
@@ -322,7 +330,7 @@ impl InProcessWatch {
         Ok((InProcessWatch { session: Kept::new(&local.anchored, session), health: member.health(), progress_ticks }, revision))
     }
 
-    /// The next message of a watch that has not returned its last one. Cancel-safe.
+    /// The next message. It must not be called after the watch has ended. Cancel-safe.
     pub async fn next(&mut self) -> Result<WatchMessage> {
         let InProcessWatch { session, health, progress_ticks } = self;
         loop {

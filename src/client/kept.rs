@@ -1,4 +1,5 @@
-//! The state of in-process watches and backups, which belongs to the member rather than to the host's handle. See [`local`](super::local).
+//! The state of in-process watches and backups. The member owns that state, and the host's handle has only a weak reference, so that a
+//! handle which outlives the member does not keep its files open. See [`local`](super::local).
 
 use std::any::Any;
 use std::collections::BTreeMap;
@@ -9,7 +10,7 @@ use crate::error::{Error, Result};
 use crate::member::Member;
 use crate::util::sync::lock;
 
-/// A member, and the values that are [kept](Kept) with it, by their addresses.
+/// A member, and the values that are [kept](Kept) with it. The map's key is the address of the value.
 pub(super) struct Anchored {
     pub api: Api,
     kept: Mutex<BTreeMap<usize, Arc<dyn Any + Send + Sync>>>,

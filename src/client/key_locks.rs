@@ -1,9 +1,9 @@
 //! Per-key locks among the tasks that share a session.
 //!
-//! A session has one key in each queue (the queue's name and the lease), so the store cannot distinguish two of its tasks. The task that
-//! holds the [`KeyGuard`] may put the key, wait in the queue, hold the lock or leadership, and delete the key. The guard is kept until the
-//! deletion of the key is confirmed. Otherwise the session could find the old key, mistake it for a new one, and lose it to the deletion
-//! that is still in progress.
+//! Each lock or election is a queue of keys in the store. A session's key consists of the queue's name and the session's lease, so the
+//! store cannot distinguish two tasks of one session. The task that holds the [`KeyGuard`] may put the key, wait in the queue, hold the
+//! lock or leadership, and delete the key. The guard is kept until the deletion of the key is confirmed. Otherwise the session could find
+//! the old key, mistake it for a new one, and lose it to the deletion that is still in progress.
 //!
 //! # Invariants
 //! - There is at most one guard per key, and the map contains exactly the keys that have a guard.
@@ -55,7 +55,7 @@ impl KeyLocks {
         self.lock_if(key, |lock| lock.is_releasing && lock.waiting.is_empty()).await
     }
 
-    /// Locks a free key, to delete it: see [`KeyGuard::releasing`].
+    /// Locks a key in order to delete it, or returns `None` if the key is in use. See [`KeyGuard::releasing`].
     pub fn lock_for_release(self: &Arc<Self>, key: &Bytes) -> Option<KeyGuard> {
         let mut locks = lock(&self.0);
         let Entry::Vacant(free) = locks.entry(key.clone()) else { return None };

@@ -1,4 +1,5 @@
-//! The calls of etcd's KV and Watch services. They apply the client's namespace and its gate.
+//! The calls of etcd's KV and Watch services. They apply the client's namespace, and its *gate*: a node's switch that fails calls at once
+//! while the store cannot serve them.
 
 use bytes::Bytes;
 
@@ -83,7 +84,8 @@ impl Client {
             return self.backend.range(request, bytes_max).await;
         };
 
-        // The servers get a head start, unless they are known to be unavailable.
+        // The servers get a head start, unless they are known to be unavailable. If the mirror cannot answer, the result is `None`, and
+        // only the servers' response counts.
         let mirrored = async {
             if !gate.refuses_reads() {
                 self.sleep(gate::MIRROR_DELAY).await.ok()?;
@@ -170,20 +172,21 @@ impl Client {
         Ok(self.watch_after(request, SeenHistory::default()))
     }
 
-    /// Watches the changes after a read at `revision`, which has found the request's single key, with its value, or none of its keys. A
-    /// remote watch detects a restore since that read.
+    /// Watches the changes after a read at `revision`. `found` is the result of that read: the request's single key, or `None` if the
+    /// request's range was empty. A remote watch uses it to detect a restore since that read.
     pub(super) fn watch_after_read(&self, request: WatchCreateRequest, revision: i64, found: Option<&KeyValue>) -> Watcher {
         let request = self.namespaced_watch(request.with_start_revision(revision + 1));
         let seen = SeenHistory::of_read(&request, revision, found);
         Watcher::new(self.backend.clone(), self.namespace.clone(), Cursor::new(request, seen))
     }
 
-    /// As [`watch`](Self::watch), for a caller that has seen some of the store's history.
+    /// As [`watch`](Self::watch), for a caller that has seen some of the store's history. A remote watch compares the store with `seen`, to
+    /// detect a restore.
     pub(super) fn watch_after(&self, request: WatchCreateRequest, seen: SeenHistory) -> Watcher {
         Watcher::new(self.backend.clone(), self.namespace.clone(), Cursor::new(self.namespaced_watch(request), seen))
     }
 
-    /// The request with its keys as the store has them.
+    /// The request with the client's namespace added to its keys.
     pub(super) fn namespaced_watch(&self, request: WatchCreateRequest) -> WatchCreateRequest {
         match &self.namespace {
             Some(namespace) => namespace.watch(request),

@@ -23,7 +23,7 @@ const PAGE_BYTES_MAX: usize = 4 << 20;
 /// Keys in the first page. They are few because the size of the values is not known yet, and the server builds even an abandoned page.
 const FIRST_PAGE_KEYS: i64 = 32;
 
-/// The number of keys for the page after one of this size: enough to fill half of the limit.
+/// The number of keys to request next, after a page with `keys` and `bytes`: enough to fill half of `PAGE_BYTES_MAX`.
 fn next_page_keys(keys: usize, bytes: usize) -> i64 {
     ((PAGE_BYTES_MAX / 2).saturating_mul(keys) / bytes.max(1)).clamp(1, PAGE_KEYS_MAX as usize) as i64
 }
@@ -46,7 +46,7 @@ pub struct Pages {
     client: Client,
     /// The request for the next page; `None` at the end.
     request: Option<RangeRequest>,
-    /// Whether the number of keys follows their size, because the caller has set no limit.
+    /// Whether the number of keys per page adapts to the size of the pairs. It does if the caller has set no limit.
     is_sized: bool,
     revision: i64,
     read: InFlight<Result<RangeResponse>>,
@@ -80,6 +80,7 @@ impl Pages {
     async fn read_page(&mut self) -> Result<Option<Vec<KeyValue>>> {
         let response = loop {
             let Some(request) = &mut self.request else { return Ok(None) };
+            // A page of one key has no size limit, because it cannot be made smaller.
             let is_limited = self.is_sized && request.limit > 1;
             let read = || {
                 let client = self.client.clone();
@@ -88,7 +89,7 @@ impl Pages {
             };
             match self.read.finish(read).await {
                 Err(Error::Apply(ApplyError::ResponseTooLarge)) if is_limited => request.limit = (request.limit / 8).max(1),
-                // A proxy receives a whole page before it sends any of it, so a page of unexpectedly large values looks like silence.
+                // A proxy receives a whole page before it sends any of it, so a page of unexpectedly large values can time out.
                 Err(Error::Timeout) if is_limited && request.limit > FIRST_PAGE_KEYS => request.limit = FIRST_PAGE_KEYS,
                 response => break response?,
             }
@@ -307,6 +308,7 @@ impl ListWatchState {
                 };
                 let listing = self.listing.finish(list).await?;
 
+                // Give the watch the listing's newest pair, under its full key. If the store later lacks that write, it was restored.
                 let newest = listing.kvs.iter().max_by_key(|kv| kv.mod_revision).map(|kv| match &self.client.namespace {
                     Some(namespace) => KeyValue { key: namespace.prefixed(&kv.key), ..kv.clone() },
                     None => kv.clone(),

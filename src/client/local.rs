@@ -26,7 +26,7 @@ use crate::error::{Error, Result};
 use crate::proto::etcdserverpb::ResponseHeader;
 use crate::util::sync::lock;
 
-/// A mirror that reads a member's store. It is a trait because the mirror is built on this module.
+/// A mirror that reads a member's store. It is a trait because the mirror depends on this module, which therefore cannot name it.
 pub(super) trait StoreReader: Send + Sync {
     /// Stops reading the store of a stopped member. It may block.
     fn release(&self, member: &LocalBackend);
@@ -68,7 +68,7 @@ impl Drop for Anchor {
 pub(super) struct LocalBackend {
     link: Arc<Link>,
     pub identity: Identity,
-    /// Set if the client has no [`Anchor`].
+    /// Keeps the member alive for a client that has no [`Anchor`]: see `owning`.
     _owned: Option<Arc<Anchored>>,
 }
 
@@ -78,6 +78,7 @@ struct Link {
     timers: Timers,
     /// Cancelled when the member begins to shut down.
     stopping: CancellationToken,
+    /// The member's last status, with its member list and alarms. It is set when the `Anchor` is dropped.
     last: OnceLock<LastKnown>,
     /// A running member's store is never replaced, so the first epoch lasts.
     epochs: Epochs,
@@ -142,7 +143,7 @@ impl LocalBackend {
         self.link.stopping.cancelled().await;
     }
 
-    /// Reads something from the member or, if that is gone, from its last state.
+    /// Calls `live` with the member or, if the member is gone, `last` with its last status.
     pub fn inspect<T: Default>(&self, live: impl FnOnce(&Api) -> T, last: impl FnOnce(&LastKnown) -> T) -> T {
         match self.link.anchored.upgrade() {
             Some(anchored) => live(&anchored.api),

@@ -77,6 +77,7 @@ impl Session {
     pub async fn try_lock(&self, name: impl AsRef<[u8]>) -> Result<Option<Lock>> {
         let queue = SessionQueue::new(self, name.as_ref());
         let attempt = async move {
+            // The flag says whether the entry is first in the queue. `None` means that another task of the session is using it.
             match queue.try_enter().await? {
                 Some((entry, true)) => Ok(Some(Lock::new(entry))),
                 Some((entry, false)) => entry.leave().await.map(|()| None),
@@ -95,7 +96,8 @@ impl Lock {
         let watch = async move {
             let _ = session.client().sleep(WATCH_DELAY).await;
             match session.wait_while(&key, |kv| kv.create_revision == revision).await {
-                // The holder is about to drop the lock, and with it any evidence of a restore.
+                // The key is gone. Find out now whether it was deleted or lost in a restore: once `lost` is cancelled, the holder drops the
+                // lock, and the session forgets the key.
                 Ok(()) => session.audit().check_missing(&key).await,
                 Err(Error::SessionLost | Error::Stopped) => {}
                 Err(err) => tracing::warn!(?key, error = %err, "a lock counts as lost, because its key cannot be read"),

@@ -5,14 +5,16 @@
 //!                                                                   └──> saver ──> a file, loaded at the next start
 //! ```
 //!
-//! While the client uses a member in this process, the mirror reads that member's store instead of a replica, and copies the
-//! keys only when that member [stops](handover).
+//! The *follower* is the task that updates the mirror. Reads go to the mirror's *source*, which is normally a *copy*: a `Replica` of the
+//! keys in memory. While the client uses a member in this process, the source is that member's store instead. The keys are then copied only
+//! when the member stops, which is called the [handover].
 //!
 //! The mirror is *confirmed* as of some time once it is known to contain every write that was acknowledged before that time. Its *public*
-//! revision is the newest one that a proxy may [show to any caller](access).
+//! revision is the newest one that a proxy may [show to any caller](access), even one that has not logged in.
 //!
 //! # Invariants
-//! - Every read returns the store's content at the revision that it reports. Behind etcd's proxy there is [one exception](idle).
+//! - Every read returns the store's content at the revision that it reports. There is [one exception](idle): behind etcd's proxy, a read
+//!   may miss a key that existed only briefly.
 //! - The revision decreases only if the store's own revision has decreased, that is, after a restore from a backup. The copy on disk lags
 //!   behind the mirror, so after a crash the next process may start at an earlier revision.
 //! - Without a complete copy, reads fail.
@@ -60,7 +62,8 @@ pub(crate) use saver::MirrorSaver;
 /// The delays between progress requests while waiting for a revision. They are repeated because a server may drop one.
 const PROGRESS_BACKOFF: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_millis(500));
 
-/// A mirror that has not been confirmed for this long is reported as stale. That is enough to move its watches to another member.
+/// A mirror that has not been confirmed for this long is reported as stale. The time is long enough for its watches to move to another
+/// member.
 const STALE_AFTER: Duration = Duration::from_secs(30);
 
 /// A local copy of the keys with some prefixes, kept up to date in the background. Created by [`Client::mirror`], or by a node with
@@ -104,8 +107,8 @@ struct Shared {
     source: RwLock<MirrorSource>,
     /// Counts the open [`MirrorView`]s: each holds a clone of the `Arc`. A member that stops [waits](handover) for them.
     views: Mutex<Arc<()>>,
-    /// The highest revision that was read from a member. Kept here because the member's store may be gone by the time the next source is
-    /// compared with it.
+    /// The highest revision that was read from a member. The next source has to reach this revision before reads switch to it, and the
+    /// member's store may be gone by then.
     member_revision: AtomicI64,
     /// How many times the keys were listed.
     fetches: AtomicU64,
@@ -115,13 +118,13 @@ struct Shared {
     updated: watch::Sender<()>,
     /// The revision of the last change to the keys, sent once the change is readable.
     changes: watch::Sender<i64>,
-    /// Passes `changes` on to the host, whose receivers could otherwise block the follower.
+    /// Passes `changes` on to the host. A host that kept a borrow of `changes` itself would block the follower.
     host_changes: Relay<i64>,
     /// Asks the follower to request progress notifications.
     refresh: Notify,
     /// The reason that the mirror is not being updated.
     error: Mutex<Option<Error>>,
-    /// Whether a proxy serves the mirror, and the store may have users.
+    /// Whether the public revision needs access checks: a proxy serves the mirror, and the store may have users.
     checks_access: bool,
     /// Asks the follower for an [access] check, on behalf of a call that waits for its result.
     check_requested: Notify,
@@ -157,7 +160,7 @@ struct LocalCopy {
     access: PublicAccess,
     /// Cancelled when the replica stops receiving changes.
     retired: CancellationToken,
-    /// Cancelled before `retired` if the store was restored, so that the replica's history is no longer the store's.
+    /// Cancelled before `retired` if the replica's history is no longer the store's, as after a restore.
     invalidated: CancellationToken,
 }
 
@@ -192,6 +195,7 @@ impl Client {
         let mirror = Mirror::new(self, prefixes.into_iter().map(copied).collect(), bytes_max, checks_access)?;
         self.linearizable(async {
             mirror.start();
+            // Wait for the first confirmation too, unless it has failed: a member without a quorum is readable, but cannot be confirmed.
             let has_tried = || mirror.shared.confirmed().is_some() || mirror.shared.error().is_some();
             mirror.until(|| mirror.revision().is_ok() && has_tried(), FailOn::AnyError).await
         })
@@ -245,7 +249,7 @@ impl Mirror {
         lock(&self.follower).get_or_insert_with(|| self.shared.client.backend.spawn(follower::run(self.shared.clone())));
     }
 
-    /// Gives a server's mirror its first confirmation, after a linearizable read of that server which began at this time.
+    /// Gives a mirror that reads a member its first confirmation. `began` is the start of a linearizable read that this member has served.
     pub(crate) fn confirm_member(&self, began: SystemTime) {
         if self.shared.confirmed().is_none() && matches!(*read(&self.shared.source), MirrorSource::Member(_)) {
             self.shared.confirm(began);
@@ -293,6 +297,7 @@ impl Mirror {
     /// # Errors
     /// As [`get`](Self::get); the error of `reads`.
     pub fn read<T>(&self, reads: impl FnOnce(&MirrorView<'_>) -> Result<T>) -> Result<MirrorRead<T>> {
+        // Count as an open view, so that a member which stops meanwhile keeps its files open for these reads.
         let _view = lock(&self.shared.views).clone();
         self.pin(0)?.try_map(|pin| reads(&MirrorView { mirror: self, pin }))
     }
@@ -359,7 +364,8 @@ impl Mirror {
         }
     }
 
-    /// Runs a short read on the current source. `read_store` returns the value and the revision that it was read at.
+    /// Runs a short read on the current source, and adds the confirmation time to its result. `read_store` returns the value and the
+    /// revision that it was read at.
     fn stamped<T>(&self, read_store: impl FnOnce(&Arc<Store>) -> Result<(T, i64)>) -> Result<MirrorRead<T>> {
         let shared = &*self.shared;
         // Load this before reading, because a later confirmation may refer to a later revision than the one that is read.
@@ -383,7 +389,8 @@ impl Mirror {
         Ok(MirrorRead { value, revision, confirmed })
     }
 
-    /// Pins a revision; 0 means the newest. The read's `revision` is always the newest one, as in the header of a response.
+    /// Pins a revision, which keeps its history readable; 0 means the newest. The read's `revision` is always the newest one, as in the
+    /// header of a response.
     fn pin(&self, revision: i64) -> Result<MirrorRead<Pin>> {
         self.stamped(|store| {
             let pin = store.pin(revision)?;
@@ -416,7 +423,8 @@ impl Mirror {
         self.shared.covers(key, range_end)
     }
 
-    /// Serves a serializable Range whose keys include the namespace. Returns `None` if the request has to go to the store.
+    /// Serves a serializable Range whose keys include the namespace. Returns `None` if the request has to go to the store. That includes
+    /// every error, because the store may still be able to serve the request.
     pub(super) async fn answer(&self, request: &RangeRequest) -> Option<RangeResponse> {
         if !self.can_answer(request) {
             return None;
@@ -441,7 +449,8 @@ impl Mirror {
         Some(RangeResponse { header: self.shared.client.header(revision), ..response })
     }
 
-    /// The error that prevents updates of the mirror, if it requires operator action.
+    /// The error that prevents updates of the mirror, if it requires operator action. `Compacted` does not, because the follower lists the
+    /// keys again.
     pub(crate) fn failure(&self) -> Option<Error> {
         self.shared.error().filter(|err| is_lasting(err) && err.kind() != ErrorKind::Compacted)
     }
@@ -451,7 +460,7 @@ impl Mirror {
         self.shared.confirmed().map_or_else(|| self.shared.created.elapsed(), age_of)
     }
 
-    /// Describes a mirror that may lack old writes. A new mirror first gets time to load.
+    /// A warning if the mirror has not been confirmed for `STALE_AFTER`. A new mirror first gets that much time to load.
     pub(crate) fn staleness(&self) -> Option<String> {
         let age = self.age();
         let cause = self.shared.error().map_or_else(String::new, |err| format!(": {err}"));
@@ -514,12 +523,14 @@ impl MirrorView<'_> {
             None => request,
         };
         if !self.mirror.covers(&request.key, &request.range_end) {
+            // The request for the empty prefix starts at the key `\0`. Leave that byte out of the message.
             return Err(not_mirrored(key.strip_suffix(&[0]).unwrap_or(&key)));
         }
         scan(&self.pin, &request)?.kvs.iter().map(|kv| Ok(self.mirror.strip(decode(kv)?))).collect()
     }
 }
 
+/// Runs a Range at the pinned revision, with all its values in memory. The response has no header.
 fn scan(pin: &Pin, request: &RangeRequest) -> Result<RangeResponse> {
     let result = RangeScan::new(request, pin.at(), usize::MAX).run(pin)?;
     let kvs = result.hits.into_iter().map(|hit| hit.fetch(Some(pin), request.keys_only)).collect::<Result<_>>()?;
@@ -546,7 +557,8 @@ impl Shared {
         self.client.own_member().inspect(|member| member.add_reader(Arc::<Shared>::downgrade(self)))
     }
 
-    /// The store of a member, if it may be read.
+    /// The store of a member, unless its state is known to be corrupt (quarantined), is unusable until it is replaced (halted), or the
+    /// client has stopped.
     fn readable_store(&self, local: &LocalBackend) -> Result<Arc<Store>> {
         let local = local.upgrade()?;
         let member = local.member();

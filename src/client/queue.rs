@@ -16,14 +16,18 @@
 //! A member's Lock and Election [services] enter the queues on behalf of clients written in other languages. Those clients renew their own
 //! leases, which are called *foreign* here.
 //!
+//! After each renewal of its lease, a session's *audit* compares its queue keys with the store, to find deleted keys, leftover keys and
+//! restores. The `note_*` calls in this module tell the audit which keys to expect.
+//!
 //! # Invariants
 //! - Entering is a single idempotent transaction, so it may be retried if its response is lost. If the first attempt arrives after
 //!   the session has left the queue, the [session](super::session) deletes that key after its next renewal.
 //! - A waiter also watches its own key, which may be deleted with its lease, and reads it again before it counts as first.
 //! - To leave the queue, the key is deleted only if it still has its create revision. Until that is confirmed, or the session is lost, the
-//!   session does not enter the same queue again ([`KeyLocks`](super::key_locks) ensure that).
+//!   session does not enter the same queue again. A task must hold the key's [*guard*](super::key_locks) to use the queue, which ensures
+//!   that.
 //! - A separate task enters the queue, and hands over the [`QueueEntry`]. If the caller has stopped waiting, the task deletes the key. The
-//!   key is kept only if it belongs to a foreign lease and was already first before the call.
+//!   exception is the key of a foreign lease that was already first before the call: that key is kept.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -60,8 +64,8 @@ pub(super) struct SessionQueue {
     prefix: Bytes,
     /// The session's key.
     key: Bytes,
-    /// For a foreign lease: the mod revision with which this member has already granted the key, or 0. An existing key with any other mod
-    /// revision is [rewritten](services).
+    /// For a foreign lease: the mod revision that the key had when this member last returned it as the holder, or 0. An existing key with
+    /// any other mod revision is [rewritten](services).
     granted: i64,
 }
 
@@ -175,7 +179,8 @@ impl SessionQueue {
         // If the key is missing: put it, and read the head of the queue. Otherwise: read the key, and the head.
         let mut txn = TxnRequest::new().when(Compare::create_revision_is(key.clone(), 0)).then(put.clone());
         if session.is_foreign() {
-            // Give an existing key a new mod revision first, so that the late cleanup of an abandoned call cannot delete it.
+            // An earlier, cancelled call with this lease may still delete the key, on the condition that its mod revision is unchanged. So
+            // give an existing key a new mod revision first. That is unnecessary for the `granted` revision, which no call will delete.
             let is_granted = Compare::mod_revision_is(key.clone(), granted);
             let rewrite = PutRequest { value: Bytes::new(), ignore_value: true, ..put.clone() };
             txn = txn.otherwise(TxnRequest::new().when(is_granted).otherwise(rewrite));
@@ -199,7 +204,8 @@ impl SessionQueue {
         }
         let response = response?;
 
-        // The last response is the head of the queue. The one before is that of the put, or the existing key.
+        // The last response is the head of the queue. The one before is that of the put, or the existing key. `max` only avoids an
+        // underflow: `first_of` reports a response that is too short.
         let last = response.responses.len().max(2) - 1;
         let entered_at = revision_of(&response.header);
         let (revision, modified, value) = if response.succeeded {
@@ -238,7 +244,8 @@ impl QueueKey {
     /// # Errors
     /// `SessionLost` if the key does not exist any more; else as [`Client::txn`].
     pub async fn put(&self, value: Bytes) -> Result<i64> {
-        // A session retries its requests, so it needs `put_if` to keep a late attempt from overwriting a newer value.
+        // A session with its own lease retries its requests, so it needs `put_if` to keep a late attempt from overwriting a newer value.
+        // With a foreign lease, the request is sent only once.
         if !self.session.is_foreign() {
             let is_held = |stored: Option<&KeyValue>| stored.is_some_and(|kv| kv.create_revision == self.revision);
             return self.session.put_if(&self.key, value, is_held).await?.ok_or(Error::SessionLost);
@@ -282,7 +289,8 @@ impl QueueKey {
 }
 
 impl QueueEntry {
-    /// Checks a key that is ahead in the queue. The callers of the services wait for any key, as they do with etcd.
+    /// Fails if a key that is ahead in the queue has no lease, because that key would never expire. The callers of the Lock and Election
+    /// services wait even for such a key, as they do with etcd.
     ///
     /// # Errors
     /// `QueueBlocked`.
@@ -307,8 +315,8 @@ impl QueueEntry {
             let (own, own_at) = read_first(session, &own).await?;
             let own = own.filter(|own| own.create_revision == *revision && !session.is_lost()).ok_or(Error::SessionLost)?;
             let Some(previous) = previous else {
-                // If another call with this lease has rewritten the key, it would delete that version when it is cancelled. Write the key
-                // once more, so that such a deletion no longer matches.
+                // No key is ahead, so this entry is first. If another call with the same foreign lease has rewritten the key, that call
+                // would delete its version when it is cancelled. Write the key once more, so that such a deletion no longer matches.
                 let is_shared = session.is_foreign() && own.mod_revision != self.modified;
                 return if is_shared { self.own.put(own.value).await } else { Ok(own_at) };
             };
@@ -353,6 +361,7 @@ impl QueueEntry {
 impl Drop for QueueEntry {
     fn drop(&mut self) {
         let Some(guard) = self.guard.take() else { return };
+        // The key of a lost session disappears with its lease.
         if self.own.session.is_lost() {
             return;
         }
@@ -361,6 +370,7 @@ impl Drop for QueueEntry {
         let modified = self.modified;
         let prefix = self.prefix.clone();
         let leave = async move {
+            // Use the host's permissions, because the caller's credentials may have expired during its wait.
             let client = own.session.client().as_host();
             let outcome = match own.session.is_foreign() {
                 true => services::delete_abandoned(&client, &own, &prefix, modified, guard).await,

@@ -36,17 +36,19 @@ pub struct Record<T> {
 
 /// The records under a prefix, in the store or, if `S` is [`Mirror`], in a mirror. Created by [`Client::records`] and [`Mirror::records`].
 ///
-/// A pair is invalid if its key is not UTF-8 or its value is not a `T`. Reading or updating it fails with [`Error::InvalidRecord`]; `put`
-/// and `delete` repair it. A list skips it and logs a warning, and `watch` reports it as [`Change::Invalid`](super::Change::Invalid). A
-/// value that could not be read back, such as a NaN, is refused with the same error. Other errors are those of the underlying call.
-/// In an `Option`, a NaN or an infinity reads back as `None`.
+/// A key-value pair is invalid if its key is not UTF-8 or its value is not a `T`. Reading or updating it fails with
+/// [`Error::InvalidRecord`]; `put` and `delete` repair it. A list skips it and logs a warning, and `watch` reports it as
+/// [`Change::Invalid`](super::Change::Invalid). A value that could not be read back, such as a NaN, is refused with the same error. Other
+/// errors are those of the underlying call. In an `Option`, a NaN or an infinity reads back as `None`.
 ///
-/// The records stay in the namespace of their own client, even in a transaction or a view of another client. If that one cannot see them,
-/// the call fails with [`Error::Config`]. Lists and watches omit the keys that [transactions](Client::transact) write for their own use.
+/// The records stay in the namespace of their own client, even in a transaction or a view of another client. If the records lie outside
+/// that other client's namespace, the call fails with [`Error::Config`]. Lists and watches omit the keys that
+/// [transactions](Client::transact) write for their own use.
 pub struct Records<T, S = Client> {
     source: S,
     namespace: Option<Namespace>,
     prefix: String,
+    /// Limits the warnings about invalid records that a list has skipped.
     skipped: Arc<LogLimiter>,
     value: PhantomData<fn() -> T>,
 }
@@ -175,6 +177,7 @@ impl<T: Serialize + DeserializeOwned> Records<T> {
     /// [`Client::transact`].
     pub async fn create(&self, name: &str, value: &T) -> Result<Committed<bool>> {
         let new = self.encode(name, value)?;
+        // An existing record gets its own value back, and an unchanged value is not written.
         self.source.update_with(self.key(name).into(), |old| Ok((Some(old.map_or(&new, |kv| &kv.value).clone()), old.is_none()))).await
     }
 
@@ -184,6 +187,8 @@ impl<T: Serialize + DeserializeOwned> Records<T> {
     pub async fn update(&self, name: &str, mut change: impl FnMut(Option<T>) -> Option<T>) -> Result<Committed<Option<T>>> {
         let change = |old: Option<&KeyValue>| {
             let value = old.map(|kv| self.decode(kv)).transpose()?.map(|record| record.value);
+            // Encode the old value again, so that both sides lack the fields that `T` does not know. If that fails, they count as
+            // different.
             let before = value.as_ref().and_then(|value| serde_json::to_vec(value).ok());
             let new = change(value);
             let encoded = new.as_ref().map(|value| self.encode(name, value)).transpose()?;

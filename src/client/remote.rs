@@ -11,21 +11,25 @@
 //! # Rules
 //! - A write is retried only if the first attempt certainly was not executed: it was never sent, or the member rejected it up front because
 //!   it has no leader or is a learner (see `failure.rs`). So the client never executes a write twice.
-//! - A stranger may have got the address of a lost member. Its endpoint counts as failed (`strangers.rs`).
+//! - Another cluster or another service may have taken over the address of a lost member. The endpoint of such a *stranger* counts as
+//!   failed (`strangers.rs`).
 //! - A read is retried until it succeeds or times out. A single member gets at most half of the request timeout.
 //! - A response that is still arriving does not time out, however large it is (`activity.rs`).
 //! - Calls that need a leader carry `hasleader: true`: a member without a leader rejects them at once, and the next one is tried.
 //! - The URL of an endpoint determines whether TLS is used (`src/net/channel.rs`). If a user is configured, calls carry a token
 //!   (`auth.rs`).
-//! - All calls of a client share one connection. If the connection fails, all calls move to the next endpoint. Only urgent lease renewals
-//!   use several connections at the same time (`renew.rs`).
-//! - A member is *silent* if it has not answered a probe or a renewal that another member has answered. Reads, renewals and
+//! - All calls of a client share one connection. If the connection fails, all calls move to the next endpoint. Only the renewal of a lease
+//!   that is about to expire uses several connections at the same time (`renew.rs`).
+//! - A member is *silent* if it has not answered a health probe or a lease renewal that another member has answered. Reads, renewals and
 //!   watches then leave it at once. A write that is in flight cannot move, so it may still finish within the keepalive timeout.
 //! - All watches of a client share one stream (`watch.rs`).
-//! - A call that a proxy forwards fails as soon as no endpoint accepts a connection, because its caller has retries of its own.
+//! - A *forwarded* call is one that a proxy makes for its caller. It fails as soon as no endpoint accepts a connection, because that caller
+//!   has retries of its own.
+//! - A *pinned* client talks to a single member, in order to probe it. It neither fails over nor retries after a pause (`pinned.rs`).
 //!
 //! # Caveats
-//! - Host names are resolved by the system, within the connect timeout. Each address of a name counts as a member (`addresses.rs`).
+//! - Host names are resolved by the system, within the connect timeout. Each address of a name counts as a member, and is called a
+//!   *destination* (`addresses.rs`).
 //! - Keepalive pings respect the limits of etcd servers: they are sent only while a call is in progress, and at most every five seconds.
 
 use std::convert::Infallible;
@@ -110,6 +114,7 @@ struct SharedRemote {
     /// The header of the last response, except that its revision is the highest seen in any response.
     header: Mutex<ResponseHeader>,
     last_known: Mutex<LastKnown>,
+    /// For each short lease, how long a forwarded renewal waits for the current member before it tries all.
     forwarded_timeouts: renew::ForwardedTimeouts,
     watch_streams: WatchStreams,
     /// Updates the endpoints from the member list, if that is enabled.
@@ -266,8 +271,11 @@ impl RemoteBackend {
         }
     }
 
-    /// Records the header of a response. `before` is the [`Baseline`] from before the request if a quorum has confirmed the response, and
-    /// `None` otherwise. If the comparison reveals a restore, the header replaces the last one, even though its revision may be lower.
+    /// Records the header of a response, and checks it for a restore of the store.
+    ///
+    /// `before` is the [`Baseline`]: the cluster ID and the highest revision that were known before the request. Pass `None` unless a
+    /// quorum has confirmed the response, because only then does another ID or a lower revision prove a restore. After a restore the header
+    /// replaces the last one, even though its revision may be lower.
     fn note_response(&self, before: Option<Baseline>, header: &Option<ResponseHeader>) {
         match (before, header) {
             (Some(before), Some(header)) if self.epochs().confirm(before, header) => *lock(&self.shared.header) = *header,
@@ -291,7 +299,7 @@ impl RemoteBackend {
         let deadline = Instant::now() + options.request_timeout;
         let mut backoff = RETRY_BACKOFF;
         let mut failures = 0;
-        // The destinations that have refused the call as a stranger would.
+        // The destinations that have refused the call as another service would: they lack the method, or want other credentials.
         let mut refusing = Vec::new();
         // If there is no time for another connection, the error of the last attempt is more informative than the timeout.
         let mut last_error = None;
@@ -301,7 +309,7 @@ impl RemoteBackend {
                 Ok(Ok(connection)) => match self.attempt(kind, &connection, &message, deadline, &send).await? {
                     Ok(response) => return Ok(response),
                     Err(err) => {
-                        // If all endpoints refuse the call, the refusal is that of the cluster.
+                        // If all destinations refuse the call in that way, they are not strangers: the cluster itself refuses it.
                         if strangers::is_foreign_refusal(&err) && !refusing.contains(&connection.destination) {
                             refusing.push(connection.destination.clone());
                             if connections.destinations().iter().all(|destination| refusing.contains(destination)) {
@@ -315,7 +323,8 @@ impl RemoteBackend {
                             continue;
                         }
                         match err {
-                            // A read-only node has already waited for the store, so do not retry.
+                            // The endpoint is a node that knows the store to be read-only or unreachable. It has already waited for the
+                            // store, so do not retry.
                             err if err.is_read_only() => return Err(err),
                             // The attempt timed out: the previous attempt's error is more informative.
                             Error::Timeout if kind.is_idempotent => last_error.take().unwrap_or(Error::Timeout),
@@ -338,8 +347,8 @@ impl RemoteBackend {
         }
     }
 
-    /// Sends a request to one member, and resends it with a new token if the token is rejected. If the inner result is an error, the caller
-    /// may try the next member.
+    /// Sends a request to one member, and resends it with a new token if the token is rejected. An outer error is final. If the inner
+    /// result is an error, the caller may try the next member.
     async fn attempt<Q, T, F>(
         &self,
         kind: CallKind,
@@ -353,7 +362,7 @@ impl RemoteBackend {
         F: Future<Output = Result<Response<T>, Status>>,
     {
         let mut token_retries = 0;
-        // The loop repeats only for a new token. It ends with the error, and with whether another member may be tried.
+        // The loop repeats only for a new token. It ends with the error, and a flag that says whether another member may be tried.
         let (err, may_retry) = loop {
             let left = deadline.saturating_duration_since(Instant::now());
             let token_version = match self.authenticate(connection, left).await? {
@@ -460,7 +469,8 @@ impl RemoteBackend {
         let send = |to: MemberConnection, request| async move {
             let confirmed = to.confirmed.clone();
             let response = kv(to).max_decoding_message_size(bytes_max).range(request).await;
-            // The member has served a linearizable read, so its watches need no probe.
+            // The member has served a linearizable read, so it is up to date. The watch stream on this connection can skip its own check of
+            // that.
             if kind.needs_leader && response.is_ok() {
                 confirmed.record();
             }
@@ -497,6 +507,7 @@ impl RemoteBackend {
         let before = self.epochs().baseline();
         let response: LeaseGrantResponse = self.request(methods::LEASE_GRANT, request).await?;
         self.note_response(Some(before), &response.header);
+        // etcd's response has a field for an error, but no code. 2 is gRPC's `Unknown`.
         if response.error.is_empty() { Ok(response) } else { Err(Error::Refused { code: 2, message: response.error }) }
     }
 
@@ -505,6 +516,7 @@ impl RemoteBackend {
         let lease: LeaseTimeToLiveResponse = self.request(methods::LEASE_TIME_TO_LIVE, request).await?;
         let mut keys = lease.keys;
         keys.sort_unstable();
+        // A TTL of -1 means that the lease does not exist.
         Ok((lease.ttl >= 0).then_some(LeaseTime { granted: lease.granted_ttl, remaining: lease.ttl, keys }))
     }
 
@@ -525,6 +537,7 @@ impl RemoteBackend {
     }
 
     pub async fn member_list(&self) -> Result<Vec<Member>> {
+        // A probe wants the member's own view, which needs no quorum.
         let request = MemberListRequest { linearizable: !self.shared.is_pinned };
         let kind = methods::MEMBER_LIST.kind.linearizable(request.linearizable);
         let response: MemberListResponse = self.request(methods::MEMBER_LIST.with_kind(kind), request).await?;
@@ -547,6 +560,7 @@ impl RemoteBackend {
 
     pub async fn backup(&self) -> Result<BoxStream<'static, Result<Bytes>>> {
         let backup = self.call(methods::SNAPSHOT.kind, SnapshotRequest {}, |to, mut request: Request<_>| async move {
+            // Ask for quorate's own format. etcd ignores the header, and sends its snapshot.
             request.metadata_mut().insert(BACKUP, AsciiMetadataValue::from_static("true"));
             maintenance(to).snapshot(request).await
         });

@@ -12,7 +12,8 @@
 //! | `engine` | the watches of one client on one stream, and their move to the next stream |
 //!
 //! # Invariants
-//! - A watch has exactly one [`Cursor`]. It moves with the watch from source to source, and is all that a source needs to continue.
+//! - A watch has exactly one [`Cursor`]. It moves with the watch from source to source, and is all that a source needs to continue. A
+//!   *source* is whatever serves the watch: see the diagram.
 
 mod cursor;
 mod engine;

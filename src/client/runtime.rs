@@ -1,4 +1,4 @@
-//! Tasks and timers of a client, whose calls may be polled on any executor and outlive the runtime.
+//! The tasks and timers of a client. A client's calls may be polled on any executor, and may outlive its tokio runtime.
 //!
 //! # Invariants
 //! - A caller may stop polling a future at any point, for any time. So work that holds something shared, such as a lock, a pinned revision
@@ -75,8 +75,8 @@ pub(crate) struct RuntimeShutdown {
 }
 
 impl RuntimeShutdown {
-    /// For a runtime whose owner makes no announcement. The returned future must run on that runtime, and completes when no client is left.
-    /// A runtime drops its tasks before it stops its timers, so the future makes the announcement when it is dropped.
+    /// For a runtime whose owner makes no announcement. The returned future, the *sentinel*, must run on that runtime, and completes when
+    /// no client is left. A runtime drops its tasks before it stops its timers, so the future makes the announcement when it is dropped.
     pub fn with_sentinel() -> (RuntimeShutdown, impl Future<Output = ()> + Send) {
         struct AnnounceOnDrop(RuntimeShutdown);
 

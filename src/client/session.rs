@@ -6,15 +6,16 @@
 //! TTL, clamped to between half a second and five seconds. The margin gives the caller time to stop work that relies on the lease. All
 //! times use the monotonic clock.
 //!
-//! # Elections
+//! # Failures of the cluster
 //! The next renewal is sent a third of the TTL after the last one, and retried until it succeeds, on all members at once if necessary (see
-//! [`renew`](super::remote)). So a session survives an election or any other failure if a member responds again at least 100 ms plus a
-//! round trip before the margin begins. With a TTL of 15 s, that is any failure of up to 6 s, and of up to 11 s if the failure begins right
-//! at a renewal. A longer TTL survives longer failures.
+//! [`renew`](super::remote)). So a session survives the election of a new Raft leader, or any other failure, if a member responds again at
+//! least 100 ms plus a round trip before the margin begins. With a TTL of 15 s, that is any failure of up to 6 s, and of up to 11 s if the
+//! failure begins right at a renewal. A longer TTL survives longer failures.
 //!
 //! # Restores
 //! A restored store may still have the lease, but with the keys of an earlier time. So a session is lost at the end of its
-//! [epoch](super::epoch), and its lease is left to expire with those keys. Its [`audit`] finds the restores that give no other sign.
+//! [epoch](super::epoch), and its lease is left to expire with those keys. After each renewal, its [`audit`] compares the keys of its locks
+//! with the store, which finds the restores that give no other sign.
 //!
 //! # Foreign leases
 //! A member's Lock and Election services act for clients that renew their leases themselves. A [session for such a
@@ -59,7 +60,8 @@ const RENEWAL_RETRY: Duration = Duration::from_millis(100);
 /// The pause after a failed request that is repeated until the session is lost.
 const REQUEST_RETRY: Duration = Duration::from_millis(100);
 
-/// Maximum releases of one session in flight. Further ones wait, so that thousands of dropped locks do not delay a renewal.
+/// Maximum releases of locks or leaderships that one session has in flight. Further ones wait, so that thousands of dropped locks do not
+/// delay a renewal.
 const RELEASES_MAX: usize = 64;
 
 /// How long before the TTL expires the session counts as lost.
@@ -85,7 +87,8 @@ struct SharedSession {
 enum LeaseOwner {
     /// The task renews the lease until the session is dropped.
     Session { _renewer: Task },
-    /// The token lasts until the call and its cleanup have ended, so that a member which stops can wait for both.
+    /// The session belongs to one Lock or Campaign call. The token lasts until that call and its cleanup have ended, so that a member which
+    /// stops can wait for both.
     Foreign { _call: TaskTrackerToken },
 }
 
@@ -146,8 +149,8 @@ impl Client {
     pub async fn session_of(&self, lease: i64) -> Result<Session> {
         let sent = now_on(self.backend.runtime());
         let ttl = self.lease_keep_alive(lease).await?;
-        // The renewal had a lower revision than expected. If the cause is a restore, a linearizable read of any key ends the epoch now,
-        // rather than just after the new session has joined it.
+        // The renewal had a lower revision than expected. If the cause is a restore, a linearizable read of any key ends the epoch now.
+        // Otherwise the new session would begin in the old epoch, and be lost at once. The read's result does not matter.
         if self.backend.epochs().is_in_doubt() {
             let _ = self.get("health").await;
         }
@@ -176,8 +179,9 @@ impl Session {
         Session(Arc::new(SharedSession { client, lease, validity, audit, owner, releases: Semaphore::new(RELEASES_MAX) }))
     }
 
-    /// A session for a lease that its owner renews. A missing lease is detected only when a key is attached to it. Several sessions may use
-    /// the same lease; sessions that enter queues share `keys`. The session counts in `calls` until its last clone is dropped.
+    /// A session for a foreign lease, which the caller of a service renews itself. A missing lease is detected only when a key is attached
+    /// to it. Several sessions may use the same lease; sessions that enter queues share `keys`. The session counts in `calls` until its
+    /// last clone is dropped.
     pub(super) fn of_foreign_lease(client: Client, lease: i64, keys: Arc<KeyLocks>, calls: &TaskTracker) -> Session {
         let (audit, _) = Audit::new(client.clone(), lease, keys);
         let validity = LeaseValidity::new(client.backend.runtime(), Instant::now(), u64::MAX, CancellationToken::new());
@@ -285,8 +289,8 @@ impl Session {
         self.unless_lost(trying).await?
     }
 
-    /// Puts a key with the session's lease if the stored pair satisfies a condition, and returns the revision. Each attempt is
-    /// conditional on the version that it replaces, so that a delayed attempt cannot overwrite a later value.
+    /// Puts a key with the session's lease if the stored pair satisfies a condition. Returns the revision, or `None` if the condition is
+    /// false. Each attempt is conditional on the version that it replaces, so that a delayed attempt cannot overwrite a later value.
     ///
     /// # Errors
     /// As [`retry`](Self::retry).
@@ -299,7 +303,7 @@ impl Session {
                 return Ok(None);
             }
 
-            // A restore without a revision bump repeats revisions, so the mod revision alone does not identify the pair.
+            // A restored store may use the same revisions again, so the mod revision alone does not identify the pair.
             let stored = stored.unwrap_or_default();
             let txn = TxnRequest::new()
                 .when(Compare::mod_revision_is(key.clone(), stored.mod_revision))

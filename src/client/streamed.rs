@@ -37,6 +37,7 @@ impl<S: ItemSource> Paced<S> {
 pub(super) struct Streamed<S: ItemSource> {
     paced: Arc<tokio::sync::Mutex<Paced<S>>>,
     pending: InFlight<Result<Option<S::Item>>>,
+    /// Set while `poll_next` has a call pending.
     waker: Option<Waker>,
     /// Set after `Stopped`, which a source would return forever.
     has_stopped: bool,

@@ -1,13 +1,18 @@
 //! Registrations and candidacies: keys that are attached to a session, and are recreated after the session or the key is lost.
 //!
+//! A *tenure* is one uninterrupted period in which the key is held. Its *condition* is a comparison with which a transaction writes only
+//! during that period.
+//!
 //! ```text
 //!  ┌──> a session ──> put the key, or campaign ──> a Tenure ──> the session is lost, or the key taken away ──┐
 //!  └──────────────────────────────────────────────────────────────────────────────────────────────────────────┘
 //! ```
 //!
 //! # Invariants
-//! - The lease of a lost session is left to expire. Revoking it would shorten the margin that the host has to stop its work.
-//! - The condition of an ended tenure never holds again. For a registration it names the lease, so each tenure has a session of its own.
+//! - The lease of a lost session is left to expire. A session counts as lost some time before its lease expires, so that the host can stop
+//!   its work. Revoking the lease would cut that time short.
+//! - The condition of an ended tenure never holds again. A registration's condition compares the key's lease, so each of its tenures needs
+//!   a new session.
 //! - If two registrations use the same key, the later one holds the key, and the earlier one waits until the key is released.
 
 use bytes::Bytes;
@@ -53,8 +58,8 @@ impl Tenure {
         self.revision
     }
 
-    /// A revision at which the tenure had already begun. It includes all guarded writes of earlier tenures, so pass it to
-    /// [`Mirror::wait_for`](super::Mirror::wait_for) before acting on a mirror.
+    /// A revision at which the tenure had already begun. It includes all writes that earlier tenures have made under their
+    /// `held_condition`, so pass it to [`Mirror::wait_for`](super::Mirror::wait_for) before acting on a mirror.
     pub fn began_at(&self) -> i64 {
         self.began_at
     }
@@ -239,7 +244,8 @@ impl KeeperTask {
         let (_leadership, revision, began_at, held_condition) = match &mut claim {
             Claim::Key { key, value } => {
                 if let Some(held_with) = self.held_with {
-                    // Do not take the key back from another session, or the two would keep overwriting each other. Lease 0 is no lease.
+                    // After an earlier tenure, do not take the key back from another session, or the two would keep overwriting each other.
+                    // Lease 0 is no lease.
                     let is_taken = |kv: &KeyValue| ![0, held_with, session.lease()].contains(&kv.lease);
                     session.wait_while(key, is_taken).await?;
                 }
@@ -248,7 +254,8 @@ impl KeeperTask {
                 (None, revision, revision, Compare::lease_is(key, session.lease()))
             }
             Claim::Leadership { election, value } => {
-                // A blocked campaign costs two writes, to enter and to leave the queue. So wait until the key without a lease is gone.
+                // `QueueBlocked` means that a key without a lease is ahead in the election's queue. Each further attempt would cost two
+                // writes, to enter and to leave the queue, so wait until that key is gone.
                 let last = self.state.borrow().clone();
                 if let Some(Err(Error::QueueBlocked { key })) = last {
                     session.wait_while(&key, |kv| kv.lease == 0).await?;

@@ -13,8 +13,9 @@
 //!           watch MARKER up to that put     the commit was applied if, and only if, its id occurs
 //! ```
 //!
-//! The fence also fails other commits in flight, which are then retried. If the user may not write these two keys, the commit omits them,
-//! and an unknown outcome is returned as an error. The same applies to a commit that only deletes keys while the store is full.
+//! Writing the fence also makes the other commits in flight fail, and they are then retried. If the user may not write these two keys, the
+//! commit omits them, and an unknown outcome is returned as an error. The same applies to a commit that only deletes keys while the store
+//! is full.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, OnceLock};
@@ -215,6 +216,7 @@ impl Client {
         let marked = TxnRequest::new().when(is_unfenced).then(PutRequest::new(MARKER, &id));
         let unknown = match self.send_commit(changes, read_at, marked).await {
             Err(err) if err.kind() == ErrorKind::OutcomeUnknown => err,
+            // etcd applies the write that exceeds its quota, so the commit may have been applied despite this error.
             Err(Error::Apply(ApplyError::NoSpace)) => return self.settle_without_space(&id, read_at).await.map(Some),
             outcome => return outcome,
         };
@@ -263,6 +265,7 @@ impl Client {
             }
         };
 
+        // The fence was written after the reads, so it has a higher revision unless the store has gone back.
         if fenced_at <= read_at {
             return Err(Error::Failed("the store was restored from a backup".into()));
         }
@@ -332,8 +335,8 @@ impl Attempt {
 }
 
 impl Transaction {
-    /// Reads a key. All reads of an attempt see the same revision, plus the attempt's own writes. A key that the attempt has written has no
-    /// revisions and no version yet.
+    /// Reads a key. All reads of an attempt see the same revision, plus the attempt's own writes. If the attempt has written the key, its
+    /// revisions and its version are 0.
     ///
     /// # Errors
     /// As [`Client::get`].

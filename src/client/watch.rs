@@ -1,11 +1,15 @@
 //! Watches. Their messages are in [`events`](super::events).
 //!
+//! A watch is served by one *source* at a time: a remote member, the member in this process, or the copy of the keys in a proxy's mirror.
+//! Its *cursor* holds its position, and moves with it from source to source.
+//!
 //! # Guarantees
 //! - Each matching event is delivered once, in the order of revisions; all events of a revision are in one message.
 //! - If a connection breaks, or a member fails or falls behind, a remote watch [continues](super::resume) with another member, after the
 //!   last delivered revision; the caller sees only a delay. An idle watch follows the store's revision, so it does not fall behind
 //!   compaction.
-//! - The watch of a node follows the node's route. A proxy's watch continues at the store when its mirror cannot serve it.
+//! - The watch of an embedded node follows the node's *route*, which leads to the member in this process while that is healthy, and to the
+//!   other servers otherwise. A proxy's watch continues at the store when its mirror cannot serve it.
 //! - If the next revision was compacted, the watch reports that, and ends. [`ListWatch`](super::ListWatch) then lists the keys again.
 //! - A restore of the store from a backup is [detected](super::resume), and reported in the same way.
 
@@ -37,7 +41,7 @@ pub struct Watcher(Streamed<Watch>);
 
 impl_stream!(Watcher => WatchMessage);
 
-/// A watch on a mirror's copy. It is a trait because the mirror is built on this module.
+/// A watch on a mirror's copy. It is a trait because the mirror depends on this module, which therefore cannot name it.
 pub(super) trait CachedWatch: Send {
     /// The next message; `None` if the watch has to continue at the store. Cancel-safe.
     fn next(&mut self) -> BoxFuture<'_, Result<Option<WatchMessage>>>;
@@ -141,6 +145,7 @@ impl Watch {
         match self.backend.clone() {
             ClientBackend::InProcess(member) => self.open_locally(&member, cursor),
             ClientBackend::Remote(remote) => {
+                // The server sends periodic notifications if the request asks for them, so the client adds none of its own.
                 let is_notified = false;
                 self.source = WatchSource::Remote(remote.watch(cursor, is_notified));
             }
@@ -156,6 +161,7 @@ impl Watch {
                 if !is_avoided && let Some(member) = route.local() {
                     self.open_locally(member, cursor);
                 } else {
+                    // Notify the caller every few seconds, as a node's watch on its own member does.
                     let is_notified = cursor.request.progress_notify;
                     self.source = WatchSource::Remote(route.remote.watch(cursor, is_notified));
                 }
@@ -390,12 +396,12 @@ impl Watcher {
         self.0.source().request_progress();
     }
 
-    /// Returns `None` unless the watch is open at a server that ignores progress requests.
+    /// Identifies the watch at its server, if that server ignores progress requests. The value changes whenever the watch is resumed.
     pub(super) fn opening_without_progress(&mut self) -> Option<Opening> {
         if let WatchSource::Remote(watch) = &self.0.source().source { watch.opening_without_progress() } else { None }
     }
 
-    /// As [`RemoteWatch::assume_progress`].
+    /// Advances such a watch to `revision`, up to which the caller knows the keys to be unchanged. Returns whether it has advanced.
     pub(super) fn assume_progress(&mut self, opening: Opening, revision: i64) -> bool {
         matches!(&self.0.source().source, WatchSource::Remote(watch) if watch.assume_progress(opening, revision))
     }

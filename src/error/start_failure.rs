@@ -1,4 +1,4 @@
-//! The causes of a failed start that a supervised node has to tell apart.
+//! The causes of a failed start that a node has to tell apart, to decide whether starting its member again can help.
 //!
 //! Hosts see these failures as [`Error::Config`], [`Error::Format`] and [`Error::Failed`]. Those variants are public API, and have no field
 //! for a cause. So the code that reports a failure formats a [`StartFailure`] into its message, as a fixed phrase. Only this module
@@ -14,9 +14,9 @@ pub(crate) enum StartFailure {
     OutdatedMembership,
     /// The directory is empty, but the peers know that the member has run.
     Bootstrapped,
-    /// The server's directory is empty, but its node knows that it had data.
+    /// The member's directory is empty, but its embedded node knows that the member had data.
     DataGone,
-    /// The log's own disk is blank, or is not mounted yet.
+    /// The Raft log was on a separate disk (`--wal-dir`), which is now blank or not mounted yet.
     LogGone,
 }
 

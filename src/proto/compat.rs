@@ -1,5 +1,9 @@
-//! Keeps a member's condition readable for 0.1.2 and 0.1.3, which do not know the problem `Rebuilding`. They receive `LostEntries`
-//! instead, which also bars the member from leading. Also keeps the name `Consent::Tail` of 0.1.5.
+//! Compatibility of messages with earlier releases.
+//!
+//! A member's `Condition`, which it sends in pings, says whether it is fit to lead. Releases 0.1.2 and 0.1.3 do not know the problem
+//! `Rebuilding`. They receive `LostEntries` instead, which also bars the member from leading.
+//!
+//! `Consent::Tail` is the name that `Consent::LostSuffix` had in 0.1.5.
 
 use super::internal::fork::Consent;
 use super::stream::{Condition, Problem};

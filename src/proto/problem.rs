@@ -41,7 +41,7 @@ impl Problem {
         }
     }
 
-    /// Whether the leader, or the link to it, may be the cause.
+    /// Whether the cause may be the leader or the link to it, rather than the member itself.
     pub(crate) fn may_lie_with_leader(self) -> bool {
         matches!(self, Problem::NotReplicating | Problem::Behind | Problem::RequestsFailing)
     }

@@ -28,6 +28,7 @@ pub(super) fn open(
     };
 
     let responses = opened.requests.map(forward).buffered(RENEWALS_MAX).take_until(stop.clone().cancelled_owned());
+    // If the proxy is stopping, end the stream with an error instead of a normal end.
     let last = stream::once(async move { stop.is_cancelled().then(|| Err(status(Error::Stopped))) }).filter_map(ready);
     responses.chain(last).boxed()
 }

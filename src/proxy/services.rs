@@ -1,5 +1,9 @@
-//! The gRPC methods of a proxy. Requests that contain keys are decoded, because the mirror and the namespace need the keys. In an
-//! embedded cluster, Lock, Campaign and Observe wait here, so that they outlast a server. All other requests are forwarded unchanged.
+//! The gRPC methods of a proxy. Requests that contain keys are decoded, because the mirror and the namespace need the keys. In an embedded
+//! cluster, Lock, Campaign and Observe wait here, so that they survive the failure of a server. All other requests are forwarded unchanged.
+//!
+//! Serializable reads may be served by the proxy's *mirror*, a local copy of some prefixes, or by a lagging server. Two revisions keep them
+//! from going back in time: `written` is that of the last write through this proxy, and `shown` is the highest that a read of mirrored keys
+//! has returned. Neither applies while the store is *lost*, that is, known to be unreachable.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -43,7 +47,8 @@ const ELECTION: &str = "v3electionpb.Election";
 /// How long a read waits for the mirror to catch up with an earlier write through the same proxy. After that it is forwarded.
 const OWN_WRITE_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// The memory of a forwarded transfer: its flow control window, and a response of the usual maximum size in the decoder's buffer.
+/// The memory of a forwarded *transfer*, which is a Snapshot or a RangeStream: its flow control window, and a response of the usual maximum
+/// size in the decoder's buffer.
 const TRANSFER_BYTES: usize = STREAM_WINDOW as usize + (2 << 20);
 
 /// The field that all of etcd's unary responses begin with.
@@ -95,6 +100,7 @@ pub(super) fn router(proxy: &Arc<Proxy>, config: &Config) -> Router {
             proxy.caller(&call).forward(methods::ALARM.with_kind(CallKind::of_alarm(&request)), RawMessage::of(&request)).await
         })
         .server_stream(MAINTENANCE, "Snapshot", Some(STREAM_STALL), proxy, |proxy, call, request| async move {
+            // Pass on only the header that asks for quorate's own backup format.
             let mut metadata = MetadataMap::new();
             metadata
                 .as_mut()
@@ -147,7 +153,8 @@ async fn forward_transfer(
     Ok(responses.map(keep_charge).boxed())
 }
 
-/// Restores the code `Unknown`, with which the Lock and Election services return the store's errors.
+/// The Lock and Election services return the store's errors with the code `Unknown`. The client has recognised such an error by its text,
+/// and would give it the code of the KV service, so this puts `Unknown` back.
 fn as_answered(service: &str, err: Error) -> Error {
     match err {
         Error::Apply(refusal) if [LOCK, ELECTION].contains(&service) && refusal != ApplyError::NoLeader => {
@@ -177,7 +184,7 @@ impl Proxy {
     }
 
     /// Returns the error that ends a stream of Observe or of the Health service: when the proxy stops or, if the caller requires a leader,
-    /// when the store is cut off. A stream of renewals does not end with the leader, because its renewals may still succeed.
+    /// when the store is cut off. A stream of lease renewals does not end when the leader is lost, because its renewals may still succeed.
     async fn stream_end(self: Arc<Self>, requires_leader: bool) -> Error {
         let leaderless = async {
             while !self.client.are_watches_cut_off() {
@@ -201,6 +208,7 @@ impl Proxy {
             && written > 0
             && !client.is_store_lost()
         {
+            // The result does not matter: a read compares the revision of the mirror's answer afterwards.
             let _ = tokio::time::timeout(OWN_WRITE_TIMEOUT, mirror.wait_for(written)).await;
         }
     }
@@ -303,7 +311,8 @@ impl Proxy {
         kv::check_range_stream(&request)?;
         let (response, ticket) = self.range_within(&call, &request).await?;
         let response = RawMessage::of(&RangeStreamResponse { range_response: Some(response) });
-        // Keep the ticket until the connection takes the response. Only from then on is the response's memory charged to the connection.
+        // The ticket holds the memory that was reserved for the response. Keep it until the connection takes the response. Only from then
+        // on is the response's memory charged to the connection.
         let take = async move {
             drop(ticket);
             Ok(response)
@@ -339,10 +348,12 @@ impl Proxy {
     }
 
     async fn time_to_live(&self, client: Client, request: LeaseTimeToLiveRequest) -> Result<RawMessage> {
+        // The response has to be decoded only if it lists keys from which the namespace must be removed.
         if !client.has_namespace() || !request.keys {
             return client.forward(methods::LEASE_TIME_TO_LIVE, RawMessage::of(&request)).await;
         }
         let lease = client.lease_time_to_live(request.id).await?;
+        // As in etcd, a TTL of -1 means that the lease does not exist.
         let (ttl, granted_ttl, keys) = lease.map_or((-1, 0, Vec::new()), |lease| (lease.remaining, lease.granted, lease.keys));
         Ok(RawMessage::of(&LeaseTimeToLiveResponse { header: client.header(client.revision()), id: request.id, ttl, granted_ttl, keys }))
     }

@@ -51,6 +51,7 @@ impl GrpcProxy {
     async fn listen(mut config: ProxyConfig, executor: Executor) -> Result<GrpcProxy> {
         config.validate()?;
         config.resolve_paths();
+        // Make the client and the ports use the same memory pool.
         config.server.share_budget();
         let options = RemoteOptions {
             follow_members: !config.auto_sync_interval.is_zero(),
@@ -73,6 +74,7 @@ impl GrpcProxy {
             let prefixes = config.mirror.iter().cloned().map(Into::into).collect();
             let checks_access = true;
             let mirror = mirror.insert(Mirror::new(&client, prefixes, config.mirror_max_bytes, checks_access)?);
+            // This identifies the store, so that a mirror which was saved for other endpoints is discarded.
             let store = format!("{:?} {}", config.endpoints, config.discovery_srv);
             saver = Some(MirrorSaver::open(mirror, config.server.effective_data_dir().join("mirror"), store).await?);
             mirror.start();
@@ -186,6 +188,7 @@ impl Proxies {
             let name = metadata["name"].as_str().unwrap_or_default().to_owned();
             Some(Member { name, client_urls: vec![entry["Addr"].as_str()?.to_owned()], ..Member::default() })
         };
+        // If the listing fails, return only this proxy, which the caller is known to reach.
         let registered = match &self.prefix {
             Some(prefix) => self.client.on_behalf_of(None).prefix(prefix).list().await.ok(),
             None => None,

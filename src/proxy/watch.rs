@@ -1,5 +1,5 @@
-//! A proxy's Watch service. Each watch on a stream has its own [`Watcher`], which watches either the mirror or the store. A watch that
-//! starts at the mirror is called *local*.
+//! A proxy's Watch service. Each watch on a stream has its own [`Watcher`], which watches either the mirror or the store. The mirror is the
+//! proxy's local copy of some prefixes, and a watch that starts there is called *local*.
 //!
 //! # Invariants
 //! - Create requests are answered in order, because clients rely on the order to match responses to requests. They are forwarded
@@ -47,8 +47,9 @@ const CREATIONS_MAX: usize = 1024;
 /// How long a create request may wait for the store. On timeout the stream is closed, and the caller opens a new stream.
 const CREATE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How often a stream that requires a leader checks whether the store is unreachable, and how often local watches report their progress.
+/// How often a stream that requires a leader checks whether the store is unreachable.
 pub(super) const LEADER_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// How often local watches report their progress.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Returns the responses of a new stream.
@@ -198,6 +199,7 @@ impl WatchStream {
         }
     }
 
+    /// Asks the watches that have not yet reported their progress for the caller's request, and schedules the next retry.
     fn request_owed_progress(&mut self) {
         self.request_progress(|id, _| self.progress.is_owed(id));
         self.retry_at = self.progress.next_retry().map(|delay| Instant::now() + delay);
@@ -231,7 +233,7 @@ impl WatchStream {
             Err(err) => return cancel_reason(err).map(|reason| self.refuse(reason)),
         };
 
-        // The ID 0 asks the server to choose one.
+        // The ID 0 leaves the choice to the proxy.
         let mut id = request.watch_id;
         if id == 0 {
             id = (self.next_id..).find(|id| !self.has_watch(*id)).unwrap_or_default();
@@ -281,6 +283,7 @@ impl WatchStream {
             }
             Ok(WatchMessage::Compacted { .. }) => {
                 self.progress.record_compaction(id, revision);
+                // As in etcd, the header of this response has the revision 0.
                 self.end(WatchResponse { compact_revision: revision, header: self.client.header(0), ..canceled });
             }
             // The token was rejected when the watch was recreated after a failover. Close the stream, so that the caller opens a new stream
@@ -320,6 +323,7 @@ async fn create(proxy: &Proxy, client: &Client, request: WatchCreateRequest, acc
     // The host's watches have no timeout: it has no other endpoint to try, and its client library may not reopen the stream.
     let limit = if proxy.is_for_host { Duration::MAX } else { CREATE_TIMEOUT };
     let start = unless_silent(limit, watcher.started()).await.ok_or(Error::Timeout)??;
+    // For a watch of current changes, the response has the revision just before the watch's first one.
     Ok((watcher, if is_from_now { start - 1 } else { client.revision() }, false))
 }
 

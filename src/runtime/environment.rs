@@ -9,7 +9,8 @@
 //! process.enter(start a member) -> its tasks, their tasks, ...     process.pause(): none of them is polled, but time advances
 //! ```
 //!
-//! In both modes, [`connection_runtime`] returns the runtime of the connection thread that a request runs on, if any.
+//! In both modes, [`connection_runtime`] returns the runtime of the current thread if that is a *connection thread*: one of the threads
+//! that serve connections besides the member's own. Requests use it for their timers and replies.
 //!
 //! # Caveats
 //! - A simulated task only stops at an `await`. A real thread can stop anywhere, but here nothing else runs between two awaits.
@@ -49,7 +50,7 @@ pub enum Fault {
     NoHandoverOnFullDisk,
     /// Replies to heartbeats are dropped after a heartbeat interval, and replies to votes after a fraction of an election timeout.
     LateRepliesDropped,
-    /// An added voter never counts towards the quorum before it has caught up.
+    /// A new voter is never added before it has caught up, even where that would be safe.
     HiddenVoters,
     /// A member that has fallen behind keeps its clients.
     NoShedding,
@@ -61,9 +62,9 @@ pub enum Fault {
     UnboundedLog,
     /// Nodes and members accept a second process with the id of a running one.
     CopiesAccepted,
-    /// A bootstrap does not wait for the nodes at all records of a name.
+    /// A bootstrap ignores the nodes that do not answer, instead of waiting for the node behind each DNS record of a name.
     SilentRecordsIgnored,
-    /// Missing servers are not promoted.
+    /// No client node is promoted when the cluster has too few servers.
     NoRefill,
     /// A node reports redundancy, whatever the state of the servers.
     BlindHealth,
@@ -77,7 +78,8 @@ pub enum Fault {
     UnpinnedHashes,
 }
 
-/// Returns a limit in bytes unchanged, except in a simulation. There it shrinks like the log's segments, so that small loads reach it.
+/// Returns a limit in bytes unchanged, except in a simulation. There the limit is scaled down, like the size of the Raft log's segments, so
+/// that small loads reach it.
 pub(crate) fn scaled(bytes: u64) -> u64 {
     #[cfg(feature = "simulation")]
     if is_simulated() {

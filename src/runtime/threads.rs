@@ -181,8 +181,8 @@ impl Drop for JobThread {
     }
 }
 
-/// Builds a current-thread runtime for the calling thread, which must not be within another runtime. Its blocking pool has one thread at
-/// once, and grows to `pool_threads`.
+/// Builds a current-thread runtime for the calling thread, which must not be within another runtime. Its blocking pool starts with one
+/// thread, and grows to `pool_threads`.
 pub(crate) fn runtime(pool_name: &str, pool_threads: usize) -> io::Result<Runtime> {
     let hook = current_hook();
     let runtime = tokio::runtime::Builder::new_current_thread()
@@ -232,9 +232,10 @@ pub(crate) fn spawn_runtime(
     }
 }
 
-/// Runs work on a runtime's blocking pool. If that is the host's, and can start no thread, the work waits for one.
+/// Runs work on a runtime's blocking pool. If the runtime is the host's, and its pool cannot start a thread, the work waits until it can.
 pub(super) fn spawn_blocking(runtime: &Handle, work: BoxedWork) -> tokio::task::JoinHandle<BoxedOutput> {
-    // Our own pools always have a thread. The host's pool may have none, so start one first, by the means that cannot panic.
+    // Our own pools always have a thread. The host's pool may have none, so start one first with a `PoolProbe`, which cannot panic. If
+    // there is no file descriptor for the probe, spawn the work without it.
     let probe = if runtime.name() == Some(RUNTIME_NAME) { None } else { PoolProbe::new().ok() };
     let Some(mut probe) = probe else { return runtime.spawn_blocking(work) };
     if probe.start_thread(runtime).is_ok() {

@@ -10,12 +10,12 @@
 //! ```
 //!
 //! On a busy host, a thread that has paused may wait for a CPU much longer than it asked to sleep. The next burst is then longer by the
-//! same factor, so that the work still gets its share of the time. For the same reason no thread lowers its scheduling priority, which
-//! would let other processes starve it.
+//! same factor, so that the work still gets its share of the time. To keep that share, no thread lowers its scheduling priority either:
+//! other processes could then starve it.
 //!
 //! # Invariants
-//! - No pause happens while holding a lock that a request may wait for. A paused thread may hold only locks that storage writers alone use,
-//!   or read locks on which no other thread takes the write lock.
+//! - No pause happens while holding a lock that a request may wait for. A paused thread may hold only two kinds of lock: those that only
+//!   the writers of the storage use, and read locks whose write lock no other thread takes.
 //!
 //! # Measurements
 //! Without throttling, at 2000 puts/s on two cores while a million revisions were compacted, the background writer held a core for up to
@@ -26,8 +26,9 @@ use std::cell::Cell;
 use std::cmp::Ordering;
 use std::time::{Duration, Instant};
 
-/// The share of time for work that yields to clients, and for work that pauses only to let waiting threads take a lock.
+/// The share of the time for work that yields to clients.
 pub(crate) const SHARE_MIN: f64 = 1.0 / 3.0;
+/// The share of the time for work that pauses only to let waiting threads take a lock.
 pub(crate) const SHARE_MAX: f64 = 0.9;
 
 /// How long throttled work runs between pauses, normally and after a very long pause. A burst may overrun by up to the longest gap between

@@ -1,6 +1,9 @@
 //! `memory-ceiling`: the size at which the process would be killed. Unlike `memory-limit`, the ceiling can stop the writes, and can refuse
 //! a single large result.
 //!
+//! The state (keys and leases) needs a *reserve* besides its own memory: enough to delete all keys at once, or to hold a second state while
+//! a snapshot is installed. The *bound* is the most that the state and its reserve may take. At the bound, the store must not grow.
+//!
 //! ```text
 //! ceiling 320 MiB    caches and queues 92 | clients, at least 20 | the state and its reserve, up to the bound of 208
 //! ```
@@ -17,7 +20,7 @@ const CLIENT_SHARE: usize = 16;
 #[derive(Debug)]
 pub(crate) struct Ceiling {
     bytes: usize,
-    /// The fixed memory outside the pool, in a process that runs no member.
+    /// The fixed memory outside the clients' memory pool, in a process that runs no member.
     base_bytes: usize,
     /// The same in a process that runs a member, with its caches and queues.
     member_bytes: usize,
@@ -29,8 +32,8 @@ pub(crate) struct Ceiling {
 
 impl Ceiling {
     pub fn new(bytes: usize, base_bytes: usize, member_bytes: usize) -> Ceiling {
-        // The fixed shares follow from `memory-limit`. If that is far above the ceiling, the caches may never fill, so count at most half
-        // of the ceiling for them.
+        // Both fixed sizes are derived from `memory-limit`. If that limit is far above the ceiling, the caches may never fill, so cap each
+        // size at half of the ceiling.
         let [base_bytes, member_bytes] = [base_bytes, member_bytes].map(|fixed| fixed.min(bytes / 2));
         Ceiling { bytes, base_bytes, member_bytes, needed_bytes: 0.into(), reclaimable_bytes: 0.into() }
     }

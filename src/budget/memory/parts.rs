@@ -1,5 +1,5 @@
-//! The uses of the pool. Each class of use follows its own rule, and so has its own type: code can wait only for a [`Queued`] part, and can
-//! be refused only a [`Standing`] part.
+//! The uses of the clients' memory pool, called *parts*. Each class of part follows its own rule, and so has its own type: work can wait
+//! only for a [`Queued`] part, and only a [`Standing`] part can refuse work.
 
 /// A read above this size is *huge*. No single value or ordinary page of a list is that large.
 pub(super) const HUGE_BYTES: usize = 4 << 20;
@@ -9,7 +9,8 @@ pub(super) const HUGE_BYTES: usize = 4 << 20;
 pub(crate) enum Part {
     /// The index of keys, and the leases.
     State,
-    /// The flow-control windows that connections have granted to fast uploads. They shrink the buffers, but cause no refusal.
+    /// The flow-control windows that connections have granted to fast uploads. They leave less memory for the buffers, but cause no
+    /// refusal.
     Windows,
     /// The worst-case decoded size of large headers. Real headers are smaller, so this estimate is limited separately.
     Headers,
@@ -20,11 +21,11 @@ pub(crate) enum Part {
 /// Memory that is held for as long as the client likes. When it runs short, new work is refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Standing {
-    /// Watches, and the calls that may wait for days.
+    /// Watches, and *idle* calls: those that may wait for days, such as Lock.
     Idle,
     /// The keys of watches, and the requests of idle calls. Also the data of a client that keeps sending without reading its responses.
     Keys,
-    /// Calls that wait for their turn, with the data that they have sent.
+    /// Calls that wait in the queue of a buffer, with the data that they have sent.
     Waiters,
     Connections,
     /// Small requests until they are answered.
@@ -40,8 +41,8 @@ pub(crate) enum Buffer {
     Unencoded,
     /// Encoded responses that clients have not read. Beyond the limit, each connection gets its responses one at a time.
     Responses,
-    /// Published events, counted once for all watches that receive them, and forwarded events. Beyond the limit, watches read from the
-    /// history instead.
+    /// Watch events: those that this member publishes, each counted once for all its watches, and those that a proxy forwards. Beyond the
+    /// limit, watches read from the history instead.
     Events,
 }
 
@@ -50,7 +51,7 @@ pub(crate) enum Buffer {
 pub(crate) enum Queued {
     /// Large requests until they are answered.
     Uploads,
-    /// Large reads and catch-up steps until they are sent.
+    /// Large reads until they are sent. This includes the steps in which a lagging watch reads the history.
     Reads,
     /// The large results of writes, until they are encoded.
     Results,

@@ -2,7 +2,7 @@
 //!
 //! This is fair queueing with a virtual clock, which counts the bytes that each waiting connection has been entitled to so far. A new
 //! waiter's place is the clock plus all bytes that its connection now waits for, and the lowest place is served first. So a connection with
-//! many waiters delays only its own waiters, and small work overtakes large work.
+//! many waiters delays only its own waiters, and small work overtakes large work. For example, with three connections and the clock at 0:
 //!
 //! ```text
 //! a asks for 10, 10 and 10; b for 15; c for 1      places 10, 20, 30; 15; 1      order c a b a a
@@ -10,7 +10,8 @@
 //!
 //! # Invariants
 //! - Each waiter that is served advances the clock, and newcomers are placed after the clock. So no waiter starves.
-//! - The callers bound the queue's length, because each waiter holds standing memory.
+//! - The queue has no length limit of its own. Each waiting call or watch is charged to the memory pool, which refuses further ones when it
+//!   runs short.
 
 use std::collections::BTreeMap;
 
@@ -27,6 +28,7 @@ pub(super) struct FairQueue<T> {
     backlogs: BTreeMap<u64, usize>,
     clock: u64,
     arrivals: u64,
+    /// The number of waiters that ask for at most `MODEST_BYTES`.
     modest: usize,
 }
 
@@ -60,6 +62,7 @@ impl<T> FairQueue<T> {
     /// Takes the first waiter, with its bytes.
     pub fn pop(&mut self) -> Option<(usize, T)> {
         let (place, (_, bytes, _)) = self.waiters.first_key_value()?;
+        // Spread the served bytes evenly over the connections that are waiting.
         self.clock += bytes.div_ceil(self.backlogs.len().max(1)) as u64;
         self.remove(*place)
     }

@@ -11,8 +11,9 @@
 //! | *modest*: up to [`MODEST_BYTES`](super::MODEST_BYTES) | may overtake larger waiters, by using a reserve beyond the limit |
 //! | larger | waits in the queue until its kind of buffer is below the limit |
 //!
-//! The *limit* is a kind's share of the pool, and only delays work. The [*ceiling*](super::Ceiling) is the size at which the process would
-//! be killed. A read that would exceed the ceiling even if it ran alone is refused, because waiting cannot help.
+//! Each kind of buffer (uploads, reads and so on) has a *limit*: its share of the memory pool. The limit only delays work. The
+//! [*ceiling*](super::Ceiling) is the size at which the process would be killed. A read that would exceed the ceiling even if it ran alone
+//! is refused, because waiting cannot help.
 
 use std::sync::atomic::Ordering::SeqCst;
 
@@ -28,8 +29,8 @@ use crate::util::sync::lock;
 /// A request or a result up to this size never waits.
 pub(crate) const SMALL_BYTES: usize = 32 << 10;
 
-/// A read of unknown size starts over with a margin. An ordinary read waits for [`RETRY_FACTOR`] times the bytes that it had reached, up to
-/// [`HUGE_BYTES`]. A huge read adds half of the bytes that it had reached, and at least [`HUGE_MARGIN_MIN`].
+/// A read of unknown size starts over with a margin. A read below [`HUGE_BYTES`] waits for [`RETRY_FACTOR`] times the bytes that it had
+/// reached, but for at most [`HUGE_BYTES`]. A larger read adds half of the bytes that it had reached, and at least [`HUGE_MARGIN_MIN`].
 const RETRY_FACTOR: usize = 8;
 const HUGE_MARGIN_MIN: usize = 16 << 20;
 
@@ -68,6 +69,7 @@ impl Account {
             Waiter(line, place)
         };
 
+        // Memory may have been freed before this waiter was queued, and then no release would admit it.
         self.memory.dispatch();
         self.memory.shortage.notify_waiters();
         turn.await.map_err(|_| Error::Stopped)
@@ -93,7 +95,7 @@ impl Account {
         Box::pin(self.admit_call(Queued::of_read(bytes), bytes, Refusal::Reads)).await.map(Some)
     }
 
-    /// Waits for the memory of a watch's read whose size is known.
+    /// Waits for the memory of one step in which a lagging watch reads the history, if the step's size is known.
     pub async fn admit_step(&self, bytes: usize) -> Result<Charge> {
         let bytes = bytes + self.read_overhead;
         self.admit(Queued::of_read(bytes), bytes).await
@@ -104,7 +106,8 @@ impl Account {
         if bytes <= SMALL_BYTES {
             return Ok(None);
         }
-        // Boxed, to keep the future of a small call small.
+        // Boxed, to keep the future of a small call small. The charge is `unattributed`: it does not count against the caller's connection,
+        // which must not be closed for memory that is held while the server waits for a quorum.
         Ok(Some(Box::pin(self.admit_call(Queued::Results, bytes, Refusal::Requests)).await?.unattributed()))
     }
 }
@@ -114,7 +117,7 @@ impl Account {
 pub(crate) struct Ticket {
     account: Option<Account>,
     charge: Option<Charge>,
-    /// The size that the read had asked for when it was last denied. It is checked against the ceiling.
+    /// The size that the read had asked for when it was last denied. `wait` checks this size against the ceiling, without the margin.
     denied_bytes: usize,
     /// The size that [`wait`](Self::wait) asks for: `denied_bytes` plus a margin. It is 0 unless the ticket [is short](Self::is_short).
     retry_bytes: usize,
@@ -230,6 +233,7 @@ impl Ticket {
     /// final size may be full.
     pub fn settle(self, bytes: usize) -> Option<Charge> {
         let account = self.account?;
+        // A read that was small enough to need no admission has no charge yet.
         let Some(mut charge) = self.charge else { return Some(account.charge(Queued::of_read(bytes), bytes)) };
         charge.resize(bytes + account.read_overhead);
         Some(charge)

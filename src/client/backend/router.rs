@@ -29,7 +29,8 @@ pub(crate) struct Router {
     pub(in crate::client) epochs: Epochs,
     /// Whether a member that has stopped will be started again.
     restarts_member: bool,
-    /// The router for the callers of the node's local endpoint. It has the same routes, but makes remote calls on behalf of those callers.
+    /// The router for the node's local endpoint, a proxy that serves the etcd API to other processes. It has the same routes, but its
+    /// remote calls do not use the node's own credentials. `None` in that router itself.
     forwarding: Option<Arc<Router>>,
 }
 
@@ -40,8 +41,9 @@ pub(in crate::client) struct Route {
     uses_member: bool,
     /// The other servers.
     pub remote: RemoteBackend,
-    /// A client of all servers, which tries this node's own server first, over a socket. It carries the calls that a proxy forwards still
-    /// encoded, because those have no in-process form. `None` if, and only if, the store is an external etcd.
+    /// A client of all servers, which tries this node's own server first, over a socket. The local endpoint forwards some calls without
+    /// decoding them. They use this client, because an in-process call needs a decoded request. `None` if, and only if, the store is an
+    /// external etcd.
     own_first: Option<RemoteBackend>,
     /// Cancelled when the router switches to another route.
     pub replaced: CancellationToken,
@@ -51,6 +53,7 @@ impl Route {
     /// The member in this process, if calls go to it.
     pub fn local(&self) -> Option<&LocalBackend> {
         let local = self.member.as_ref()?;
+        // Bypass a member that is being removed from the cluster, if another server is known.
         let is_leaving = local.inspect(|api| api.member.membership.is_leaving(), |_| false) && self.remote.has_endpoints();
         (self.uses_member && !is_leaving).then_some(local)
     }
@@ -74,6 +77,7 @@ impl Route {
         self.own_first.is_some()
     }
 
+    /// This route for the local endpoint: its remote calls are anonymous.
     fn forwarded(&self) -> Route {
         let own_first = self.own_first.as_ref().map(|remote| remote.on_behalf_of(None));
         Route { remote: self.remote.on_behalf_of(None), own_first, ..self.clone() }
@@ -107,7 +111,8 @@ impl Router {
         Client::of(ClientBackend::Routed(self.clone()))
     }
 
-    /// Replaces the remote clients: that of the other servers, and that of all servers with this node's first.
+    /// Replaces the route's two remote clients. `others` reaches the other servers; `own_first` reaches all servers, and tries this node's
+    /// first.
     pub fn set_remote(&self, others: &Client, own_first: Option<&Client>) {
         let remote = |client: &Client| if let ClientBackend::Remote(remote) = &client.backend { Some(remote.clone()) } else { None };
         let Some(others) = remote(others) else { return };
@@ -126,17 +131,18 @@ impl Router {
         self.route().remote.destination()
     }
 
-    /// The destinations of another server's endpoint.
+    /// The destinations of another server's endpoint: one for each address of its name.
     pub fn destinations_of(&self, url: &Url) -> Vec<Destination> {
         self.route().remote.destinations_of(url)
     }
 
-    /// Moves the calls to a server that has answered a probe, which the `silent` ones have failed.
+    /// Moves the calls to a server that has answered the node's health probe. The `silent` servers have not answered it.
     pub fn follow_probe(&self, answering: &Destination, silent: &[Destination]) {
         self.route().remote.move_to(answering, silent);
     }
 
-    /// Moves the encoded calls back to this node's server, which has answered a probe. The other servers are not probed meanwhile.
+    /// Moves the calls of `own_first` back to this node's server, which has answered a health probe. The other servers are not probed
+    /// meanwhile.
     pub fn follow_local_probe(&self) {
         if let Some(own_first) = &self.route().own_first {
             own_first.move_to_first();
@@ -177,7 +183,7 @@ impl Router {
         read(&self.route).clone()
     }
 
-    /// Whether a call that the local member has ended with this error may go to the route's remote client.
+    /// Whether a call may be sent to the route's remote client after it has failed at the local member with this error.
     pub(in crate::client) fn can_fall_back(&self, route: &Route, err: &Error) -> bool {
         match err {
             // If the member is being restarted, the call waits for the new route.

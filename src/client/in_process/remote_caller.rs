@@ -1,5 +1,7 @@
 //! The caller of a Lock or Election call, which may wait for longer than its token is valid.
 //!
+//! The *auth revision* counts the changes to users and roles. A request with an older auth revision than the member's is rejected.
+//!
 //! A token has to be valid when its call begins. From then on the call acts as that user, with the user's current permissions, for as long
 //! as the password stays the same. So it outlasts the expiry of its token, but not a change that is meant to lock its owner out.
 
@@ -17,7 +19,7 @@ pub(in crate::client) struct RemoteCaller {
 
 struct Login {
     user: String,
-    /// It is salted, so it also differs if the user is deleted and added again.
+    /// The hash is salted, so it also differs if the user is deleted and added again.
     password_hash: Bytes,
 }
 
@@ -37,13 +39,15 @@ impl RemoteCaller {
             (Ok(caller), _) if caller.revision >= auth.revision() => caller,
             // The token has expired or is outdated, but the password is the same.
             (_, Some(login)) => Caller::user(&login.user, auth.revision()),
+            // The password has changed, or the call never had a user. Leave it to the member to accept or reject the credentials as they
+            // are.
             (presented, None) => presented.unwrap_or_else(|_| Caller::invalid()),
         }
     }
 }
 
 impl Login {
-    /// The user that the credentials identify now, with that user's password hash.
+    /// The user that the credentials identify now, with that user's password hash; `None` if they are invalid or outdated.
     fn of(credentials: &Credentials, member: &Member) -> Option<Login> {
         let mut outdated = None;
         loop {

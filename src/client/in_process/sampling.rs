@@ -23,7 +23,7 @@ impl InProcess {
     }
 }
 
-/// A call in flight. It is empty unless a sample was running when the call began.
+/// A call in flight. It is `None` unless `quorate top` was sampling when the call began.
 pub(super) struct HostCall<'a>(Option<Box<SampledCall<'a>>>);
 
 /// Counts a call when it is dropped, so that a canceled call counts too.

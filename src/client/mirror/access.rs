@@ -4,6 +4,8 @@
 //! only while the store has authentication disabled, which it checks with an anonymous read. Otherwise every call is forwarded. The servers
 //! of embedded nodes cannot enable authentication, so their mirrors need no such checks.
 //!
+//! A *copy* is the mirror's replica of the keys in memory. Its *public* revision is the newest one that the checks allow any caller to see.
+//!
 //! # Invariants
 //! - A change is shown only after the store has allowed an anonymous read at that revision or later. Until then callers see an earlier
 //!   revision.
@@ -27,8 +29,9 @@ use crate::util::sync::{lock, read};
 /// How long the result of a check remains valid for calls, if the mirror does not change.
 const VALIDITY: Duration = Duration::from_secs(1);
 
-/// The minimum delay between background checks, and the interval between them while the mirror does not change.
+/// The minimum delay between background checks.
 const CHECK_PAUSE: Duration = Duration::from_millis(250);
+/// The interval between background checks while the mirror does not change.
 const IDLE_INTERVAL: Duration = Duration::from_secs(30);
 
 /// How long calls wait for a check, measured from the start of the check.
@@ -59,7 +62,7 @@ impl PublicAccess {
         PublicAccess { changed: AtomicI64::new(revision), last: Mutex::new(LastCheck { public, ..LastCheck::default() }) }
     }
 
-    /// Whether a call has to wait for a check that covers the change at this revision.
+    /// Whether a call has to wait for a new check. `changed` is the revision of the last change, which the check has to cover.
     fn is_due(&self, changed: i64) -> bool {
         let last = *lock(&self.last);
         let has_expired = last.ended.is_none_or(|ended| ended.elapsed() > VALIDITY);
@@ -155,6 +158,7 @@ impl LocalCopy {
     /// Returns the newest revision that a call may see, or `None` if the store has to serve the call. `past` is the specific revision that
     /// the call reads, or 0.
     pub async fn admit(&self, shared: &Shared, past: i64, is_store_lost: bool) -> Option<i64> {
+        // The store has denied the last check, or has never answered one. Forward the call without waiting for the next check.
         if self.public_revision(shared) == 0 {
             return None;
         }
@@ -192,7 +196,8 @@ impl Shared {
 }
 
 impl Mirror {
-    /// As [`answer`](Self::answer), for any caller of a proxy.
+    /// Serves a serializable Range for any caller of a proxy, at no later revision than the public one. Returns `None` if the request has
+    /// to go to the store, which includes every error.
     pub(in crate::client) async fn answer_publicly(&self, request: &RangeRequest, is_store_lost: bool) -> Option<RangeResponse> {
         let copy = self.shared.copy()?;
         if !self.can_answer(request) {

@@ -1,5 +1,7 @@
 //! The file that holds a mirror: a listing, followed by the changes since.
 //!
+//! The *origin* identifies the store and the mirrored prefixes. A *stamp* records the mirror's revision and freshness after a frame.
+//!
 //! ```text
 //! "quorate mirror 1\n"
 //! frame*     length: u32, CRC-32C of the body: u32, CRC-32C of these 8 bytes: u32 (all little-endian), body: a Frame
@@ -39,7 +41,7 @@ const LISTING_FRAME_BYTES: usize = 1 << 20;
 const SCAN_KEYS_MIN: i64 = if cfg!(test) { 1 } else { 10_000 };
 const SCANS_MAX: i64 = 20;
 
-/// The size of the changes that are loaded before the history is trimmed.
+/// While a file is loaded, the replica's history is trimmed after each this many bytes of changes, to limit its memory.
 const UNTIDY_BYTES_MAX: u64 = 1 << 20;
 
 #[derive(Clone, PartialEq, Message)]
@@ -59,10 +61,10 @@ struct Frame {
 pub(super) struct Stamp {
     #[prost(int64, tag = "1")]
     pub revision: i64,
-    /// The time of the last confirmation, in microseconds since the Unix epoch.
+    /// The mirror has every write that was acknowledged before this time, in microseconds since the Unix epoch; 0 if that is unknown.
     #[prost(uint64, tag = "2")]
     pub confirmed: u64,
-    /// The revision up to which any caller may read the keys; 0 if there is none.
+    /// The revision up to which a proxy may show the keys to any caller; 0 if there is none.
     #[prost(int64, tag = "3")]
     pub public: i64,
 }
@@ -223,6 +225,7 @@ impl MirrorFile {
             let mut bytes = 0;
             let mut request = RangeRequest::prefix("").with_limit(SCAN_KEYS_MIN);
             loop {
+                // With a limit of 0 bytes the scan keeps no values in memory. They are fetched one at a time below.
                 let scanned = RangeScan::new(&request, pin.at(), 0).run(pin).map_err(io::Error::other)?;
                 let mut last = None;
                 for hit in scanned.hits {
@@ -241,6 +244,7 @@ impl MirrorFile {
                 }
                 let Some(last) = last else { break };
                 request.key = key_after(&last.decode()?.key);
+                // `count` is the number of keys that remained before this scan. Raise the limit, so that about `SCANS_MAX` scans suffice.
                 request.limit = request.limit.max(scanned.count / SCANS_MAX);
             }
 

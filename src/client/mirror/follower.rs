@@ -1,5 +1,9 @@
 //! The task that keeps a mirror up to date.
 //!
+//! The mirror's reads go to a *source*: either a *copy* of the keys in memory, or the store of the member in this process. The task lists
+//! the keys for a new copy, and then watches them. A member's store updates itself, so there the watches only signal changes and progress.
+//! A new source is *installed* when reads switch to it.
+//!
 //! Each prefix has its own watch, because a user may lack permission for the keys between two prefixes. A revision is applied once every
 //! watch has reached it, through an event or a progress notification, so a transaction that spans prefixes appears atomically:
 //!
@@ -8,12 +12,13 @@
 //! nodes/     (asked for) progress 12                     applied: 12
 //! ```
 //!
-//! Behind etcd's proxy, [reads](super::idle) replace the progress notifications.
+//! etcd's proxy ignores progress requests. Behind it, [*idle checks*](super::idle) take their place: reads that show a prefix to be
+//! unchanged.
 //!
-//! The same task keeps the [access checks](super::access) up to date.
+//! The same task repeats the [access checks](super::access), which decide whether a proxy may show the mirror to all its callers.
 //!
-//! The mirror is periodically confirmed with a linearizable read: once the mirror has reached that read's revision, it contains every write
-//! that was acknowledged before the read.
+//! The mirror is periodically *confirmed* with a linearizable read: once the mirror has reached that read's revision, it contains every
+//! write that was acknowledged before the read.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -82,6 +87,7 @@ async fn keep_following(shared: &Arc<Shared>) {
             backoff.reset();
         }
 
+        // Keys that exceed the limit cannot be kept up to date, so drop the old copy. Reads fail until a later listing fits.
         let is_too_large = matches!(outcome, Err(Error::MirrorTooLarge { .. }));
         if is_too_large {
             shared.install(MirrorSource::TooLarge, Switch::Forced);
@@ -101,12 +107,14 @@ async fn follow(shared: &Shared, member: Option<LocalBackend>, is_replaced: &mut
     let began = SystemTime::now();
     let before = shared.revision_of(&read(&shared.source));
     let (source, listings) = match member {
+        // A member's store needs no listing.
         Some(member) => (MirrorSource::Member(member), vec![Listed::default(); shared.prefixes.len()]),
         None => {
             let (replica, listings) = fetch(shared).await?;
-            // A lower revision also reveals a restore. The epochs miss one that happened after an earlier process saved its copy.
+            // A lower revision also reveals a restore. The client's epochs cover only this process, so they miss a restore that happened
+            // after an earlier process saved the copy to disk.
             *is_replaced |= replica.store().revision() < before;
-            // No revision is public until the access check has passed.
+            // Until the access check has passed, a proxy may show no revision of the new copy; hence the 0.
             let copy = LocalCopy::new(replica, 0);
             if shared.checks_access {
                 copy.access.check(shared).await;
@@ -155,7 +163,9 @@ async fn follow(shared: &Shared, member: Option<LocalBackend>, is_replaced: &mut
 /// The state that the watch of a prefix continues from.
 #[derive(Clone, Default)]
 struct Listed {
+    /// The listing's revision and newest write, by which the watch detects a restore.
     seen: SeenHistory,
+    /// The number of listed keys.
     keys: i64,
 }
 
@@ -250,9 +260,9 @@ struct IdleState {
     keys: i64,
     /// Identifies the watch at its server, if that server ignores progress requests. It changes when the watch is resumed.
     opening: Option<Opening>,
-    /// The time of the last event, or at which the opening was first seen.
+    /// The time of the last event or, if that is later, of the last change of `opening`.
     quiet_since: Instant,
-    /// The checks since then that have found a change.
+    /// The number of checks since then that have found a change which no event has reported.
     mismatches: u32,
 }
 
@@ -264,7 +274,8 @@ impl IdleState {
 }
 
 impl PrefixWatch {
-    /// Whether a message has events that an idle check has missed. The copy's history then lacks them.
+    /// Whether a message has events at revisions that an idle check has already found unchanged. The copy has moved past those revisions,
+    /// so its history lacks the events.
     fn has_late_events(&self, message: Option<&WatchMessage>) -> bool {
         matches!(message, Some(WatchMessage::Events(events)) if events.iter().any(|event| event.kv.mod_revision <= self.position))
     }
@@ -296,7 +307,8 @@ impl Follower<'_> {
         let mut idle_checks = pin!(Fuse::terminated());
         let mut next_idle_check = Instant::now();
 
-        // The loop ends with whether the copy's history differs from the store's: after a restore, or after events that came too late.
+        // The loop's value says whether the copy's history differs from the store's. It does after a restore, and after events that came
+        // too late.
         let is_history_invalid = loop {
             self.apply()?;
 
@@ -316,7 +328,8 @@ impl Follower<'_> {
                         break true;
                     }
                     if !self.receive(index, message) {
-                        // A watch ends in the same way after a compaction and after a restore.
+                        // A watch ends in the same way after a compaction and after a restore. If the store still has the watch's next
+                        // revision, the cause was a restore.
                         break !is_compacted(shared, self.watches[index].position + 1).await?;
                     }
                 }
@@ -342,14 +355,15 @@ impl Follower<'_> {
                 (findings, pause) = &mut idle_checks => {
                     next_idle_check = Instant::now() + pause;
                     self.record_findings(findings);
-                    // The server has dropped the events of a change. The copy has not advanced past it, so its history is still valid.
+                    // The checks keep finding a change that no event reports, so the server has dropped those events. Fetch the keys again.
+                    // The copy has not advanced past it, so its history is still valid.
                     if self.watches.iter().any(|watch| watch.idle.mismatches >= MISMATCHES_MAX) {
                         break false;
                     }
                 }
                 confirmed = &mut confirming => {
-                    // After an outage the mirror is stale, so it must not wait for a whole interval. Otherwise, align the reads of all
-                    // clients to a poll slot, so that a server can confirm them together.
+                    // After an outage the mirror is stale, so it must not wait for a whole interval. Otherwise, align the read to a
+                    // multiple of `POLL_SLOT` on the wall clock, as all clients do, so that a server can confirm their reads together.
                     let is_outage = confirmed.as_ref().is_err_and(Error::is_transient);
                     let pause = if is_outage { CONFIRM_RETRY } else { CONFIRM_INTERVAL - POLL_SLOT + until_poll_slot() };
                     match confirmed {
@@ -416,7 +430,8 @@ impl Follower<'_> {
             let (revision, changes) = entry.remove_entry();
             let bytes = changes.iter().map(size_of_pair).sum::<usize>();
             if let MirrorSource::Copy(copy) = &self.source {
-                // The sum is a cheap upper bound: it ignores the pairs that the changes replace.
+                // The sum is a cheap upper bound: it ignores the pairs that the changes replace. Compute the exact size only if this bound
+                // exceeds the limit.
                 if copy.replica.bytes() + bytes > shared.bytes_max {
                     shared.check_size(copy.replica.bytes_after(&changes)?)?;
                 }
@@ -459,7 +474,7 @@ impl Follower<'_> {
         let newest = self.watches.iter().map(|watch| watch.position).max().unwrap_or_default();
         let pending = self.pending.last_key_value().map(|(revision, _)| *revision);
         let to_confirm = self.confirmation.map(|(_, revision)| revision);
-        // A source that is not installed yet needs any progress, to catch up with the previous source.
+        // Ask for any progress at all if the source still has to catch up with the previous one, or if a caller waits for progress.
         let any_progress = (!self.is_installed || self.is_refresh_due).then_some(newest + 1);
         pending.max(to_confirm).max(any_progress)
     }
@@ -495,6 +510,7 @@ impl Follower<'_> {
             }
             match finding {
                 Finding::UnchangedAt(revision) => {
+                    // The watcher refuses if it has unread events, because the position must not pass them.
                     if watch.watcher.assume_progress(check.opening, revision) {
                         watch.position = watch.position.max(revision);
                     }
@@ -573,7 +589,8 @@ impl Shared {
         match (previous, source) {
             (MirrorSource::Copy(previous), MirrorSource::Copy(copy)) if Arc::ptr_eq(&previous, &copy) => return true,
             (MirrorSource::Copy(previous), source) => {
-                // A forced switch follows a restore, unless the keys have merely outgrown the limit.
+                // Tell a proxy's watches on the previous copy that it is no longer updated (`retired`). A forced switch also means that a
+                // restore has invalidated its history, unless the keys have merely outgrown the limit.
                 if is_forced && !matches!(source, MirrorSource::TooLarge) {
                     previous.invalidated.cancel();
                 }

@@ -1,7 +1,8 @@
-//! Keeps a mirror readable when the member whose store it reads stops, and the node goes on.
+//! Keeps a mirror readable when it reads the store of the member in this process, and that member stops while its node keeps running.
 //!
 //! There may be no other server to fetch the keys from, as during a recovery. So the mirror copies them from the stopped member, which
-//! closes its files only afterwards. The copy is not updated: the follower replaces it as soon as it has another source.
+//! closes its files only afterwards. The copy is not updated: the task that updates the mirror replaces it as soon as it has another source
+//! of the keys.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -17,7 +18,7 @@ use crate::util::sync::{lock, read};
 /// Keys per read. They are few because each value may be large.
 const PAGE_KEYS: i64 = 32;
 
-/// How long the member waits for the host's open views. After that, their reads may fail.
+/// How long the member waits for open *views*: the host's calls of `Mirror::read` that are in progress. After that, their reads may fail.
 const VIEWS_TIMEOUT: Duration = Duration::from_secs(2);
 const VIEWS_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
@@ -30,6 +31,8 @@ impl StoreReader for Shared {
         }
 
         if is_member(&read(&self.source)) {
+            // `is_member` is checked again at the switch, because the mirror may get another source during the copying. The 0 means that no
+            // access check has yet allowed a proxy to show the copy.
             match self.copy_from(member) {
                 Ok(replica) => drop(self.install_if(MirrorSource::Copy(LocalCopy::new(replica, 0)), Switch::IfCaughtUp, is_member)),
                 Err(Error::MirrorTooLarge { .. }) => drop(self.install_if(MirrorSource::TooLarge, Switch::Forced, is_member)),

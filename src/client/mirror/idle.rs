@@ -1,12 +1,14 @@
-//! Checks by a read that a prefix is unchanged, behind a server that ignores progress requests, such as etcd's proxy.
+//! Uses a read to check that a mirrored prefix is unchanged. This is needed behind a server that ignores progress requests, such as etcd's
+//! proxy.
 //!
-//! Without progress, the watch of an idle prefix would hold back the other prefixes and every confirmation. A prefix is unchanged since a
-//! revision if no key of it has been written since, and it still has as many keys.
+//! A mirror advances to a revision only when the watches of all its prefixes have reached it. Without progress notifications, the watch of
+//! an idle prefix would therefore hold back the whole mirror. A prefix is unchanged since a revision if no key of it has been written
+//! since, and it still has as many keys.
 //!
 //! # Caveats
-//! - A read cannot see a key that was created and deleted again. Its events have [`QUIET_PERIOD`] to arrive. So only a watch that has
-//!   been open at the same server for that long is checked. If the events come later, some revisions of the mirror have lacked that key,
-//!   and the follower ends the copy's watches as after a restore.
+//! - A read cannot see a key that was created and deleted again. So a result is used only after [`QUIET_PERIOD`], in which such events can
+//!   arrive, and only for a watch that has been open at the same server for that long. If the events come even later, some revisions of the
+//!   mirror have lacked that key. The watches that a proxy serves from the mirror then end, as after a restore.
 //! - etcd's proxy may drop events. After [`MISMATCHES_MAX`] checks have found a change that no event reports, the keys are fetched again.
 //! - etcd loads all keys of the prefix for such a read, so the checks are [paced](PAUSE_FACTOR).
 
@@ -35,6 +37,7 @@ pub(super) struct IdleCheck {
     pub prefix: Bytes,
     pub since: i64,
     pub keys: i64,
+    /// Identifies the watch at its server. The result does not count if the watch has been resumed since.
     pub opening: Opening,
 }
 
@@ -49,7 +52,8 @@ pub(super) async fn run(client: &Client, checks: Vec<IdleCheck>) -> (Vec<(IdleCh
     let began = Instant::now();
     let mut findings = Vec::new();
     for check in checks {
-        // The count ignores the filter. The follower's confirmations report any error of the store.
+        // One read answers both questions: `kvs` has a key that was written since, and `count` ignores that filter. A failed read is
+        // skipped, because the mirror's periodic linearizable read reports the store's errors.
         let written = RangeRequest { min_mod_revision: check.since + 1, limit: 1, keys_only: true, ..RangeRequest::prefix(&check.prefix) };
         let Ok(response) = client.range(written).await else { continue };
         let is_unchanged = response.kvs.is_empty() && response.count == check.keys;
@@ -57,6 +61,7 @@ pub(super) async fn run(client: &Client, checks: Vec<IdleCheck>) -> (Vec<(IdleCh
     }
     let pause = (began.elapsed() * PAUSE_FACTOR).min(PAUSE_MAX);
 
+    // Give late events time to arrive before the findings are used. The sleep fails only if the client has stopped.
     if client.sleep(QUIET_PERIOD).await.is_err() {
         findings.clear();
     }

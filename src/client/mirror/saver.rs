@@ -1,5 +1,9 @@
 //! Saves a mirror's copy to a [file](super::file), and loads it at startup.
 //!
+//! The *copy* is the mirror's replica of the keys in memory. Each save ends with a *stamp*, which has three values: the revision; the
+//! *confirmation*, a time before which the mirror has all acknowledged writes; and the *public* revision, up to which a proxy may show the
+//! keys to any caller.
+//!
 //! Saving lags behind the mirror and never delays it. The changes are read from the replica's own history, so nothing is queued. If that
 //! history is gone, the file is rewritten.
 
@@ -72,6 +76,7 @@ impl MirrorSaver {
         let saver = environment::try_blocking(move || {
             let saver = Saver { shared, _lock: dir_lock, dir, store: Mutex::new(store), saved: Mutex::default() };
             if let Err(err) = saver.load() {
+                // A lack of file descriptors or threads says nothing about the file, so keep it.
                 if err.is_shortage() {
                     return Err(err);
                 }
@@ -130,6 +135,7 @@ impl Saver {
 
     fn load(&self) -> Result<()> {
         let shared = &self.shared;
+        // `None` means that there is no file, or that it was saved for another store or other prefixes.
         let Some((replica, stamp)) = file::load(&self.dir, &self.origin(), shared.bytes_max)? else { return file::remove(&self.dir) };
         shared.check_size(replica.bytes())?;
 
@@ -143,7 +149,7 @@ impl Saver {
 
     /// Brings the file up to date: appends the changes since the last save if possible, and otherwise writes a new file.
     fn save(&self, is_last: bool) -> Result<()> {
-        // Load this before the revision, because a later confirmation may refer to a later revision than the one that is saved.
+        // Read the confirmation before the revision, because a later confirmation may refer to a later revision than the one that is saved.
         let confirmed = self.shared.confirmed.load(Ordering::Acquire);
         let source = read(&self.shared.source).clone();
         let mut saved = lock(&self.saved);
@@ -163,8 +169,8 @@ impl Saver {
             let mut changes = Vec::new();
             since.changes_upto(stamp.revision, |change| changes.push(change))?;
 
-            // A stamp without changes is worth a sync only if it is the first confirmation, changes the keys that a proxy may show,
-            // replaces an old confirmation, or is the last save.
+            // Without changed keys, a sync is worthwhile only in four cases. The saved confirmation is old; the proxy's access has been
+            // withdrawn, or now extends to more of the saved changes; the file has no confirmation yet; or this is the last save.
             let is_old = stamp.confirmed.abs_diff(saved.stamp.confirmed) > CONFIRMATION_INTERVAL.as_micros() as u64;
             let has_new_access = stamp.public != saved.stamp.public && (stamp.public == 0 || saved.stamp.public < saved.stamp.revision);
             let is_needed = !changes.is_empty() || has_new_access || saved.stamp.confirmed == 0;
@@ -183,11 +189,12 @@ impl Saver {
         }
 
         // After a restart, a proxy has to serve the public revision from this file. If that revision is not the newest, write the listing
-        // at the public revision, and append the later changes.
+        // at the public revision, and append the later changes. That is impossible if the copy's history no longer has the public revision.
         let earlier = if (1..stamp.revision).contains(&stamp.public) { copy.replica.store().pin(stamp.public).ok() } else { None };
         let file = match earlier {
             None => MirrorFile::create(&self.dir, self.origin(), &pin, stamp)?,
             Some(earlier) => {
+                // The confirmation holds only for the newest revision, so the listing gets none.
                 let first = Stamp { revision: stamp.public, confirmed: 0, ..stamp };
                 let mut changes = Vec::new();
                 earlier.changes_upto(stamp.revision, |change| changes.push(change))?;

@@ -1,5 +1,6 @@
-//! The source of a mirror's [`Changes`]: a listing of the copy or the member that the mirror reads, and then its events. When the mirror
-//! switches to another source, that one is listed.
+//! Feeds a mirror's [`Changes`] with a listing of the mirror's *source*, and then with that source's events. The source is what the mirror
+//! reads: a copy of the keys in memory, or the store of the member in this process. When the mirror switches to another source, the new one
+//! is listed.
 //!
 //! # Invariants
 //! - An update is returned only when reads of the mirror see it.
@@ -59,13 +60,13 @@ impl Mirror {
 struct Updates {
     mirror: Mirror,
     prefix: Bytes,
-    /// Also signals a new source.
+    /// Signals each change of the mirror's keys, and each switch to a new source.
     changes: watch::Receiver<i64>,
     /// The source that was listed last, and the watch that continues that listing. `None` if a new listing is due.
     followed: Option<(MirrorSource, SourceWatch)>,
 }
 
-/// A watch on a mirror's source.
+/// A watch on a mirror's source. A `Session` here is a store's watch stream, not a lease session.
 enum SourceWatch {
     Copy(Box<Session>),
     Member(Kept<Session>),

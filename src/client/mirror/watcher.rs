@@ -1,8 +1,10 @@
 //! A proxy's watch that is served from its mirror.
 //!
-//! The watch is forwarded to the store if the mirror's history no longer has the next revision or its previous values, if the mirror
-//! switches to a new copy, or if the caller [may not see](super::access) an event. The mirror itself ends a watch as compacted only after
-//! a restore.
+//! The watch reads the mirror's *copy*, a replica of the keys in memory. The copy is *retired* when it stops receiving changes, and
+//! *invalidated* when a restore has made its history wrong. Callers may see it only up to its [*public* revision](super::access).
+//!
+//! The watch moves to the store in three cases: the copy's history no longer has the next revision or its previous values; the copy is
+//! retired; or an event is not public. The mirror itself ends a watch as compacted only after a restore.
 
 use std::future::poll_fn;
 use std::sync::Arc;
@@ -19,7 +21,7 @@ use crate::error::Result;
 use crate::proto::etcdserverpb::WatchCreateRequest;
 use crate::state::mvcc::watch::{Session, WatchAnswer};
 
-/// The id of a session's only watch.
+/// The id of the only watch in a `Session`, which here is a watch stream of the copy.
 const WATCH_ID: i64 = 0;
 
 struct CopyWatch {
@@ -51,8 +53,8 @@ impl Mirror {
         if !self.covers(&first_key(&request.key), &request.range_end) {
             return None;
         }
-        // A listing contains no deletions, so a watch cannot start at the listing's own revision.
-        // The copy counts as compacted at that revision, or at a later one once its history has been trimmed.
+        // A listing contains no deletions, so a watch cannot start at the listing's own revision. The copy counts as compacted at that
+        // revision, or at a later one once its history has been trimmed. `revisions().1` is that revision.
         let has_history = request.start_revision == 0 || request.start_revision > copy.replica.store().revisions().1;
         if !has_history || copy.invalidated.is_cancelled() || copy.retired.is_cancelled() {
             return None;
@@ -68,6 +70,7 @@ impl Mirror {
 
         let mut session = copy.replica.watch();
         session.create(&cursor.request);
+        // If the copy refuses the watch, forward it, so that the caller gets the store's answer.
         confirm_creation(&mut session).ok()?;
         // Attach the account only after the creation, or the watch would be charged twice: the proxy has already charged it.
         let session = session.copying(account);
@@ -91,6 +94,7 @@ impl CopyWatch {
         loop {
             let answer = poll_fn(|cx| {
                 let answer = self.session.poll_next(cx);
+                // `next_revision` is `Some` only while the watch is catching up.
                 if answer.is_pending()
                     && let Some(next) = self.session.next_revision(WATCH_ID)
                 {
@@ -116,6 +120,7 @@ impl CopyWatch {
     async fn next_public(&mut self) -> Result<Option<WatchMessage>> {
         // The message waits in `held`, so that it is not lost if this future is dropped during the access check.
         if self.held.is_none() {
+            // If the copy cancels the watch, as after trimming its history, the store may still be able to serve it.
             let Some(answer) = self.next_answer().await?.filter(|answer| !answer.canceled) else { return Ok(None) };
             // The revision of the first event, if the caller wants previous values.
             let with_previous = answer.batches.first().filter(|_| answer.prev_kv).map(|batch| batch.revision);

@@ -1,5 +1,5 @@
-//! The queues as the Lock and Election services use them. Their callers renew their own leases, which are called
-//! [foreign](crate::client::session) here.
+//! The queues of keys behind locks and elections, as the Lock and Election services use them. The key of lease 7 in the queue `n` is `n/7`,
+//! and the oldest key holds the lock. Their callers renew their own leases, which are called [foreign](crate::client::session) here.
 //!
 //! # Abandoned keys
 //! The key of a cancelled or failed call must be deleted, even if that has to wait for a leader. But its caller may meanwhile have called
@@ -12,9 +12,10 @@
 //! member A   deletes n/7 if its mod revision is still 20: nothing happens.
 //! ```
 //!
-//! A key is *granted* when a call returns it as the holder. No cleanup is pending for a granted mod revision, so each member remembers
-//! those that it has granted. A holder that calls the same member again then writes nothing, as in etcd.
-//! Member B cannot skip its write: an abandoned key looks like a granted one, and A would delete it under its new holder.
+//! A key is *granted* when a call returns it as the holder. No deletion is pending for the mod revision that the key has then, so each
+//! member remembers the mod revisions that it has granted. A holder that calls the same member again then writes nothing, as in etcd. In
+//! the example, B cannot skip its write: it cannot tell A's abandoned key from a granted one, and A would delete the key while B's caller
+//! holds the lock.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
@@ -140,21 +141,23 @@ impl Client {
     }
 }
 
-/// Deletes the key of a call that has ended, unless another call may have got it since the revision `modified`. Retries until the store
-/// answers.
+/// Deletes the key of a call that has ended, unless the key may have been granted to another call since its mod revision was `modified`.
+/// Retries until the store answers.
 pub(super) async fn delete_abandoned(client: &Client, own: &QueueKey, prefix: &Bytes, modified: i64, guard: KeyGuard) -> Result<()> {
     let delete_if = |condition| TxnRequest::new().when(own.held_condition()).when(condition).then(DeleteRangeRequest::key(&own.key));
     let txn = delete_if(Compare::mod_revision_is(own.key.clone(), modified));
     let mut outcome = client.txn(txn.clone().otherwise(first_in(prefix))).await;
 
-    // Another call has rewritten the key. It cannot have been granted while an older key exists, so delete it on that condition instead.
+    // The comparison has failed, so another call may have rewritten the key. But the key cannot have been granted while an older key is
+    // ahead of it. So delete it on the condition that the older key still exists.
     if let Ok(response) = &outcome
         && !response.succeeded
         && let Some(head) = first_of(response, 0)?.filter(|head| head.create_revision < own.revision)
     {
         return client.txn(delete_if(Compare::create_revision_is(head.key, head.create_revision))).await.map(drop);
     }
-    // The retries may take long, so let the next call with this key proceed. That call rewrites the key, which makes them harmless.
+    // The retries may take long, so let the next call with this key proceed. That call rewrites the key, so the retries can no longer
+    // delete it.
     drop(guard);
 
     let mut backoff = RETRY_BACKOFF;

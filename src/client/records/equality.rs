@@ -22,6 +22,7 @@ pub(super) fn is_equal<T: Serialize + DeserializeOwned>(old: &[u8], new: &[u8]) 
     if old == new {
         return true;
     }
+    // A different order cannot change the length.
     if old.len() != new.len() {
         return false;
     }
@@ -103,8 +104,9 @@ impl<'a> Tree<'a> {
     }
 }
 
-/// Whether `old` and `new` differ only in orders that the round trips of `new`, the `copies`, change too. All have the same content.
-/// With `allows_sets`, an array may turn out to be unordered; without it, only an object may.
+/// Whether `old` and `new` differ only in orders that the type does not keep. `copies` are the results of decoding and encoding `new`
+/// again, and an order is ignored if some copy has changed it too. All these trees must have the same content. With `allows_sets`, an array
+/// may turn out to be unordered; without it, only an object may.
 fn is_equivalent<'a>(old: &Tree<'a>, new: &Tree<'a>, copies: &[&Tree<'a>], allows_sets: bool) -> bool {
     if old == new {
         return true;

@@ -5,8 +5,9 @@
 //!
 //! # Invariants
 //! - Each new connection resolves its name. There is no other lookup, so a name's addresses are unknown until the first connection to it.
-//! - A connection goes to its destination's address or, if the name no longer has that address, to the name's first one. It falls back
-//!   only to the addresses of the other IP version, so that a server without IPv6 is reached without waiting for a failover.
+//! - A connection goes to its destination's address or, if the name no longer has that address, to the name's first one. If that fails, it
+//!   tries the addresses of the other IP version, so that a server without IPv6 is reached without waiting for a failover. It also tries
+//!   the addresses beyond `ADDRESSES_MAX`, which are not destinations themselves.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -41,6 +42,7 @@ impl Destination {
         if url.socket_path().is_none()
             && let Ok(found) = tokio::net::lookup_host((url.server_name(), 0)).await
         {
+            // Run the callback only to record the addresses in the book.
             book.order_for(&url.clone().into())(found.map(|address| address.ip()).collect());
         }
         book.destinations(url)

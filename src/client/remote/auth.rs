@@ -10,14 +10,14 @@
 //!
 //! # Stalled tokens
 //! etcd's default tokens contain a log index, and a member answers only once it has applied that index. A restore resets the log, so an
-//! older token is never rejected: its calls hang. Such a token is therefore checked on each new socket, by a read that needs no quorum. If
-//! that read hangs while an anonymous one is answered, the client logs in again.
+//! older token is never rejected: its calls hang. So a token that contains an index is checked on each new socket, by a read that needs no
+//! quorum. If that read hangs while an anonymous one is answered, the client logs in again.
 //!
 //! # Invariants
 //! - A call that was rejected because of its token was not executed, so even a write may be repeated.
 //! - Concurrent calls to one member share a single token request, so a member that hangs delays no login at another.
 //! - Each call remembers the [`TokenVersion`] that it was made with, so that a late rejection does not discard a newer token.
-//! - A rejected token is sent until it is replaced. A call without one would run as the user in the client's certificate.
+//! - A rejected token is sent until it is replaced. A call without any token would run as the user in the client's certificate.
 //! - The password and the token never appear in logs or errors.
 
 use std::sync::{Arc, Mutex};
@@ -48,7 +48,7 @@ use channel::AuthChannel;
 /// the server does not accept its own tokens.
 pub(super) const TOKEN_RETRIES_MAX: u32 = 3;
 
-/// How long the check of a token waits before the anonymous read, and again after its answer.
+/// The check of a token waits this long before it sends the anonymous read, and this long again after that read's answer.
 const STALL_DELAY: Duration = Duration::from_millis(250);
 
 /// Timeout for the check of a token. After it, the call is sent with the unchecked token.
@@ -72,6 +72,7 @@ struct CurrentToken {
     token: Option<UserToken>,
     /// The cluster ID and the log index of the login, if the token has an index.
     index: Option<(u64, u64)>,
+    /// The epoch of the login. After the store has been replaced, the token no longer counts.
     epoch: Epoch,
     is_rejected: bool,
 }
@@ -133,8 +134,8 @@ impl User {
             Err(status) => return Err(status),
         };
 
-        // A lower log index than at the last login reveals a restore, but only in the same cluster: a probe may have logged in at a
-        // stranger.
+        // A lower log index than at the last login reveals a restore, but only in the same cluster. The clients that probe single endpoints
+        // share this login, and one of them may have reached another cluster.
         if let (Some((cluster, index)), Some((former_cluster, former_index))) = (index, former_index)
             && cluster == former_cluster
             && index < former_index
@@ -157,8 +158,9 @@ impl AuthChannel {
             // Another call has already fetched a newer token.
             return true;
         }
-        // If a token was sent, the user is known and lacks the permission, so a new token will not help. If no token was sent, the member
-        // may have taken the user name from the client certificate.
+        // If a token was sent, the user is known and lacks the permission, so a new token will not help. If no token was sent,
+        // authentication may have been enabled since, and the member may have taken the user name from the client certificate. A login can
+        // help then.
         if matches!(rejection, Error::Apply(ApplyError::PermissionDenied)) && !matches!(current.token, Some(UserToken::NotNeeded)) {
             return false;
         }
@@ -187,13 +189,15 @@ impl AuthChannel {
         login.unwrap_or_else(|| Err(Status::unavailable("the client's runtime has shut down")))
     }
 
-    /// A clone for the login's task. It lacks `login`, which owns that task: with such a cycle, dropping the channel would not abort it.
+    /// A clone for the login's task. It does not share `login`, which owns that task. Otherwise the task would keep itself alive, and
+    /// dropping the channel would not abort it.
     fn detached(&self) -> AuthChannel {
         let mut detached = self.clone();
         detached.login = Arc::default();
         detached
     }
 
+    /// Returns the current token if it does not stall on this socket, and otherwise logs in.
     async fn check_or_log_in(self, user: Arc<User>) -> Result<TokenVersion, Status> {
         let socket = self.server.socket();
         let mut stalled = None;

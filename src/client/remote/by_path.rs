@@ -50,7 +50,7 @@ pub(super) fn until_trailers<T>(responses: Streaming<T>) -> impl Stream<Item = R
 impl RemoteBackend {
     pub async fn unary(&self, method: Method, request: RawMessage) -> Result<RawMessage> {
         let response: RawMessage = self.request_encoded(method, request).await?;
-        // Remember the TTL of a new lease, because the timeout of its forwarded renewals depends on it.
+        // Remember the TTL of a new lease. When a proxy forwards the renewals of a short lease, it gives up on a slow member sooner.
         if method.path == methods::LEASE_GRANT.path
             && let Ok(lease) = LeaseGrantResponse::decode(response.0.clone())
         {

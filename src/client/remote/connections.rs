@@ -1,7 +1,8 @@
 //! The connections of a remote client, and the endpoints that it fails over to.
 //!
-//! Calls share the *current* connection. An urgent [lease renewal](super::renew) goes to all members at once, over one *spare* connection
-//! for each destination. A member is *silent* if it has not answered a probe or a renewal that another member has answered.
+//! Calls share the *current* connection. The [renewal](super::renew) of a lease that is about to expire goes to all members at once, over
+//! one *spare* connection for each destination. A *destination* is an endpoint, or one of its addresses if its name has several. A member
+//! is *silent* if it has not answered a health probe or a renewal that another member has answered.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -56,7 +57,7 @@ pub(super) struct Connections {
     /// The endpoints that the caller configured.
     configured: Receiver<Vec<Url>>,
     addresses: AddressBook,
-    /// The only endpoint of a pinned client, and perhaps its only address.
+    /// Set for a *pinned* client, which probes one member: its only endpoint, and perhaps its only address.
     pinned: Option<Destination>,
     state: Mutex<ConnectionState>,
     connector: AuthConnector,
@@ -204,6 +205,7 @@ impl Connections {
         state.current.take_if(|current| current.destination != *answering);
         state.spares.retain(|destination, _| !silent.contains(destination));
         for destination in silent {
+            // Remove the token, so that later connections to this destination get a new one.
             if let Some(signal) = state.silence.remove(destination) {
                 signal.cancel();
             }
@@ -278,7 +280,7 @@ impl Connections {
         Err(Error::Unavailable(if errors.is_empty() { NO_ENDPOINTS.into() } else { errors.join("; ") }))
     }
 
-    /// Chooses the destination of the next connection, and forgets those that are gone.
+    /// Chooses the destination of the next connection; `None` means the start of the list. Also forgets the destinations that are gone.
     fn first_to_try(&self) -> Option<Destination> {
         if self.pinned.is_none() {
             self.addresses.retain(&self.endpoints());

@@ -26,13 +26,14 @@ impl CallFailure {
     }
 }
 
-/// Whether the client has stopped decoding a response because it exceeds this limit. A server's own limit on requests is another number.
+/// Whether the client has stopped decoding a response because it exceeds `bytes_max`. A server refuses an oversized request with the same
+/// message, so the number in the message has to match too.
 pub(super) fn is_beyond_limit(status: &Status, bytes_max: usize) -> bool {
     status.code() == Code::OutOfRange && status.message().ends_with(&format!("the limit is: {bytes_max} bytes"))
 }
 
-/// As [`classify`], for a proxy. etcd gives the code `Unknown` to every error that is missing from its table. Most of them are answers, so
-/// they go to the caller unchanged.
+/// As [`classify`], for a proxy. etcd gives the code `Unknown` to every error that is missing from its table. Most of them are definitive
+/// answers, so they go to the caller unchanged. The exceptions begin with a text in `LOST_RESPONSES`, and leave the outcome unknown.
 pub(super) fn classify_forwarded(status: &Status) -> CallFailure {
     const LOST_RESPONSES: [&str; 5] = ["context ", "raft", "protocol error", "grpc-status", "etcdserver: request timed out"];
     let text = status.message();
@@ -81,13 +82,15 @@ pub(super) fn classify(status: &Status) -> CallFailure {
     if status.code() == Code::FailedPrecondition && text.starts_with(OTHER_CLUSTER) {
         return CallFailure::NotExecuted(Error::Unavailable(text.into()));
     }
+    // The member has fallen behind its cluster, and sends its clients elsewhere.
     if status.code() == Code::Unavailable && text == BEHIND {
         return CallFailure::NotExecuted(Error::behind());
     }
+    // The member is short of memory, and has refused the request up front. It uses both texts for that.
     if status.code() == Code::Unavailable && [NOT_RECEIVED, SHORT_OF_MEMORY].contains(&text) {
         return CallFailure::NotExecuted(Error::Unavailable(SHORT_OF_MEMORY.into()));
     }
-    // A read-only node rejects the request without forwarding it.
+    // The endpoint is a node that knows the store to be read-only. It rejects the request without forwarding it.
     if matches!(status.code(), Code::Unavailable | Code::FailedPrecondition)
         && let Some(start) = text.find(READ_ONLY)
     {

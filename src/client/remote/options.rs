@@ -125,13 +125,14 @@ pub struct RemoteOptions {
     pub(crate) skip_verify: bool,
     /// The ID of the expected cluster, if known. Members of any other cluster reject the calls.
     pub(crate) cluster: Option<u64>,
-    /// The epochs of a node, which outlive its remote clients.
+    /// A node's record of the replacements of its store. The node passes it in, so that it outlives each of the node's remote clients.
     pub(crate) epochs: Option<Epochs>,
-    /// The pool that counts the unread events of forwarded watches.
+    /// The memory pool that is charged for the unread events of the watches that a proxy forwards.
     pub(crate) memory: Option<std::sync::Arc<crate::budget::memory::ClientMemory>>,
     /// A TLS connector to use instead of the files in `tls`.
     pub(crate) connector: Option<crate::net::tls::Connector>,
-    /// Refuses a client certificate with a common name, also a renewed one.
+    /// Whether to refuse a client certificate that has a common name, which a server would take as a user name. A renewed certificate is
+    /// checked too.
     pub(crate) is_certificate_anonymous: bool,
     /// The interval between member list requests if `follow_members` is set.
     pub(crate) member_list_interval: Duration,
@@ -158,6 +159,7 @@ impl RemoteOptions {
 
     /// Whether a server may take a user name from this client's certificate.
     pub(super) fn may_have_named_certificate(&self) -> bool {
+        // A connector without files uses the certificate that an embedded cluster has issued to this node.
         let is_of_own_ca = self.connector.is_some() && self.tls.is_empty();
         !self.is_certificate_anonymous && (self.tls.cert.is_some() || is_of_own_ca)
     }

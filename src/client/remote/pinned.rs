@@ -18,7 +18,8 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 impl RemoteBackend {
     pub(in crate::client) async fn pinned(&self, destination: Destination) -> Result<RemoteBackend> {
         let SharedRemote { connections, options, .. } = &*self.shared;
-        // It has epochs of its own, so that a probe of a stranger ends no session.
+        // Give it epochs of its own. Otherwise a response from another cluster would count as a replacement of the store, and end the
+        // sessions of the original client.
         let shared =
             SharedRemote::new(connections.to_one(destination, TCP_TIMEOUT, CONNECT_TIMEOUT), options.clone(), Epochs::default(), true);
         let pinned = RemoteBackend { shared, timers: self.timers.clone(), forwarded: None, is_relaying: false };
@@ -27,12 +28,14 @@ impl RemoteBackend {
         Ok(pinned)
     }
 
+    /// Makes the next call check the login token first, because a restored etcd lets calls with an older token hang.
     pub(in crate::client) fn doubt_token(&self) {
         if let Some(current) = self.shared.connections.current() {
             current.channel.server.doubt_token();
         }
     }
 
+    /// Whether a call can be sent without connecting or logging in first.
     pub(in crate::client) fn is_ready(&self) -> bool {
         self.shared.connections.current().is_some_and(|current| current.channel.is_authenticated())
     }

@@ -12,12 +12,14 @@
 //! After a leader fails, there is no way to know which member will respond first, or how long the others will hang. Trying them in turn
 //! would cost one timeout per unresponsive member. When they are tried concurrently, no member delays another, and the lease is renewed at
 //! most [`RETRY`] after any member is able to renew it. Renewing a lease twice is harmless. So a session survives an election if the
-//! cluster recovers at least [`RETRY`] plus a round trip before the session is lost. If another member answers before the current
-//! one, its answer is held back for up to one more [`RETRY`], to see whether the current member is really silent.
+//! cluster recovers at least [`RETRY`] plus a round trip before the session is lost. If another member answers before the current one, its
+//! answer is held back for up to one more [`RETRY`], to see whether the current member answers too. If not, that member is marked as
+//! *silent*, and the client's reads and watches leave it.
 //!
 //! # Invariants
 //! - The request to the current member stays in flight while the others are tried, because that member may only be slow.
-//! - All sessions share one spare connection for each destination, and its login. More sessions cause no more handshakes or logins.
+//! - The concurrent attempts use *spare* connections, one for each address of an endpoint. All sessions share these connections and their
+//!   login. More sessions cause no more handshakes or logins.
 
 use std::collections::BTreeMap;
 use std::pin::pin;
@@ -46,7 +48,7 @@ pub(in crate::client) const RETRY: Duration = Duration::from_millis(100);
 /// A forwarded renewal becomes urgent after this long. It is also the timeout of each urgent attempt.
 const FORWARDED_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// For a short lease, that timeout is the TTL divided by this, because a proxy does not know how soon the lease expires.
+/// For a short lease, that timeout is the TTL divided by this. A proxy knows only the TTL, and not how much of it is left.
 const FORWARDED_TIMEOUTS_PER_TTL: u32 = 12;
 
 /// Maximum leases in one generation of [`ShortLeases`].
@@ -121,6 +123,7 @@ impl RemoteBackend {
         if self.forwarded.is_some() {
             self.shared.forwarded_timeouts.note_ttl(id, response.ttl);
         }
+        // Compare the header with what was known before the request, to detect a replaced store.
         self.epochs().confirm_renewal(before, &response.header.unwrap_or_default());
         Ok(response)
     }
@@ -142,7 +145,7 @@ impl RemoteBackend {
         let first = current.clone().filter(|_| !is_retry);
         let all = || connections.destinations().into_iter().map(Target::Spare).collect();
 
-        // The current member, until it has answered. Even a refusal shows that it is not silent.
+        // The destination of the current member, until that member has answered. Even a refusal shows that it is not silent.
         let unanswered = &Mutex::new(first.as_ref().map(|connection| connection.destination.clone()));
         // Renews at one member. After an outer error, `renew_urgently` keeps trying; the inner result is final.
         let ask = |target: Target| async move {
@@ -156,7 +159,8 @@ impl RemoteBackend {
             let answer = match renewed.map_err(|status| classify(&status)) {
                 Ok(response) => self.check_cluster(&connection, &response.header).map(|()| Ok(response))?,
                 // This member may have forgotten the token, and only the proxy's caller can log in again, so the caller gets the error.
-                // That does not apply with an expected cluster: an embedded store has no users, so the refusal is a stranger's.
+                // That does not apply with an expected cluster, which only embedded nodes set. Their store has no users, so the refusal
+                // comes from another cluster, and the other members are still tried.
                 Err(CallFailure::Unauthorized(err)) if self.forwarded.is_some() && self.expected_cluster().is_none() => Err(err),
                 Err(failure) => return Err(failure.into_error()),
             };
@@ -214,6 +218,7 @@ pub(in crate::client) async fn renew_urgently<M: Clone, T, F: Future<Output = Re
     all: impl FnOnce() -> Vec<M>,
     ask: impl Fn(M) -> F,
 ) -> Result<T> {
+    // The first attempt yields `None` if there is no first member, or if it fails. Either way, all members are tried at once.
     let log = |err: &Error| tracing::debug!(error = %err, "the current member failed to renew a lease; trying all");
     let mut first = pin!(async { ask(first?).await.inspect_err(log).ok() }.fuse());
     if let Ok(Some(done)) = timers.timeout(Some(timeout), &mut first).await {

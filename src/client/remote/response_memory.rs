@@ -1,12 +1,16 @@
-//! Makes the response to a forwarded call wait for memory. Its size is known from its length prefix, before the rest is received.
+//! Makes a proxy wait for memory before it receives a large response to a call that it forwards. The size is known from the response's
+//! length prefix, before the rest arrives. The memory is charged to the `Account` of the caller's connection.
 //!
-//! | the memory is short for | then |
+//! | call | if memory is short |
 //! |---|---|
-//! | a read | the call is abandoned, waits for its turn without any memory, and is repeated |
-//! | a write | the response waits behind flow control, because the write cannot be repeated |
+//! | a read, in `read_within` | the call is abandoned, waits for its turn without any memory, and is repeated |
+//! | any other call, in `write_within` | the response waits behind flow control, because a write must not be executed twice |
 //!
-//! The caller's [`ResponseMemory`] is a task-local value, so that it need not be passed through all layers of the client. The channel
-//! picks it up, and [gates](ResponseMemory::gate) the response with it.
+//! `write_within` also carries idempotent calls, such as LeaseTimeToLive. Unlike a write, the client may repeat those after a broken
+//! response.
+//!
+//! The caller's [`ResponseMemory`] is a task-local value, so that it need not be passed through all layers of the client. The channel picks
+//! it up, and [gates](ResponseMemory::gate) the response with it.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -35,14 +39,16 @@ tokio::task_local! {
 }
 
 pub(super) enum ResponseMemory {
+    /// `ticket` holds the memory that was granted. If it is denied more, it remembers the amount, and `is_short` is notified.
     Read { ticket: Mutex<Ticket>, is_short: Notify },
+    /// `charge` holds the memory of the response until the call returns.
     Write { account: Account, charge: Mutex<Option<Charge>> },
 }
 
 /// Runs a read, whether forwarded or local, and repeats it until there is memory for its response. The returned ticket holds that memory.
 ///
 /// # Errors
-/// Those of the read; a refusal if the response would pass the ceiling, or if there is no room to wait.
+/// Those of the read; a refusal if the response would exceed `memory-ceiling`, or if there is no memory for another waiting call.
 pub(crate) async fn read_within<T: Message, F: Future<Output = Result<T>>>(account: &Account, read: impl Fn() -> F) -> Result<(T, Ticket)> {
     let mut ticket = Ticket::new(Some(account));
     loop {
@@ -55,7 +61,7 @@ pub(crate) async fn read_within<T: Message, F: Future<Output = Result<T>>>(accou
         };
 
         ticket = std::mem::take(&mut *lock(shared));
-        // A local read has not passed the gate, so check the size of the finished response too.
+        // A read that was served in this process has not passed through `gate`, so check the size of the finished response too.
         if let Some(response) = response.filter(|response| covers(&mut ticket, response.encoded_len())) {
             return Ok((response, ticket));
         }
@@ -73,6 +79,7 @@ pub(in crate::client) fn with_callers_memory<F: Future>(call: F) -> impl Future<
     CURRENT.scope(ResponseMemory::current(), call)
 }
 
+/// Whether a response of `len` bytes may be held now. For a large one, this takes the memory through the ticket.
 fn covers(ticket: &mut Ticket, len: usize) -> bool {
     len <= SMALL_BYTES || ticket.cover(COPIES * len)
 }
@@ -115,7 +122,8 @@ impl ResponseMemory {
                 }
             }
             ResponseMemory::Write { account, charge } => {
-                // A repeated call must not wait for its own earlier attempt.
+                // If the client repeats an idempotent call, the failed attempt may have left a charge here. Free it first, or the call
+                // could wait for memory that it holds itself.
                 *lock(charge) = None;
                 let mut admission = std::pin::pin!(account.admit(Queued::Results, COPIES * len));
                 let admitted = loop {
@@ -124,6 +132,9 @@ impl ResponseMemory {
                         break admitted;
                     }
                 };
+                // `admit` fails only if the queue discards this waiter. The call has already been executed, so its response then passes
+                // without a charge. `unattributed` counts the memory in the pool, but not against the caller's connection: that connection
+                // must not be closed as stalled while the proxy is still receiving.
                 *lock(charge) = admitted.ok().map(Charge::unattributed);
             }
         }

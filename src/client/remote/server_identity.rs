@@ -1,5 +1,6 @@
-//! Remembers two facts about the server of a channel: that it is a member rather than a [stranger](super::strangers), and that it has
-//! answered a call with the [token](super::auth).
+//! Remembers two facts about the server of a channel: that it is a member of the client's cluster rather than a
+//! [stranger](super::strangers), and that it has answered a call with the client's [login token](super::auth). A restored etcd lets calls
+//! with an older token hang.
 //!
 //! A channel reconnects by itself, perhaps to another server. So its sockets are numbered, and each fact holds for only one socket.
 
@@ -17,7 +18,7 @@ pub(super) struct ServerIdentity {
     member_socket: AtomicU64,
     /// The number of the last socket on which the token was issued or checked; 0 for none.
     token_socket: AtomicU64,
-    /// Held during a check, so that concurrent calls share it.
+    /// Held while the server's cluster is checked, so that concurrent calls share one check.
     pub checking: tokio::sync::Mutex<()>,
 }
 

@@ -37,7 +37,8 @@ impl<T: Clone + Send + Sync + 'static, E: Clone + Send + Sync + 'static> SingleF
             // Forget a finished attempt, because its outcome may keep a connection open.
             lock(&self.0).take_if(|(_, latest)| latest.same_channel(&receiver));
 
-            // A failure counts only if its attempt began after this call: the call has started the attempt, or has joined its second one.
+            // A failure counts only if its attempt began after this call: either this call has started the attempt, or it is the second
+            // attempt that this call has waited for.
             if outcome.is_ok() || is_new || is_retry {
                 return Some(outcome);
             }

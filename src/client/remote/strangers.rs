@@ -1,12 +1,14 @@
-//! Recognises a stranger at the address of a lost member, so that the client goes on to its next endpoint.
+//! Recognises a stranger at the address of a lost member, so that the client goes on to its next endpoint. Here a stranger is any server
+//! that is not of the client's cluster. There are two kinds:
 //!
 //! - Another gRPC or HTTP/2 service refuses every call. A member may lack a method too, so the error counts only on a connection that
 //!   has never answered a call.
-//! - An etcd ignores the header with the expected cluster's id, and would execute a write. So a client that knows its cluster asks for the
-//!   server's status before the first call on each connection.
+//! - An etcd of another cluster ignores the request header that names the expected cluster, and would execute a write. So a client that
+//!   knows its cluster asks for the server's status before the first call on each connection.
 //!
 //! # Caveats
-//! - If the cluster itself refuses a client's first call in that way while a member is down, the error arrives only at the request timeout.
+//! - The cluster itself may refuse a client's first call as another service would. If a member is down then, the client keeps trying that
+//!   member, and returns the error only at the request timeout.
 
 use std::time::Duration;
 
@@ -19,8 +21,8 @@ use crate::api::services::OTHER_CLUSTER;
 use crate::error::{ApplyError, Error, Result};
 use crate::proto::etcdserverpb::{ResponseHeader, StatusRequest};
 
-/// Whether a server has refused a call as another service would: it lacks the method, or wants credentials. The errors of etcd's users have
-/// texts of their own, and are not among these.
+/// Whether a server has refused a call as another service would: it lacks the method, or wants credentials. etcd's own authentication
+/// errors are recognised by their texts, and do not count here.
 pub(super) fn is_foreign_refusal(err: &Error) -> bool {
     let codes = [Code::Unimplemented, Code::Unauthenticated, Code::PermissionDenied];
     matches!(err, Error::Refused { code, .. } if codes.contains(&Code::from(*code)))
@@ -67,13 +69,14 @@ impl RemoteBackend {
             Err(CallFailure::Final(err)) if is_foreign_refusal(&err) => {
                 Err(Error::Unavailable(format!("{}: the server is no member: {err}", connection.destination)))
             }
-            // Only embedded nodes know their cluster, and it has no users.
+            // Only embedded nodes set an expected cluster, and an embedded cluster has no users. So a server that wants a login is a
+            // stranger.
             Err(CallFailure::Unauthorized(Error::Apply(ApplyError::UserEmpty | ApplyError::InvalidAuthToken))) => {
                 Err(Error::Unavailable(format!("{OTHER_CLUSTER}: {} requires a login", connection.destination)))
             }
             // Any other refusal proves nothing.
             Err(CallFailure::Final(_) | CallFailure::Unauthorized(_)) => Ok(()),
-            // The caller's own request was certainly not sent.
+            // Only the outcome of this status request is unknown. The caller's own request was certainly not sent, so report `Unavailable`.
             Err(CallFailure::Unknown(err)) => {
                 Err(Error::Unavailable(format!("{}: failed to get its status: {err}", connection.destination)))
             }

@@ -1,19 +1,22 @@
 //! The stream that carries all watches of a client, and the task that connects it to their [`Engine`].
 //!
+//! The engine holds the state of all watches, and does no I/O. The task, `Driver`, sends the engine's requests and passes on the responses.
+//! It also runs the engine's *history checks*: reads that show whether the store was restored since a watch last heard from it.
+//!
 //! A proxy has one such stream for each token of its callers. The task runs while any watch exists, and opens the stream again:
 //!
 //! | when | at |
 //! |---|---|
-//! | it breaks, or the server is silent while a watch is being created | the next member |
+//! | it breaks, or the server sends nothing while a watch is being created | the next member |
 //! | it is refused, up to [`REFUSALS_MAX`] times in a row; after that its watches fail | the next member |
 //! | its token is rejected | the same member, with a new token |
-//! | its member is silent, or has fallen behind the store | the member that has answered instead |
+//! | its member has missed a probe or renewal that another has answered, or has fallen behind | the member that has answered |
 //! | the store was replaced | the current member |
 //!
 //! # Members that fall behind
 //! A member that has stopped applying keeps its streams open, and sends nothing. It also cannot serve a linearizable read. So the task
-//! makes such a read on the stream's connection, unless another call has just done so. If the read fails there and succeeds elsewhere, the
-//! stream moves. If it fails everywhere, the stream stays.
+//! *probes* the member with such a read on the stream's connection, unless another call has just done so. If the read fails there and
+//! succeeds elsewhere, the stream moves. If it fails everywhere, the stream stays.
 
 use std::collections::BTreeMap;
 use std::future::poll_fn;
@@ -45,14 +48,15 @@ use crate::proto::etcdserverpb::watch_client::WatchClient;
 use crate::proto::etcdserverpb::{RangeRequest, WatchRequest, WatchResponse};
 use crate::util::sync::lock;
 
-/// How long a member may be silent while it owes the confirmation of a watch.
+/// How long a member may send nothing while it has yet to confirm the creation of a watch.
 const CREATE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The pause between probes of the stream's member, and the timeout of one.
 const PROBE_INTERVAL: Duration = Duration::from_secs(5);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A probe is skipped if the connection has served a linearizable read within this time. A mirror reads a little more often than that.
+/// A probe is skipped if the connection has served a linearizable read within this time. A mirror makes such a read a little more often
+/// than that, so its client needs no probes.
 const CONFIRMATION_AGE_MAX: Duration = Duration::from_secs(6);
 
 /// Retries of a refused stream. A balancer that is being reconfigured may give any error for a moment.
@@ -106,7 +110,7 @@ pub(in crate::client) struct RemoteWatch {
 }
 
 impl RemoteBackend {
-    /// Whether the stream of this caller, or that of the client's own watches, keeps failing.
+    /// Whether a stream has been failing for `CUT_OFF_AFTER`: either that of this proxy caller, or that of the client's own watches.
     pub(in crate::client) fn are_watches_cut_off(&self) -> bool {
         let caller = self.forwarded.as_ref().map(|forwarded| forwarded.token.clone());
         let failed_at = |key| *lock(&lock(&self.shared.watch_streams.0).get(key)?.upgrade()?.shared.failed_at);
@@ -119,6 +123,7 @@ impl RemoteBackend {
         let mut streams = lock(&self.shared.watch_streams.0);
         let stream = streams.get(&caller).and_then(Weak::upgrade).unwrap_or_else(|| {
             let shared = Arc::<SharedEngine>::default();
+            // Only the unread events of a proxy's callers are charged to the memory pool.
             if let Some(memory) = self.shared.options.memory.as_ref().filter(|_| caller.is_some()) {
                 lock(&shared.engine).count_in(memory);
             }
@@ -134,7 +139,7 @@ impl RemoteBackend {
 }
 
 impl RemoteWatch {
-    /// As [`Engine::poll_start`].
+    /// Waits until the watch is created, and returns its first revision; `None` if it has ended before that.
     pub async fn started(&self) -> Option<i64> {
         poll_fn(|cx| lock(&self.stream.shared.engine).poll_start(self.id, cx.waker())).await
     }
@@ -150,17 +155,17 @@ impl RemoteWatch {
         self.stream.shared.update(|engine| engine.request_progress(self.id));
     }
 
-    /// As [`Engine::opening_without_progress`].
+    /// Identifies the watch at its server, if that server ignores progress requests. The value changes whenever the watch is resumed.
     pub fn opening_without_progress(&self) -> Option<Opening> {
         lock(&self.stream.shared.engine).opening_without_progress(self.id)
     }
 
-    /// As [`Engine::assume_progress`].
+    /// Advances the watch to `revision`, up to which the caller knows the keys to be unchanged: see [`Engine::assume_progress`].
     pub fn assume_progress(&self, opening: Opening, revision: i64) -> bool {
         lock(&self.stream.shared.engine).assume_progress(self.id, opening, revision)
     }
 
-    /// As [`Engine::remove`].
+    /// Removes the watch. Returns its unread messages and, unless it has ended, the position after them.
     pub fn remove(&self) -> (Inbox, Option<Cursor>) {
         self.stream.shared.update(|engine| engine.remove(self.id))
     }
@@ -232,7 +237,7 @@ impl Driver {
                 }
             };
 
-            // Only a failure needs a pause, so this is also where an outage begins.
+            // `needs_pause` is set only after a failure, so it also marks the start of an outage.
             if needs_pause {
                 lock(&self.shared.failed_at).get_or_insert_with(Instant::now);
             }
@@ -255,8 +260,9 @@ impl Driver {
             Err(err) => (None, StreamEnd::Failed(err)),
         };
 
-        // A possible stranger is skipped without limit only if there is another endpoint. The addresses of a single name may all lead to
-        // the refusing server, so their refusals count against `REFUSALS_MAX`.
+        // The server may be a stranger: another service at a member's address. Its refusals are retried without limit only if there is
+        // another endpoint. The addresses of a single name may all lead to the refusing server, so their refusals count against
+        // `REFUSALS_MAX`.
         let has_other_endpoints = self.remote.shared.connections.endpoints().len() > 1;
         // Marks the token as rejected, and returns whether a new one may help.
         let may_succeed_after_login = |err: &Error| token.is_some_and(|token| connection.channel.invalidate_token(token, err));
@@ -293,10 +299,14 @@ impl Driver {
         let (requests, mut queue) = mpsc::channel(REQUESTS_MAX);
         let mut client = WatchClient::new(connection.channel.observed(&activity)).max_decoding_message_size(usize::MAX);
         let mut request = with_leader(stream::poll_fn(move |cx| queue.poll_recv(cx)));
+        // Ask a test server to mark the watches that it cancels on purpose, so that the engine ends them instead of resuming them. A proxy
+        // also recognises this crate's client by the header.
         request.metadata_mut().insert(REPORT_REWINDS, AsciiMetadataValue::from_static("true"));
         // etcd sends the headers only with its first response, so requests must flow while the call is pending.
         let mut responses = pin!(stream::once(async move { client.watch(request).await.map(tonic::Response::into_inner) }).try_flatten());
 
+        // The baseline is the cluster ID and the highest revision that are known now. Responses are compared with it, to tell whether they
+        // belong to the current epoch.
         let (_, replaced) = self.remote.epochs().subscribe();
         let baseline = self.remote.epochs().baseline();
         lock(&self.shared.engine).set_baseline(baseline);
@@ -318,7 +328,7 @@ impl Driver {
                 if !engine.is_active() {
                     return StreamEnd::Closed;
                 }
-                // Silence counts only while the member owes a confirmation.
+                // An idle stream is normally silent. So keep restarting the timeout, unless the member has yet to confirm a watch.
                 if !engine.is_creating() {
                     activity.record();
                 }
@@ -394,6 +404,8 @@ impl Driver {
         None
     }
 
+    /// Runs the history check for some watches. The result is `Some`, with the store's revision, if the store's history differs from
+    /// theirs.
     async fn check(&self, ids: Vec<WatchId>, check: HistoryCheck) -> (Vec<WatchId>, Result<Option<i64>>) {
         let divergence = check.find_divergence(self.remote.epochs(), |request| self.remote.range(request, usize::MAX)).await;
         if let Ok(Some(revision)) = divergence {
@@ -402,6 +414,8 @@ impl Driver {
         (ids, divergence)
     }
 
+    /// Passes the result of a history check to the engine. If its error may be that of this member or connection, ends the stream instead,
+    /// so that the check is repeated on the next one.
     fn finish_check(&self, ids: Vec<WatchId>, divergence: Result<Option<i64>>) -> Option<StreamEnd> {
         match divergence {
             Err(err) if err.is_transient() || err.kind() == ErrorKind::FutureRevision => return Some(StreamEnd::Broken(err)),
@@ -425,6 +439,7 @@ impl Driver {
                 return StreamEnd::Broken(err);
             }
 
+            // Probe with a watched key, because the user may read that. There is none while no watch is open.
             let key = lock(&self.shared.engine).watched_key();
             if let Some(key) = key
                 && !connection.confirmed.is_within(CONFIRMATION_AGE_MAX)
@@ -446,6 +461,7 @@ impl Driver {
                 }
             }
 
+            // Request progress for all watches, so that idle ones do not fall behind compaction.
             self.shared.update(|engine| engine.refresh(remote.revision()));
         }
     }

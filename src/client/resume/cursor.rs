@@ -1,4 +1,5 @@
-//! The position of a watch.
+//! The position of a watch. It moves with the watch from one *source* to the next: a remote member, the member in this process, or a
+//! mirror.
 //!
 //! The position advances with each delivered event and progress notification. It does not follow the header of a message with events,
 //! because that header carries the current revision even if the source is still catching up.
@@ -13,15 +14,17 @@ use crate::proto::etcdserverpb::WatchCreateRequest;
 pub(in crate::client) struct Cursor {
     /// `start_revision` is the first revision that was not delivered, or 0 until a watch of current changes is created.
     pub request: WatchCreateRequest,
+    /// What the watch has seen of the store's history. A remote source is checked against it, to detect a restore.
     pub seen: SeenHistory,
     /// The first revision, once the watch is created.
     pub start: Option<i64>,
-    /// For a proxy's watch, the connection of its caller. Large events wait for their memory there.
+    /// For a proxy's watch, the memory account of its caller's connection. Large events wait until the account admits them.
     pub account: Option<Account>,
 }
 
 impl Cursor {
     pub fn new(request: WatchCreateRequest, seen: SeenHistory) -> Cursor {
+        // The source chooses the watch's ID, and whether to use fragments.
         Cursor { request: WatchCreateRequest { watch_id: 0, fragment: false, ..request }, seen, start: None, account: None }
     }
 

@@ -3,6 +3,10 @@
 //! The [driver](crate::client::remote::watch) sends the engine's requests, runs its history checks, and passes on the responses. When the
 //! stream breaks, the driver [starts another](Engine::restart), and all watches continue there.
 //!
+//! Each watch has a *cursor*, which is its position, and an *inbox* of the messages that its caller has not read. Two steps detect a store
+//! that was restored while a watch was disconnected. First, a *history check* reads the last writes that the watch has seen. Then the watch
+//! asks the server to *replay* some revisions before its position, which must have no unknown events.
+//!
 //! ```text
 //! add, restart ──> Waiting ── history check ──> Creating ──> Open ── an error, or Compacted ──> Ended
 //!                     └────── inbox read ────── Paused <── inbox full
@@ -17,7 +21,7 @@
 //! - The stream is always read. A watch whose caller does not read is cancelled at the server, and later created again at its position, so
 //!   it delays no other watch. A proxy's watch is paused in the same way when there is no [memory] for its events.
 //! - No watch prevents progress responses for long. Servers send none while a watch of the stream starts in the future, or has been
-//!   compacted and not cancelled.
+//!   compacted and not cancelled. So the engine replaces the first kind of watch, and cancels the second.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -93,7 +97,8 @@ struct Watch {
     waker: Option<Waker>,
     /// Whether the caller gets a progress notification at each refresh.
     is_notified: bool,
-    /// Set while the caller waits for progress: the serial number of the first progress request whose answer will do.
+    /// Set while the caller waits for progress: the serial number of the first progress request that is sent after the caller's own
+    /// request. The answer to an earlier one may be too old.
     wants_progress: Option<u64>,
     /// How often in a row the server has refused this watch because of the user or the token.
     rejections: u32,
@@ -117,8 +122,10 @@ struct OpenWatch {
     first_sent: i64,
     /// The watch's position at the creation. Earlier events are only replayed for the detection of a restore, and are not delivered.
     first_delivered: i64,
-    /// See [`ProgressRequests::horizon`].
+    /// Once the stream has had more progress responses than this, they answer requests that were sent after this watch's create request,
+    /// and so cover the watch.
     progress_horizon: u64,
+    /// The events of a revision that continues in the next response.
     fragments: Fragments,
 }
 
@@ -162,9 +169,10 @@ struct Creation {
 #[derive(Default)]
 struct StreamState {
     number: u64,
+    /// The client's epoch, cluster ID and highest revision from before the stream was opened. It tells which epoch a response belongs to.
     baseline: Baseline,
-    /// The watches that wait for a history check, grouped by origin, epoch and cluster. The last part of the key is 0, or the ID of a watch
-    /// that needs a check of its own.
+    /// The watches that wait for a history check, grouped by the history that they have seen: their last source (`Origin`), their epoch and
+    /// their cluster ID. Each group shares one check. The last part of the key is 0, or the ID of a watch that needs a check of its own.
     unchecked: BTreeMap<(Origin, Option<Epoch>, u64, WatchId), Vec<WatchId>>,
     /// The watches whose create requests are yet to be sent.
     unsent: VecDeque<(WatchId, StartAt)>,
@@ -196,7 +204,7 @@ struct StreamState {
 
 /// The calls of a watch's owner.
 impl Engine {
-    /// Takes the limit of unread events from a pool, and counts them there.
+    /// Charges the unread events to a memory pool, which also determines their limit.
     pub fn count_in(&mut self, memory: &Arc<ClientMemory>) {
         self.unread = Unread::in_pool(memory);
     }
@@ -238,7 +246,7 @@ impl Engine {
         Poll::Pending
     }
 
-    /// The next message of a watch that has not returned its last one.
+    /// The next message of a watch. It must not be called after the watch has returned its last message.
     pub fn poll_next(&mut self, id: WatchId, waker: &Waker) -> Poll<Result<WatchMessage>> {
         let Some(watch) = self.watches.get_mut(&id) else { return Poll::Ready(Err(Error::Stopped)) };
 
@@ -249,7 +257,8 @@ impl Engine {
         if watch.inbox.bytes() == 0 {
             watch.memory.release();
         }
-        // Queue for memory only when the caller has run out of messages. A stalled caller would reserve memory, and never use it.
+        // A proxy's watch that was denied memory has to queue for it. Do that only when the caller has run out of messages. A stalled
+        // caller would reserve memory, and never use it.
         if message.is_none()
             && let Err(err) = watch.memory.poll_turn(waker)
         {
@@ -289,7 +298,7 @@ impl Engine {
 
 /// The calls of the driver.
 impl Engine {
-    /// Sets the client's baseline from before the stream was opened. It holds for the whole stream, which ends if the store is replaced.
+    /// Sets the baseline. It holds for the whole stream, because the driver ends the stream if the store is replaced.
     pub fn set_baseline(&mut self, baseline: Baseline) {
         self.stream.baseline = baseline;
     }
@@ -367,7 +376,8 @@ impl Engine {
         }
     }
 
-    /// Takes the result of [`HistoryCheck::find_divergence`]. An error must be a definitive one.
+    /// Takes the result of [`HistoryCheck::find_divergence`]. `Some` has the revision of a store whose history differs. An error must be a
+    /// definitive one: the driver handles the others.
     pub fn finish_check(&mut self, ids: Vec<WatchId>, divergence: Result<Option<i64>>) {
         let is_shared = ids.len() > 1;
         for id in ids {
@@ -478,7 +488,8 @@ impl Engine {
     }
 
     /// Advances a watch as a progress notification would, so that it can resume after a compaction. The caller knows by other means that
-    /// the keys are unchanged up to `revision`. Returns false, and does nothing, if the watch has unread events or another opening.
+    /// the keys are unchanged up to `revision`. Returns false, and does nothing, if the watch has unread events, or has been resumed since
+    /// `opening`.
     pub fn assume_progress(&mut self, id: WatchId, opening: Opening, revision: i64) -> bool {
         let is_same = self.opening_without_progress(id) == Some(opening);
         let Some(watch) = self.watches.get_mut(&id).filter(|watch| is_same && watch.inbox.bytes() == 0) else { return false };
@@ -553,7 +564,8 @@ impl Watch {
             return;
         }
 
-        // The replay is over, so the listing no longer excuses unseen events.
+        // A watch that follows a listing expects unknown events in its first replay, because a listing shows no deletions. That replay is
+        // now over, so from here on an unknown event reveals a restore.
         if is_synced {
             self.cursor.seen.listed = 0;
         }

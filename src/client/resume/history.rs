@@ -9,19 +9,20 @@
 //! | the [epoch](crate::client::epoch) | a restore that any part of the client has noticed |
 //! | the cluster ID, and the revision of a linearizable read | another cluster; a store that has not reached the old revision again |
 //! | the last put and the last deletion are read at their revisions | delivered events that were lost |
-//! | the watch starts right after its last event, instead of at its position | new events at revisions that had none |
+//! | a *replay*: the watch starts right after its last event, instead of at its position | new events at revisions that had none |
 //!
-//! A change that the watch has *not* seen ends only the watches of that check. It is no proof of a restore, because etcd's proxy can drop
-//! events when it merges a watch that is catching up with another.
+//! If the store lacks a change that a watch has seen, it was restored, and the client's epoch ends. If the store has a change that the
+//! watch has *not* seen, only the watches of that check end. That is no proof of a restore, because etcd's proxy can drop events when it
+//! merges a watch that is catching up with another.
 //!
-//! Watches that come from the same source have seen the same history, so they share all checks but the last: one [`HistoryCheck`] of a
-//! few reads. A watch that follows a read of one key, or of an empty range, replays nothing before that read. Its check repeats the read
-//! instead, and is not shared.
+//! Watches that come from the same source, such as one stream, have seen the same history, so they share all checks but the last: one
+//! [`HistoryCheck`] of a few reads. A watch that follows a read of one key, or of an empty range, replays nothing before that read. Its
+//! check repeats the read instead, and is not shared.
 //!
 //! # Caveat
-//! The last two checks need history. They miss a restore if, before the watch reconnects, the store passes the old revision and the
-//! differing revisions are compacted or are more than [`REPLAY_REVISIONS_MAX`] revisions old. A listing hides deletions, so
-//! differences between its newest put and its revision go unnoticed too, once the store has passed that revision.
+//! The last two checks need history. They miss a restore if two things happen before the watch reconnects: the store passes the old
+//! revision again, and the differing revisions are compacted or become more than [`REPLAY_REVISIONS_MAX`] revisions old. A listing hides
+//! deletions, so differences between its newest put and its revision go unnoticed too, once the store has passed that revision.
 
 use bytes::Bytes;
 
@@ -115,8 +116,8 @@ impl SeenHistory {
         SeenHistory { revision, quiet_after, listed: revision, last_put, ..SeenHistory::default() }
     }
 
-    /// The history as of a read that has found the watch's single key, or none of its keys. The check repeats that read, so the watch
-    /// replays nothing before it. The watch's keys must include the client's namespace.
+    /// The history as of a read. `found` is the watch's single key, or `None` if the watch's range was empty. The check repeats that read,
+    /// so the watch replays nothing before it. The watch's keys must include the client's namespace.
     pub fn of_read(watch: &WatchCreateRequest, revision: i64, found: Option<&KeyValue>) -> SeenHistory {
         let key = first_key(&watch.key);
         let seen = SeenHistory { revision, quiet_after: revision, follows_read: true, ..SeenHistory::default() };
@@ -128,7 +129,8 @@ impl SeenHistory {
         }
     }
 
-    /// Whether the check may be merged with those of the same origin. A read is not replayed, so no other watch's check can replace it.
+    /// Whether the check may be merged with those of other watches from the same source. A watch that follows a read has no replay, so it
+    /// depends on its own check, which repeats that read.
     pub fn can_share_check(&self) -> bool {
         self.origin != Origin::Unknown && !self.follows_read
     }
@@ -188,7 +190,8 @@ impl SeenHistory {
         let newest = writes.into_iter().flatten().map(|write| write.revision).max();
         let expect = |write: &Option<Write>| {
             let write = write.clone()?;
-            // The key must still have been unchanged at the last known revision, unless the watch may have missed a later write.
+            // If this is the watch's newest event, the key was still unchanged at the last known revision. That does not follow for an
+            // older event, or for a watch with filters, because the key may have been written again.
             let unchanged_at = (Some(write.revision) == newest && watch.filters.is_empty()).then_some(self.revision);
             let read_at = if unchanged_at.is_some() { self.quiet_after.max(write.revision) } else { write.revision };
             Some(ExpectedWrite { write, read_at, unchanged_at })
@@ -221,7 +224,8 @@ struct ExpectedWrite {
     write: Write,
     /// The revision to read: that of the write, or a later one that the watch does not replay.
     read_at: i64,
-    /// The last known revision, if this was still the key's last write there. It is read if `read_at` was compacted.
+    /// The last revision that the watch knows, if `write` was still the key's last write at that revision. It is read if `read_at` was
+    /// compacted.
     unchanged_at: Option<i64>,
 }
 
@@ -276,7 +280,8 @@ impl HistoryCheck {
                 }
             }
 
-            // A restore may compact all history. The write is then known to be lost only if its key is older than the write.
+            // A restore may compact all history. The write is then known to be lost only if the key's current version is older than the
+            // write.
             if read(write.request(0)).await?.key_values()?.first().is_some_and(|kv| kv.mod_revision < write.revision) {
                 return restored();
             }

@@ -1,4 +1,6 @@
-//! Compares a session's keys in [queues](crate::client::queue) with the store, after each renewal.
+//! Compares a session's keys in [queues](crate::client::queue) with the store, after each renewal of its lease. Each lock or election is a
+//! queue, in which the session has at most one key. That key is *held* from entering the queue until leaving it, even while it waits, and
+//! *released* once its deletion is confirmed.
 //!
 //! A renewal shows only that the lease exists. Its keys can still differ from the session's locks:
 //!
@@ -7,7 +9,7 @@
 //! | a new key of a released lock | a request whose outcome was unknown has arrived late | delete the key |
 //! | the old key of a released lock | a restore | end the [epoch](crate::client::epoch) |
 //! | no trace of a held lock | a restore | end the epoch |
-//! | an older value of a watched key | a restore, even one with a bump | end the epoch |
+//! | an older value of a watched key | a restore, even one with a bump (see below) | end the epoch |
 //! | the deletion of a held lock | another client | lose that lock; the session's other keys are intact |
 //! | neither a held lock nor recent history | a restore with a bump, or a deletion compacted before a watch saw it | lose the session |
 //!
@@ -19,7 +21,8 @@
 //! lease, to find those that should be gone.
 //!
 //! # Invariants
-//! - A key is deleted only if this session may have created it, and only under its [guard](crate::client::key_locks).
+//! - The audit deletes a key only if this session may have created it. It holds the key's [guard](crate::client::key_locks) meanwhile, so
+//!   that no task of the session enters that queue.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -206,8 +209,9 @@ impl Audit {
         let _ = self.check_held(key, held, verified_at).await;
     }
 
-    /// Ends the epoch if the store has a key from before its write at revision `written`. A get has suggested a rollback, but its
-    /// result may come from the leasing cache of etcd's proxy. A range request bypasses that cache.
+    /// Ends the epoch if the stored version of a key is older than `written`, the revision of a write that the session has seen. The
+    /// caller's read of that single key has suggested so, but its result may come from the leasing cache of etcd's proxy. A range request
+    /// bypasses that cache.
     pub async fn check_rollback(&self, key: &Bytes, written: i64) {
         let only_key = RangeRequest { range_end: [key, &b"\0"[..]].concat().into(), ..RangeRequest::key(key) };
         let stored = self.client.range(only_key).await.and_then(|response| response.key_values());
@@ -236,7 +240,8 @@ impl Audit {
             PastKey::Created(created) if created == held.created => self.note_deletion(key, held.created),
             PastKey::Created(_) | PastKey::Absent => self.note_restore(),
             PastKey::Compacted => {
-                // A restore that raises the revision compacts everything, whereas a routine compaction leaves the last seconds.
+                // A restore that raises the revision compacts everything, whereas a routine compaction leaves the last seconds. So look for
+                // the deletion in recent history. A key that the session has left meanwhile is no reason to give up either.
                 let was_deleted = self.is_deletion(key, held.created, verified_at.max(held.created)..revision).await?;
                 if was_deleted || !lock(&self.keys).held.get(key).is_some_and(is_same) {
                     self.note_deletion(key, held.created);
@@ -248,7 +253,8 @@ impl Audit {
         Ok(())
     }
 
-    /// Whether the history shows that a key was deleted: it reaches back to the start of `revisions`, or it has the key within them.
+    /// Whether the history shows that a missing key was deleted, rather than lost in a restore. It does if the start of `revisions` is not
+    /// compacted, or if the key still existed at one of these revisions.
     async fn is_deletion(&self, key: &[u8], created: i64, mut revisions: Range<i64>) -> Result<bool> {
         if self.read_past(key, revisions.start).await? != PastKey::Compacted {
             return Ok(true);
@@ -266,7 +272,8 @@ impl Audit {
         Ok(false)
     }
 
-    /// Checks a key of the lease, unless it is in use or was never in a queue of this session.
+    /// Checks a key that is attached to the lease, but should be gone. A key that was released reveals a restore, and a newer, unsettled
+    /// one is deleted. Keys that are in use, or were never in a queue of this session, are skipped.
     async fn check_attached(&self, key: &Bytes) -> Result<()> {
         // The create revision with which the key was released, if it was, and whether the key is unsettled.
         let record = || {

@@ -1,4 +1,5 @@
-//! Waits for the deletion or change of a key on which a lock, a tenure or a waiting registration depends.
+//! Waits until a key is deleted or changed. Locks, candidacies and registrations use this to notice that they have lost their key, or that
+//! a key in their way is gone.
 //!
 //! A failed watch does not end the wait. The key is read and watched again, so the wait polls for as long as watches fail.
 
@@ -13,8 +14,8 @@ use crate::error::{Error, Result};
 use crate::proto::KeyValue;
 use crate::proto::etcdserverpb::{RangeRequest, WatchCreateRequest};
 
-/// Retries of a read that the store refuses, and of one that a balancer refuses: about 1 s and 20 s. After them the state of the key is
-/// unknown, so its holder has to stop.
+/// Maximum retries of a read that the store refuses (about 1 s), and of one that a load balancer refuses (about 20 s). After them the wait
+/// fails, because the state of the key is unknown.
 const STORE_REFUSALS_MAX: u32 = 5;
 const BALANCER_REFUSALS_MAX: u32 = 30;
 
@@ -36,7 +37,8 @@ impl Session {
                 Ok(response) => {
                     refusals = 0;
                     let Some(kv) = response.key_values()?.pop().filter(&condition) else { return Ok(()) };
-                    // The key is older than a version that was already seen, which suggests a restore.
+                    // The key is older than a version that was already seen, which suggests a restore. `check_rollback` confirms that, and
+                    // the session is then lost.
                     if kv.mod_revision < written {
                         self.audit().check_rollback(key, written).await;
                     }
@@ -61,7 +63,8 @@ impl Session {
         }
     }
 
-    /// Reads a key while its watch has no stream, until it has changed. The watch stays, because its history may yet reveal a restore.
+    /// Reads a key while its watch has no stream, until it has changed. The watch is kept meanwhile, because it may reveal a restore when
+    /// it resumes.
     async fn poll_while(&self, key: &Bytes, condition: impl Fn(&KeyValue) -> bool) {
         let client = self.client();
         while client.sleep(POLL_INTERVAL).await.is_ok() {
@@ -72,13 +75,14 @@ impl Session {
         }
     }
 
-    /// Watches a key that was read at `revision`, and raises `written` to each event. Returns false if the watch ends first: after an
-    /// error, a compaction or a restore.
+    /// Watches a key that was read at `revision`, and raises `written` to the revision of each event. Returns true once the key is deleted
+    /// or fails the condition. Returns false if the watch ends first: after an error, a compaction or a restore.
     async fn watch_while(&self, kv: &KeyValue, revision: i64, condition: impl Fn(&KeyValue) -> bool, written: &mut i64) -> bool {
         let mut watcher = self.client().watch_after_read(WatchCreateRequest::key(&kv.key), revision, Some(kv));
         while let Ok(Some(message)) = watcher.next().await {
             let WatchMessage::Events(events) = message else { continue };
             if events.iter().any(|event| event.kind == EventKind::Delete) {
+                // Tell the session, so that it does not take the missing key for a restore.
                 self.audit().note_deletion(&kv.key, kv.create_revision);
                 return true;
             }

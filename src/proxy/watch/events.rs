@@ -1,5 +1,5 @@
-//! Divides the events of one message into responses, within the limits of a member. The store's own responses may be larger: it may be
-//! etcd, and its fragments have been joined.
+//! Divides the events of one watch message into responses that are no larger than those of a quorate member. The message may be larger: the
+//! store may be etcd, and the proxy's client joins the fragments that it receives.
 
 use prost::Message;
 

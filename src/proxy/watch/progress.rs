@@ -1,4 +1,5 @@
-//! Answers the progress requests of a stream whose watches have different sources, which are rarely at the same revision.
+//! Answers the progress requests of a proxy's watch stream. Some of its watches are served by the proxy's mirror and others by the store,
+//! and the two are rarely at the same revision.
 //!
 //! A client resumes all watches of the stream after the revision of the answer. A revision that is too high would make it skip events, and
 //! one that is too low would make it repeat them.
@@ -13,15 +14,16 @@
 //!
 //! # Invariants
 //! - Every watch has sent all its events up to the revision of an answer.
-//! - An answer for the whole stream is not below any of its events or earlier reports, nor below the revision before a watch's start.
+//! - An answer for the whole stream is at least as high as every event and progress that the stream has sent, and as the revision just
+//!   before each watch's start.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::util::backoff::Backoff;
 
-/// The delays before watches that hold up an answer are asked again, and the number of such retries, which take about five seconds. After
-/// that the request may go unanswered, as in etcd while a watch is catching up or starts in the future.
+/// A watch that holds up an answer is asked again with this backoff, up to `RETRIES_MAX` times, which takes about five seconds. After that
+/// the request may go unanswered, as in etcd while a watch is catching up or starts in the future.
 const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(10), Duration::from_secs(1));
 const RETRIES_MAX: u32 = 11;
 
@@ -121,8 +123,8 @@ impl StreamProgress {
         (is_notified && revision == watch.position).then(|| self.answer_separately(vec![(id, revision)]))
     }
 
-    /// Records that a watch ends as compacted. A revision that the watch has already passed means that the store was restored, and that the
-    /// revisions which were sent no longer count.
+    /// Records that a watch ends as compacted. If the watch has already passed `revision`, the cause is a restore of the store. The
+    /// revisions that were sent then no longer count.
     pub fn record_compaction(&mut self, id: i64, revision: i64) {
         if self.watches.get(&id).is_some_and(|watch| revision <= watch.position) {
             self.sent = self.sent.min(revision);

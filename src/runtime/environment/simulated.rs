@@ -152,7 +152,7 @@ pub(crate) fn process() -> u64 {
     PROCESS.with_borrow(|process| process.as_ref().map_or(0, |process| process.number))
 }
 
-/// Waits while this process's state disk is stalled.
+/// Waits while the simulation stalls the disk that holds this process's applied state.
 pub(crate) async fn state_disk() {
     if let Some(process) = PROCESS.with_borrow(Clone::clone) {
         let _ = process.is_state_disk_stalled.subscribe().wait_for(|is_stalled| !is_stalled).await;

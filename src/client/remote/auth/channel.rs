@@ -57,6 +57,7 @@ pub(crate) struct AuthChannel {
     pub(super) credentials: Credentials,
     /// The login in flight on this channel. It has no timeout: a call that times out discards the channel, which aborts the login.
     pub(super) login: Arc<SingleFlight<TokenVersion, Status>>,
+    /// What is known about the server on the current socket: whether it is a member, and whether the token works there.
     pub(in crate::client::remote) server: Arc<ServerIdentity>,
     cluster: Option<HeaderValue>,
     forwarded: Option<Forwarded>,
@@ -85,6 +86,7 @@ impl AuthConnector {
         options.validate()?;
         let tls = match options {
             _ if options.connector.is_some() => options.connector.clone(),
+            // A proxy's certificate must not name a user, so this connector refuses one with a common name.
             _ if options.is_certificate_anonymous && options.tls.cert.is_some() => {
                 Some(tls::anonymous_connector(FILE_NAMES, &options.tls, options.skip_verify)?)
             }
@@ -174,7 +176,8 @@ impl Service<Request<Body>> for AuthChannel {
             request.headers_mut().insert(CLUSTER, cluster.clone());
         }
 
-        // The response to a forwarded call waits for memory before its body is read.
+        // `ResponseMemory::current` is set only while a proxy forwards a call. A large response then waits for memory before its body is
+        // read.
         let response = self.channel.call(request);
         let activity = self.activity.clone();
         let response = match ResponseMemory::current() {

@@ -17,8 +17,8 @@ pub(super) fn size_of_events(events: &[WatchEvent]) -> usize {
     events.iter().map(|event| size_of::<WatchEvent>() + size_of_kv(&event.kv) + event.prev_kv.as_ref().map_or(0, size_of_kv)).sum()
 }
 
-/// Unread events may take the pool's memory for events divided by this. The rest is for one further message of each watch, and for the
-/// events of a member in the same process. Without `memory-limit`, the share is 256 MiB.
+/// Unread events may take `1 / POOL_SHARE` of the memory pool's limit for events, which comes to 256 MiB without `memory-limit`. The rest
+/// is for one further message of each watch, and for the events of a member in the same process.
 const POOL_SHARE: usize = 2;
 
 /// The copies of a revision's events that a proxy holds: as they arrive, as it sends them, and encoded.
@@ -62,7 +62,7 @@ impl Unread {
     }
 
     /// # Errors
-    /// A refusal, if the events of one revision would pass the pool's ceiling.
+    /// A refusal, if the `bytes` of one revision's events would take the process beyond `memory-ceiling`.
     pub fn check_revision(&self, bytes: usize) -> Result<()> {
         self.0.pool().check_ceiling(REVISION_COPIES * bytes, "list the keys again, or watch them at a server")
     }
@@ -122,7 +122,8 @@ impl Fragments {
         self.events.is_empty()
     }
 
-    /// Adds the events of a response, and returns those of all complete revisions.
+    /// Adds the events of a response, and returns those of all complete revisions. `is_continued` says that the response is a fragment, so
+    /// that its last revision may be incomplete.
     ///
     /// # Errors
     /// `ResponseTooLarge`.

@@ -2,7 +2,8 @@
 //! memory.
 //!
 //! The stream cannot wait for one watch. So events without memory are dropped, and their watch is paused until it gets its *turn*: a
-//! reservation for those events, which the server then sends again.
+//! reservation for those events, which the server then sends again. A `Ticket` holds the reserved memory, or remembers the amount that it
+//! was denied.
 //!
 //! ```text
 //! Free ── events ──> Holding ── the caller takes them ──> Free
@@ -86,6 +87,7 @@ impl EventMemory {
         if let State::Waiting(turn) = &mut self.state
             && let Poll::Ready(ticket) = turn.poll_unpin(&mut Context::from_waker(waker))
         {
+            // Drop the finished future first, so that it is not polled again if `ticket` is an error.
             self.state = State::Free;
             self.state = State::Granted(ticket?);
         }

@@ -11,8 +11,9 @@ use crate::util::backoff::Backoff;
 
 const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(25), Duration::from_secs(1));
 
-/// Maximum progress responses that the confirmation of a new watch is assumed to overtake. etcd queues the two kinds of response
-/// separately, and picks a queue at random, so the chance halves with each response.
+/// The confirmation of a new watch can arrive before progress responses that the server has produced earlier. This is the most that it is
+/// assumed to overtake. etcd queues the two kinds of response separately, and picks a queue at random, so the chance halves with each
+/// response.
 const OVERTAKEN_MAX: u64 = 32;
 
 pub(super) struct ProgressRequests {
@@ -46,7 +47,8 @@ impl ProgressRequests {
         self.backoff.reset();
     }
 
-    /// The value of `answered` after which no response can belong to a request that was sent before now.
+    /// Once `answered` exceeds this value, a response belongs to a request that was sent after now. At most `OVERTAKEN_MAX` unanswered
+    /// requests are counted, because the server may have dropped any number of them.
     pub fn horizon(&self) -> u64 {
         self.answered + self.sent.saturating_sub(self.answered).min(OVERTAKEN_MAX)
     }

@@ -121,12 +121,12 @@ impl Engine {
         // Whether the compaction has removed only replayed revisions, and none that the caller still needs.
         let lacks_only_replay =
             matches!(&watch.state, State::Open(open) if open.first_sent < compacted && compacted <= watch.cursor.next());
-        // Only a test server gives a reason for a compaction. It does so to end the watch.
+        // Only quorate's server for tests gives a `cancel_reason` with a compaction. It does so to end the watch even if it could resume.
         let may_resume = lacks_only_replay && response.cancel_reason.is_empty();
 
         if may_resume {
-            // Create the watch again, and keep its replay and those of other watches out of the compacted history. A proxy reports a
-            // restore as a compaction too, so `admit` queues the watch for a history check first.
+            // Create the watch again. Its replay starts after `quiet_after`, and no replay on this stream starts before `compacted`, so
+            // raise both. A proxy reports a restore as a compaction too, so `admit` queues the watch for a history check first.
             watch.cursor.seen.quiet_after = watch.cursor.seen.quiet_after.max(compacted - 1);
             self.stream.compacted = compacted;
             self.stream.admit(id, &watch.cursor);
@@ -154,7 +154,8 @@ impl Engine {
         let revision = revision_of(&response.header);
         let Some(watch) = self.watches.get_mut(&id) else { return Reaction::Continue };
         let State::Open(open) = &mut watch.state else { return Reaction::Continue };
-        // A member that lagged when it created the watch left the watch's epoch unknown. This later header may determine the epoch.
+        // The watch's epoch is still unknown if its creation had an old revision, which may come from a lagging member or from a restored
+        // store. This later header may settle that.
         watch.cursor.seen.epoch = watch.cursor.seen.epoch.or_else(|| self.stream.baseline.epoch_of(response.header.as_ref()?));
 
         // A response without events is a progress notification for this watch, unless it is part of a fragmented revision.
@@ -194,7 +195,8 @@ impl Engine {
                 // A caller that is waiting in `poll_next` will free the memory at once. Any other caller may have stalled.
                 let is_caller_waiting = watch.waker.is_some();
                 let is_hoarding = exceeds_share && !is_caller_waiting;
-                // Small events within the share need no reservation, but must use up one that the watch has queued for.
+                // Small events within the share need no reservation of memory. But if the watch has waited for a reservation and has got it
+                // (`has_turn`), they use it, so that it is freed when they are read.
                 let needs_reservation = exceeds_share || bytes > SMALL_BYTES || watch.memory.has_turn();
 
                 // `cover` makes the reservation. It can fail only for a proxy's watch.
@@ -211,7 +213,8 @@ impl Engine {
 
                 let message = WatchMessage::Events(events);
                 watch.cursor.advance(&message);
-                // The replay is over, so a later replay must not excuse unseen events as hidden by the listing.
+                // The replay is over, so an unknown event in a later replay reveals a restore. Only the first replay after a listing may
+                // have unknown events, because a listing shows no deletions.
                 watch.cursor.seen.listed = 0;
                 watch.push(Ok(message));
                 self.unread.add(watch.inbox.bytes() - unread);
@@ -249,7 +252,7 @@ impl Engine {
                 continue;
             }
 
-            // The caller is served only once a request has been sent after its own call.
+            // A caller that has asked for progress gets this response only if a progress request has been sent since it asked.
             let is_wanted = watch.wants_progress.take_if(|serial| *serial <= stream.progress.sent).is_some();
             if is_wanted {
                 stream.wanting.remove(&id);

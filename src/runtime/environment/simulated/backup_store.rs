@@ -7,8 +7,8 @@
 //! - The thread and the simulation never run at the same time, so a seed still determines the run.
 //!
 //! # Caveats
-//! - Only work from [`spawn_blocking`](super::super::spawn_blocking) can wait. Other requests to a store that hangs fail, and the requests of
-//!   threads that the work starts itself always succeed.
+//! - Only work from [`spawn_blocking`](super::super::spawn_blocking) can wait. Any other request fails if the store hangs. The exception is
+//!   a request from a thread that the work has started itself: that thread is outside the simulation, so the request always succeeds.
 
 use std::cell::RefCell;
 use std::io;
@@ -42,6 +42,7 @@ thread_local! {
 /// Applies this process's fault to a request to the backup store.
 pub(crate) fn reach_store() -> io::Result<()> {
     let Some(faults) = store_faults() else { return Ok(()) };
+    // On a worker's thread, announce the request, and block until `run` lets it proceed. That fails if `run` was dropped.
     let may_proceed =
         TURNS.with_borrow(|turns| turns.as_ref().is_none_or(|(request, answer)| request.send(()).is_ok() && answer.recv().is_ok()));
     let is_up = matches!(*faults.borrow(), StoreFault::None | StoreFault::Slow(_));
