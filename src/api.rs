@@ -72,7 +72,7 @@ pub(crate) use transport::{App, ConnectionThreads, Listener, Serving};
 pub(crate) struct PipeServer(Box<dyn Fn(DuplexStream, Arc<ConnectionUsage>) -> BoxFuture<'static, ()> + Send + Sync>);
 
 impl PipeServer {
-    /// Serves a connection of the host program.
+    /// Serves a connection of the host program, the process that embeds this server.
     pub fn serve_host(&self, pipe: DuplexStream, limits: Arc<Limits>) -> BoxFuture<'static, ()> {
         self.serve(pipe, ConnectionUsage::of_host(limits))
     }
@@ -91,6 +91,7 @@ pub(crate) struct Api {
     pub stop: tokio_util::sync::CancellationToken,
     /// Limits concurrent client snapshots.
     pub snapshots: Arc<tokio::sync::Semaphore>,
+    /// Injects faults into calls. Set only on a test server.
     pub interceptor: Option<Arc<dyn intercept::Interceptor>>,
 }
 
@@ -108,6 +109,7 @@ pub(crate) fn status(err: Error) -> Status {
         Error::Stopped => status(ApplyError::Stopped.into()),
         Error::Timeout => status(ApplyError::Timeout.into()),
         Error::Refused { code, message } => Status::new(Code::from_i32(code), message),
+        // This member has fallen behind the cluster, and sends its clients to other members.
         err if err.is_behind() => Status::unavailable(BEHIND),
         Error::Corrupt { .. } => Status::new(Code::DataLoss, err.to_string()),
         err if err.is_disk_full() => status(ApplyError::NoSpace.into()),

@@ -15,7 +15,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::limits::HeldBytes;
 
-/// Chunk size of a response body. The body counts against the memory limits while its chunks are sent.
+/// The size of the pieces in which a large response body is sent. The body counts against the memory limits until the last piece is sent.
 pub(super) const PIECE: usize = 64 << 10;
 
 /// The body of a request, from either version of HTTP.
@@ -25,7 +25,7 @@ pub(super) type RequestBody = UnsyncBoxBody<Bytes, Box<dyn std::error::Error + S
 #[derive(Clone, Default)]
 pub(super) struct EndOfInput(pub CancellationToken);
 
-/// A part of a response body, which is one chunk over HTTP/1.1. Each of its pieces is freed as soon as it is sent.
+/// A part of a response body; over HTTP/1.1 it is sent as one chunk. It consists of pieces, each of which is freed as soon as it is sent.
 #[derive(Default)]
 pub(super) struct Chunk(VecDeque<Bytes>);
 
@@ -58,7 +58,8 @@ impl Buf for Chunk {
         self.0.front().map_or(&[], |piece| piece)
     }
 
-    /// hyper puts its next buffer into the slices that are left, so this must not stop at the first piece.
+    /// Lists as many pieces as fit. hyper fills the unused slices from its next buffer, so listing only the first piece would send the
+    /// bytes out of order.
     fn chunks_vectored<'a>(&'a self, slices: &mut [IoSlice<'a>]) -> usize {
         for (slice, piece) in slices.iter_mut().zip(&self.0) {
             *slice = IoSlice::new(piece);
@@ -78,8 +79,8 @@ impl Buf for Chunk {
 
 /// The body of a response.
 pub(super) enum ResponseBody {
-    /// A complete body. If `held` is set, that guard accounts for the body's memory, and the body is yielded in chunks. Otherwise the code
-    /// that sends the body does the accounting.
+    /// A complete body. If `held` is set, that guard accounts for the body's memory, and the body is yielded `PIECE` bytes at a time.
+    /// Otherwise the code that sends the body does the accounting.
     Whole { bytes: Bytes, held: Option<HeldBytes> },
     /// A body whose parts account for their own memory.
     #[cfg_attr(not(feature = "gateway"), expect(dead_code, reason = "for the gateway"))]
@@ -91,7 +92,8 @@ impl ResponseBody {
         ResponseBody::Whole { bytes: bytes.into(), held: None }
     }
 
-    /// Whether the body is a read that pins the history until it is sent. Its client [must keep reading](super::grpc::STREAM_STALL).
+    /// Whether the body is a read that pins the history, that is, keeps its revision from being compacted until it is sent. Its client
+    /// [must keep reading](super::grpc::STREAM_STALL).
     pub fn is_pinned(&self) -> bool {
         matches!(self, ResponseBody::Stream { is_pinned: true, .. })
     }

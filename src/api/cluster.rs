@@ -21,6 +21,7 @@ impl Api {
         let membership = applied.membership();
         let known = lock(&self.member.machine.members);
         let members = membership.nodes().map(|(&id, member)| {
+            // A member publishes its name and client URLs through the log. Until it has, use those in Raft's membership.
             let (name, client_urls) = match known.attributes(id) {
                 // Prefer this member's current settings, because they may change across restarts.
                 _ if id == self.member.identity.member_id => (&self.member.identity.name, &self.info.client_urls),
@@ -42,6 +43,7 @@ impl Api {
 // The response headers of this service carry no revision.
 impl Api {
     pub async fn member_add(&self, caller: &Caller, request: MemberAddRequest) -> Result<MemberAddResponse> {
+        // Only validates the URLs, so that a malformed one is reported before a missing permission.
         checked_urls(&request.peer_urls)?;
         self.check_admin(caller)?;
         let id = self.member.membership.add(&request.peer_urls, request.is_learner).await?;
@@ -83,7 +85,7 @@ impl Api {
 /// Services that a learner rejects, except for the methods in [`FOR_LEARNERS`].
 const FOR_VOTERS: [&str; 3] = ["/etcdserverpb.", "/v3lockpb.", "/v3electionpb."];
 
-/// Methods that a learner serves, as in etcd. Whether a Range is serializable is checked later.
+/// Methods that a learner serves, as in etcd. A learner serves only serializable Ranges, which is checked once the request is decoded.
 const FOR_LEARNERS: [&str; 3] = ["/etcdserverpb.KV/Range", "/etcdserverpb.Maintenance/Status", "/etcdserverpb.Maintenance/Snapshot"];
 
 /// # Errors

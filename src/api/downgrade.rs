@@ -1,8 +1,8 @@
 //! Maintenance.Downgrade: prepares the cluster for members of the previous release.
 //!
-//! In etcd, members of two releases can run together while a downgrade is enabled. This is cluster-wide state, so it is stored in the log,
-//! as a cluster version lower than the members' version. The Status call reports the downgrade. Enabling a downgrade has no other effect in
-//! quorate: no data is converted, because no quorate release corresponds to etcd 3.6.
+//! In etcd, members of two releases can run together while a downgrade is enabled. That setting is cluster-wide, so it is stored in the
+//! log, as a cluster version lower than the members' version. In quorate, a downgrade only shows in the Status call, and sets the storage
+//! version in snapshots for etcd's clients. No data is converted, because no quorate release corresponds to etcd 3.6.
 //!
 //! ```text
 //! validate 3.6    returns 3.7 if the downgrade could be enabled
@@ -83,6 +83,7 @@ fn check_target(own: Version, target: Version, is_enabled: bool) -> Result<Versi
 
 /// Parses the major and minor version from a string such as `3.6`, `3.6.1` or `3.6.1-rc.0+build`, as etcd does.
 fn version(text: &str) -> Option<Version> {
+    // `whole` parses a version with all three numbers. A version such as `3.6` is tried again with `.0` appended.
     let whole = |text: &str| {
         let (text, metadata) = text.split_once('+').unwrap_or((text, ""));
         let (text, pre_release) = text.split_once('-').unwrap_or((text, ""));

@@ -1,4 +1,4 @@
-//! Counts the fields and the levels of an encoded request, before it is decoded.
+//! Measures an encoded request before it is decoded: the number of its fields, and how deeply its messages are nested.
 //!
 //! Decoding takes time and memory for each field, and hardly any for the bytes of a key or a value, which are not copied. A request of two
 //! megabytes is cheap to decode if it is one value, but takes 130 MB if it is a Txn of a million empty operations.
@@ -22,7 +22,8 @@ const SMALL_BYTES: usize = 2 * INLINE_FIELDS;
 /// The maximum levels of messages inside a request, as in prost.
 const DEPTH_MAX: usize = 100;
 
-/// Whether prost enforces [`DEPTH_MAX`]. Any crate of the host can turn that off, with the feature `no-recursion-limit`.
+/// Whether prost enforces [`DEPTH_MAX`]. Any crate in the host program can turn that off for all, with prost's feature
+/// `no-recursion-limit`.
 static PROST_LIMITS_DEPTH: LazyLock<bool> = LazyLock::new(|| <()>::decode(&nested_groups(DEPTH_MAX + 1)[..]).is_err());
 
 /// Field numbers of `TxnRequest` and of `RequestOp`.
@@ -68,8 +69,9 @@ impl Layout {
     }
 }
 
-/// Splits off the next field, and returns its number and its content, which is empty unless the field is length-delimited. Returns `None`,
-/// and leaves `message` unchanged, at its end, at a malformed field, and at a group, which no request has.
+/// Splits off the next field, and returns its number and its content, which is empty unless the field is length-delimited. Returns `None`
+/// at the end of the message, at a malformed field, and at a group (an obsolete protobuf encoding that no request uses). `message` is then
+/// unchanged.
 fn next_field<'a>(message: &mut &'a [u8]) -> Option<(u32, &'a [u8])> {
     let mut rest = *message;
     let (number, wire_type) = decode_key(&mut rest).ok()?;
@@ -91,8 +93,8 @@ fn fields(mut message: &[u8]) -> impl Iterator<Item = (u32, &[u8])> {
     std::iter::from_fn(move || next_field(&mut message))
 }
 
-/// Whether decoding a request to the method with this name belongs on a thread that may block: the request has more than [`INLINE_FIELDS`]
-/// fields, or it is large and cannot be scanned.
+/// Whether a request to `method` may take so long to decode that it belongs on a blocking thread. That is the case if it has more than
+/// [`INLINE_FIELDS`] fields, or if it is large and the scan meets a field that it cannot read.
 pub(super) fn is_long(method: &str, message: &[u8]) -> bool {
     if message.len() <= SMALL_BYTES {
         return false;
@@ -110,7 +112,8 @@ pub(super) fn is_long(method: &str, message: &[u8]) -> bool {
     false
 }
 
-/// Refuses a request whose decoding could overflow the stack, unless prost does so.
+/// Refuses a request that is nested so deeply that decoding it could overflow the stack. The check is skipped if prost enforces its own
+/// limit.
 pub(super) fn check_depth(method: &str, message: &[u8]) -> Result<(), Status> {
     // A level takes at least one byte.
     if message.len() <= DEPTH_MAX || *PROST_LIMITS_DEPTH { Ok(()) } else { walk_levels(method, message) }
@@ -138,8 +141,8 @@ fn nested_groups(depth: usize) -> Vec<u8> {
     [WireType::StartGroup, WireType::EndGroup].map(|kind| vec![1 << 3 | kind as u8; depth]).concat()
 }
 
-/// Decodes a Txn. Returns `None` for a large one with more than `max_ops` items in one of its lists, which is the first thing that a member
-/// checks. Those items are never in memory together.
+/// Decodes a Txn. Returns `None` for a large Txn with more than `max_ops` items in its comparisons or in one of its branches. A member
+/// would refuse such a Txn before any other check, so its items need never be in memory together.
 ///
 /// # Errors
 /// The message is malformed, however many items it has.
@@ -162,7 +165,8 @@ pub(super) fn decode_txn(message: Bytes, max_ops: usize) -> Result<Option<TxnReq
     Ok(None)
 }
 
-/// The first operation of an encoded Txn that is not a Txn itself, still encoded. Gives up after [`INLINE_FIELDS`] fields.
+/// The first operation of an encoded Txn that is not a Txn itself, still encoded. Returns `None` if there is none among the first
+/// [`INLINE_FIELDS`] fields, or if that operation is itself too large to decode cheaply.
 pub(super) fn first_operation(mut txn: &[u8]) -> Option<&[u8]> {
     for _ in 0..INLINE_FIELDS {
         if let (SUCCESS | FAILURE, operation) = next_field(&mut txn)? {

@@ -6,7 +6,7 @@
 //! ```
 //!
 //! Each request becomes a gRPC call to this same server ([`call`]), so a method's behaviour, authorization and metrics are defined in one
-//! place. This module only translates:
+//! place. This module only translates between JSON and protobuf; to *print* a response is to convert it to JSON.
 //!
 //! ```text
 //! POST /v3/kv/put  ->  routes: the method  ->  values: the body's JSON  ->  PutRequest  ->  call
@@ -28,14 +28,15 @@
 //!   ([`requests`]).
 //! - A large response is not serialized until the connection has room for it. Large requests and responses are converted one at a time on a
 //!   blocking thread, so they do not delay other work.
-//! - A call is cancelled when its client disconnects. Over HTTP/1, a client may only have closed its sending side, so that applies just to
-//!   [open-ended](Route::is_open_ended) calls. The others are answered, unless the transport finds that the client has gone.
+//! - A call is cancelled when its client disconnects. Over HTTP/1, a disconnect looks the same as a client that has only closed its sending
+//!   side. There, only [open-ended](Route::is_open_ended) calls, such as a watch or a lock, are cancelled at that point. Other calls are
+//!   still answered, unless the transport finds that the client has gone.
 //!
 //! # Caveats
 //! - A response of more than [`PIECE_BYTES`] is [printed](printer) as it arrives. If the call fails midway, the JSON is truncated and
 //!   followed by the error.
-//! - A chunk of HTTP/1.1 begins with its length, so the JSON of a stream's message is [collected](Framing) in memory first, where
-//!   streams [share](pieces) it.
+//! - Over HTTP/1.1, each message of a stream is sent as one chunk. A chunk begins with its length, so the message's JSON is first
+//!   [collected](Framing) in memory. Streams that send the same JSON [share](pieces) one copy.
 //! - A gateway call costs more than a gRPC call, because its messages are converted and pass through a second connection.
 //! - The error message for a value of the wrong type differs from etcd's.
 
@@ -98,14 +99,15 @@ const METADATA: (HeaderName, HeaderValue) =
 /// A message up to this size may always be collected in memory, if its [`Framing`] needs it as one part.
 const JOINED_BYTES_MAX: usize = 16 << 20;
 
-/// How a large message is divided into the parts of a response body. A message is *large* beyond [`PIECE_BYTES`], and is then printed in
-/// *pieces* of that size. A *part* is one chunk of HTTP/1.1, or one message of a WebSocket. A WebSocket's request carries its framing as an
-/// extension.
+/// How a large message is divided into the parts of a response body. A *part* is one chunk of HTTP/1.1, or one message of a WebSocket. A
+/// message is *large* if it exceeds [`PIECE_BYTES`], and is then printed in *pieces* of that size.
+///
+/// The WebSocket code selects its framing by adding this value to the request's extensions.
 #[derive(Clone, Copy)]
 enum Framing {
     /// Each piece is sent as soon as it is printed.
     Pieces,
-    /// The message is one part, unless its JSON might take more than half of the pool of memory.
+    /// The message is one part, unless its JSON might take more than half of the memory pool for clients.
     Chunks,
     /// The message is one part. A message beyond [`JOINED_BYTES_MAX`] is rejected.
     WebSocket,
@@ -126,6 +128,7 @@ impl Gateway {
     /// # Errors
     /// If a method descriptor cannot be loaded.
     pub fn new(server: PipeServer, max_request_bytes: usize) -> Result<Self> {
+        // Base64 turns three bytes into four.
         let limit = (max_request_bytes + MESSAGE_OVERHEAD) / 3 * 4 + JSON_OVERHEAD;
         Ok(Gateway { routes: routes::routes()?, server, limit, permits: Arc::new(Semaphore::new(1)), unsent: UnsentPieces::default() })
     }
@@ -190,7 +193,8 @@ impl Gateway {
     async fn call(&self, route: &Route, request: Request<RequestBody>, usage: &Arc<ConnectionUsage>) -> Result<Call, Status> {
         let (head, body) = request.into_parts();
         let mut metadata = metadata::metadata(&head.headers)?;
-        // The call's pipe has no certificate, so a header has to carry the client's restriction.
+        // The call reaches the server over an in-process pipe, without the client's certificate. If that certificate is read-only, say so
+        // in a header.
         if usage.certificate().is_some_and(|certificate| certificate.is_read_only()) {
             metadata.insert(super::methods::READ_ONLY_CALLER, http::HeaderValue::from_static("true"));
         }
@@ -231,13 +235,14 @@ struct Printing {
 impl Printing {
     /// Responds with the call's single message.
     async fn message(mut self) -> Result<Response<ResponseBody>, Status> {
+        // A large message is printed and sent piece by piece, as the messages of a stream are.
         if self.call.peek_large().await?.is_some() {
             return self.respond().await;
         }
 
         let Printing { mut call, route, usage, permits, .. } = self;
         let reply = call.next().await?.ok_or_else(|| Status::internal("the call has no response"))?;
-        // The status comes last.
+        // Read on to the call's status, which follows the message and may still be an error.
         while call.next().await?.is_some() {}
         drop(call);
 
@@ -269,7 +274,8 @@ impl Printing {
     /// The call's status, if it fails before the first part of the body is ready.
     async fn respond(mut self) -> Result<Response<ResponseBody>, Status> {
         let Some(first) = self.next().await? else { return Ok(Response::new(ResponseBody::whole(Bytes::new()))) };
-        // A response that ends by itself, such as a range or a snapshot, may pin the history while it is sent.
+        // A response that ends by itself, such as a range or a snapshot, may keep a revision from being compacted while it is sent.
+        // `is_pinned` makes the transport give up on a client that stops reading it.
         let is_pinned = !self.route.takes_stream() && !self.route.is_open_ended();
         let rest = stream::unfold(Some(self), |printing| async move {
             let mut printing = printing?;
@@ -315,6 +321,7 @@ impl Printing {
             let piece = self.unsent.share(json, &self.usage.account);
             unprinted.resize(unprinted.bytes().saturating_sub(piece.len()));
             chunk.push(piece);
+            // `large` is cleared after the message's last piece.
             if self.large.is_none() {
                 break;
             }
@@ -328,6 +335,7 @@ impl Printing {
     async fn next_piece(&mut self) -> Result<Option<Vec<u8>>, Status> {
         let is_beginning = self.large.is_none();
         if is_beginning && let Some(len) = self.call.peek_large().await? {
+            // Skip gRPC's length prefix.
             self.call.read(PREFIX).await?;
             self.large = Some((Printer::new(self.route.output(), len), len, self.usage.account.charge(Queued::Reads, 0)));
         }
@@ -358,12 +366,14 @@ impl Printing {
 
 /// Forwards the requests in a body as they arrive.
 async fn forward(permits: Arc<Semaphore>, route: Route, mut requests: Requests, pipe: Arc<ConnectionUsage>, mut send: SendStream<Bytes>) {
+    // A client may pause between requests for as long as it likes.
     let may_idle = true;
     loop {
         let json = match requests.next(may_idle).await {
             Ok(Some(json)) => json,
             // The request was refused for lack of memory. End the call, or a watch stream would stay open without the requested watch.
             Err(status) if status.code() == Code::Unavailable => return send.send_reset(h2::Reason::CANCEL),
+            // The end of the body and an invalid value both close only the request stream.
             Ok(None) | Err(_) => break,
         };
         let Ok(message) = encode(&permits, &route, json).await else { break };
@@ -380,7 +390,8 @@ async fn convert<T: Send + 'static>(permits: &Arc<Semaphore>, len: usize, work: 
     if len <= CONVERT_INLINE_MAX {
         return Ok(work());
     }
-    // Wait in a task, because a call is not polled while its client does not read, and would then keep the permit from all others.
+    // Wait for the permit in a separate task. A call is not polled while its client does not read, so it could be granted the permit and
+    // never release it.
     let permit = permits.clone().acquire_owned();
     let converting = AbortOnDropHandle::new(tokio::spawn(async move {
         let permit = permit.await;
@@ -394,8 +405,8 @@ async fn convert<T: Send + 'static>(permits: &Arc<Semaphore>, len: usize, work: 
     converting.await.flatten().map_err(|err| Status::internal(format!("failed to convert a message: {err}")))
 }
 
-/// Encodes a request. `json` carries the request's memory charge, so the encoded message keeps it alive until the server has received the
-/// message.
+/// Converts a JSON request to a gRPC message. The request's memory stays counted for as long as `json` lives, so the message holds on to
+/// `json` until the server has received it.
 async fn encode(permits: &Arc<Semaphore>, route: &Route, json: Bytes) -> Result<Bytes, Status> {
     let route = route.clone();
     let encoded = convert(permits, json.len(), move || route.request(&json).map(|message| guarded(message, json))).await?;
@@ -409,6 +420,7 @@ async fn print(permits: &Arc<Semaphore>, route: &Route, reply: Reply) -> Result<
 
 /// In etcd, streams go through Go's `encoding/json`, which escapes HTML characters.
 fn escape_html(json: Vec<u8>) -> Vec<u8> {
+    // 0xe2 is the first byte of U+2028 and U+2029 in UTF-8.
     if !json.iter().any(|byte| matches!(byte, b'<' | b'>' | b'&' | 0xe2)) {
         return json;
     }

@@ -1,7 +1,8 @@
-//! gRPC over HTTP/2. For speed, and to count their memory, etcd's methods are served directly, without a framework.
+//! gRPC over HTTP/2. etcd's methods are served directly, without a framework, which is faster and lets the server account for each call's
+//! memory.
 //!
-//! A [`Router`] maps each method's path to a handler: an async function from a message to a message or a stream of messages. Other
-//! requests are rejected with the error messages of Go's gRPC library, which etcd's clients expect.
+//! A [`Router`] maps each method's path to a handler: an async function from a message to a message or a stream of messages. Unknown
+//! methods and malformed requests are rejected with the error messages of Go's gRPC library, which etcd's clients expect.
 //!
 //! ```text
 //! HEADERS :path=/etcdserverpb.KV/Put          -> Router: the method, its counters
@@ -13,11 +14,11 @@
 //! ```
 //!
 //! # Invariants
-//! - At most `limit` bytes of a message are buffered, and it is [counted](super::limits) until the call is answered.
+//! - No more than the router's size limit is buffered for a message. Its memory is [counted](super::limits) until the call is answered.
 //! - A call's handler is dropped when the client resets the stream, the connection closes or the deadline (`grpc-timeout`) passes. Handlers
 //!   must therefore be cancel safe.
 //! - A request with [many fields](super::fields) is decoded on a blocking thread, one at a time. A large response is encoded there too.
-//! - Every started call is counted as handled exactly once; a dropped call counts as `Canceled`.
+//! - The metrics record every started call as handled exactly once. A dropped call is recorded as `Canceled`.
 //!
 //! # Caveats
 //! - Requests may be compressed with gzip. Responses are never compressed, because the thread that serves clients also runs Raft.
@@ -101,7 +102,7 @@ pub(crate) struct CallInfo {
     pub caller: Caller,
     pub certificate: Option<Arc<ClientCertificate>>,
     connection: Arc<ConnectionUsage>,
-    /// `None` for an anonymous caller.
+    /// The state needed to identify the caller again; `None` for an anonymous caller.
     admitted: Option<Box<Admitted>>,
 }
 
@@ -117,7 +118,8 @@ impl CallInfo {
     }
 
     /// Whether the caller is etcd's Go client in a long-running program, rather than in an etcdctl command about members. Both send the
-    /// same version header, but such a command calls right after it has connected, and has used no keys.
+    /// same version header. They differ in that such a command calls right after it has connected, and never uses the KV, Watch or Lease
+    /// service. A proxy uses this to decide which URLs to put in a member list.
     pub fn is_from_go_program(&self) -> bool {
         let ConnectionUsage { opened, has_used_keys, .. } = &*self.connection;
         let startup = if self.credentials().token.is_some() { ETCDCTL_STARTUP_WITH_LOGIN } else { ETCDCTL_STARTUP };
@@ -156,14 +158,15 @@ pub(crate) struct Credentials {
     pub certificate: Option<Arc<ClientCertificate>>,
     /// Whether the credentials were invalid when the stream opened. If so, they need not be rechecked for each message.
     pub is_refused: bool,
-    /// Names the client of a watch in samples. It grants no access.
+    /// The client's address, under which `quorate top` reports its watches. It grants no access.
     pub address: ClientAddress,
 }
 
 impl Credentials {
     pub fn new(headers: &HeaderMap, certificate: Option<&Arc<ClientCertificate>>) -> Self {
         let token = headers.get("token").or_else(|| headers.get("authorization")).cloned();
-        // A gateway in front of the server has its own certificate, which must not authenticate its clients.
+        // This header marks a call from a gRPC gateway in front of the server. The certificate is then the gateway's own, and must not
+        // authenticate the gateway's clients.
         let certificate = match certificate {
             Some(certificate) if !headers.contains_key("grpcgateway-accept") => Some(certificate.clone()),
             _ => None,
@@ -171,7 +174,7 @@ impl Credentials {
         Credentials { token, certificate, ..Credentials::default() }
     }
 
-    /// The client that has presented these credentials, and was identified as `caller`.
+    /// The id under which `quorate top` reports this client. `caller` is the result of identifying these credentials.
     pub fn client(&self, caller: &Caller) -> ClientId {
         ClientId::new(self.address, &caller.user, self.common_name())
     }
@@ -278,8 +281,9 @@ impl Router {
         self.add(service, method, MethodKind::Unary, move |call| unary::serve(call, metrics.start(), stats.clone(), handler.clone()))
     }
 
-    /// Adds a server-streaming method. Set `stall` for finite streams, because they pin a revision against compaction. The stream is reset
-    /// if its client reads nothing for `stall`. Other streams (`None`) may idle for days at little cost.
+    /// Adds a server-streaming method. Set `stall` for finite streams, such as a snapshot, because they keep a revision from being
+    /// compacted until they end. The stream is reset if its client reads nothing for `stall`. Other streams (`None`) may idle for days at
+    /// little cost.
     pub fn server_stream<S, F, Req, Fut, Resp, E>(
         self,
         service: &'static str,
@@ -331,6 +335,7 @@ impl Router {
         self.add(service, method, MethodKind::BidiStream, move |call| {
             let state = state.clone();
             let handler = handler.clone();
+            // The guard admits a call with an invalid token as `Caller::invalid()`, and leaves the rejection to the handler.
             let is_refused = call.admitted.as_ref().is_some_and(|admitted| admitted.caller == Caller::invalid());
             let credentials = Credentials { is_refused, ..Credentials::new(&call.headers, call.open.usage.certificate()) };
             let credentials = Arc::new(credentials);
@@ -371,7 +376,7 @@ impl Router {
         Router { stream_end: Arc::new(end), ..self }
     }
 
-    /// Sets the sampler that counts calls. Applies to methods added after this call.
+    /// Sets the sampler, which counts calls for `quorate top`. Applies to methods added after this call.
     pub fn sampler(self, sampler: Arc<Sampler>) -> Self {
         Router { stats: CallStats::new(self.stats.slow, sampler), ..self }
     }
@@ -400,8 +405,8 @@ impl Router {
     pub(super) fn call(self: &Arc<Self>, request: Request<RecvStream>, respond: SendResponse<Bytes>, open: OpenStream) -> CallFuture {
         let (head, body) = request.into_parts();
 
-        // A stream of requests needs a buffered body, and is intercepted as it opens. Other calls are intercepted later, once their message
-        // has arrived.
+        // A stream of requests gets a buffered body, because h2 tolerates only so many unread frames. Its interceptor, which may delay or
+        // refuse it, runs as it opens. Other calls are intercepted later, once their message has arrived.
         if matches!(self.methods.get(head.uri.path()), Some(Handler { kind: MethodKind::BidiStream, .. })) {
             if let Some(interference) =
                 self.interceptor_of(&head, &open).and_then(|interceptor| interceptor.intercept(head.uri.path(), None))
@@ -421,7 +426,8 @@ impl Router {
         self.admit(head, RequestBody::Direct(body), respond, open)
     }
 
-    /// The interceptor that applies to a call. For a read-only caller, it is the one that refuses writes.
+    /// The interceptor that applies to a call. A caller with read-only credentials gets the one that refuses writes. Other callers get the
+    /// router's, which only a test server sets, to inject faults.
     fn interceptor_of(&self, head: &Parts, open: &OpenStream) -> Option<Arc<dyn Interceptor>> {
         let is_read_only = open.usage.certificate().is_some_and(|it| it.is_read_only()) || head.headers.contains_key(READ_ONLY_CALLER);
         if is_read_only { Some(Arc::new(OnlyReads)) } else { self.interceptor.clone() }
@@ -456,7 +462,7 @@ impl Router {
         }
     }
 
-    /// Counts an admitted call, and passes it to its method's handler.
+    /// Records an admitted call in the metrics, and passes it to its method's handler.
     fn serve(
         &self,
         caller: Caller,
@@ -511,7 +517,8 @@ impl Router {
         }
     }
 
-    /// Runs the checks common to all calls. Returns the client's timeout and the admission result.
+    /// Runs the checks common to all calls. Returns the client's timeout and the guard's result, or else the HTTP and gRPC statuses to
+    /// refuse the call with.
     fn check(&self, head: &Parts, open: &OpenStream) -> Result<(Option<Duration>, Admission), (StatusCode, Status)> {
         if !is_grpc(&head.headers) {
             let found = head.headers.get(CONTENT_TYPE).map(|value| String::from_utf8_lossy(value.as_bytes())).unwrap_or_default();

@@ -1,7 +1,7 @@
 //! `grpc.health.v1`: reports whether the server is serving. The only known service is the one with the empty name.
 //!
-//! A member is not serving while it rejects most requests: as a learner, while it sheds its clients so that they move to other members, and
-//! while it is quarantined because its state is corrupt.
+//! A member is not serving while it rejects most requests. That is the case while it is a learner, while it has fallen behind and *sheds*
+//! its clients so that they move to other members, and while it is quarantined because its state is corrupt.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,13 +19,13 @@ use crate::telemetry::status::Check;
 
 const HEALTH: &str = "grpc.health.v1.Health";
 
-/// How often a watch polls for the changes of which the member does not notify it.
+/// How often the method `Watch` polls the member's status. The member announces only some changes.
 const WATCH_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The current status, and then every change.
 type Statuses = BoxStream<'static, ServingStatus>;
 
-/// Adds the service to the router of a member or a proxy. Its watches end at `stop`.
+/// Adds the service to the router of a member or a proxy. Its `Watch` streams end when `stop` is cancelled.
 pub(crate) fn add_methods(router: Router, stop: &CancellationToken, statuses: Arc<dyn Fn() -> Statuses + Send + Sync>) -> Router {
     router
         .unary(HEALTH, "Check", &statuses, |statuses, _, request: HealthCheckRequest| async move {

@@ -16,8 +16,9 @@
 //! # Differences from etcd
 //! - etcd prints checks in random order; quorate uses a fixed order.
 //! - `/health` also fails on a member whose disk is full or has stalled, or that has lost entries.
-//! - A member that waits for its cluster, or to convert etcd's data directory, answers too, and gives the reason.
-//! - `/readyz?redundant` adds a check.
+//! - A member also answers before it serves clients, while it waits for its cluster or waits to convert etcd's data directory. The response
+//!   gives the reason.
+//! - `/readyz?redundant` also checks that a cluster of embedded nodes has all its servers.
 //! - `/version` has one more field, `quorate`. Over HTTP/2 these paths work without TLS too.
 
 use std::collections::BTreeSet;
@@ -50,7 +51,8 @@ mod status;
 pub(crate) use access::Access;
 pub(crate) use status::StatusPage;
 
-/// Maximum scrapes of `/metrics` that go on to send their page before the runtime polls its sockets and other tasks again.
+/// Maximum scrapes of `/metrics` that may start sending their page in one turn of the runtime. Further scrapes wait until the runtime has
+/// polled its sockets and other tasks.
 const SCRAPES_PER_TURN: usize = 8;
 
 const TEXT: HeaderValue = HeaderValue::from_static("text/plain; charset=utf-8");
@@ -65,7 +67,7 @@ const CORS: [(HeaderName, HeaderValue); 2] = [
 
 /// The member state that the endpoints report.
 pub(crate) trait Checks: Send + Sync + 'static {
-    /// The snapshot that the endpoints render.
+    /// The member's current view of its own health, which the endpoints render.
     fn local_health(&self) -> LocalHealth;
 
     /// Whether the member serves no clients yet.
@@ -130,7 +132,7 @@ impl Check {
             Check::Redundant => return member.redundancy(),
             Check::SerializableRead => member.read(true).await,
             Check::LinearizableRead if let Some(why) = &health.startup_delay => return Err(why.clone()),
-            // This cluster has diverged from another one, which may have later writes.
+            // This cluster has stopped its writes, because it has diverged from another cluster that may have later ones.
             Check::LinearizableRead if let Some(why) = health.divergence.as_ref().and_then(Divergence::refusal) => return Err(why.into()),
             Check::LinearizableRead => member.read(false).await,
         };
@@ -215,16 +217,19 @@ impl Http {
         is_tls: bool,
         usage: &Arc<ConnectionUsage>,
     ) -> Response<ResponseBody> {
-        // The peer port also admits nodes that the cluster's CA has not certified. They may only make bootstrap calls, over gRPC.
+        // The peer port also admits nodes that have no certificate from the cluster's own CA yet. They may only make the gRPC calls with
+        // which nodes find and join a cluster.
         let certificate = usage.certificate();
         if certificate.is_some_and(|certificate| !certificate.is_certified()) {
             return plain_text(StatusCode::FORBIDDEN, "a certificate from the cluster's CA is required\n").map(ResponseBody::whole);
         }
 
+        // On the peer port, another member may ask to upgrade this connection to a peer stream.
         if let Some(response) = self.transport.as_ref().and_then(|transport| upgrade::to_peer_stream(transport, &mut request, usage)) {
             return response;
         }
 
+        // Guard against DNS rebinding, and against requests from web pages that are not allowed.
         if !is_tls && let Some(host) = self.access.foreign_host(&request) {
             let text = format!("host {host:?} is not allowed: use TLS, or a name listed in --host-whitelist\n");
             return plain_text(StatusCode::MISDIRECTED_REQUEST, text).map(ResponseBody::whole);
@@ -233,7 +238,8 @@ impl Http {
             return refuse_page();
         }
 
-        // A path under `/v3/` goes to the gateway, except for a CORS preflight. The status page or this module answers all others.
+        // A path under `/v3/` goes to the gateway, except for a CORS preflight. The status page or this module answers all others. `origin`
+        // is the value for the CORS header; it is `None` if the requesting page may not read the response.
         let origin = self.access.origin(request.headers());
         let gateway = if request.method() == Method::OPTIONS { None } else { self.gateway.as_ref() };
         let mut response = match gateway.and_then(|gateway| Some((gateway, Gateway::path(request.uri().path())?.into_owned()))) {
@@ -330,8 +336,9 @@ impl Http {
         }
     }
 
-    /// Renders the metrics once for all scrapes that arrive together. A rendering takes milliseconds, often on Raft's thread, so a crowd
-    /// of separate ones would depose the leader. No scrape gets values that were read before it arrived.
+    /// Renders the metrics once for all scrapes that arrive together. A rendering takes milliseconds, often on Raft's thread, so rendering
+    /// separately for many scrapes could delay heartbeats until the leader is deposed. No scrape gets values that were read before it
+    /// arrived.
     async fn scrape(&self) -> Bytes {
         // Join the next page, and yield so that the other scrapes that have arrived can join it too. The first to resume renders it.
         let page = {
@@ -414,13 +421,16 @@ impl Http {
     }
 }
 
-/// The reason why `/health` fails, if it does: the first obstacle that the query does not exclude, or else the failure of a read.
+/// The reason why `/health` fails, if it does. An *obstacle* is a known problem of the member, such as an alarm or a missing leader. The
+/// first obstacle that the query does not exclude is the reason. If there is none, a test read decides.
 pub(crate) async fn health_failure(checks: &dyn Checks, serializable: bool, excluded: &BTreeSet<String>) -> Option<String> {
     let reason = |obstacle: Obstacle<'_>| match obstacle {
         Obstacle::Alarm(alarm) if excluded.contains(&alarm_name(alarm)) => None,
         Obstacle::Alarm(alarm) => Some(format!("ALARM {}", alarm_name(alarm))),
-        // Liveness probes set `serializable`, and a restart would not remove the other obstacles.
+        // Liveness probes set `serializable`, and restart the member if they fail. Only alarms fail them, because a restart would not
+        // remove the other obstacles.
         _ if serializable => None,
+        // An unfit member has a problem, such as a full or stalled disk, that keeps it from leading.
         Obstacle::Unfit(Problem::DiskFull) if excluded.contains("NOSPACE") => None,
         Obstacle::Unfit(cause) => Some(format!("UNFIT {}", cause.label())),
         Obstacle::NoLeader(_) => Some("RAFT NO LEADER".into()),

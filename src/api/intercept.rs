@@ -1,5 +1,5 @@
-//! Hooks through which the test server injects faults into the calls and connections of a member's clients. Otherwise an [`Interceptor`]
-//! applies only to [read-only callers](super::methods::OnlyReads).
+//! Hooks through which the test server injects faults into the calls and connections of a member's clients. Outside of tests, the only
+//! [`Interceptor`] is the one that refuses the writes of [read-only callers](super::methods::OnlyReads).
 
 use std::panic::RefUnwindSafe;
 use std::sync::Arc;
@@ -32,7 +32,7 @@ pub(crate) trait Interceptor: Send + Sync {
         Box::pin(std::future::pending())
     }
 
-    /// Called when a stream opens that answers each request.
+    /// Called when a stream with one response per request opens, such as a keep-alive stream. Returns the tap to attach to it, if any.
     fn tap(&self, _path: &str) -> Option<Arc<dyn RequestTap>> {
         None
     }

@@ -1,13 +1,13 @@
 //! The methods of the KV service whose responses may be large. The others go directly to the member.
 //!
-//! A range that is too large to hold in memory is read chunk by chunk, as the client consumes it; the revision is pinned from the first
-//! chunk to the last. A large range that is in memory is also sent in chunks, so that other responses on the connection can interleave.
-//! Range sends the chunks as one message, whose length is known in advance. RangeStream sends each chunk as a separate message, the last
-//! one with the header, `more` and the count. Its chunks start with a few keys and grow towards [`RangeAnswer::chunk_bytes`], so that the
-//! first keys arrive quickly and a large range needs few messages.
+//! A range that is too large to hold in memory is read chunk by chunk, as the client consumes it; from the first chunk to the last, its
+//! revision is *pinned*, that is, protected from compaction. A large range that is in memory is also sent in chunks, so that other
+//! responses on the connection can interleave. Range sends the chunks as one message, whose length is known in advance. RangeStream sends
+//! each chunk as a separate message, the last one with the header, `more` and the count. Its chunks start with a few keys and grow towards
+//! [`RangeAnswer::chunk_bytes`], so that the first keys arrive quickly and a large range needs few messages.
 //!
-//! Usually a read first lists its keys as *hits*, with or without their pairs. If even that list would be too long, a *walk* finds the
-//! keys while they are sent.
+//! Usually a read first makes a list of *hits*, one for each key found. A hit may hold its key-value *pair*; otherwise the pair is fetched
+//! from disk later. If even that list would be too long, a *walk* finds the keys while they are sent.
 //!
 //! A large read waits for [its memory](crate::budget::memory), and keeps that memory until its response is encoded.
 
@@ -57,8 +57,8 @@ pub(crate) async fn collect(member: &Member, mut answer: RangeAnswer) -> Result<
         return answer.collect();
     }
 
-    // Some pairs are still on disk. `long_reads` calls the closure once per step: `charge` fails when a step has done its share of work,
-    // and the next call continues with the remaining hits.
+    // Some pairs are still on disk (`held` means that all are in memory). `long_reads` runs the closure in short steps. `allowance.charge`
+    // fails when a step has done its share of work; the closure is then called again, and continues with the remaining hits.
     let mut hits = std::mem::take(&mut answer.result.hits).into_iter();
     let mut kvs = Vec::with_capacity(hits.len());
     let pin = answer.pin.take();
@@ -74,8 +74,8 @@ pub(crate) async fn collect(member: &Member, mut answer: RangeAnswer) -> Result<
     Ok(RangeResponse { kvs: fetching.await?, ..answer.collect()? })
 }
 
-/// Rechecks a read's credentials after the read failed with `refused`. The users may have changed while the read waited, or this member may
-/// not have applied the latest user changes yet. As in etcd, the credentials may still be valid.
+/// Identifies the caller again, after its read failed with `refused`. The credentials may be valid despite that error: the users may have
+/// changed while the read waited, or this member may not have applied the latest changes yet. etcd retries such reads too.
 ///
 /// # Errors
 /// `refused`, if the recheck yields the same caller.
@@ -108,25 +108,28 @@ pub(super) async fn txn(member: Arc<Member>, mut call: CallInfo, request: TxnReq
         }
     }
 
+    // Wait for the memory of a large result before proposing the write, and hold it until the response is returned.
     let _reserved = member.reserve_txn_result(&call.caller, &request, call.account()).await?;
     member.txn(call.caller, request).await
 }
 
 pub(super) async fn delete_range(member: Arc<Member>, call: CallInfo, request: DeleteRangeRequest) -> Result<DeleteRangeResponse> {
+    // With `prev_kv` the result may be large, so wait for its memory first.
     let _reserved = member.reserve_delete_result(&call.caller, &request, call.account()).await?;
     member.delete_range(call.caller, request).await
 }
 
 /// Whether a range has too many keys to list them in memory, so that a walk has to find them.
 fn needs_walk(member: &Member, request: &RangeRequest) -> bool {
+    // A request without `range_end` reads a single key.
     !request.range_end.is_empty() && RangeScan::new(request, 0, 0).needs_walk(&member.store())
 }
 
 /// Pins the revision of a range that [needs a walk](needs_walk), and counts its keys. The answer has no hits.
 async fn read_for_walk(member: &Arc<Member>, call: &mut CallInfo, request: &RangeRequest) -> Result<RangeAnswer> {
     let mut answer = read(member, call, &RangeRequest { count_only: true, ..request.clone() }).await?;
-    // Wait for the walk's memory only now, so that the read held none of it while it waited for its quorum. Release the count's charge
-    // first, because a call must not wait for a kind of memory that it holds.
+    // Wait for the walk's memory only now, so that the read above held none of it while it waited for its quorum. First release the memory
+    // that was charged for counting the keys: a call that waits for a kind of memory that it already holds could deadlock.
     answer.charge = None;
     let account = call.account();
     let charge = account.admit_read(2 * RANGE_CHUNK_BYTES + member.options.max_request_bytes + account.read_overhead).await?;
@@ -162,8 +165,8 @@ async fn walked_range(member: Arc<Member>, mut call: CallInfo, request: RangeReq
     let mut measured = walk_of(&answer, &request)?;
     let sent = walk_of(&answer, &request)?;
 
-    // The measurement runs in steps on a blocking thread, so the closure owns the pin, and hands it back at the end. `validate` fails if
-    // the pin has been revoked meanwhile.
+    // The measurement runs in steps on a blocking thread, so the closure owns the pin, and hands it back at the end. A compaction may
+    // revoke the pin of a slow read, and `validate` then fails.
     let mut pin = answer.pin.take();
     let mut pair_bytes = 0;
     let measure = move |allowance: &Allowance| {
@@ -178,7 +181,8 @@ async fn walked_range(member: Arc<Member>, mut call: CallInfo, request: RangeReq
 
 /// A response that is produced by [`chunks`] as the client reads it. `pair_bytes` is the encoded size of all its pairs.
 fn streamed(member: Arc<Member>, answer: RangeAnswer, walk: Option<RangeWalk>, pair_bytes: usize) -> MaybeStreamed<RangeResponse> {
-    // The encoded header followed by the encoded chunks is a valid encoded response.
+    // Concatenated protobuf messages decode as one merged message, so the encoded header followed by the encoded chunks is a valid
+    // response. The last chunk carries the fields of `tail`, which is built here only for its size.
     let head = RangeResponse { header: Some(answer.header), ..RangeResponse::default() }.encode_to_vec();
     let tail = RangeResponse { more: answer.result.more, count: answer.result.count, ..RangeResponse::default() };
     let len = head.len() + pair_bytes + tail.encoded_len();
@@ -205,8 +209,9 @@ pub(super) async fn range_stream(member: Arc<Member>, mut call: CallInfo, reques
     Ok(chunks(member, answer, walk, CHUNK_KEYS, usize::MAX, |chunk| RangeStreamResponse { range_response: Some(chunk) }).boxed())
 }
 
-/// Reads the pairs of an answer, or of its walk, in chunks of up to `keys` keys (doubled each time) and `bytes` bytes. The last chunk
-/// carries the remaining fields. `convert` runs on the reading thread, so that its copying does not block connections.
+/// Reads the pairs of an answer, or of its walk, in chunks. A chunk ends at `keys` keys or at `bytes` bytes, and `keys` doubles after each
+/// chunk. The last chunk also carries the header, `more` and the count. `convert` runs on the reading thread, so that its copying does not
+/// block connections.
 fn chunks<T: Send + 'static>(
     member: Arc<Member>,
     answer: RangeAnswer,

@@ -17,10 +17,11 @@ use crate::util::sync::lock;
 
 use super::Api;
 
-/// How often a request for the keys of a lease polls while a long write is changing them.
+/// A long write attaches and detaches the keys of leases in several steps. A request for a lease's keys polls at this interval until the
+/// write has finished.
 const MOVING_KEYS_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// The estimated memory for listing one lease, or one of its keys besides the key's own bytes.
+/// The estimated memory of one item in a list of leases or of keys, not counting the key's own bytes.
 const LISTED_BYTES: usize = 48;
 
 impl Api {
@@ -48,7 +49,8 @@ impl Api {
         Ok(LeaseKeepAliveResponse { header, id, ttl })
     }
 
-    /// With an `account`, a long list of keys waits for its memory.
+    /// Returns a lease's remaining time and, on request, its keys. `account` is the memory account of the caller's connection; if it is
+    /// given, a long list of keys first waits for its memory.
     pub async fn time_to_live(
         &self,
         caller: &Caller,
@@ -59,6 +61,7 @@ impl Api {
         if request.keys {
             self.member.auth().check_lease_read(caller, request.id, &lock(&self.member.machine.lessor))?;
         }
+        // Catch up with the leader, so that the local state has every lease that was granted before this call.
         self.member.reads.barrier().await?;
 
         let _admitted = match account.filter(|_| request.keys) {
@@ -89,7 +92,7 @@ impl Api {
     }
 
     /// Looks up a lease in the local state; the inner `None` means that there is no such lease. The outer `None` means "try again": the
-    /// lease's keys are wanted, but a long write has updated only some of the leases' keys so far.
+    /// lease's keys are wanted, but a long write is midway through updating which keys belong to which lease.
     fn try_time_to_live(&self, caller: &Caller, request: &LeaseTimeToLiveRequest) -> Option<Result<Option<TimeToLive>, ApplyError>> {
         let machine = &self.member.machine;
         let auth = self.member.auth();
@@ -97,7 +100,8 @@ impl Api {
         if request.keys && machine.are_keys_moving.load(Ordering::SeqCst) {
             return None;
         }
-        // Check the keys again: this member may have been lagging, or keys may have been attached to the lease in the meantime.
+        // Check the permission for the keys again: this member may have been lagging, or keys may have been attached to the lease in the
+        // meantime.
         let checked = if request.keys { auth.check_lease_read(caller, request.id, &lessor) } else { Ok(()) };
         Some(checked.map(|()| lessor.time_to_live(request.id, machine.expiry_time(), request.keys)))
     }
@@ -115,8 +119,8 @@ impl Api {
         let header = Some(self.member.header_now());
         let is_admin = self.check_admin(caller).is_ok();
 
-        // Collect the leases in steps, and release the lock between them. Go by id, because a renewal between two steps changes the order
-        // of the expiries.
+        // Collect the leases in steps, and release the lock between them. Iterate in the order of ids rather than of expiry times, because
+        // a renewal between two steps would change the latter.
         let mut expiries = Vec::new();
         let mut next = Some(i64::MIN);
         while let Some(first) = next {
@@ -135,7 +139,7 @@ impl Api {
             next = rest.next().map(|(_, id)| id);
         }
 
-        // As in etcd, the leader lists them by expiry.
+        // Sort by expiry time, as etcd's leader does. A long list is sorted on a blocking thread.
         let is_long = expiries.len() > STEP_LEASES;
         let sort = move || {
             expiries.sort_unstable();

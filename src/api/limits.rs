@@ -1,8 +1,14 @@
 //! Limits on the resources that clients and peers can make a server hold, and the counters that enforce them.
 //!
 //! [`ConnectionUsage`] counts the resources of one connection, and [`Limits`] those of one kind of port. All ports take their connections
-//! from the member's [slots](crate::budget::connection_slots). Client ports share its [memory](crate::budget::memory); the others count
-//! their own, so that no client can delay Raft or a health check. Each count is held by a guard, which releases it on drop:
+//! from the member's [slots](crate::budget::connection_slots). Client ports share the member's [memory](crate::budget::memory) *pool*.
+//! Every other kind of port has a pool of its own, so that no client can delay Raft or a health check.
+//!
+//! A pool has *standing* memory, which clients hold for as long as they like, and which is refused when it runs short. It also has buffers,
+//! for which work waits in a queue. A large request, called an *upload*, needs a buffer. A *gateway call* is a request to the JSON gateway,
+//! which calls this server over an in-process connection, its *pipe*.
+//!
+//! Each count is held by a guard, which releases it on drop:
 //!
 //! | guard | counts | beyond the limit |
 //! |---|---|---|
@@ -54,11 +60,11 @@ const GATEWAY_CALL_BYTES: usize = 2 * CONNECTION_BYTES;
 /// The buffers in which the gateway receives a large response and converts it to JSON.
 const GATEWAY_READ_BYTES: usize = 1 << 20;
 
-/// A connection may always have this many streams. The pool's limit for streams can shrink below the number that other connections have
-/// open, which would otherwise lock it out.
+/// A connection may always have this many streams. The pool's limit for streams can shrink below the number of streams that other
+/// connections already have open. Without this minimum, a new connection could then open none.
 const STREAMS_FREE: usize = 3;
 
-/// A request up to this size counts as a part of its stream, so that small requests are neither slowed nor refused.
+/// A request up to this size is covered by the memory charged for its stream, so that small requests are neither slowed nor refused.
 const UNCOUNTED_REQUEST_BYTES: usize = 1 << 10;
 
 /// A stream's flow control window is the size of the pool divided by [`POOL_PER_WINDOW`], within these bounds.
@@ -88,7 +94,7 @@ pub(crate) struct Limits {
     /// Limits the pipes of gateway calls. They need no file descriptor, and so take no connection slot, but have a limit of the same size.
     #[cfg_attr(not(any(feature = "gateway", test)), expect(dead_code, reason = "for the gateway"))]
     gateway_calls: Arc<Semaphore>,
-    /// The connections of clients by their ids, without the pipes of gateway calls.
+    /// The open connections, keyed by the ids of their memory accounts. The pipes of gateway calls are not listed.
     clients: Mutex<BTreeMap<u64, Weak<ConnectionUsage>>>,
     pub(super) closed: Arc<ClosedConnections>,
     /// Locked by the task that [ends shortages](Self::end_shortages).
@@ -133,7 +139,7 @@ impl Limits {
         })
     }
 
-    /// Finds a place for a new connection; `None` if there are too many.
+    /// Takes a slot and memory for a new connection; `None` if either has run out.
     pub(super) fn admit(&self) -> Option<Place> {
         let slot = self.slots.take(self.port)?;
         Some(Place::Socket {
@@ -142,7 +148,7 @@ impl Limits {
         })
     }
 
-    /// Finds a place for a connection to a full client port, in case it is a health check.
+    /// Admits a connection to a full client port as a *probe*, which may make only one health check. Probes have a few slots of their own.
     pub(super) fn admit_probe(&self) -> Option<Place> {
         let slot = if self.port == Port::Client { self.slots.take(Port::Probe)? } else { return None };
         Some(Place::Socket { slot, _charge: None })
@@ -188,7 +194,7 @@ pub(super) enum Place {
         _permit: OwnedSemaphorePermit,
         _charge: Charge,
     },
-    /// The host's own connections are not limited.
+    /// An in-process connection of the host program, which embeds this server. These are not limited.
     Host,
 }
 
@@ -202,6 +208,7 @@ pub(super) struct ConnectionUsage {
     parent: Option<Arc<ConnectionUsage>>,
     /// The connection's task ends when this is cancelled.
     pub closing: CancellationToken,
+    /// Whether the reason for closing the connection has been recorded.
     has_close_reason: AtomicBool,
     /// Whether the socket is full.
     is_blocked: AtomicBool,
@@ -209,9 +216,11 @@ pub(super) struct ConnectionUsage {
     has_progress: AtomicBool,
     /// The bytes that were received since the last [`take_received`](Self::take_received).
     received: AtomicUsize,
+    /// The responses that the client has not read yet.
     unread: Unread,
     streams: AtomicUsize,
-    /// The bytes that flow control still lets the client send for uploads that wait for memory. An *upload* is a large request.
+    /// The bytes that the client may still send for its *parked* uploads, which are waiting for memory. The connection's flow control
+    /// window grows by this much, so that they do not block other requests.
     pub parked_bytes: AtomicUsize,
     /// Whether an upload has been admitted since the connection last adapted its flow control windows.
     pub has_uploaded: AtomicBool,
@@ -251,6 +260,7 @@ impl ConnectionUsage {
     }
 
     fn new(limits: Arc<Limits>, place: Place, address: ClientAddress, closing: CancellationToken, parent: Option<Arc<Self>>) -> Arc<Self> {
+        // A gateway call shares the account of its client's connection, and its large reads also need the gateway's buffers.
         let mut account = parent.as_ref().map_or_else(|| limits.memory.account(), |parent| parent.account.clone());
         account.read_overhead = if parent.is_some() { GATEWAY_READ_BYTES } else { 0 };
         Arc::new(ConnectionUsage {
@@ -275,7 +285,7 @@ impl ConnectionUsage {
         })
     }
 
-    /// The connection that leads to the client.
+    /// The client's own connection: the parent of a gateway call's pipe, and otherwise this one.
     fn client(&self) -> &ConnectionUsage {
         self.parent.as_deref().unwrap_or(self)
     }
@@ -284,7 +294,7 @@ impl ConnectionUsage {
         self.parent.is_some()
     }
 
-    /// Whether the port was full, so that the connection gets only one health check.
+    /// Whether the connection was admitted to a full port, and may therefore make only one health check.
     pub fn is_probe(&self) -> bool {
         matches!(&self.place, Place::Socket { slot, .. } if slot.port == Port::Probe)
     }
@@ -325,7 +335,7 @@ impl ConnectionUsage {
     /// Records that the peer has sent bytes.
     pub fn note_read(&self, bytes: usize) {
         self.has_progress.store(true, Ordering::Relaxed);
-        // Only the connection's task uses the count, so it needs no atomic addition.
+        // Only the connection's task uses `received`, so a separate load and store are enough.
         self.received.store(self.received.load(Ordering::Relaxed).saturating_add(bytes), Ordering::Relaxed);
     }
 
@@ -341,6 +351,7 @@ impl ConnectionUsage {
     pub fn note_written(&self) {
         if self.is_blocked() {
             self.is_blocked.store(false, Ordering::Relaxed);
+            // Report enough bytes that the connection does not count as stalled.
             self.note_moved(unread::PROGRESS_BYTES);
             self.has_progress.store(true, Ordering::Relaxed);
         }
@@ -355,6 +366,7 @@ impl ConnectionUsage {
     pub fn open_stream(self: &Arc<Self>) -> Option<OpenStream> {
         let memory = &self.limits.memory;
         if self.streams.load(Ordering::Relaxed) >= STREAMS_FREE && memory.room(Standing::Streams) < STREAM_BYTES {
+            // This only records the refusal, for the metrics and the health report.
             memory.pressure.refuse(Refusal::Streams);
             return None;
         }
@@ -460,8 +472,9 @@ impl OpenStream {
         Ok(())
     }
 
-    /// Counts a call that may idle for days, with the `bytes` that it takes beyond any stream. The request's charges are moved to standing
-    /// memory, because uploads would otherwise wait for memory that may not be freed for days.
+    /// Counts a call that may idle for days, such as a lock or a watch. `bytes` is its memory beyond that of an ordinary stream. The
+    /// request's charges are moved to standing memory, because other uploads would otherwise wait for a buffer that may not be freed for
+    /// days.
     ///
     /// # Errors
     /// Unavailable, if too little memory would remain for short calls, such as the Unlock that this call waits for.

@@ -1,9 +1,9 @@
 //! The Maintenance service, and compaction.
 //!
 //! Snapshot streams the member's state at one log position: in [etcd's format](crate::raft::transfer::etcd) to etcd's clients, and in the
-//! [backup format](crate::state::snapshot) to this crate's clients. The snapshot is produced in steps, each after the client has consumed
-//! the output of the previous step. A blocking thread is occupied only during a step, never while waiting for the client, so that backups
-//! do not delay reads.
+//! [backup format](crate::state::snapshot) to this crate's clients. A [`Backup`] produces either format in steps. Each step starts only
+//! after the client has consumed the output of the previous one. A blocking thread is occupied only during a step, never while waiting for
+//! the client, so that backups do not delay reads.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -35,8 +35,8 @@ use super::methods::CallKind;
 /// The header with which this crate's clients request the native backup format.
 pub(crate) const BACKUP: &str = "quorate-backup";
 
-/// Maximum concurrent snapshots across all connections. Further requests are refused with `too many requests`, because each snapshot pins a
-/// revision against compaction, and holds up to one step's bytes plus one record.
+/// Maximum concurrent snapshots across all connections. Further requests are refused with `too many requests`, because each snapshot keeps
+/// a revision from being compacted, and keeps the output of one step in memory.
 pub(crate) const SNAPSHOTS_MAX: usize = 8;
 
 /// While clients are writing, a backup pauses after each step for this multiple of the step's duration, so that it does not delay their
@@ -118,7 +118,7 @@ impl Api {
         Ok(HashResponse { header, hash })
     }
 
-    /// Starts a backup in the native format; see [`Backup::start`].
+    /// Starts a backup in quorate's own format; see [`Backup::start`].
     pub async fn backup(&self, caller: &Caller, newest: bool) -> Result<Backup> {
         self.check_admin(caller)?;
         Backup::start(self.member.clone(), newest).await
@@ -127,7 +127,8 @@ impl Api {
     pub(super) async fn snapshot(&self, caller: &Caller, headers: &HeaderMap) -> Result<Responses<SnapshotResponse>> {
         self.check_admin(caller)?;
         let permit = self.snapshots.clone().try_acquire_owned().map_err(|_| ApplyError::TooManyRequests)?;
-        // Nodes of release 0.1.0 send the cluster header instead of the backup header.
+        // This crate's clients get the backup format. Nodes of release 0.1.0 lack the backup header, and are recognized by the header that
+        // names their cluster.
         let is_backup = headers.contains_key(BACKUP) || headers.contains_key(CLUSTER);
         let newest = false;
         let mut backup = match is_backup {
@@ -177,7 +178,7 @@ impl Writer {
     }
 }
 
-/// A backup in progress: yields, chunk by chunk, everything that is readable at one revision or later.
+/// A backup in progress. It yields, chunk by chunk, the member's state with the history that has not been compacted.
 ///
 /// It pins the data it has yet to read: compaction retains that data until the backup is dropped.
 pub(crate) struct Backup {
@@ -200,7 +201,8 @@ impl Backup {
     /// `Corrupt` if the state is known to be corrupt; `Stopped`; with `newest`, the errors of a linearizable read.
     pub async fn start(member: Arc<Member>, newest: bool) -> Result<Backup> {
         let began = member.machine.now();
-        // A backup records its timeline, so first commit an id for the timeline if it has none yet.
+        // A backup names its timeline, so first commit an id for the timeline if it has none yet. If that is not possible, the backup goes
+        // ahead without one.
         member.name_timeline().await;
         let start = member.start_backup(newest).await?;
         let created = unix_time::since_epoch(environment::now());
@@ -218,7 +220,7 @@ impl Backup {
         let newest = false;
         let start = member.start_backup(newest).await?;
         let begin = move || {
-            // A restored cluster has new members, which may get the ids of removed ones.
+            // List no removed members, because a cluster that is restored from this snapshot may give their ids to new members.
             let raft = RaftMetadata { members: &members, removed: &Default::default(), position: None, storage_version: Some(&version) };
             EtcdSnapshotWriter::new(start, &raft)
         };

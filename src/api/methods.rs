@@ -50,6 +50,7 @@ impl CallKind {
     }
 
     pub fn of_compaction(request: &CompactionRequest) -> CallKind {
+        // A physical compaction responds only once the data has been removed, however long that takes.
         CallKind { is_unlimited: request.physical, ..COMPACT.kind }
     }
 
@@ -63,7 +64,8 @@ pub(crate) struct Method {
     pub service: &'static str,
     pub name: &'static str,
     pub path: &'static str,
-    /// If the kind depends on the request, this is the one that is safe for any request.
+    /// The kind of some methods depends on the request; a Txn, for example, may only read. This is then the kind that is safe to assume for
+    /// any request.
     pub kind: CallKind,
 }
 
@@ -179,6 +181,7 @@ pub(super) struct OnlyReads;
 
 impl Interceptor for OnlyReads {
     fn intercept(&self, path: &str, request: Option<&[u8]>) -> Option<Interference> {
+        // `/grpc.` covers health checks and reflection. `None` means an unknown method or an undecodable request, and both are refused.
         let kind = match request {
             _ if path.starts_with("/grpc.") => Some(READ),
             Some(request) if path == TXN.path => TxnRequest::decode(request).ok().map(|request| CallKind::of_txn(&request)),

@@ -30,7 +30,8 @@ mod admission;
 pub(crate) type BootstrapHandler =
     Arc<dyn Fn(Envelope, Option<NodeIdentity>) -> BoxFuture<'static, Result<Envelope, Status>> + Send + Sync>;
 
-/// Handles the calls of `proto/quorate/standalone.proto`.
+/// Handles the calls with which standalone members find their cluster, and those of `quorate cluster`; see
+/// `proto/quorate/standalone.proto`.
 pub(crate) type StandaloneHandler =
     Arc<dyn Fn(standalone::Request) -> BoxFuture<'static, Result<standalone::Response, Status>> + Send + Sync>;
 
@@ -114,25 +115,26 @@ pub(crate) fn router(member: &Arc<Member>, bootstrap: Option<&BootstrapHandler>,
     }
 }
 
-/// Counts a request from another member. Returns that member's metrics.
+/// Counts a request from another member. Returns that member's metrics; `None` if the caller sent no ids, or is not a known member.
 fn received(member: &Member, headers: &HeaderMap, request: &impl Message) -> Option<Arc<PeerMetrics>> {
     let peer = member.counters().peers.get(record_call(member, headers)?)?;
     peer.received_bytes.add(request.encoded_len() as u64);
     Some(peer)
 }
 
-/// Records that the sender of a unary call reaches this member. Returns the sender's id.
+/// Records on the link to the sender of a unary call that the sender can reach this member. Returns the sender's id, if the headers have
+/// one.
 fn record_call(member: &Member, headers: &HeaderMap) -> Option<u64> {
     let from = unary::from_headers(headers).ok()??.from;
     member.transport().get(from).inspect(|link| link.record_call());
     Some(from)
 }
 
-/// Serves a member's streams. The member owns the transport, which in turn owns this handler.
+/// Serves a member's streams. The member owns the transport, which in turn owns this handler, so the reference to the member is weak.
 pub(crate) struct StreamHandler {
     member: Weak<Member>,
-    /// Rate limiters for logging the calls that this member refuses, and this member's calls that peers refuse. Both kinds of refusal recur
-    /// on every connection attempt.
+    /// Rate limiters for the log: `refusing` for the calls that this member refuses, and `refused` for its own calls that peers refuse.
+    /// Both kinds of refusal recur on every connection attempt.
     refusing: LogLimiter,
     refused: LogLimiter,
 }
@@ -202,6 +204,7 @@ fn dispatch(member: Arc<Member>, method: Method, request: Bytes) -> BoxFuture<'s
             })
         };
     }
+    // `Heartbeat` is not in `peer_methods!`, because it exists only on streams. As a unary call it is an `Append`.
     macro_rules! by_method {
         ($($name:ident => $part:ident.$method:ident,)*) => {
             match method {

@@ -1,4 +1,5 @@
-//! Identifies callers. Each method of [`Api`] checks its caller itself, so all entrances apply the same rule.
+//! Identifies callers. Each method of [`Api`] checks its caller itself, so the same rule applies whether a call arrives over the network or
+//! from within the process.
 //!
 //! | request | needs |
 //! |---|---|
@@ -23,8 +24,8 @@ use super::methods::AUTHENTICATE;
 use super::{Api, status};
 use crate::net::tls::ClientCertificate;
 
-/// Identifies the caller, at once if that needs no waiting. An invalid token is rejected only by methods that require a token. The default
-/// `Caller` is anonymous.
+/// Identifies the caller, at once if that needs no waiting. An invalid token is not rejected here: it yields `Caller::invalid()`, which
+/// only the methods that need a user reject. The default `Caller` is anonymous.
 pub(super) fn admit(
     member: &Arc<Member>,
     path: &str,
@@ -38,12 +39,15 @@ pub(super) fn admit(
         return Ok(Admission::Admitted(Caller::default()));
     }
 
-    // On a lagging member, authentication may only seem to be disabled. A token from a login that it has not applied reveals that.
+    // On a lagging member, authentication may only seem to be disabled. The sign of that is a token from a login that this member has not
+    // applied yet.
     let credentials = Credentials::new(headers, certificate);
     if !is_enabled && credentials.unapplied_login(member).is_none() {
         return Ok(Admission::Admitted(Caller::default()));
     }
 
+    // Try to identify the caller without waiting. If the token's signature has to be verified, or this member has to catch up with the log
+    // first, return a future instead.
     let can_wait = false;
     match credentials.identify(member, can_wait) {
         Ok(caller) if is_enabled => Ok(Admission::Admitted(caller)),
@@ -61,6 +65,7 @@ pub(super) fn admit(
 /// If this member cannot determine the caller.
 pub(super) async fn identify(member: &Arc<Member>, credentials: Credentials) -> Result<Caller> {
     let identified = match credentials.unapplied_login(member) {
+        // Authentication may have been enabled by an entry that this member has not applied, so catch up before deciding.
         Some(index) if !member.machine.is_auth_enabled() => Err(Unidentified::NotApplied(index)),
         _ => credentials.identify(member, false),
     };
@@ -92,7 +97,8 @@ impl Credentials {
         member.users.unapplied_login(self.token.as_ref()?.as_bytes())
     }
 
-    /// Without `can_wait`, a token whose signature has not been verified before yields `NotVerified`, because verifying takes milliseconds.
+    /// Without `can_wait`, a token whose signature has not been verified before yields `NotVerified`, because verifying would block the
+    /// thread for milliseconds.
     fn identify(&self, member: &Member, can_wait: bool) -> Result<Caller, Unidentified> {
         member.users.identify(self.token.as_ref().map(|token| token.as_bytes()), self.common_name(), can_wait)
     }

@@ -1,5 +1,5 @@
-//! The key or range that stands for a request in the log and in samples. Nothing else is taken from a request, so neither values nor
-//! passwords can reach them. Of a response, only the number of deleted keys is taken.
+//! The key or range under which a request is reported, in the slow request log and by `quorate top`. Nothing else is taken from a request,
+//! so no report can contain a value or a password. Of a response, only the number of deleted keys is taken.
 
 use std::any::Any;
 
@@ -27,8 +27,8 @@ impl RequestKeys {
 
     /// The keys of an encoded request to the method with this name.
     pub fn decode(method: &str, message: Bytes) -> RequestKeys {
-        // Decoding all of a long request again would block this thread. Decode only the first operation of a Txn; any other long request is
-        // reported without keys.
+        // A long request has so many fields that decoding all of it again would block this thread. Decode only the first operation of a
+        // Txn; any other long request is reported without keys.
         if fields::is_long(method, &message) {
             let first = fields::first_operation(&message).filter(|_| method == "Txn").and_then(|first| RequestOp::decode(first).ok());
             return RequestKeys::of_txn(&TxnRequest { success: Vec::from_iter(first), ..TxnRequest::default() });

@@ -38,6 +38,7 @@ fn check_cluster(ours: u64, headers: &HeaderMap) -> Result<(), Status> {
     }
 }
 
+/// Decodes a Txn, but refuses a large one with more than `max_ops` operations without holding them all in memory.
 fn decode_txn(message: Bytes, max_ops: usize) -> Result<TxnRequest, Status> {
     fields::decode_txn(message, max_ops).map_err(undecodable)?.ok_or_else(|| status(ApplyError::TooManyOps.into()))
 }
@@ -56,7 +57,7 @@ pub(crate) fn add_reflection(mut router: Router) -> Result<Router> {
         let path = PathAndQuery::try_from(format!("/{service}/{METHOD}")).map_err(Error::failed)?;
         router = router.bidi_stream(service, METHOD, &(REFLECTION.clone()?, path), |(routes, path), _, request| async move {
             let codec = ProstCodec::<RawMessage, RawMessage>::default();
-            // In a task, because the service of releases before 0.14.6 panics if its caller leaves early.
+            // Run the call in a task, because tonic-reflection before 0.14.6 panics if the call is dropped early.
             let call = tokio::spawn(async move { Grpc::new(routes).unary(Request::new(request), path, codec).await });
             call.await.map_err(|err| status(Error::of_task(err)))?.map(Response::into_inner)
         });
@@ -88,7 +89,8 @@ pub(crate) fn router(api: &Api, slow: Duration, metrics: &Arc<Metrics>) -> Resul
             permissions::admit(&member, path, headers, certificate)
         })
         .stream_end(move |path, headers| ending.stream_end(path, headers));
-    // The sampler comes after the diagnostics, so that samples do not count each other.
+    // The sampler counts calls for `quorate top`, and applies only to methods added after it. Add the diagnostics first, so that
+    // `quorate top` does not count its own calls.
     let router = diagnostics::add_methods(router, api)
         .sampler(api.member.sampler.clone())
         .unary(KV, "Range", api, |api, call, request| kv::range(api.member.clone(), call, request))

@@ -22,8 +22,8 @@
 //! - *Bounded*: connections, streams, bytes of incomplete requests and bytes of unread responses each have a named limit. A peer that
 //!   reaches a limit has to wait, is refused or is disconnected; other peers are unaffected.
 //! - *Patient*: a peer may read slowly or pause. Its connection is then closed only during a [shortage of memory](super::limits::unread),
-//!   or if the peer stays silent after a [ping](keepalive). Only a read that pins the history has a timeout,
-//!   [`STREAM_STALL`](super::grpc::STREAM_STALL).
+//!   or if the peer stays silent after a [ping](keepalive). The exception is a read that holds up compaction, such as a snapshot: it is
+//!   abandoned if its client reads nothing for [`STREAM_STALL`](super::grpc::STREAM_STALL).
 //! - *Accountable*: whenever a limit closes a connection, that is counted and logged with its [`CloseReason`].
 //!
 //! # Memory bounds
@@ -40,7 +40,8 @@
 //! encoded. Streams check it before each message. [`unread`](super::limits::unread) has the details.
 //!
 //! # Caveats
-//! - The response to a write counts only once the write is applied. Reads [wait](crate::budget::memory) for their memory beforehand.
+//! - The response to a write is counted only once the write is applied. Reads, and writes with a large result,
+//!   [wait](crate::budget::memory) for their memory beforehand.
 //! - A payload of a few KiB is counted only if the socket is already full, so each stream may have one that is not counted.
 //! - Idle streams stay open, because an idle Watch is normal. Dead peers are detected by pings, or by TCP keepalive on HTTP/1.
 //! - A panic in a handler closes only the connection that the request came from.
@@ -125,10 +126,11 @@ const ACCEPT_BACKOFF: Backoff = Backoff::new(Duration::from_millis(5), Duration:
 pub(crate) struct App {
     pub grpc: Option<Arc<Router>>,
     pub http: Option<Arc<Http>>,
-    /// Separate limits and a restricted router for clients without a certificate from the cluster's own CA. Anyone can connect without that
-    /// certificate.
+    /// Separate limits and a restricted router for the clients of a node's peer port that have no certificate from the cluster's own CA.
+    /// Anyone can connect as such a client, so they must not use up the limits of the members.
     pub uncertified: Option<(Arc<Limits>, Arc<Router>)>,
-    /// If set, the `grpc` and `http` of this other `App` handle the requests instead. It can be replaced while connections are open.
+    /// If set, the `grpc` and `http` of this other `App` handle the requests instead. It can be replaced while connections are open, so
+    /// that a restarted server can take over the port with its connections.
     pub delegate: Option<Arc<Mutex<App>>>,
     /// While this member [is starting](Checks::is_starting), HTTP/2 connections are closed at once, so that gRPC clients use other endpoints.
     pub gate: Option<Arc<dyn Checks>>,
@@ -233,8 +235,8 @@ impl Listener {
         }
     }
 
-    /// Makes this listener accept both TLS and plaintext connections. Returns a second listener on the same address, which also accepts
-    /// both.
+    /// Makes this listener accept both TLS and plaintext connections, for an `http` and an `https` URL with the same address. Returns the
+    /// listener for the second URL, which shares this one's socket.
     ///
     /// # Errors
     /// `Config` for a Unix socket.
@@ -285,6 +287,7 @@ impl Listener {
                 let _ = stream.set_nodelay(true);
                 // Without TCP keepalive, an idle connection to a dead peer would stay open forever.
                 let _ = enable_tcp_keepalive(&stream);
+                // Like the two options above, this is best effort: the connection works without it.
                 let _ = system::limit_unsent_bytes(&stream, UNSENT_BYTES_MAX);
                 Ok((SocketStream::Tcp(stream), ClientAddress::Tcp(address)))
             }
@@ -441,6 +444,7 @@ async fn accept(listener: Listener, limits: Arc<Limits>, app: App, connections: 
         let usage = ConnectionUsage::of_client(limits.clone(), place, address, closing.clone());
         let app = app.clone();
         let stop = stop.child_token();
+        // A test server's interceptor wraps the connection, so that a test can cut it.
         let interceptor = app.current().grpc.as_ref().and_then(|router| router.interceptor.clone());
         let closed = limits.closed.clone();
         let serve = move |stream| {
@@ -477,6 +481,7 @@ async fn probe_connection(stream: SocketStream, security: Security, usage: Arc<C
     }
 }
 
+/// Performs the TLS handshake, if there is one, detects the HTTP version, and serves the connection.
 async fn admitted_connection(
     stream: SocketStream,
     security: Security,
@@ -494,6 +499,7 @@ async fn admitted_connection(
             let socket = match stream {
                 SocketStream::Tcp(tcp) => Either::Left(tcp),
                 SocketStream::Unix(unix) => Either::Right(unix),
+                // Unreachable: a listener yields only TCP and Unix sockets.
                 SocketStream::Tls(_) | SocketStream::Pipe(_) => return,
             };
             // The handshake's future is boxed, so that it does not enlarge the future of connections without TLS.
@@ -518,6 +524,7 @@ async fn admitted_connection(
     };
 
     let mut io = ConnectionIo::new(stream, usage.clone());
+    // `is_http2` is `None` on timeout, and an error if the connection has closed.
     let Some(is_http2) = stop.run_until_cancelled(unless_silent(PREFACE_TIMEOUT, io.is_http2())).await else { return };
     match is_http2 {
         Some(Ok(true)) if usage.is_probe() => usage.close(CloseReason::TooManyConnections),

@@ -1,8 +1,8 @@
 //! The Watch service: one bidirectional stream that carries any number of watches.
 //!
 //! The stream is a state machine without a task of its own. It is polled when the connection can accept a message: it handles the client's
-//! requests, then returns the next response of its [`Session`]. The stream of a client that does not read is not polled, and only its own
-//! session falls behind.
+//! requests, then returns the next response of its [`Session`], which holds the stream's watches and their queued events. The stream of a
+//! client that does not read is not polled, and only its own session falls behind.
 //!
 //! Responses are encoded by hand: a per-watch head, followed by the encoded events, which all watchers share.
 
@@ -41,7 +41,8 @@ const BACKLOG_MAX: usize = 128;
 /// Maximum requests that one poll handles. Some have no response, and Raft shares this thread.
 const REQUESTS_PER_POLL: usize = 2 * BACKLOG_MAX;
 
-/// The events of a larger response are sent from the buffer that their watchers share. A copy for each stream would multiply their memory.
+/// Responses up to this size are copied into the stream's output. The events of a larger one are sent from the buffer that their watchers
+/// share, because a copy for each stream would multiply their memory.
 const COPIED_MAX: usize = 32 << 10;
 
 /// Maximum jitter added to the progress interval, in percent, so that many streams do not all send their progress responses at once.
@@ -89,15 +90,18 @@ pub(super) fn admit_with_first_leader(
 }
 
 impl Api {
-    /// Resolves to an error when a long-lived stream must be closed: the server is stopping, the client requires a leader and there has
-    /// been none for [`LEADERLESS_CHECKS`] election timeouts, or the stream renews leases and the member sheds its clients.
+    /// Resolves to an error when a long-lived stream must be closed. That happens if:
+    /// - the server is stopping;
+    /// - the client requires a leader, and there has been none for [`LEADERLESS_CHECKS`] election timeouts;
+    /// - the stream renews leases, and the member *sheds* its clients: it has fallen behind, and sends them to other members;
+    /// - a test server injects an error.
     pub(super) fn stream_end(&self, path: &str, headers: &HeaderMap) -> BoxFuture<'static, Error> {
         let member = self.member.clone();
         let stop = self.stop.clone();
         let requires_leader = requires_leader(headers);
         let injected = self.interceptor.as_ref().map_or_else(|| std::future::pending().boxed(), |it| it.stream_end(path));
-        // Only a stream of renewals follows the shedding here. Watches, and the calls that wait on them, get the same error from their
-        // session.
+        // Only a stream of renewals needs to learn of the shedding here. Watches, and the locks and elections that wait on watches, get the
+        // same error from their session.
         let mut shedding = (path == super::methods::LEASE_KEEP_ALIVE.path).then(|| member.shedding());
         let shed = async move { shedding.as_mut()?.wait_for(|is_shedding| *is_shedding).await.ok().map(drop) };
         let leaderless = async move {
@@ -128,13 +132,16 @@ async fn until_leaderless(election_timeout: Duration, has_leader: impl Fn() -> b
     }
 }
 
-/// A test server's `compact` rewinds every watch, so that it is canceled even if it has missed nothing. This crate's clients would
-/// silently resume such a watch. They send this header to get a `cancel_reason` with the cancellation, which makes them end the watch.
+/// A test server's `compact` *rewinds* every watch to before the compaction, so that the watch is canceled even if it has missed no event.
+/// This crate's clients would silently resume such a watch. They therefore send this header, which adds a `cancel_reason` to the
+/// cancellation, and that makes them end the watch.
 pub(crate) const REPORT_REWINDS: &str = "quorate-rewinds";
 
 /// A response that is ready to be written.
 struct Frame {
+    /// The response without its events.
     head: WatchResponse,
+    /// The encoded events.
     bodies: Vec<Bytes>,
     /// The bytes of events that follow as [continuations](Output::Continuation).
     later_bytes: usize,
@@ -188,6 +195,7 @@ impl WatchStream {
             Some(RequestUnion::CreateRequest(create)) => {
                 let caller = self.credentials.caller(&self.member);
                 if let Ok(caller) = &caller {
+                    // Let `quorate top` report the session's watches and events under this client.
                     self.session.attribute_to(self.credentials.client(caller), &self.member.sampler);
                 }
                 self.member.create_watch(&mut self.session, caller, &create);
@@ -203,7 +211,8 @@ impl WatchStream {
         }
     }
 
-    /// Turns the session's answer into a response. For a large revision, starts `self.large` instead, and returns `None`.
+    /// Turns the session's answer into a response. If the answer is one revision that is too large to encode at once, starts `self.large`
+    /// instead, and returns `None`.
     fn encode(&mut self, mut answer: WatchAnswer) -> Result<Option<Frame>, Error> {
         // A compacted watch has a reason only if a test server has rewound it. Other clients get none, as from etcd.
         if answer.compact_revision > 0 && !self.reports_rewinds {
@@ -248,6 +257,7 @@ impl Frame {
         let Frame { head, bodies, later_bytes } = self;
         let head_len = head.encoded_len();
         let len = head_len + bodies.iter().map(Bytes::len).sum::<usize>();
+        // `appended` is the number of bytes that go into `out`. The events are either all `copied` there, or all returned as `rest`.
         let (appended, copied, rest) =
             if len + later_bytes > COPIED_MAX { (head_len, Vec::new(), bodies) } else { (len, bodies, Vec::new()) };
 
@@ -307,7 +317,8 @@ impl WatchStream {
         if let Poll::Ready(answer) = self.session.poll_next(cx) {
             return Poll::Ready(answer.and_then(|answer| self.encode(answer)).map_err(status));
         }
-        // Check again, now that the waker is registered.
+        // Check again for a corrupt state, now that the session has registered the waker. A quarantine that began since the first check
+        // would otherwise be missed.
         if self.member.is_quarantined() {
             return Poll::Ready(Err(status(ApplyError::Corrupt.into())));
         }

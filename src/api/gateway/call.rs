@@ -74,7 +74,8 @@ pub(super) struct Reply {
 }
 
 impl Call {
-    /// Calls a method. `send` sends the request, and runs concurrently with the call.
+    /// Calls a method. `send` gets the request stream and the pipe's resource counters, and returns a future that sends the request. That
+    /// future runs concurrently with the call.
     ///
     /// # Errors
     /// Unavailable, if the server has too many gateway calls.
@@ -94,7 +95,8 @@ impl Call {
         let served = server.serve(far, pipe.clone());
         let mut builder = h2::client::Builder::new();
         builder.initial_window_size(WINDOW).initial_connection_window_size(WINDOW).enable_push(false);
-        // The peer is this server, which may fill the window with the smallest messages.
+        // Lift h2's protection against floods of small DATA frames. The peer is this server, which may fill the whole window with tiny
+        // messages.
         builder.data_frame_budget(usize::MAX);
         // The handshake only writes, and fits in the pipe's buffer.
         let (mut client, connection) = builder.handshake(near).await.map_err(|err| broken(&err))?;
@@ -156,6 +158,7 @@ impl Call {
         }
     }
 
+    /// The length of the next message, from its prefix, which stays in the buffer. `None` once the call has succeeded.
     async fn next_len(&mut self) -> Result<Option<usize>, Status> {
         Ok(self.fill(PREFIX).await?.map(|replies| (&replies.buf[1..]).get_u32() as usize))
     }

@@ -10,7 +10,7 @@ use super::values::Values;
 static ROUTES: LazyLock<Vec<Route>> = LazyLock::new(|| routes().expect("the routes are built in").values().cloned().collect());
 
 /// Checks that a body yields the same values however it is chunked, that valid JSON yields exactly one value, and that each value is either
-/// converted or rejected.
+/// converted or rejected. The input's first byte selects the route, and its second byte the chunk size.
 pub fn json_gateway(input: &[u8]) {
     let [route, chunk, body @ ..] = input else { return };
     let whole = split(body, usize::MAX);

@@ -1,10 +1,12 @@
 //! Shares the JSON of large messages between the streams that have not sent it yet.
 //!
-//! A stream's message is printed whole before it is sent. If a crowd of watchers pauses at one large event, their copies would use up the
-//! memory for conversions, and the watchers that still read would wait until the crowd is evicted. So equal pieces are kept once.
+//! A stream's message is converted to JSON completely before it is sent, in *pieces* of a fixed input size. If many watchers pause at one
+//! large event, a copy for each would use up the memory for such conversions. The watchers that still read would then wait until the paused
+//! ones are disconnected. Equal pieces are therefore stored only once.
 //!
 //! # Invariants
-//! - A piece counts once in the pool, and in full for each connection that holds it, because only closing all of them frees it.
+//! - The memory pool is charged once for a piece. Each connection that holds the piece is also held responsible for its full size, because
+//!   only closing all of them frees it.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, Weak};
@@ -33,7 +35,8 @@ struct HeldPiece {
 }
 
 impl UnsentPieces {
-    /// Returns the same bytes, which count as a conversion until no stream holds them.
+    /// Returns `json` as shared bytes, reusing an equal piece if there is one. The piece is charged to the memory for conversions until no
+    /// stream holds it.
     pub fn share(&self, json: Vec<u8>, account: &Account) -> Bytes {
         let checksum = crc32c(&json);
         let known = lock(&self.0).get(&checksum).and_then(Weak::upgrade);
@@ -49,7 +52,7 @@ impl UnsentPieces {
 
 impl Drop for Piece {
     fn drop(&mut self) {
-        // Another piece may have taken the entry.
+        // A newer piece with the same checksum may have replaced the entry, so remove the entry only if it is dead.
         let mut pieces = lock(&self.unsent.0);
         if pieces.get(&self.checksum).is_some_and(|piece| piece.strong_count() == 0) {
             pieces.remove(&self.checksum);

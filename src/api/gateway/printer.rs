@@ -1,7 +1,8 @@
 //! Prints a large message as JSON while it is received, so that neither the message nor its JSON is ever entirely in memory.
 //!
-//! Consecutive fields with the same number are printed together, as a message of their own, and the resulting JSON fragments are joined. If
-//! a nested message is itself large, the printer descends into it instead of buffering it.
+//! The printer takes each run of buffered fields that have the same number, and converts it as if it were a whole message. It then joins
+//! the resulting JSON fragments. If a nested message is itself large, the printer descends into it instead of buffering it. In this
+//! example, `|` separates the runs:
 //!
 //! ```text
 //! header | kvs kvs | kvs | count      ->      {"header":{..}  ,"kvs":[a,b  ,c  ],"count":"3"}
@@ -9,7 +10,8 @@
 //!
 //! # Invariants
 //! - The result equals the JSON of the whole message, if its fields are encoded in the order of their numbers.
-//! - The buffer holds no more than the latest input plus one field, such as a value. That field is never a large message.
+//! - The buffer holds at most the latest input plus one incomplete field. That field may be a large value, but never a large nested
+//!   message.
 
 use bytes::{Buf, BytesMut};
 use prost::encoding::{WireType, decode_key, decode_varint};
@@ -36,7 +38,7 @@ struct Open {
     last: Option<FieldDescriptor>,
 }
 
-/// A field's number, and the sizes of its prefix and of its value.
+/// A field's number, the size of its prefix (its tag and length), and the size of its value. A varint counts entirely as prefix.
 type Head = (u32, usize, usize);
 
 impl Printer {
@@ -93,7 +95,8 @@ impl Printer {
 
             open.left -= run;
             let printed = to_json(open.message.clone(), self.buffer.split_to(run).freeze())?;
-            // Strip `{"name":` and `}`, and the brackets of a list. A default value is printed as `{}`.
+            // Strip `{"name":` and `}`, and the brackets of a list. A field with its default value is printed as just `{}`, and so adds
+            // nothing.
             let brackets = usize::from(field.is_list());
             if let Some(value) = printed.get(field.name().len() + 4 + brackets..printed.len() - 1 - brackets) {
                 open.begin(field, &mut self.json);

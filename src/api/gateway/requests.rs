@@ -12,7 +12,7 @@ use super::RequestBody;
 use super::values::Values;
 use crate::budget::memory::{Charge, SMALL_BYTES, guarded};
 
-/// A large value is in memory as JSON, and as the message that it is converted to.
+/// A value is charged at this multiple of its size, because it is in memory twice: as JSON, and as the message that it is converted to.
 const COPIES: usize = 2;
 
 /// Yields the values of a body as they arrive.
@@ -29,20 +29,23 @@ impl Requests {
         Requests { body, values: Values::default(), limit, usage: usage.clone() }
     }
 
-    /// The next value, which counts against the memory limits until it is dropped; `None` at the end of the body. A large value waits for
-    /// its memory. With `may_idle`, the timeout starts only at the value's first byte.
+    /// The next value, which counts against the memory limits until it is dropped; `None` at the end of the body. A large value waits until
+    /// the memory pool has room for it. A value must keep arriving, or it times out. With `may_idle`, the client may pause for any time
+    /// before the value's first byte.
     ///
     /// # Errors
     /// InvalidArgument for invalid JSON, ResourceExhausted for an oversized value, DeadlineExceeded on timeout.
     pub async fn next(&mut self, may_idle: bool) -> Result<Option<Bytes>, Status> {
-        // A value is charged by its current size while it is small. Once it outgrows `SMALL_BYTES`, it waits to be admitted as an upload,
-        // which reserves memory for the rest. `_arriving` then holds one of the connection's upload permits.
+        // A value is charged by its current size while it is small. Once it outgrows `SMALL_BYTES`, it is an *upload*: it waits to be
+        // admitted, which reserves memory for the rest. A connection may receive only a few uploads at once, and `_arriving` then holds the
+        // permit for this one.
         let mut charge: Option<Charge> = None;
         let mut is_admitted = false;
         let mut _arriving = None;
         let mut timeout = ArrivalTimeout::default();
         loop {
             if let Some(value) = self.values.next().map_err(Status::invalid_argument)? {
+                // An upload already has its memory. Any other value is charged at its final size now, which may be refused.
                 let mut charge = match charge {
                     Some(charge) if is_admitted => charge,
                     _ => self.usage.charge_request(value.len())?,

@@ -115,7 +115,7 @@ impl Route {
         self.method.is_server_streaming()
     }
 
-    /// Whether a call waits for other clients, so that it may never end by itself.
+    /// Whether a call waits for the actions of other clients, and therefore may never end by itself.
     pub fn is_open_ended(&self) -> bool {
         matches!(self.method.name(), "Watch" | "Observe" | "Lock" | "Campaign")
     }

@@ -73,6 +73,7 @@ impl Values {
         self.buf.len()
     }
 
+    /// Splits off the scanned bytes as a complete value, and resets the scanner.
     fn cut(&mut self) -> Bytes {
         self.scanner = Scanner::default();
         self.buf.split_to(std::mem::take(&mut self.seen)).freeze()
@@ -102,7 +103,9 @@ enum State {
     KeyOrEnd,
     /// A separator or a closing bracket.
     AfterValue,
+    /// Inside a string.
     Text,
+    /// After a backslash in a string.
     Escape,
     /// The number of hex digits left in a `\u` escape.
     Hex(u8),
@@ -184,6 +187,7 @@ impl Scanner {
         }
     }
 
+    /// Handles the first byte of a value.
     fn begin(&mut self, byte: u8) -> Result<Progress, String> {
         self.state = match byte {
             b'{' | b'[' => {
@@ -207,6 +211,7 @@ impl Scanner {
         Ok(Progress::Within)
     }
 
+    /// Handles a byte that follows a value or a key: whitespace, a separator or a closing bracket.
     fn separate(&mut self, byte: u8) -> Result<Progress, String> {
         let Some(container) = self.open.last_mut() else { return Ok(Progress::EndedBefore) };
         self.state = match (*container, byte) {

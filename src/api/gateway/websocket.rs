@@ -10,7 +10,8 @@
 //! subprotocol `Bearer, TOKEN` or a cookie named `token`.
 //!
 //! # Invariants
-//! - The session runs in its connection's task. It stops when the connection closes, the call finishes, or the client closes the WebSocket.
+//! - The *session*, which is the future that serves an upgraded connection, runs in that connection's task. It stops when the connection
+//!   closes, the call finishes, or the client closes the WebSocket.
 
 use std::sync::Arc;
 
@@ -41,8 +42,8 @@ use crate::api::upgrade::{Session, switching_to};
 use crate::telemetry::metrics::CloseReason;
 use crate::util::silence::unless_silent;
 
-/// Maximum size of a client message, which is buffered before it can be counted against the memory limits. Larger requests must use plain
-/// HTTP.
+/// Maximum size of a client message. It is small because a message is buffered before it can be counted against the memory limits. Larger
+/// requests must use plain HTTP.
 const MESSAGE_BYTES_MAX: usize = 64 << 10;
 
 /// Size of the read buffer, which even an idle session holds.
@@ -53,7 +54,7 @@ const PROTOCOL_ID: &[u8] = b"258EAFA5-E914-47DA-95CA-C5AB0DC85B11";
 
 const BEARER: &str = "Bearer";
 
-/// The key of a WebSocket upgrade request; `None` for any other request.
+/// The `Sec-WebSocket-Key` of an upgrade request; `None` for any other request.
 fn key(headers: &HeaderMap) -> Option<&HeaderValue> {
     let has = |name: HeaderName, wanted: &str| {
         let values = headers.get_all(name).into_iter().filter_map(|value| value.to_str().ok());
@@ -95,6 +96,7 @@ pub(in crate::api) fn upgrade<B>(
         headers.insert(SEC_WEBSOCKET_PROTOCOL, HeaderValue::from_static(BEARER));
     }
 
+    // Prepare the POST request that the gateway will answer. The client's messages become its body.
     let mut call = Request::builder().method(Method::POST).uri(request.uri().clone()).extension(Framing::WebSocket);
     if let (Some(headers), Some(token)) = (call.headers_mut(), authorization(request.headers())) {
         headers.insert(AUTHORIZATION, token);
@@ -116,6 +118,7 @@ pub(in crate::api) fn upgrade<B>(
 
 type Socket = WebSocketStream<TokioIo<hyper::upgrade::Upgraded>>;
 
+/// Feeds the client's messages to the gateway as the body of `call`, and sends each line of the response back as a message.
 async fn run(gateway: &Gateway, path: &str, call: http::request::Builder, usage: &Arc<ConnectionUsage>, socket: Socket) {
     let (mut sink, mut messages) = socket.split();
     // The capacity is 1, so the next message is read only after the call has consumed the previous message.
@@ -161,13 +164,15 @@ async fn run(gateway: &Gateway, path: &str, call: http::request::Builder, usage:
     }
 }
 
-/// Sends a line as one message, in small frames so that little is buffered. Closes the connection if a pinned read stalls.
+/// Sends a line as one message, in small frames so that little is buffered. `is_pinned` marks a read that holds up compaction until it is
+/// sent; the connection is closed if its client stops reading.
 async fn send_line(sink: &mut SplitSink<Socket, Message>, mut line: Chunk, is_pinned: bool, usage: &ConnectionUsage) -> Result<(), Error> {
     let mut kind = Data::Text;
     loop {
         let mut payload = line.copy_to_bytes(line.remaining().min(PIECE));
         let is_last = !line.has_remaining();
         if is_last {
+            // Drop the line's final newline.
             payload.truncate(payload.trim_ascii_end().len());
         }
 

@@ -1,4 +1,8 @@
 //! A single gRPC call: receives its request and sends its responses under flow control.
+//!
+//! A request is *charged* to the memory pool that all clients share: a `Charge` counts its bytes until it is dropped. A large request,
+//! called an *upload*, waits for its memory before the rest of it is read. During a shortage, connections that hold memory without making
+//! progress are *evicted*, that is, closed.
 
 use std::future::{Future, poll_fn};
 use std::pin::{Pin, pin};
@@ -28,8 +32,9 @@ use crate::runtime::environment;
 use crate::telemetry::metrics::{CloseReason, InFlight};
 use crate::util::silence::unless_silent;
 
-/// A response that pins the history is abandoned if the peer reads none of it for this long. It would otherwise delay compactions for ever,
-/// and keep one of the few places for snapshots and long reads. All other responses wait indefinitely.
+/// A response that *pins the history*, such as a snapshot or a large range, keeps a revision from being compacted until it is sent. It is
+/// abandoned if the peer reads none of it for this long. It would otherwise delay compactions for ever, and use up capacity for snapshots
+/// and long reads. All other responses wait indefinitely.
 pub(crate) const STREAM_STALL: Duration = Duration::from_secs(60);
 
 /// The requests of these services are charged at twice their size. Decoding copies their strings, while keys and values remain slices of
@@ -39,7 +44,7 @@ const SERVICES_WITH_STRINGS: [&str; 2] = ["etcdserverpb.Auth", "etcdserverpb.Clu
 /// The methods with a single request that may idle for days. `Watch` is that of the health service.
 const IDLE_METHODS: [&str; 4] = ["Lock", "Campaign", "Observe", "Watch"];
 
-/// The measured memory of a waiting lock, with its watches.
+/// The memory charged for a call to one of those methods. It was measured for a waiting lock, with its watches.
 const IDLE_CALL_BYTES: usize = 24 << 10;
 
 /// The first byte of a message's prefix: how the message is encoded.
@@ -75,7 +80,8 @@ pub(super) struct ServerCall {
     pub headers: HeaderMap,
     /// The caller and its credentials; `None` for an anonymous caller. Boxed to keep each call's future small.
     pub admitted: Option<Box<Admitted>>,
-    /// The caller's user, and the message that was [handled](Self::handle), for the [statistics](super::stats). Either may be empty.
+    /// The caller's user name and the encoded request, kept for the [statistics](super::stats). `user` is empty for an anonymous caller,
+    /// and `message` until [`handle`](Self::handle) has received it.
     pub user: Box<str>,
     pub message: Bytes,
     /// The interceptor that may delay or refuse this call, and the method's path. Set on a test server, and for a read-only caller.
@@ -85,6 +91,7 @@ pub(super) struct ServerCall {
     pub deadline: Option<Instant>,
     /// The largest message that is accepted, in bytes.
     pub limit: usize,
+    /// Counts this call against its connection's limits, and holds the request's charges.
     pub open: OpenStream,
 }
 
@@ -98,6 +105,7 @@ impl ServerCall {
         let fault_after_handler = if self.intercepted.is_some() { self.intercept(&message).await? } else { None };
         self.message = message.clone();
 
+        // Move the caller and the headers out of the call, into the handler's `CallInfo`.
         let mut admitted = self.admitted.take();
         let caller = admitted.as_mut().map(|admitted| std::mem::take(&mut admitted.caller)).unwrap_or_default();
         let headers = std::mem::take(&mut self.headers);
@@ -107,6 +115,7 @@ impl ServerCall {
             Box::pin(info.identify_again()).await?;
         }
 
+        // The handler decodes the request before it returns its future, so call it on a blocking thread if decoding may take long.
         let handling = if fields::is_long(in_flight.method(), &message) {
             let handler = handler.clone();
             self.decode_elsewhere(message, move |message| handler(info, message)).await??
@@ -132,6 +141,7 @@ impl ServerCall {
     ) -> BoxFuture<'_, Result<T, Failure>> {
         let usage = self.open.usage.clone();
         let decoding = async move {
+            // Decoding shares its single permit with decompression.
             let permit = usage.limits.decompression.clone().acquire_owned().await;
             // The thread keeps the permit, even if the call is canceled.
             let decoded = environment::blocking(move || (decode(message), permit)).await;
@@ -140,11 +150,12 @@ impl ServerCall {
         Box::pin(async move { Ok(self.until_reset(pin!(decoding)).await??) })
     }
 
-    /// Looks up the injected fault for this request. A fault that applies before the handler runs now; a fault that applies after the
-    /// handler is returned.
+    /// Asks the interceptor for a fault (a delay or an error) for this request. A fault that is due before the handler is carried out here.
+    /// A fault that is due after the handler is returned to the caller.
     fn intercept(&mut self, message: &Bytes) -> BoxFuture<'_, Result<Option<Box<Interference>>, Failure>> {
         let intercepted = self.intercepted.take();
         let method = intercepted.as_ref().and_then(|intercepted| intercepted.1.rsplit('/').next());
+        // The interceptor may decode the request, so a long one goes to a blocking thread here too.
         let is_long = method.is_some_and(|method| fields::is_long(method, message));
         let message = message.clone();
         let find = move |message: Bytes| intercepted.and_then(|intercepted| intercepted.0.intercept(&intercepted.1, Some(&message[..])));
@@ -191,7 +202,8 @@ impl ServerCall {
         let is_stream = false;
         match by(self.deadline, self.next_charged(&mut buf, is_stream, copies)).await? {
             Some((message, charge)) => {
-                // From here on the server's own work holds this memory, so it is no reason to evict the connection.
+                // Keep the charge, but no longer attribute it to the connection. From here on the server's own work holds this memory, so
+                // it is no reason to evict the connection.
                 self.open.charges.extend(charge.map(Charge::unattributed));
                 Ok(message)
             }
@@ -207,9 +219,12 @@ impl ServerCall {
         self.next_charged(buf, is_stream, 1).await?.map(|(message, _)| accept(message, in_flight)).transpose()
     }
 
-    /// The next message, with a memory charge of `copies` times its size; `None` at the end of the body. An uncompressed message that is
-    /// already in `buf` comes without a charge: a single request is then charged to `self.open`, and a request of a stream not at all. In a
-    /// stream, the timeout starts only at the message's first byte.
+    /// The next message, with a memory charge of `copies` times its size; `None` at the end of the body. `is_stream` says whether the call
+    /// has a stream of requests, rather than a single one.
+    ///
+    /// An uncompressed message that is already complete in `buf` is returned without a charge. If it is a single request, it is charged to
+    /// `self.open` instead; in a stream it is not charged at all. A stream may idle between messages, so its timeout starts only at a
+    /// message's first byte.
     async fn next_charged(
         &mut self,
         buf: &mut BytesMut,
@@ -217,7 +232,7 @@ impl ServerCall {
         copies: usize,
     ) -> Result<Option<(Bytes, Option<Charge>)>, Failure> {
         let mut charge = None;
-        // One of the connection's upload permits, held until a large message has arrived.
+        // A connection may receive only a few uploads at once. This holds the permit for one, until its message has arrived.
         let mut arriving = None;
         let mut timeout = ArrivalTimeout::default();
         loop {
@@ -247,7 +262,8 @@ impl ServerCall {
                     buf.reserve(missing);
                 }
                 Some(_) => {}
-                // A stream would otherwise keep the allocation of its largest request.
+                // The prefix is incomplete. Move to a new buffer before waiting, or a stream would keep the allocation of its largest
+                // request.
                 None => *buf = BytesMut::from(&buf[..]),
             }
 
@@ -264,14 +280,15 @@ impl ServerCall {
         }
     }
 
-    /// Waits for [the memory of a request](ConnectionUsage::admit_request). A reset by the client ends the wait, except in a stream: its
-    /// response has already begun, so h2 reports a reset only to the code that sends the responses.
+    /// Waits for [the memory of a request](ConnectionUsage::admit_request). For a single request, a reset by the client ends the wait. For
+    /// a stream of requests it does not: the response has already begun, so h2 reports the reset only to the code that sends the responses.
     async fn admit(&mut self, bytes: usize, received: usize, missing: usize, is_stream: bool) -> Result<Upload, Failure> {
         let admission = pin!(self.open.usage.admit_request(bytes, received, missing));
         Ok(unless_reset(admission, |cx| if is_stream { Poll::Pending } else { self.respond.poll_reset(cx) }).await??)
     }
 
-    /// Decompresses a message. The size of a large one is known only afterwards, so it waits for the memory of the largest.
+    /// Decompresses a message. The size of a large one is known only afterwards, so it first waits for enough memory for a message of
+    /// `self.limit` bytes.
     async fn decompress(&mut self, compressed: Bytes, is_stream: bool, copies: usize) -> Result<(Bytes, Option<Charge>), Failure> {
         if let Some(message) = gunzip_small(compressed.clone(), self.limit)? {
             let charge = self.open.usage.charge_request(copies * message.len())?;
@@ -327,7 +344,8 @@ impl ServerCall {
 
     /// Responds with a status only.
     pub fn fail(self, status: &Status, in_flight: &InFlight) {
-        // Count a refusal for overload by its kind of work. etcd's protocol identifies this error only by its text.
+        // If the call was refused for overload, record which kind of work was refused. etcd's protocol identifies this error only by its
+        // text.
         if status.code() == Code::Unknown && status.message() == ApplyError::TooManyRequests.to_string() {
             self.open.usage.limits.memory.pressure.count(match in_flight.method() {
                 "Authenticate" | "UserAdd" | "UserChangePassword" => Refusal::Logins,
@@ -341,7 +359,7 @@ impl ServerCall {
     }
 }
 
-/// Counts a received message, and checks that it is safe to decode.
+/// Records a received message in the metrics, and checks that it is safe to decode.
 fn accept(message: Bytes, in_flight: &InFlight) -> Result<Bytes, Failure> {
     in_flight.received(message.len());
     fields::check_depth(in_flight.method(), &message)?;
@@ -395,7 +413,8 @@ pub(in crate::api) async fn send_unless_stalled(
     stall: Option<Duration>,
     usage: &ConnectionUsage,
 ) -> Result<(), Failure> {
-    // A gateway call is read in bursts, so only its client's own connection shows whether the client has stalled.
+    // Exempt the calls of the JSON gateway. The gateway reads a response in bursts, so only the connection to its own client shows whether
+    // that client has stalled.
     let Some(stall) = stall.filter(|_| !usage.is_gateway_call()) else { return send_all(send, bytes, usage).await };
     while !bytes.is_empty() {
         let sent = unless_silent(stall, send_chunk(send, &mut bytes, usage)).await;
@@ -404,7 +423,8 @@ pub(in crate::api) async fn send_unless_stalled(
     Ok(())
 }
 
-/// Waits until a response that pins the history may produce a payload. Resets the stream if the peer shows no progress for `stall`.
+/// Waits until the peer has read enough that the connection may hold more data of the kind `payload`. This is used for responses that pin
+/// the history, so it resets the stream if the peer shows no progress for `stall`.
 pub(super) async fn wait_for_room(
     send: &mut SendStream<Bytes>,
     payload: Payload,
@@ -434,6 +454,7 @@ fn abandon(send: &mut SendStream<Bytes>, usage: &ConnectionUsage) -> Failure {
 async fn send_chunk(send: &mut SendStream<Bytes>, bytes: &mut Bytes, usage: &ConnectionUsage) -> Result<(), Failure> {
     send.reserve_capacity(bytes.len().min(CLAIM_BYTES));
     if send.capacity() == 0 {
+        // Record the wait and its progress, so that a client that has stopped reading can be evicted.
         let _awaited = usage.await_client();
         if !matches!(poll_fn(|cx| send.poll_capacity(cx)).await, Some(Ok(_))) {
             send.send_reset(Reason::CANCEL);

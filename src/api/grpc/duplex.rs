@@ -1,7 +1,8 @@
 //! Streams whose requests and responses are independent of each other, as those of Watch are.
 //!
-//! The handler gets the requests as a stream, and returns its [`Replies`]. These are polled only while the connection has room for a
-//! message, so a client that does not read is not served either.
+//! The handler gets the requests as a stream, and returns its [`Replies`]. These are polled only while the connection has *room*, that is,
+//! while the memory limits allow it another unread message. A client that does not read is therefore not served either. Lease renewals are
+//! exempt.
 //!
 //! # Invariants
 //! - An idle stream holds no buffer. Each message is encoded into a new one, which is freed once the client has read it.
@@ -50,10 +51,13 @@ pub(crate) struct OpenedStream<M> {
 
 /// The responses of a stream.
 pub(crate) trait Replies: Send + 'static {
-    /// Appends the next response to `out`, beginning with [`begin_message`]. If the response is too large to copy, appends only its
-    /// beginning, and returns the rest as shared parts; the implementation must keep their memory counted until the next call. Later calls
-    /// may return further parts of the same response, and then append nothing. The status that ends the stream is returned as an error,
-    /// even if it is OK.
+    /// Appends the next response to `out`, beginning with [`begin_message`].
+    ///
+    /// If the response is too large to copy, appends only its beginning, and returns the rest as *shared parts*: buffers that other streams
+    /// may be sending too. The implementation must keep their memory counted until the next call. Later calls may return further parts of
+    /// the same response, and then append nothing.
+    ///
+    /// The status that ends the stream is returned as an error, even if it is OK.
     fn poll_encode(&mut self, cx: &mut Context<'_>, out: &mut BytesMut) -> Poll<Result<Vec<Bytes>, Status>>;
 }
 
@@ -93,12 +97,14 @@ pub(super) fn serve<M: prost::Message + Default + 'static, R: Replies>(
 
     let usage = call.open.usage.clone();
     let deadline = call.deadline;
+    // A call with an invalid token was admitted as `Caller::invalid()`. The handler rejects its requests.
     let is_refused = call.admitted.as_ref().is_some_and(|admitted| admitted.caller == Caller::invalid());
     let credentials = Credentials { is_refused, address: usage.address, ..Credentials::new(&call.headers, usage.certificate()) };
     let headers = call.headers.clone();
     let in_flight = Arc::new(in_flight);
 
-    // Shared, because the stream stays open and counted after the client has closed its side.
+    // The request stream and the returned future share the call. It must stay counted against the limits even after the client has closed
+    // its side, and the request stream has been dropped.
     let call = Arc::new(tokio::sync::Mutex::new(call));
     let requests = requests(call.clone(), in_flight.clone());
     let mut replies = open(OpenedStream { headers, credentials, account: usage.account.clone(), requests });
@@ -117,7 +123,7 @@ fn is_renewal(in_flight: &InFlight) -> bool {
 
 fn requests<M: prost::Message + Default + 'static>(call: Arc<tokio::sync::Mutex<ServerCall>>, in_flight: Arc<InFlight>) -> Requests<M> {
     let requests = stream::try_unfold((call, in_flight, BytesMut::new()), |(call, in_flight, mut buf)| async move {
-        // The lock is never contended, and must not yield: that would split the responses into small batches.
+        // The lock is never contended. Keep tokio's task budget from making it yield, which would split the responses into small batches.
         let message = tokio::task::coop::unconstrained(call.lock()).await.next_message(&mut buf, &in_flight).await;
         match message {
             Ok(Some(message)) => Ok(Some((M::decode(message).map_err(undecodable)?, (call, in_flight, buf)))),
@@ -146,7 +152,8 @@ async fn send_replies(
             unless_reset(batch, |cx| send.poll_reset(cx)).await?
         };
         let shared_bytes: usize = outcome.iter().flatten().map(Bytes::len).sum();
-        // The shared parts are not charged to this connection, so record that it keeps them in memory.
+        // The shared parts are not charged to this connection, so record that it keeps them in memory. It can then be closed if it stalls
+        // during a shortage.
         let _shared = (shared_bytes > 0).then(|| usage.send_shared());
         let is_full = bytes.len() + shared_bytes >= BATCH_BYTES;
 
@@ -181,7 +188,8 @@ fn next_part(parts: &mut std::vec::IntoIter<Bytes>, usage: &Arc<ConnectionUsage>
     Some(usage.counted(Payload::Message, joined.into()))
 }
 
-/// Encodes the responses that are ready. Returns them, and the rest of the last one or the error that follows them.
+/// Encodes the responses that are ready into one buffer. Also returns what follows that buffer: the shared parts of the last response, if
+/// any, or the status that ends the stream.
 fn poll_batch(replies: &mut dyn Replies, cx: &mut Context<'_>, in_flight: &InFlight) -> Poll<(BytesMut, Result<Vec<Bytes>, Status>)> {
     let mut out = BytesMut::new();
     while out.len() < BATCH_BYTES {

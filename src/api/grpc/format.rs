@@ -28,8 +28,9 @@ const GRPC: HeaderValue = HeaderValue::from_static("application/grpc");
 const GRPC_STATUS: HeaderName = HeaderName::from_static("grpc-status");
 const GRPC_MESSAGE: HeaderName = HeaderName::from_static("grpc-message");
 
-/// glibc always maps a buffer of this capacity, and unmaps it when it is freed. A smaller one may stay with the thread that has encoded it,
-/// so a message beyond [`MAPPED_FROM`] gets this much. The unused part takes no memory.
+/// A message larger than [`MAPPED_FROM`] is encoded into a buffer of at least this capacity. glibc always allocates such a buffer with
+/// `mmap`, and returns it to the system when it is freed, whereas it may keep a smaller one in the encoding thread's arena. The unused part
+/// takes no memory.
 const MAPPED_CAPACITY: usize = 32 << 20;
 const MAPPED_FROM: usize = 4 << 20;
 
@@ -72,7 +73,8 @@ pub(super) async fn gunzip_large(compressed: Bytes, limit: usize, usage: &Connec
         within_limit(message, limit)
     };
 
-    // Wait in a task, because a stream is not polled while its client does not read, and would then keep the permit from all others.
+    // Wait for the permit in a separate task. A stream is not polled while its client does not read, so it could be granted the permit and
+    // never release it.
     let permit = usage.limits.decompression.clone().acquire_owned();
     let task = AbortOnDropHandle::new(tokio::spawn(async move {
         let permit = permit.await;
@@ -90,6 +92,7 @@ fn within_limit(message: Vec<u8>, limit: usize) -> Result<Bytes, Status> {
     Ok(message.into_boxed_slice().into())
 }
 
+/// A gzip decoder, with the facts about its input that select Go's error message.
 struct Gunzip {
     decoder: MultiGzDecoder<Reader<Bytes>>,
     is_empty: bool,

@@ -1,7 +1,8 @@
-//! Reports calls with their clients and keys: slow unary calls to the log, and all calls to a running [sample](crate::telemetry::sampler).
+//! Reports calls with their clients and keys: slow unary calls to the log, and all calls to the [sampler](crate::telemetry::sampler) while
+//! `quorate top` is taking a *sample* of the load.
 //!
-//! A handler consumes its request, so the call keeps the encoded message, which shares its buffer with the request. The message is decoded
-//! again only if the call is reported.
+//! A handler consumes its decoded request, so the call keeps the encoded message for the report. That is cheap, because the two share one
+//! buffer. The message is decoded again only if the call is reported.
 
 use std::any::Any;
 use std::sync::Arc;
@@ -18,12 +19,13 @@ use crate::telemetry::metrics::InFlight;
 use crate::telemetry::sampler::{ClientId, Sampler};
 use crate::util::log_limiter::LogLimiter;
 
-/// The size of a response in bytes, and its count.
+/// The figures that are reported for a response. `size` is in bytes.
 #[derive(Default)]
 pub(crate) struct ResponseStats {
     pub size: usize,
-    /// As in etcd, the keys in the range of a Range, or those that a DeleteRange has deleted; otherwise 0.
+    /// The `response_count` in the log. As in etcd, it is the number of keys in a Range's range, or deleted by a DeleteRange; otherwise 0.
     pub count: i64,
+    /// The number of deleted keys, for samples. Unlike `count`, it includes the deletions of a Txn.
     pub deleted_keys: u64,
 }
 
@@ -91,7 +93,7 @@ impl CallStats {
         }
     }
 
-    /// Adds a load to the running samples, if there are any.
+    /// Adds a call's `load` (its requests, bytes and time) to the running samples, if there are any.
     pub fn sample(&self, call: &ServerCall, in_flight: &InFlight, key: &[u8], load: impl FnOnce() -> Load) {
         if self.is_sampling() {
             self.sampler.record(&client_of(call), in_flight.method(), key, &load());

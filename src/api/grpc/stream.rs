@@ -53,7 +53,8 @@ pub(super) fn serve_responses<Resp: prost::Message + 'static>(
 ) -> CallFuture {
     Box::pin(async move {
         let outcome = call.handle(&in_flight, &handler).await;
-        // A stream may stay open for days, so it keeps only the key of its request.
+        // The load statistics (`quorate top`) report each response under the key that the request names. A stream may stay open for days,
+        // so keep only that key, and free the request.
         let received = call.message.len();
         let key = RequestKeys::decode(in_flight.method(), std::mem::take(&mut call.message)).key.to_vec();
         stats.sample(&call, &in_flight, &key, || Load::of_request(received, 0, in_flight.elapsed()));
@@ -68,8 +69,9 @@ pub(super) fn serve_responses<Resp: prost::Message + 'static>(
         let usage = &call.open.usage;
         let sent = async {
             loop {
+                // Produce a response only if the connection has room for it, that is, if the memory limits allow another unread message.
                 let next = match stall {
-                    // A finite read pins the history, so its wait for room has a timeout. After that wait it is polled until it has
+                    // A finite read holds up compaction, so its wait for room has a timeout. After that wait it is polled until it has
                     // produced a response, whereas `with_room` stops polling whenever the room is gone.
                     Some(stall) => {
                         wait_for_room(&mut send, Payload::Message, stall, usage).await?;
@@ -148,7 +150,8 @@ where
 
                 let response = response.map_err(Into::into)?;
                 send_message(&mut send, response, None, &usage, &in_flight).await?;
-                // Yield now and then, because Raft shares this thread, and nothing above has to wait while requests are buffered.
+                // Yield now and then, because Raft shares this thread. While requests are buffered, none of the awaits above may ever
+                // return `Pending`.
                 tokio::task::coop::consume_budget().await;
             }
             if buf.is_empty() { Ok(()) } else { Err(Status::unknown("unexpected EOF").into()) }

@@ -51,6 +51,7 @@ pub(crate) trait IntoEncoded: Send + 'static {
     /// Bytes of memory that the response holds once encoded.
     fn held_len(&self) -> usize;
 
+    /// The figures for the slow request log and for `quorate top`.
     fn stats(&self) -> ResponseStats;
 }
 
@@ -113,7 +114,8 @@ pub(super) fn serve(mut call: ServerCall, in_flight: InFlight, stats: Arc<CallSt
         if stats.wants(&in_flight) {
             stats.report_unary(&call, &in_flight, outcome.as_ref().map(|response| response.stats()));
         }
-        // A large request may be a Txn of many operations, whose response takes long to encode for its size.
+        // The largest response to encode on this thread. The limit is lower after a large request: that may be a Txn of many operations,
+        // whose response is slow to encode even if it is not very large.
         let inline_max = if call.message.len() > DIRECT_MAX { DIRECT_MAX } else { ENCODE_INLINE_MAX };
         // Free the request, because the client may be slow to read the response.
         call.message = Bytes::new();
@@ -142,6 +144,7 @@ pub(super) fn serve(mut call: ServerCall, in_flight: InFlight, stats: Arc<CallSt
 async fn encode_large(call: &mut ServerCall, response: Box<dyn IntoEncoded>, len: usize, inline_max: usize) -> Result<Encoded, Failure> {
     let usage = call.open.usage.clone();
     if !usage.has_room(Payload::Response) {
+        // The unencoded response takes memory while it waits, so count it.
         let _waiting = usage.account.charge(Buffer::Unencoded, len);
         call.until_reset(pin!(usage.room(Payload::Response))).await?;
     }
@@ -149,7 +152,7 @@ async fn encode_large(call: &mut ServerCall, response: Box<dyn IntoEncoded>, len
         return Ok(response.into_encoded()?);
     }
 
-    // Count the bytes at once, or all waiting responses would find room meanwhile.
+    // Count the bytes before encoding begins. Otherwise all other waiting responses would pass the check above while this one is encoded.
     let _held = usage.hold(Payload::Response, len);
     let encoded = environment::blocking(move || response.into_encoded()).await;
     Ok(encoded.map_err(|err| Status::internal(format!("grpc: failed to encode the response: {err}")))??)

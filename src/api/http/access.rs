@@ -12,7 +12,7 @@ use http::{HeaderMap, HeaderValue, Request};
 pub(crate) struct Access {
     pub origins: Vec<String>,
     pub hosts: Vec<String>,
-    /// Whether requests from web pages are refused, unless `origins` names theirs. `*` and an empty list then allow none.
+    /// If set, a request from a web page is refused unless `origins` names the page's origin. `*` and an empty list then allow no origin.
     pub refuses_pages: bool,
 }
 
@@ -43,7 +43,7 @@ fn allows(list: &[String], item: &str) -> bool {
     list.is_empty() || list.iter().any(|allowed| allowed == "*" || allowed == item)
 }
 
-/// Strips the port from a host, along with the IPv6 brackets that a port requires. Other input is returned unchanged.
+/// Strips the port from `host:port`, and the port and the brackets from `[ipv6]:port`. Other input is returned unchanged.
 fn hostname(host: &str) -> &str {
     match host.rsplit_once(':') {
         Some((name, _)) => match name.strip_prefix('[').map(|name| name.strip_suffix(']')) {

@@ -1,8 +1,8 @@
 //! The timeout of a request message that is still arriving.
 //!
 //! A slow upload must not fail, but its bytes take memory that all clients share. If any byte counted as progress, a client could keep
-//! megabytes for ever with one byte a minute. So the larger a message already is, the more has to arrive: about 400 bytes a second at
-//! 1.5 MiB.
+//! megabytes for ever with one byte a minute. So the larger a message already is, the more must arrive within each timeout: a message that
+//! has reached 1.5 MiB needs about 400 bytes a second.
 
 use std::future::poll_fn;
 use std::pin::pin;

@@ -1,12 +1,15 @@
 //! Responses that clients have not read yet, and the eviction of clients that hold memory without making progress.
 //!
-//! A client may read as slowly as it likes, or pause. Its responses count from when they are encoded until they have left for the socket.
-//! Once unread responses have reached their limit in the pool, each connection gets one unary response at a time, and one message at a time
-//! for all its streams together.
+//! A client may read as slowly as it likes, or pause. Its responses count against the memory pool, which all clients share, from when they
+//! are encoded until they have left for the socket. Once unread responses have reached their limit in the pool, each connection gets one
+//! unary response at a time, and one message at a time for all its streams together.
 //!
-//! While work waits for memory, a connection is *stalled* if the server has waited [`SHORTAGE_TIMEOUT`] for it to read a response or to
-//! send an upload. Stalled connections are closed, the largest first, until they hold less than half of the limit that the work waits for.
-//! Watch events that many streams share count against a stalled connection only if the memory for events has been full for as long.
+//! There is a *shortage* while work waits for memory, or while the memory for responses or for watch events is full. During a shortage, a
+//! connection is *stalled* if the server has waited [`SHORTAGE_TIMEOUT`] for it to read a response or to send a large request. Stalled
+//! connections are closed, the largest first, until together they hold less than half of the limit that was reached.
+//!
+//! Many streams may share one buffer of watch events. Those events count against a stalled connection only once the memory for events has
+//! itself been full for [`SHORTAGE_TIMEOUT`].
 //!
 //! ```text
 //! limit 64 MiB    holds
@@ -18,7 +21,8 @@
 //! # Invariants
 //! - A connection waits here only while it has unread bytes of the same [`Payload`]. So no connection waits for another one's client, and
 //!   no unary call waits for a watch that its client does not read.
-//! - The bytes of a gateway call count for its client's connection, and that is the one that is closed.
+//! - The JSON gateway calls the server over an in-process connection. The bytes of such a call count for the HTTP client's own connection,
+//!   and that is the one that is closed.
 //!
 //! # Caveats
 //! - Streams share their connection's window and socket, so a large transfer on one stream counts as progress for all.
@@ -44,7 +48,7 @@ use crate::util::silence::silence;
 /// are not encoded.
 pub(in crate::api) const HELD_BYTES_MAX: usize = 8 << 20;
 
-/// A client that keeps the server waiting is stalled if it moves fewer than these bytes in this time.
+/// A client that keeps the server waiting is stalled if it transfers fewer than `PROGRESS_BYTES` within `SHORTAGE_TIMEOUT`.
 pub(super) const PROGRESS_BYTES: usize = 1 << 10;
 pub(in crate::api) const SHORTAGE_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -61,7 +65,7 @@ const UNCOUNTED_BYTES_MAX: usize = 4 << 10;
 /// The memory that a queued payload takes besides its bytes.
 const PAYLOAD_OVERHEAD: usize = 256;
 
-/// The kinds of unread bytes, which do not wait for each other.
+/// The two kinds of unread bytes. They are counted separately, so that unread bytes of one kind never hold up the other kind.
 #[derive(Clone, Copy)]
 pub(in crate::api) enum Payload {
     /// The response to a unary call, or a chunk of it.
@@ -88,7 +92,7 @@ pub(super) struct Unread {
     moved: AtomicUsize,
     /// The checks in a row that have found the connection without progress.
     idle_checks: AtomicUsize,
-    /// The streams that send from a buffer of shared events.
+    /// The number of streams that are sending from a buffer of shared watch events.
     shared_sends: AtomicUsize,
 }
 
@@ -130,7 +134,7 @@ impl ConnectionUsage {
             if payload.fills_connection(bytes.load(Ordering::Relaxed)) {
                 released.notified().await;
             } else {
-                // Wake `end_shortages`, which may not know of this shortage: one also begins when the limit shrinks.
+                // Wake `end_shortages`, which may not know of this shortage: a shortage can also begin because the limit has shrunk.
                 self.limits.memory.shortage.notify_waiters();
                 // Poll, because the shortage may end long before this connection releases any bytes.
                 let _ = tokio::time::timeout(SHORTAGE_RECHECK, released.notified()).await;
@@ -174,7 +178,7 @@ impl ConnectionUsage {
         guarded(bytes, held)
     }
 
-    /// Like [`counted`](Self::counted), except for a few bytes on a writable socket.
+    /// Like [`counted`](Self::counted), but a small payload is not counted while the socket is writable.
     pub fn counted_unless_small(self: &Arc<Self>, payload: Payload, bytes: Bytes) -> Bytes {
         if bytes.len() <= UNCOUNTED_BYTES_MAX && !self.is_blocked() { bytes } else { self.counted(payload, bytes) }
     }
@@ -225,13 +229,14 @@ impl Drop for HeldBytes {
 impl Limits {
     /// Reports each lasting shortage, and closes the stalled connections that cause it. Runs until the future is dropped.
     pub(in crate::api) async fn end_shortages(&self) -> Infallible {
-        // Listeners share their limits, and the task of one of them is enough.
+        // Several listeners may share these limits, and each starts this task. Only one needs to run.
         let _only_one = self.shortage_task.lock().await;
         let memory = &self.memory;
         // The number of consecutive checks that have found any shortage, and the number that have found the memory for events full.
         let mut checks = 0;
         let mut event_checks = 0;
         loop {
+            // `limit` is the lowest limit that holds up any work. If there is none, there is no shortage: sleep until one begins.
             let shortage = memory.shortage.notified();
             let Some(limit) = memory.scarcest_limit() else {
                 checks = 0;
@@ -246,10 +251,12 @@ impl Limits {
             stalled.retain(|connection| connection.check_stalled() && !connection.closing.is_cancelled());
             // Act only once the shortage has lasted for `SHORTAGE_TIMEOUT`.
             if checks > STALL_CHECKS {
+                // Log the shortage, and show it in the member's health.
                 memory.pressure.record_wait();
                 let event_bytes = if event_checks > STALL_CHECKS { memory.used(Buffer::Events) } else { 0 };
                 let tolerated = limit / 2;
-                // Memory that connections share is freed only by closing all of them, so count it only if there is enough to matter.
+                // Connections also share JSON that the gateway has not sent yet. Only closing all of them frees it, so count it only if
+                // there is enough to matter.
                 let counts_shared = memory.shared() >= tolerated;
                 let held = |connection: &ConnectionUsage| {
                     let shared = if counts_shared { connection.account.held_shared() } else { 0 };
@@ -265,7 +272,7 @@ impl Limits {
     }
 }
 
-/// Closes stalled connections, until they hold less than `tolerated` bytes.
+/// Closes stalled connections, the largest first, until the remaining ones together hold less than `tolerated` bytes.
 fn close_largest(stalled: &[Arc<ConnectionUsage>], held: impl Fn(&ConnectionUsage) -> usize, tolerated: usize) {
     let mut holders: Vec<_> = stalled.iter().map(|connection| (held(connection), connection)).collect();
     holders.sort_by_key(|(bytes, _)| Reverse(*bytes));

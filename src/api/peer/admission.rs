@@ -1,20 +1,21 @@
-//! Checks a caller's ids, taken from a stream's hello or the headers of a unary call.
+//! Checks a caller's ids, taken from the first message of a peer stream (its *hello*) or from the headers of a unary call.
 //!
 //! A caller is refused if it belongs to another cluster, addresses a different member, or was removed. The status is FAILED_PRECONDITION,
-//! with a message that names both sides. A joining node does not know these ids yet, and calls Members or the standalone service without
-//! them. Bootstrap messages carry no ids either; they are signed.
+//! with a message that names both sides. A joining node does not know these ids yet, so two calls are allowed without them: Members, and
+//! the service with which standalone members find their cluster. The bootstrap messages of embedded nodes (`Say`) carry no ids either; they
+//! are signed instead.
 //!
 //! # Lost data directories
 //! A member that restarts with a different data directory has lost its votes and acknowledged entries, so its vote could elect a leader
-//! that lacks acknowledged writes. Each caller therefore sends the [incarnation](crate::storage::dir) of its directory, and is refused if
-//! the incarnation differs from the one that the caller published earlier. The caller also sends the incarnation that it expects of the
-//! callee, so that a member that lost its data refuses calls itself. An older copy of the same directory is handled by
-//! `member::lost_entries`, and `member::refusals` decides whether a refused member stops.
+//! that lacks acknowledged writes. Each data directory therefore has a random id, its [incarnation](crate::storage::dir), which its member
+//! publishes in a log entry. A caller sends its incarnation, and is refused if that differs from the published one. The caller also sends
+//! the incarnation that it expects of the callee, so that a member that lost its data refuses calls itself. An older copy of the same
+//! directory is handled by `member::lost_entries`, and `member::refusals` decides whether a refused member stops.
 //!
-//! A loss goes undetected if it happens before the other members have applied the entry with the incarnation. A member proposes that entry
-//! as soon as it has caught up, and a member that joins as the third or fifth voter may vote even earlier. A member with such an undetected
-//! loss can rejoin only while the others have a leader without its vote. That leader then reveals any entries that the member had
-//! acknowledged.
+//! A loss goes undetected if it happens before the other members have applied the entry with the incarnation. That window is short, because
+//! a member proposes the entry as soon as it has caught up. However, a member that joins as the third or fifth voter may vote before then.
+//! After an undetected loss, the member can rejoin only once the others have elected a leader without its vote. That leader's messages then
+//! reveal whether the member has lost entries that it had acknowledged.
 
 use http::HeaderMap;
 use tonic::Status;
@@ -36,6 +37,7 @@ pub(super) fn check_certificate(path: &str, headers: &HeaderMap, certificate: Op
     if path == SAY {
         return Ok(());
     }
+    // A port that asks for no certificates has nothing to check.
     let Some(certificate) = certificate else { return Ok(()) };
     match unary::from_headers(headers)? {
         Some(hello) => certificate.check_member(hello.from).map_err(Status::permission_denied),
@@ -59,13 +61,15 @@ pub(super) fn check_headers(ours: &Identity, path: &str, headers: &HeaderMap, me
 /// Checks that the caller is a member of this cluster and is addressing this member.
 pub(super) fn check(ours: &Identity, hello: &Hello, members: &Members) -> Result<(), Status> {
     let Hello { cluster, from, to, from_incarnation, to_incarnation, .. } = *hello;
+    // An incarnation of 0 is unknown, and matches any other.
     let differs = |one: u64, other: u64| one != 0 && other != 0 && one != other;
     let refusal = if cluster != ours.cluster_id {
         format!("member {:x} belongs to cluster {:x}, not to {cluster:x}", ours.member_id, ours.cluster_id)
     } else if to != ours.member_id {
         format!("this is member {:x}, not {to:x}", ours.member_id)
     } else if differs(to_incarnation, ours.incarnation) {
-        // Checked before anything that this member's history says about the caller, because the caller has another history.
+        // The caller expects this member to have another data directory. Check that first: the two members then have different histories,
+        // so this member's records about the caller prove nothing.
         other_data_message(ours.member_id, &ours.name)
     } else if members.is_removed(from) {
         REMOVED.to_owned()

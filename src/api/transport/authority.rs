@@ -1,11 +1,12 @@
 //! Lets h2 accept any `:authority`.
 //!
 //! gRPC libraries put their dial target in this header, such as `#initially=[10.0.0.1:2379]` or the path of a socket. Go serves such
-//! requests, but h2 resets their streams. If a connection's first request has an invalid authority, [`AuthorityFilter`] replaces every
-//! invalid authority on that connection before h2 reads it. Other connections bypass the filter after their first request.
+//! requests, but h2 resets their streams. If a connection's first request has an authority that h2 would reject, [`AuthorityFilter`]
+//! replaces every such authority on that connection before h2 reads it. Other connections bypass the filter after their first request.
 //!
-//! The replacement is a string of `0` characters of the same length. As a result, the HPACK tables of both sides keep the same size, a
-//! later reference to the entry yields the replacement, and the filter needs no table of its own.
+//! The replacement is a string of `0` characters of the same length. HPACK, HTTP/2's header compression, keeps a table of recent fields on
+//! each side. Because the length is unchanged, the two tables keep the same size. A later reference to the entry yields the replacement, so
+//! the filter needs no table of its own.
 //!
 //! # Invariants
 //! - At most one incomplete frame is held back. Anything malformed is passed on unchanged, for h2 to reject.
@@ -87,8 +88,9 @@ fn replace(frame: &[u8]) -> Option<Vec<u8>> {
 
     // Skip fields up to the authority. `at` is the position of its value in the frame.
     let (at, value) = loop {
-        // RFC 7541, section 6: an indexed field, a literal that is indexed, a table size update, and a literal that is not indexed. Only
-        // literals yield a `name_index`, which is 0 if the name follows as a string.
+        // The leading zero bits give the kind of entry (RFC 7541, section 6). In the order of the arms: a reference to the table, a literal
+        // that is added to the table, a table size update, and a literal that is not added. Only literals yield a `name_index`, which is 0
+        // if the name follows as a string.
         let name_index = match fields.first()?.leading_zeros() {
             0 => integer(&mut fields, 7).map(|_| None)?,
             1 => Some(integer(&mut fields, 6)?),
@@ -132,7 +134,7 @@ fn replace(frame: &[u8]) -> Option<Vec<u8>> {
     Some(replaced)
 }
 
-/// Reads an integer that begins in the low `bits` bits of the first byte.
+/// Reads an HPACK integer that begins in the low `bits` bits of the first byte.
 fn integer(bytes: &mut &[u8], bits: u32) -> Option<usize> {
     let most = (1 << bits) - 1;
     let mut value = usize::from(*bytes.split_off_first()?) & most;
@@ -149,6 +151,7 @@ fn integer(bytes: &mut &[u8], bits: u32) -> Option<usize> {
     None
 }
 
+/// Appends the length of an HPACK string. `flag` is `HUFFMAN` or 0.
 fn put_length(out: &mut Vec<u8>, flag: u8, len: usize) {
     out.put_u8(flag | len.min(0x7f) as u8);
     if let Some(rest) = len.checked_sub(0x7f) {

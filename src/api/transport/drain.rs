@@ -1,4 +1,4 @@
-//! Protects the calls in flight while a connection drains.
+//! Protects the calls in flight while an HTTP/2 connection *drains*, that is, closes gracefully.
 //!
 //! A stopping server sends GOAWAY and a ping. After the pong, h2 sends the final GOAWAY and ignores new streams. A client may still open
 //! some, because it may answer the ping before it sends requests that it has already queued. h2 treats a WINDOW_UPDATE for such a stream
@@ -56,6 +56,7 @@ impl DrainFilter {
         }
     }
 
+    /// Inspects the next frame's header, and sets `left` to the frame's size. Leaves `left` at 0 if more bytes are needed first.
     fn begin_frame(&mut self) {
         let Some((head, payload)) = self.input.split_first_chunk_mut::<FRAME_HEAD>() else { return };
         let stream = stream_id(head);
@@ -65,6 +66,7 @@ impl DrainFilter {
             HEADERS if !self.has_pong => self.last_stream = self.last_stream.max(stream),
             PING if payload.len() < SHUTDOWN_PAYLOAD.len() => return,
             PING => self.has_pong |= *flags & ACK != 0 && payload.starts_with(&SHUTDOWN_PAYLOAD),
+            // h2 has ignored this stream. Hide the frame by changing its type.
             WINDOW_UPDATE if self.has_pong && stream > self.last_stream => *kind = IGNORED,
             _ => {}
         }

@@ -27,6 +27,7 @@ static ROUTER: LazyLock<Arc<Router>> = LazyLock::new(|| {
 /// The input is a sequence of frames with short headers: kind, flags, stream and length, one byte each. Kinds of 128 and above start a
 /// call.
 pub fn grpc_frames(mut input: &[u8]) {
+    // Begin with the preface and an empty SETTINGS frame.
     let mut frames = vec![[PREFACE, &b"\0\0\0\x04\0\0\0\0\0"[..]].concat()];
     while let [kind, flags, stream, len, rest @ ..] = input {
         let (body, rest) = rest.split_at(usize::from(*len).min(rest.len()));

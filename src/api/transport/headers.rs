@@ -1,7 +1,7 @@
 //! Accounts for the memory of request headers and frames before the server sees them.
 //!
 //! h2 buffers a request's headers until the request is accepted, and they can be as large as a token that lists all of a user's groups.
-//! [`HeaderMeter`] inspects the incoming bytes to measure them:
+//! [`HeaderMeter`] inspects the incoming bytes to measure each *block*, which is the encoded headers of one request:
 //!
 //! ```text
 //! HEADERS 16 KiB | CONTINUATION 16 KiB | CONTINUATION ..     one block: counted from its first byte
@@ -14,7 +14,8 @@
 //! h2 reads all available data from the socket before it yields a request, and closes the connection if too many frames pile up. The meter
 //! therefore also [pauses](HeaderMeter::is_full) reading until the connection's task has handled the frames read so far.
 //!
-//! The meter tracks the boundaries of frames, so it also holds the [`DrainFilter`], which starts in the middle of the byte stream.
+//! The meter also holds the [`DrainFilter`], which hides some frames from h2 during a graceful shutdown. That filter starts in the middle
+//! of the byte stream, and only the meter knows where the next frame begins.
 //!
 //! # Invariants
 //! - The estimate is released once all received requests have become calls, which count their headers exactly.
@@ -39,7 +40,8 @@ const EXPANSION: usize = 72;
 /// Maximum memory of a block: its bytes in a buffer that has doubled, plus the decoded fields.
 const BLOCK_MAX: usize = 4 * HEADER_LIST_MAX as usize;
 
-/// Reading pauses once a batch reaches this number of frames, or this estimated memory of complete header blocks.
+/// A *batch* is the frames read since the last pause. Reading pauses once a batch reaches this number of frames, or this estimated memory
+/// of complete header blocks.
 const BATCH_FRAMES: usize = 1024;
 const BATCH_BYTES: usize = 4 << 20;
 
@@ -58,7 +60,7 @@ pub(super) struct HeaderMeter {
     waiting: usize,
     /// The number of frames read since reading was last resumed, and the estimated memory of their header blocks.
     batch: (usize, usize),
-    /// Charges the estimate for all these blocks to the pool.
+    /// Charges the memory pool with the estimate for the waiting blocks and the latest one.
     held: Charge,
     /// Whether the header of any frame has arrived.
     pub has_frames: bool,
@@ -84,6 +86,8 @@ impl HeaderMeter {
         }
     }
 
+    /// Measures the next bytes that h2 is about to read.
+    ///
     /// # Errors
     /// If the connection's headers exceed the limit.
     pub fn read(&mut self, mut bytes: &[u8]) -> io::Result<()> {

@@ -4,9 +4,9 @@
 //! answered. Only a call that could wait for ever is cancelled, through [`EndOfInput`]. hyper does not read while it answers, so the
 //! connection's task watches for the end of the input itself.
 //!
-//! Only a write tells a half-closed connection from a disconnect, because a closed socket answers it with a reset. So while such a client
-//! waits for long, it is sent interim responses, which HTTP/1.1 clients skip. If one of them fails, the client has gone, and its request is
-//! dropped.
+//! Only a write can tell a half-closed connection from a disconnect, because a closed socket answers it with a reset. So while a
+//! half-closed client waits for its response, the server *probes* it with interim responses (`100 Continue`), which HTTP/1.1 clients skip.
+//! If a probe fails, the client has gone, and its request is dropped.
 
 use std::convert::Infallible;
 use std::future::poll_fn;
@@ -52,7 +52,7 @@ const PROBE_DELAY: Duration = Duration::from_millis(500);
 struct Shared {
     /// The session that takes over the connection after an upgrade.
     session: OnceLock<Session>,
-    /// Whether the latest response [pins the history](ResponseBody::is_pinned).
+    /// Whether the latest response [pins the history](ResponseBody::is_pinned), that is, holds up compaction until it is sent.
     is_pinned: AtomicBool,
     end_of_input: EndOfInput,
     /// Whether a client that understands interim responses is waiting for the head of a response.
@@ -61,6 +61,7 @@ struct Shared {
 
 /// Serves an HTTP/1 connection until it closes.
 pub(super) async fn serve(io: ConnectionIo, usage: Arc<ConnectionUsage>, app: App, stop: CancellationToken) {
+    // The app can be replaced while the connection is open. If the new one serves no HTTP, the first one's handler stays in use.
     let Some(first) = app.current().http.clone() else { return };
     let is_tls = io.is_tls();
     let io = SharedIo(Arc::new(Mutex::new(io)));
@@ -79,6 +80,7 @@ pub(super) async fn serve(io: ConnectionIo, usage: Arc<ConnectionUsage>, app: Ap
             shared.may_probe.store(request.version() == Version::HTTP_11, Ordering::Relaxed);
             let mut response = http.serve(request, is_tls, &usage).await;
             shared.may_probe.store(false, Ordering::Relaxed);
+            // Count a body against the memory limits until it is sent, unless it is already counted.
             if let ResponseBody::Whole { bytes, held: None } = response.body_mut() {
                 *bytes = usage.counted_unless_small(Payload::Response, std::mem::take(bytes));
             }
@@ -89,6 +91,7 @@ pub(super) async fn serve(io: ConnectionIo, usage: Arc<ConnectionUsage>, app: Ap
             Ok::<_, Infallible>(response)
         }
     });
+    // `is_probe` is unrelated to the probes above: it marks a connection that a full port has admitted for one health check.
     let mut connection = pin!(
         hyper::server::conn::http1::Builder::new()
             .timer(TokioTimer::new())
@@ -134,7 +137,7 @@ pub(super) async fn serve(io: ConnectionIo, usage: Arc<ConnectionUsage>, app: Ap
 /// or a probe does.
 async fn until_broken(io: &SharedIo, shared: &Shared, usage: &ConnectionUsage) -> io::Error {
     match poll_fn(|cx| lock(&io.0).poll_end_of_input(cx)).await {
-        // A TLS client may close its side without announcing it.
+        // `UnexpectedEof` is an ordinary end of input, because a TLS client may close its side without sending `close_notify`.
         Err(err) if err.kind() != io::ErrorKind::UnexpectedEof => return err,
         _ => shared.end_of_input.0.cancel(),
     }

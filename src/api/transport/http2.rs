@@ -7,7 +7,9 @@
 //! Each poll of the task takes several *turns*. A turn accepts the requests that have arrived, starts their calls, and polls the calls in
 //! flight.
 //!
-//! No request is accepted while the socket is full, or the memory for responses is used up (`may_accept`). Reading goes on meanwhile.
+//! To *accept* a request is to take it out of h2. No request is accepted while the socket is full, or while the connection's memory for
+//! responses is used up (see `may_accept`). h2 goes on reading meanwhile, and buffers the requests. A *shortage* is the case in which the
+//! memory pool of all clients is the limit, rather than this connection's own share.
 
 use std::collections::VecDeque;
 use std::future::poll_fn;
@@ -54,8 +56,8 @@ const STREAMS_MAX: u32 = 16_384;
 const SMALL_HEADERS_MAX: usize = 32 << 10;
 const FIELD_BYTES: usize = 72;
 
-/// Maximum streams that a peer may reset before the server has accepted them. The limit allows for all calls of a client timing out at
-/// once. It is exceeded only if the peer stops reading responses; the connection is then closed with ENHANCE_YOUR_CALM.
+/// Maximum streams that a peer may reset before the server has accepted them. The limit is high enough for all calls of a client to time
+/// out at once. It is exceeded only if the peer stops reading responses; the connection is then closed with ENHANCE_YOUR_CALM.
 pub(super) const PENDING_RESETS_MAX: usize = STREAMS_MAX as usize;
 
 /// Maximum streams that the server resets because of peer errors, over the connection's lifetime. Exceeding the limit closes the connection
@@ -67,8 +69,8 @@ const ERROR_RESETS_MAX: usize = STREAMS_MAX as usize;
 const RESETS_REMEMBERED: usize = STREAMS_MAX as usize;
 const RESET_MEMORY: Duration = Duration::from_secs(5);
 
-/// Maximum memory for small DATA frames buffered in h2, at about 256 bytes each. The calls drain these frames after each
-/// [batch](super::headers) of reads, and the limit is enough for several batches. Exceeding the limit closes the connection with
+/// Maximum memory for small DATA frames buffered in h2, at about 256 bytes each. Reading pauses after each [batch](super::headers) of
+/// frames so that the calls can consume them, and the limit is enough for several batches. Exceeding the limit closes the connection with
 /// ENHANCE_YOUR_CALM.
 const SMALL_FRAMES_BYTES_MAX: usize = 4 << 20;
 
@@ -84,13 +86,14 @@ const ACCEPT_BATCH: usize = 256;
 /// Turns that a connection takes before it yields to the other tasks of its thread.
 const TURNS_MAX: usize = 8;
 
-/// How long a connection is busy-polled before its thread sleeps, provided that each request follows the previous response within this
-/// time. Parking and waking a thread costs 50 us or more of latency and CPU on a virtual machine; busy-polling was measured to give a
-/// single client 1.7 times as many gets, at the same CPU per get. For a slower client, the thread sleeps at once. The connections of a
-/// thread take turns, so any number of busy-polled connections keeps only that one thread awake.
+/// How long an idle connection is busy-polled before its thread sleeps. This applies only while each of the client's requests follows the
+/// previous response within this time. Parking and waking a thread costs 50 us or more of latency and CPU on a virtual machine;
+/// busy-polling was measured to give a single client 1.7 times as many gets, at the same CPU per get. For a slower client, the thread
+/// sleeps at once. The connections of a thread take turns, so any number of busy-polled connections keeps only that one thread awake.
 const LINGER: Duration = Duration::from_micros(200);
 
-/// The outcome of a connection. The error has the reason if the server closes it, and none if the socket or the peer has failed.
+/// The outcome of a connection. The error is `Some` reason if the server closes the connection, and `None` if the socket or the peer has
+/// failed.
 type Ended = Result<(), Option<CloseReason>>;
 
 struct Http2Connection {
@@ -102,13 +105,14 @@ struct Http2Connection {
     incoming: VecDeque<(Request<RecvStream>, SendResponse<Bytes>)>,
     /// Counts the bytes that have arrived since the connection stopped accepting requests.
     waiting: Option<Charge>,
+    /// Adapts the flow control windows to the client's large requests.
     windows: Windows,
     app: App,
     usage: Arc<ConnectionUsage>,
     /// Estimates the memory of the headers that h2 has buffered, and pauses reading after each batch of frames until it is resumed.
     meter: SharedMeter,
-    /// Whether the meter has ever counted a header block of this client, which it does above 1 KiB on the wire. Until then, calls are not
-    /// charged for their headers. From then on, [`SMALL_HEADERS_MAX`] decides which limit they are charged to.
+    /// Whether this client has ever sent headers of more than 1 KiB on the wire, the size from which the meter counts them. Until then,
+    /// calls are not charged for their headers. From then on, [`SMALL_HEADERS_MAX`] decides which limit they are charged to.
     has_large_headers: bool,
     /// Whether h2 has yielded all received requests.
     has_accepted_all: bool,
@@ -119,6 +123,7 @@ struct Http2Connection {
     /// Runs while a shortage of memory keeps requests from being accepted.
     shortage_timer: Option<BoxFuture<'static, ()>>,
     stop: Pin<Box<WaitForCancellationFutureOwned>>,
+    /// Whether a graceful shutdown has begun, with a GOAWAY.
     is_draining: bool,
     /// When the connection last made progress.
     idle_since: Instant,
@@ -145,9 +150,10 @@ pub(super) async fn serve(mut io: ConnectionIo, usage: Arc<ConnectionUsage>, app
         .max_send_buffer_size(SEND_BUFFER);
 
     let is_tls = io.is_tls();
-    // A peer in this process cannot vanish silently, and the external connection that it serves has its own timeouts. In a
-    // simulation, pipes stand for sockets.
+    // Only a remote peer needs pings and a preface timeout. A peer on an in-process pipe, such as the JSON gateway, cannot vanish silently,
+    // and the gateway's own client connection has its own timeouts. In a simulation, however, pipes stand for sockets.
     let is_remote = !io.is_pipe() || is_simulated();
+    // From here on, incoming headers are measured, and h2's writes are buffered until this task flushes `out`.
     let meter = io.meter(usage.limits.memory.charge(Part::Headers, 0));
     let out = io.gather();
     let mut handshake = pin!(builder.handshake(io));
@@ -284,9 +290,9 @@ impl Http2Connection {
         if ended.is_ready() { ended } else { self.poll_time(cx) }
     }
 
-    /// Counts the requests that h2 buffers while the peer does not read its responses. Such a peer may keep them there for ever, so they
-    /// are charged like the requests of idle calls, to `Standing::Keys`. When that part of the pool is full, the waiting requests are
-    /// refused, in a way that is safe to retry.
+    /// Charges the memory pool for the requests that h2 buffers while the peer does not read its responses. Such a peer may keep them there
+    /// for ever. They are therefore charged to `Standing::Keys`, the part of the pool that also holds the requests of long-lived calls such
+    /// as watches. When that part is full, the waiting requests are refused, in a way that is safe to retry.
     fn count_waiting_requests(&mut self, cx: &mut Context<'_>) -> Ended {
         let received = self.usage.take_received();
         if self.usage.may_accept() {
@@ -339,9 +345,9 @@ impl Http2Connection {
     /// Alternates between accepting requests and responding to them.
     fn take_turns(&mut self, cx: &mut Context<'_>) -> Poll<Ended> {
         let is_told_to_stop = !self.is_draining && self.stop.as_mut().poll(cx).is_ready();
-        // Start one request first: h2 may refill the socket at once, and no request is accepted while it is full, so small requests would
-        // otherwise wait until the last large response is sent. Start only one per poll, so that a slow reader cannot make the server hold
-        // ever more memory.
+        // Start one waiting request before h2 is polled. h2 may fill the socket again at once, and no request is started while it is full,
+        // so small requests would otherwise wait until the last large response is sent. Start only one per poll, so that a slow reader
+        // cannot make the server hold ever more memory.
         if self.usage.may_accept()
             && let Some(request) = self.incoming.pop_front()
         {
@@ -453,6 +459,8 @@ impl Http2Connection {
             respond.send_reset(Reason::REFUSED_STREAM);
             return done();
         };
+        // Charge the headers: not at all if this client sends only small ones, like a message if they are modest, and otherwise to their
+        // own limit.
         if !self.has_large_headers {
             return self.serve(request, respond, open);
         }
@@ -493,7 +501,7 @@ impl Http2Connection {
         }
     }
 
-    /// Ready when the peer has not completed its preface in time, or is dead.
+    /// Ready with the reason to close the connection, if the peer has not completed its preface in time, or has not answered a ping.
     fn poll_time(&mut self, cx: &mut Context<'_>) -> Poll<Ended> {
         self.preface_timer.take_if(|_| lock(&self.meter).has_frames);
         if self.preface_timer.as_mut().is_some_and(|timer| timer.poll_unpin(cx).is_ready()) {

@@ -51,7 +51,8 @@ impl Keepalive {
     }
 
     fn ping(&mut self, cx: &mut Context<'_>) {
-        // h2 sends a ping only after the previous pong was taken. If that has not arrived, the previous ping stands for this one.
+        // h2 allows a new ping only after the previous pong has been taken. If that pong has not arrived, `send_ping` fails, and the
+        // outstanding ping serves instead.
         let _ = self.pings.poll_pong(cx);
         let _ = self.pings.send_ping(Ping::opaque());
         if self.answer_timer.is_none() {

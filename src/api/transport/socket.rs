@@ -1,4 +1,6 @@
-//! A connection's socket, with write batching.
+//! A connection's socket. It batches writes, and passes HTTP/2 input through three stages before h2 reads it. The *authority filter*
+//! replaces `:authority` values that h2 would reject. The *meter* estimates the memory of request headers. During a graceful shutdown (a
+//! *drain*), the *drain filter* hides frames that would make h2 close the connection early.
 //!
 //! h2 writes each sizeable frame separately. [`WriteBuffer`] collects these writes, and sends them in one system call once the connection's
 //! task can make no more progress ([`WriteBuffer::poll_flush`]):
@@ -34,8 +36,8 @@ use crate::telemetry::metrics::CloseReason;
 use crate::util::sync::lock;
 
 /// Maximum bytes buffered for a single write at the end of a connection's turn. Beyond it, they are sent earlier or wait in h2. The
-/// allocation may be twice as large. A connection whose socket is full keeps its buffer, so the limit is lowered to a quarter of a stream's
-/// window if that is less.
+/// allocation may be twice as large. A connection whose socket is full keeps its buffer, which matters when memory is scarce. The limit is
+/// therefore at most a quarter of a stream's flow control window, which shrinks with the memory pool.
 const GATHER_MAX: usize = 64 << 10;
 
 /// Buffer capacity that is retained after a flush. With a small memory pool, the limit shrinks along with a stream's window.
@@ -122,7 +124,8 @@ pub(super) struct WriteBuffer {
 impl WriteBuffer {
     /// Sends the buffered bytes. Ready once all have been sent.
     pub fn poll_flush(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        // TLS has buffers of its own, so only the count of bytes that have reached the socket shows progress.
+        // TLS has buffers of its own, so a write that it accepts says nothing about the peer. Only bytes that have reached the socket count
+        // as progress.
         if let WriteHalf::Tls(stream) = &self.half {
             let mut stream = lock(stream);
             let before = tls::written(&stream);
@@ -137,8 +140,8 @@ impl WriteBuffer {
         }
 
         while let Some(left) = self.gathered.get(self.sent..).filter(|left| !left.is_empty()) {
-            // Call `try_write` first, because `poll_write` may also be pending when the task has used up its budget, which does not mean
-            // that the socket is full.
+            // Call `try_write` first, because `poll_write` may also be pending when the task has used up tokio's cooperative budget, which
+            // does not mean that the socket is full.
             let write = match &mut self.half {
                 WriteHalf::Tcp(half) => half.try_write(left),
                 WriteHalf::Unix(half) => half.try_write(left),
@@ -206,7 +209,8 @@ fn poll_send(tls: &mut ServerStream, cx: &mut Context<'_>, bytes: &[u8], sent: &
     Pin::new(tls).poll_flush(cx)
 }
 
-/// Records the revocation of the client's certificate, if that is the cause of an error on a TLS stream.
+/// Closes the connection with the reason `Revoked`, if `err` says that the client's certificate is no longer accepted. The TLS stream
+/// reports that as `PermissionDenied`.
 fn close_if_revoked(usage: &ConnectionUsage, err: &io::Error) {
     if err.kind() == io::ErrorKind::PermissionDenied {
         usage.close(CloseReason::Revoked);
@@ -278,6 +282,7 @@ impl ConnectionIo {
 
     /// Starts filtering and measuring the HTTP/2 frames in all subsequent reads.
     pub fn meter(&mut self, held: Charge) -> SharedMeter {
+        // The client on an in-process pipe is this crate's own, and always sends a valid authority.
         self.filter = (!self.is_pipe()).then(AuthorityFilter::new);
         self.meter.insert(Arc::new(Mutex::new(HeaderMeter::new(held)))).clone()
     }
@@ -318,7 +323,7 @@ impl ConnectionIo {
             return Poll::Ready(Ok(()));
         }
 
-        // The reader may be waiting for these bytes.
+        // The input has not ended. Keep the bytes for the next read, and wake the task, because the reader may be waiting for them.
         self.sniffed = Bytes::copy_from_slice(buf.filled());
         cx.waker().wake_by_ref();
         Poll::Pending
@@ -424,6 +429,7 @@ impl AsyncWrite for ConnectionIo {
     }
 
     fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        // While gathering, ignore h2's flushes: the connection's task flushes once it has nothing more to do.
         if self.is_gathering { Poll::Ready(Ok(())) } else { lock(&self.out).poll_flush(cx) }
     }
 

@@ -1,8 +1,8 @@
-//! The flow control windows of an HTTP/2 connection, which make uploads wait.
+//! The flow control windows of an HTTP/2 connection, which limit how much a client may send before the server reads it.
 //!
 //! The server must be able to buffer all that a window lets the client send, so with a small memory pool the windows are narrow. That would
-//! slow a distant client's *uploads*, its large requests. A connection that uploads therefore gets wide windows, which are charged to the
-//! pool. They narrow again when it has stopped uploading, or when any connection's upload has to wait for memory.
+//! slow the large requests, or *uploads*, of a distant client. A connection that uploads therefore gets wide windows, which are charged to
+//! the pool. They narrow again when it has stopped uploading, or when any connection's upload has to wait for memory.
 //!
 //! # Invariants
 //! - The connection's window grows by the bytes that its waiting uploads may fill, so they block neither admitted uploads nor small calls.
@@ -32,9 +32,10 @@ const WIDE_PERIOD: Duration = Duration::from_secs(10);
 pub(super) struct Windows {
     /// Runs while the windows are wide.
     wide: Option<Pin<Box<Sleep>>>,
-    /// Charges the wide windows to the pool. It is kept after they have narrowed while uploads wait, because those may have filled them.
+    /// Charges the wide windows to the pool. If they narrow while this connection's uploads wait for memory, the charge is kept, because
+    /// those uploads may already have filled the wide windows.
     charge: Option<Charge>,
-    /// The bytes of *parked* uploads, which wait for memory, that the connection's window currently allows for.
+    /// The bytes by which the connection's window has been enlarged for *parked* uploads, which are those that wait for memory.
     parked: usize,
 }
 
@@ -43,6 +44,7 @@ impl Windows {
     pub fn adapt(&mut self, conn: &mut h2::server::Connection<ConnectionIo, Bytes>, usage: &ConnectionUsage, cx: &mut Context<'_>) {
         let parked = usage.parked_bytes.load(Relaxed);
         let has_uploaded = usage.has_uploaded.load(Relaxed);
+        // Fast path: no upload has been admitted since the last call, and nothing else has changed.
         if !has_uploaded && self.wide.is_none() && parked == self.parked {
             return;
         }

@@ -1,4 +1,5 @@
-//! Sends a [`LargeRevision`] chunk by chunk: as fragments if its watch allows them, and otherwise as the parts of one message.
+//! Sends a [`LargeRevision`], whose events are too many to encode at once, chunk by chunk. If the watch allows etcd's fragments, each chunk
+//! is a response of its own. Otherwise all chunks are parts of one message.
 
 use std::sync::Arc;
 
@@ -26,7 +27,7 @@ pub(super) enum Output {
 pub(super) struct Sending {
     pub member: Arc<Member>,
     pub account: Account,
-    /// The fields of each message.
+    /// The fields of each message, other than its events.
     pub head: WatchResponse,
     pub allows_fragments: bool,
     /// Whether the stream already holds memory for reads. It must then not wait for more, because such streams would wait for each other.
@@ -42,8 +43,8 @@ impl Sending {
             let mut sizes = EventSizes::default();
             let sizes = member.long_reads.run(move |allowance| unmeasured.measure(&mut sizes, allowance).map(|()| sizes)).await?;
 
-            // Wait for memory once, for all chunks. After the first chunk, a gateway call holds memory for the conversion to JSON, and
-            // other calls wait for that while they hold memory for reads, so waiting again could deadlock.
+            // Reserve memory once, and reuse it for all chunks, because waiting again could deadlock. After the first chunk, a call through
+            // the JSON gateway holds memory for conversions, and other calls wait for that memory while they hold memory for reads.
             let bytes = 2 * (CHUNK_BYTES + sizes.largest);
             let charge = if holds_read_memory { account.charge(Queued::Reads, bytes) } else { account.admit_step(bytes).await? };
             let begin = (member, head, revision, sizes.total, charge);
