@@ -7,7 +7,7 @@
 //! | [`tls`] | certificates and their files |
 //! | [`http2`] | the framing of HTTP/2 |
 //! | [`channel`] | a connection to another member or node: TLS, reconnecting, limits |
-//! | [`peer`] | the transport between members: long-lived streams in three lanes, and unary calls where streams do not pass |
+//! | [`peer`] | the transport between members: three long-lived streams per pair, and unary calls where no stream can be opened |
 
 pub(crate) mod channel;
 #[cfg(feature = "dns")]

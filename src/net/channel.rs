@@ -10,8 +10,8 @@
 //! [`ChannelConnector::connect`] therefore waits for the server's first byte: such failures surface before a request is sent, so the caller
 //! knows that no request was executed.
 //!
-//! Callers extend these channels: the client adds a login and a cluster id, and members add their ids and a [`peer`] channel that
-//! reconnects.
+//! Callers build on these channels. The client adds a login and a cluster id to its calls. Members add their ids, and wrap the channel in a
+//! [`peer`] channel that reconnects.
 
 use std::error::Error;
 use std::io;
@@ -86,7 +86,7 @@ pub(crate) struct ChannelConnector {
 /// Takes the addresses that a lookup has found, and returns those that a channel tries, in order.
 pub(crate) type AddressOrder = Arc<dyn Fn(Vec<IpAddr>) -> Vec<IpAddr> + Send + Sync>;
 
-/// Wraps each new connection to a URL. The test server cuts links with it.
+/// Wraps each new connection to a URL. The test server uses it to cut the connections between members.
 pub(crate) type SocketFilter = Arc<dyn Fn(&Url, Box<dyn ByteStream>) -> Box<dyn ByteStream> + Send + Sync>;
 
 /// Timeout for a TCP connection to a peer port.
@@ -108,13 +108,15 @@ impl ChannelConnector {
         }
     }
 
-    /// Returns a connector that accepts only the member `id`. Has no effect unless certificates contain member ids.
+    /// Returns a connector that accepts only the member `id`. Has no effect unless the cluster has its own CA, whose certificates contain
+    /// member ids.
     pub fn to_member(&self, id: u64) -> ChannelConnector {
         ChannelConnector { tls: self.tls.as_ref().map(|tls| tls.to_member(id)), ..self.clone() }
     }
 
     /// The TLS connector for a URL; `None` for plain text.
     fn tls_for(&self, url: &Url) -> Option<&Connector> {
+        // A node may require TLS even for `http` URLs.
         self.tls.as_ref().filter(|tls| url.is_tls() || tls.is_required())
     }
 
@@ -142,6 +144,7 @@ impl ChannelConnector {
     /// # Errors
     /// The reason why the connection failed. No request has been sent.
     pub fn connect(&self, url: &Url) -> BoxFuture<'static, Result<Channel, String>> {
+        // The connection reports through this channel whether the server's first byte, its *greeting*, looks like HTTP/2.
         let (greeted, mut greeting) = watch::channel(None);
         let endpoint = self.endpoint(url);
         let connector = self.stream_connector(url, greeted);
@@ -161,7 +164,8 @@ impl ChannelConnector {
         self.check(url)?;
         // A socket path is not a valid authority.
         let origin = if url.socket_path().is_some() { "http://localhost".to_owned() } else { url.to_string() };
-        // The connector does the TLS. If the host enables tonic's own, tonic would refuse an `https` endpoint that lacks its settings.
+        // Give tonic an `http` URL, because `StreamConnector` does the TLS. If the host program enables tonic's own TLS feature, tonic
+        // would refuse an `https` endpoint that lacks tonic's TLS settings.
         let endpoint = Endpoint::from_shared(origin.replacen("https://", "http://", 1)).map_err(|err| err.to_string())?;
         let endpoint = endpoint
             .origin(origin.parse::<Uri>().map_err(|err| err.to_string())?)

@@ -4,8 +4,10 @@
 //! file's search domains, timeout and attempts. Dropping a lookup cancels it.
 //!
 //! hickory-resolver implements the protocol, with EDNS and TCP. This module chooses the names and servers to query, because hickory's own
-//! `Resolver` differs from etcd's: it either never gets past a silent server or lets a later server's denial win, it hides a failure behind
-//! the next search domain's denial, and it resolves every loopback address to `localhost`.
+//! `Resolver` differs from etcd's in three ways (a *denial* is a response without records):
+//! - Depending on its settings, it either never gets past a silent server, or lets a later server's denial win.
+//! - If one search domain fails and the next one is denied, it reports the denial, and hides the failure.
+//! - It resolves every loopback address to `localhost`.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -33,8 +35,9 @@ pub(crate) const REFUSED: io::ErrorKind = io::ErrorKind::PermissionDenied;
 /// How long to wait for a name server before also querying the next one.
 const STAGGER: Duration = Duration::from_millis(500);
 
-/// How long a silent name server delays a later server's denial of an address or name. The check of a peer's certificate allows only a few
-/// seconds for the whole search list. The denial of SRV records waits for the timeout of `/etc/resolv.conf`.
+/// How long to wait for a silent name server once a later server has denied an address or a name. It is short because the check of a peer's
+/// certificate allows only a few seconds for the whole search list. Lookups of SRV records instead wait for the timeout in
+/// `/etc/resolv.conf`.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A resolver with a snapshot of the system's name configuration.
@@ -92,6 +95,7 @@ impl Resolver {
     pub fn search_list(&self, name: &str) -> Vec<String> {
         let domains = self.config.get_last_search_or_domain().filter(|domain| !name.ends_with('.') && *domain != ".");
         let mut names: Vec<String> = domains.map(|domain| format!("{name}.{domain}")).collect();
+        // A name with at least `ndots` dots is tried as it is before the search domains, and any other name after them.
         names.insert(if name.matches('.').count() >= self.config.ndots as usize { 0 } else { names.len() }, name.to_owned());
         names
     }
@@ -103,6 +107,7 @@ impl Resolver {
     pub async fn addresses(&self, host: &str) -> io::Result<Vec<IpAddr>> {
         match tokio::join!(self.addresses_in_family(host, true), self.addresses_in_family(host, false)) {
             (Ok(v4), Ok(v6)) => Ok([v4, v6].concat()),
+            // A failure in one family is ignored if the other family has addresses.
             (Ok(found), Err(_)) | (Err(_), Ok(found)) if !found.is_empty() => Ok(found),
             (Err(err), _) | (_, Err(err)) => Err(err),
         }
@@ -113,6 +118,7 @@ impl Resolver {
     /// # Errors
     /// As [`names`](Self::names).
     pub async fn addresses_in_family(&self, host: &str, is_ipv4: bool) -> io::Result<Vec<IpAddr>> {
+        // An IP address, or a name in `/etc/hosts`, needs no query.
         let known = host.parse().map_or_else(|_| self.listed_addresses(host), |ip| vec![ip]);
         if !known.is_empty() {
             return Ok(known.into_iter().filter(|ip| ip.is_ipv4() == is_ipv4).collect());
@@ -156,9 +162,8 @@ impl Resolver {
         })
     }
 
-    /// Queries the servers with staggered starts. Records count as soon as any server returns them. A *denial*, which is a response without
-    /// records, counts only once the servers before it have failed or stayed silent: a public server that is listed second knows nothing of
-    /// a private zone.
+    /// Queries the servers with staggered starts. Records count as soon as any server returns them. A denial counts only once the servers
+    /// before it have failed or stayed silent: a public server that is listed second knows nothing of a private zone.
     async fn query(&self, query: Query) -> io::Result<Vec<Record>> {
         let mut in_flight = FuturesUnordered::new();
         for (turn, &server) in self.servers.iter().enumerate() {

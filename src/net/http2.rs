@@ -13,8 +13,8 @@ pub(crate) const HEADERS: u8 = 1;
 pub(crate) const PING: u8 = 6;
 pub(crate) const ACK: u8 = 1;
 
-/// The largest frame that is accepted: the smallest limit that the protocol allows, and the most that Go's gRPC sends. A frame is processed
-/// only when complete, so this also bounds the memory of an incomplete frame.
+/// The largest frame that is accepted. It is the smallest limit that the protocol allows, and Go's gRPC sends no larger frames. A frame is
+/// processed only when complete, so this also bounds the memory of an incomplete frame.
 pub(crate) const FRAME_MAX: u32 = 16 << 10;
 
 /// Maximum decoded size of one request's headers, as in Go: enough for any token. Larger requests get a 431, and a block many times as

@@ -1,7 +1,8 @@
 //! The transport between members: long-lived streams that carry calls in both directions.
 //!
-//! Each pair of members keeps one stream for each [`Lane`], so votes and heartbeats never queue behind entries or snapshots. Either side
-//! dials a missing stream and both sides use it, so a member that can only dial out still works.
+//! The *link* to a member consists of one stream for each of three kinds of traffic, called [`Lane`]s, so votes and heartbeats never queue
+//! behind entries or snapshots. Either side dials a missing stream and both sides use it, so a member that can only dial out still works. A
+//! stream opens with a *hello* in each direction, which has the sender's ids.
 //!
 //! ```text
 //! a ── control ── b    votes, heartbeats, read confirmations, renewals, pings
@@ -67,8 +68,8 @@ pub(crate) const MESSAGE_BYTES_MAX: usize = 64 << 20;
 /// Lower bound of the ping interval. The interval is half an election timeout or this value, whichever is longer.
 const PING_INTERVAL_MIN: Duration = Duration::from_millis(500);
 
-/// Maximum number of links to callers that are not in this member's membership. A new member is briefly such a caller. Further callers are
-/// refused.
+/// Maximum number of links to callers that this member's membership does not list. A newly added member is such a caller until this member
+/// learns of it. Further callers are refused.
 const UNLISTED_LINKS_MAX: usize = 64;
 
 /// Part of the message with which a second process of a member is refused.
@@ -118,7 +119,8 @@ struct Local {
     counters: Arc<Counters>,
     closed: Arc<ClosedConnections>,
     connector: ChannelConnector,
-    /// Pings are due at multiples of the interval since the epoch, so that they share a wake-up.
+    /// Pings are due at multiples of `ping_interval` since `epoch`, the time at which the transport was created. The pings of all streams
+    /// thus share a wake-up.
     ping_interval: Duration,
     epoch: Instant,
     /// Whether to dial streams; otherwise all calls are unary.
@@ -126,10 +128,10 @@ struct Local {
     handler: OnceLock<Box<dyn Handler>>,
     /// Cancelled when the transport starts. The links wait for that before they dial.
     started: CancellationToken,
-    /// This member's view of its own fitness, which it reports in its pings. Each change also makes every stream recheck that its peer is
-    /// admitted.
+    /// This member's view of its own fitness to lead and to serve clients, which it reports in its pings. Each change also makes every
+    /// stream recheck that its peer is admitted.
     condition: watch::Sender<Condition>,
-    /// Notified when a member becomes connected or is lost.
+    /// Notified when a member becomes connected, or is *lost*: its control stream has closed, and the next dial has failed.
     changes: watch::Sender<()>,
     /// Cancelling `draining` closes the streams gracefully. Cancelling `stop` drops them.
     draining: CancellationToken,
@@ -141,6 +143,7 @@ struct Local {
 impl Local {
     fn hello(&self, to: u64, lane: Lane) -> Hello {
         let Identity { cluster_id: cluster, member_id: from, incarnation: from_incarnation, .. } = self.identity;
+        // An incarnation identifies a data directory; 0 means that it is unknown.
         let to_incarnation = self.handler.get().and_then(|handler| handler.incarnation(to)).unwrap_or(0);
         Hello { cluster, from, to, from_incarnation, to_incarnation, session: self.session, lane: lane.into(), pings_when_idle: true }
     }
@@ -149,7 +152,7 @@ impl Local {
         self.handler.get().map(AsRef::as_ref).ok_or_else(|| Status::unavailable("the member is starting"))
     }
 
-    /// A resolver for one member's names. It keeps their addresses for as long as the name server is down.
+    /// A resolver for one member's names. Its cached addresses never expire, so they outlast an outage of the name server.
     fn resolver(self: &Arc<Self>) -> Resolver {
         let local = self.clone();
         Resolver::new(Duration::MAX, move |lookup| local.spawn(local.draining.clone().run_until_cancelled_owned(lookup).map(drop)))
@@ -283,6 +286,7 @@ impl Transport {
                 certificate.map_or(Ok(()), |certificate| handler.check_certificate(&hello, certificate))?;
                 handler.admit(&hello)?;
                 let link = self.caller_link(hello.from)?;
+                // Refuse the caller if another process with its member id is still running.
                 link.check_session(&hello).await.map(|()| link)
             };
             let is_outbound = false;
@@ -318,20 +322,21 @@ impl Transport {
     pub fn announce(&self, condition: Condition) {
         self.local.condition.send_if_modified(|before| {
             // A notification makes the streams ping at once. A new commit index or size alone can wait for the next regular ping, so copy
-            // these two fields before the comparison.
+            // these two fields first, which leaves them out of the comparison.
             before.committed = condition.committed;
             before.state_bytes = condition.state_bytes;
             std::mem::replace(before, condition) != *before
         });
     }
 
-    /// The announced condition, for the response to a ping without streams.
+    /// The announced condition, encoded. A member without streams pings with a unary call, and gets this in the response.
     pub fn encoded_condition(&self) -> Bytes {
         self.local.condition.borrow().clone().into_sent().encode_to_vec().into()
     }
 
     /// Makes every stream check immediately whether its peer is still admitted.
     pub fn check_admissions(&self) {
+        // Any notification about the condition triggers that check.
         self.local.condition.send_modify(|_| ());
     }
 

@@ -1,7 +1,8 @@
 //! Name lookups for peers and object stores, done in the background. Concurrent connections to a name share one lookup.
 //!
 //! A connection immediately uses the addresses from the last successful lookup, and starts a new lookup for the next connection. A name
-//! server that is slow or down therefore delays only the first connection.
+//! server that is slow or down therefore delays only the first connection, and any that finds its addresses older than the resolver's
+//! maximum age.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -28,7 +29,7 @@ type Lookup = Shared<BoxFuture<'static, Result<Vec<IpAddr>, String>>>;
 #[derive(Clone)]
 pub(crate) struct Resolver {
     spawn: Arc<dyn Fn(BoxFuture<'static, ()>) + Send + Sync>,
-    /// Older addresses are used only if a new lookup fails.
+    /// Addresses older than this are used only if a new lookup fails.
     age_max: Duration,
     hosts: Arc<Mutex<BTreeMap<String, Host>>>,
 }
@@ -36,6 +37,7 @@ pub(crate) struct Resolver {
 struct Host {
     /// The result and the time of the last lookup that succeeded.
     found: Option<(Vec<IpAddr>, Instant)>,
+    /// The latest lookup, which may still be running.
     newest: Lookup,
     /// When the latest lookup finished; `None` while it is running.
     ended: Option<Instant>,

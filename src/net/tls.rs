@@ -1,10 +1,11 @@
 //! TLS: connection admission, and authentication of both sides.
 //!
-//! [`Tls::open`] reads the configured files once, and builds an [`Acceptor`] for the listeners of each plane (client and peer) and a
-//! [`Connector`] for connections to other members. [`connector`] builds a connector for a client, and [`peers`] builds both for a node that
-//! has no member yet. The protocol is implemented by rustls, with *ring* for cryptography: *ring* needs only a C compiler to build, whereas
-//! aws-lc-rs needs CMake and several times the code, for hybrid key exchanges and FIPS, which quorate does not need. Certificates are
-//! verified by Go's rules ([`chain`]), and RustCrypto's crates supply the [algorithms](signature) that *ring* lacks.
+//! [`Tls::open`] reads the configured files once, and builds an [`Acceptor`] for the listeners of each *plane* (client ports or peer
+//! ports), and a [`Connector`] for connections to other members. [`connector`] builds a connector for a client, and [`peers`] builds both
+//! for a node that has no member yet. The protocol is implemented by rustls, with *ring* for cryptography. *ring* needs only a C compiler
+//! to build. The alternative, aws-lc-rs, needs CMake and several times the code, and adds only hybrid key exchanges and FIPS, which quorate
+//! does not need. Certificates are verified by Go's rules ([`chain`]), and RustCrypto's crates supply the [algorithms](signature) that
+//! *ring* lacks.
 //!
 //! ```text
 //! socket -> Acceptor::accept: handshake, in bounded time and number -> client's certificate: CA, names, address -> bytes, parsed only now
@@ -18,7 +19,7 @@
 //! - If a CA is configured, a client completes the handshake only with a certificate that the CA issued, or a certificate that is itself in
 //!   the CA file. Session resumption is disabled: each connection presents its certificate, and is refused if it has since expired or its
 //!   CA was removed.
-//! - A handshake is closed only for the time that it [waits for its client](handshakes), never for the time that it waits for this server.
+//! - A handshake's timeout counts only the time that it [waits for its client](handshakes), never the time that it waits for this server.
 //! - The server side of a handshake runs on the acceptor's own [threads](workers).
 //! - Startup errors name the setting, its file and the problem. Keys never appear in logs or errors.
 //! - Plaintext connections never use this module.
@@ -96,8 +97,8 @@ pub(crate) fn connector_without_verification(names: FileNames, files: &TlsFiles)
     Connector::open(Settings::of_client(names, files, true)?)
 }
 
-/// Like [`connector`], for a proxy. It never presents a certificate with a common name, because the store would take every caller for that
-/// user. If a renewed certificate has a common name, the previous certificate stays in use.
+/// Like [`connector`], for a proxy. It never presents a certificate with a common name, because the cluster would authenticate all of the
+/// proxy's callers as that user. If a renewed certificate has a common name, the previous certificate stays in use.
 ///
 /// # Errors
 /// As [`connector`].
@@ -113,7 +114,7 @@ fn system_certificates() -> Result<Vec<rustls::pki_types::CertificateDer<'static
     let loaded = rustls_native_certs::load_native_certs();
     for error in loaded.errors {
         if let rustls_native_certs::ErrorKind::Io { inner, path } = error.kind {
-            // Only a shortage is passed on. A file that is unreadable for another reason is skipped.
+            // Only a shortage of file descriptors is passed on. A file that is unreadable for another reason is skipped.
             if_usable::<()>(Err(Error::io("read", &path, inner)))?;
         }
     }
@@ -206,7 +207,7 @@ impl Tls {
             }
         }
 
-        // `open_generated` sets up the planes with generated certificates later.
+        // Skip the planes with generated certificates. `open_generated` sets them up later, once the member owns its data directory.
         let mut tls = Tls { client: None, peer: None, connector: None };
         if serves_clients && !clients.is_generated() {
             let check_address = false;

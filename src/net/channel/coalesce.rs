@@ -1,9 +1,9 @@
 //! Write coalescing: small writes to a connection are buffered for one turn of its task, so that related frames are sent in one write.
 //!
 //! A call's headers and its message are two frames. The HTTP/2 client writes them in two turns of its task, because the headers are sent
-//! before the message gets its share of the window. Each write costs a system call, a packet and a wake-up of the receiver, which can only
-//! wait for the second frame. [`CoalescedWrites`] returns `Pending` from the first flush after a write and wakes its task. By the next
-//! poll, all other ready tasks have run, and their frames join the same write, including those of other calls on the connection.
+//! before the message gets its share of the window. Each write costs a system call, a packet and a wake-up of the receiver, which can do
+//! nothing until the second frame arrives. [`CoalescedWrites`] returns `Pending` from the first flush after a write and wakes its task. By
+//! the next poll, all other ready tasks have run, and their frames join the same write, including those of other calls on the connection.
 //!
 //! ```text
 //! write HEADERS, flush (pending) ... write DATA, flush  ->  one write of both
@@ -29,7 +29,7 @@ pub(super) struct CoalescedWrites<S> {
     held: Vec<u8>,
     /// How many of the held bytes were written.
     written: usize,
-    /// Whether the first flush has been requested.
+    /// Whether a flush has already returned `Pending` once for the held bytes, so that the next one writes them.
     flushing: bool,
 }
 

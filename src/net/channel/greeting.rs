@@ -50,7 +50,8 @@ impl GreetingCheck {
     }
 
     /// A server that rejects the connection sends the reason and stops reading. Write errors are therefore ignored until the first read,
-    /// which then fails with that reason or with EOF.
+    /// which then fails with that reason or with EOF. `all` is the result to report in place of an error, as if everything had been
+    /// written.
     fn ignore_before_greeting<T>(&self, written: io::Result<T>, all: T) -> io::Result<T> {
         if self.greeted.is_some() { Ok(written.unwrap_or(all)) } else { written }
     }

@@ -23,15 +23,17 @@ use crate::util::silence::silence;
 /// hyper's own ping timeout cannot be turned off, so it is set to a year.
 pub(super) const HYPER_PING_TIMEOUT: Duration = Duration::from_secs(365 * 24 * 60 * 60);
 
-/// A stream wrapper that fails when the server shows no sign of life although it owes one.
+/// A stream wrapper that fails when the server shows no sign of life although it *owes* one: a ping is unanswered, or the socket is full.
 pub(super) struct LivenessCheck<S> {
     inner: S,
     /// The ping interval and timeout. Without them, nothing is checked.
     keep_alive: Option<(Duration, Duration)>,
+    /// Track the frames in each direction, to spot hyper's pings and the server's pongs.
     sent: FrameScanner,
     received: FrameScanner,
     awaits_pong: bool,
-    /// Whether the last write, and the last flush, had to wait. TLS accepts writes for a while after the socket has filled.
+    /// Whether the last write, and the last flush, had to wait. Both are needed, because TLS accepts writes for a while after the socket
+    /// has filled.
     is_write_blocked: bool,
     is_flush_blocked: bool,
     /// Runs from the moment that the server owes a sign of life, until it shows one.

@@ -1,6 +1,6 @@
 //! A channel to the peer port of another member or node. It connects on first use, and reconnects after a failure.
 //!
-//! It carries the bootstrap messages of nodes, and the unary calls of members that have no stream.
+//! It carries the messages with which nodes bootstrap a cluster, and the calls between two members that cannot open a peer stream.
 //!
 //! ```ignore
 //! let mut peer = PeerChannel::new(connector);

@@ -1,8 +1,8 @@
 //! The URLs at which a member is dialed.
 //!
 //! The URLs come from the newest membership, and each failed dial moves on to the next URL. A member may have moved while there was no
-//! leader to record its new URL, so a hinted URL is tried as well. A wrong hint only wastes an occasional connection, because the handshake
-//! checks the member's id.
+//! leader to record its new URL, so the caller may add a *hint*: a URL that it has learnt in another way, which is tried as well. A wrong
+//! hint only wastes an occasional connection, because the handshake checks the member's id.
 
 #[derive(Default)]
 pub(super) struct Addresses {
@@ -38,7 +38,8 @@ impl Addresses {
         }
     }
 
-    /// Sets the hinted URL. Returns whether the hint is new, in which case it is tried next.
+    /// Sets the hinted URL. Returns whether the hint is new, in which case it is tried next. If the member is not listed, or the URL is
+    /// already one of its own, the hint is cleared instead.
     pub fn hint(&mut self, url: &str) -> bool {
         let hint = (self.is_listed && !self.urls.iter().any(|known| known == url)).then(|| url.to_owned());
         let is_new = hint.is_some() && hint != self.hint;

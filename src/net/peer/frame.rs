@@ -1,4 +1,4 @@
-//! The frames of a stream: a header of 14 bytes, big-endian, and a protobuf message.
+//! The frames of a peer stream: a header of 14 bytes, big-endian, and a protobuf message.
 //!
 //! ```text
 //! length of the message u32 | kind u8 | method u8 | call id u32 | timeout in ms u32 | message
@@ -25,8 +25,8 @@ use crate::proto::stream::Failure;
 
 const HEADER_BYTES: usize = 14;
 
-/// Buffer space reserved for a read. Messages shorter than this are copied out of the buffer, so that a retained key does not pin the whole
-/// buffer.
+/// Buffer space reserved for a read. Messages shorter than this are copied out of the buffer, so that a slice that is kept for long, such
+/// as a stored key, does not keep the whole buffer alive.
 const READ_BYTES: usize = 32 << 10;
 
 pub(crate) mod kind {

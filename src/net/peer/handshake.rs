@@ -1,4 +1,5 @@
-//! Opening a stream: an HTTP/1.1 upgrade on the peer port, over TLS if the URL is `https`, and then a hello in each direction.
+//! Opening a stream: an HTTP/1.1 upgrade on the peer port, over TLS if the URL is `https`, and then a *hello* in each direction. The hello
+//! has the ids of both members, and names the stream's *lane*: control, log or bulk.
 //!
 //! ```text
 //! GET /quorate/stream, Upgrade: quorate-stream/1  ->  101 Switching Protocols, or 404 from a release without streams
@@ -68,7 +69,7 @@ pub(super) async fn dial(local: &Local, resolver: &Resolver, url: &str, to: u64,
     timeout(limit, dialing).await.unwrap_or_else(|_| Err(failed(&format_args!("no connection within {limit:?}"))))
 }
 
-/// Connects and upgrades; `None` if the upgrade fails.
+/// Connects and upgrades. Returns `None` if the connection succeeds but the upgrade fails, so that the caller can try unary calls instead.
 async fn connect(local: &Local, resolver: &Resolver, url: &Url, to: u64) -> io::Result<Option<Box<dyn ByteStream>>> {
     #[cfg(feature = "simulation")]
     if crate::runtime::environment::is_simulated() {
@@ -100,7 +101,8 @@ async fn upgrade(socket: Box<dyn ByteStream>, url: &Url) -> Result<Box<dyn ByteS
     }
 }
 
-/// Responds to the hello of a member that dialed this member. `admit` decides whether the stream is accepted.
+/// Responds to the hello of a member that dialed this member. `admit` decides whether the stream is accepted, and its result is returned
+/// with the connection.
 pub(super) async fn accept<T, F: Future<Output = Result<T, Status>>>(
     mut socket: Box<dyn ByteStream>,
     local: &Local,

@@ -1,7 +1,8 @@
 //! The link to one member: its streams, which the [`dial`] task keeps open.
 //!
-//! A lane has at most two streams, one dialed by each side, and calls use the newer stream. If the member accepts connections but not
-//! streams, the link falls back to [unary] calls, [pings](ping) with those, and periodically retries opening streams.
+//! Calls are divided among three *lanes*: control, log and bulk. A lane has at most two streams, one dialed by each side, and calls use the
+//! newer stream. If the member accepts connections but not streams, the link falls back to [unary] calls, [pings](ping) with those, and
+//! periodically retries opening streams. A *route* is whichever of the two currently carries a lane's calls: a stream or a unary channel.
 //!
 //! A member is *lost* when its control lane has closed and the next dial has failed. When a process dies, the loss is detected within two
 //! round trips.
@@ -71,19 +72,19 @@ struct State {
     error: Option<Status>,
     /// When the last dial failed; `None` if the member has been connected since.
     failed: Option<Instant>,
-    /// When the remote member last dialed this member.
+    /// When the remote member last dialed this member. It is about to dial the other lanes too, so the dialing task holds off briefly.
     accepted: Option<Instant>,
-    /// When the member last made a unary call to this member, or when the link fell back to unary calls, whichever is later.
+    /// When the remote member last made a unary call to this member, or when the link fell back to unary calls, whichever is later.
     called: Option<Instant>,
     /// Whether the control lane has closed since the last dial. If the next dial fails, the member is lost.
     is_suspect: bool,
     /// When the member was lost; `None` if it has been connected since.
     lost: Option<Instant>,
-    /// The member's last report of its fitness.
+    /// The member's last report of its fitness to lead and to serve clients.
     condition: Option<Condition>,
     /// The round trips of the latest unary pings.
     pings: RoundTrips<PING_SAMPLES>,
-    /// Whether the latest unary ping has failed, without a large call to explain that.
+    /// Whether the latest unary ping has failed, although no large call was delaying it.
     has_missed_ping: bool,
     /// When a large unary call to the member last succeeded.
     large_call: Option<Instant>,
@@ -180,7 +181,8 @@ impl Link {
         changed
     }
 
-    /// Closes the link if the membership does not list the member, and only the transport and the dialing task still hold the link.
+    /// Closes the link if the membership does not list the member, and only the transport and the dialing task still hold the link. Returns
+    /// whether it did.
     pub(super) fn close_if_unused(self: &Arc<Self>) -> bool {
         let is_unused = Arc::strong_count(self) <= 2 && !self.is_listed();
         if is_unused {
@@ -191,7 +193,8 @@ impl Link {
 
     // ---- The member's state
 
-    /// Whether the member has a control stream that pings have not shown to be dead, or responded to the last unary probe.
+    /// Whether the member is reachable. That is so if it has a control stream, which pings would close if it were dead. Without streams, it
+    /// is so if the last test call succeeded.
     pub fn is_connected(&self) -> bool {
         lock(&self.state).is_connected()
     }
@@ -205,6 +208,7 @@ impl Link {
     /// Whether recent ping round trips took at least `limit`, and no large transfer explains the delay.
     pub fn is_slower_than(&self, limit: Duration) -> bool {
         let state = lock(&self.state);
+        // Without a control stream, go by the unary pings.
         let Some(round_trip) = state.round_trip() else {
             return state.pings.shortest() >= limit;
         };
@@ -229,6 +233,7 @@ impl Link {
 
     fn set_condition(&self, condition: Condition) {
         let mut state = lock(&self.state);
+        // Ignore a late report from a control stream that is already out of use.
         state.condition = state.stream(Lane::Control).is_some().then_some(condition);
     }
 
@@ -243,11 +248,13 @@ impl Link {
         lock(&self.state).streams.iter().filter_map(|stream| stream.transferred()).any(|at| at.elapsed() < limit)
     }
 
-    /// Records progress of a snapshot, whose calls may be too small or too fast to count as a transfer.
+    /// Records progress of a snapshot as a large transfer. A stream notices a transfer by itself only when a frame arrives in several
+    /// reads, and a snapshot's calls may be too small or too fast for that.
     pub fn record_transfer(&self) {
         lock(&self.state).stream(Lane::Bulk).inspect(|stream| stream.record_transfer());
     }
 
+    /// Tells the local member if `status` is a refusal of its identity, for example because it was removed. Other errors are ignored.
     fn report_refusal(&self, status: &Status) {
         if let (Code::FailedPrecondition, Ok(handler)) = (status.code(), self.local.handler()) {
             handler.refused(self.id, status.message());
@@ -354,9 +361,9 @@ impl Link {
 
     // ---- Streams
 
-    /// Checks that the sender of a hello is the member's only process. A control stream with a different session id leads to an earlier
-    /// process, so that process is called now. Only its response proves that the sender is a copy, and only the end of its stream proves
-    /// that the member has restarted.
+    /// Checks that the sender of a hello is the member's only process. Each process picks a random session id, so a control stream with a
+    /// different id leads to another process of the member. That other process is called now. If it responds, the sender runs on a copy of
+    /// its data directory. If its stream ends, the member has simply restarted. Silence proves neither.
     ///
     /// # Errors
     /// `FailedPrecondition` for a copy; `Unavailable` while neither is proven.
@@ -441,15 +448,16 @@ impl Link {
     }
 
     /// Replaces the streams of these lanes that have received nothing recently. Called when the control lane has timed out, or when the
-    /// member reports that it lacks these lanes. An idle stream would take longer to notice either by itself.
+    /// member reports that it lacks these lanes. In both cases the streams have probably failed, and an idle stream would take longer to
+    /// notice that by itself. A new stream is spared, because the report may predate it.
     fn replace_quiet_streams(&self, lanes: impl IntoIterator<Item = Lane>) {
         let of_lane = |lane| lock(&self.state).streams.iter().filter(|stream| stream.lane() == lane).cloned().collect::<Vec<_>>();
         lanes.into_iter().flat_map(of_lane).filter(|stream| stream.is_quiet() && !stream.is_new()).for_each(|stream| self.replace(&stream));
     }
 
-    /// Replaces all outbound streams, or all inbound ones, if they are silent while a stream dialed in the other direction works, as
-    /// happens behind a one-way firewall. `overdue` is the time by which a ping is late. Nothing is replaced until it exceeds two round
-    /// trips, because a retransmission may take that long.
+    /// Handles a one-way firewall, which blocks the streams that one side has dialed. If all streams in the direction `is_outbound` are
+    /// silent while a stream in the other direction works, replaces the silent ones. `overdue` is the time by which a ping is late. Nothing
+    /// is replaced until it exceeds two round trips, because a retransmission may take that long.
     fn replace_origin_if_blocked(&self, is_outbound: bool, overdue: Duration) {
         let streams = lock(&self.state).streams.clone();
         let (suspects, others): (Vec<_>, Vec<_>) = streams.iter().partition(|stream| stream.is_outbound == is_outbound);

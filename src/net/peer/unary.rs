@@ -1,10 +1,12 @@
 //! Calls as unary gRPC requests, as in `proto/quorate/peer.proto`.
 //!
 //! Unary calls are used for members whose release has no streams, and for members behind a proxy that passes only gRPC. A process that is
-//! not a running member yet uses unary calls too. The ids of a [`Hello`] are sent as headers.
+//! not a running member yet uses unary calls too. A stream would open with a [`Hello`] that has both members' ids; here, each call carries
+//! those ids as headers.
 //!
-//! A member that cannot dial the leader serves no writes or linearizable reads. The leader notices that after 4 s, and 2 s later hands
-//! over to a member that more voters can dial, if there is one.
+//! Unlike a stream, a unary channel carries calls only from the side that dialed it. A member that cannot dial the leader therefore serves
+//! no writes or linearizable reads. The leader notices that after 4 s, and 2 s later hands over to a member that more voters can dial, if
+//! there is one.
 
 use std::time::Duration;
 
@@ -27,7 +29,8 @@ pub(crate) const CLUSTER: &str = "quorate-cluster";
 pub(crate) const FROM: &str = "quorate-from";
 pub(crate) const TO: &str = "quorate-to";
 
-/// The headers with the incarnations of the caller and the called member. Each is sent only if it is known.
+/// The headers with the incarnations of the caller and the called member, which identify their data directories. Each is sent only if it is
+/// known.
 pub(crate) const FROM_INCARNATION: &str = "quorate-from-incarnation";
 pub(crate) const TO_INCARNATION: &str = "quorate-to-incarnation";
 
@@ -101,6 +104,7 @@ pub(super) async fn call_encoded(
         client.ready().await.map_err(|err| Status::unavailable(err.to_string()))?;
         client.unary(request, PathAndQuery::from_static(method.path()), ProstCodec::default()).await
     });
+    // Only `FailedPrecondition`, with which the peer port refuses a caller, proves that the call had no effect.
     response.await.map_err(|status| match status.code() {
         Code::FailedPrecondition => CallError::Unserved(status),
         _ => CallError::Failed(status),

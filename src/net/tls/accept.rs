@@ -45,7 +45,7 @@ const RECHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// The error when a client disconnects during the handshake, as port scanners and load balancers do. Logged only at debug level.
 const CLIENT_CLOSED: &str = "EOF";
 
-/// Performs the TLS handshakes for one plane's listeners. Clones share all state.
+/// Performs the TLS handshakes for the listeners of one *plane*: the client ports, or the peer ports. Clones share all state.
 #[derive(Clone)]
 pub(crate) struct Acceptor(Arc<AcceptorState>);
 
@@ -54,6 +54,7 @@ struct AcceptorState {
     plane: &'static str,
     config: Arc<Watched<ServerSide>>,
     workers: Workers,
+    /// The open connections whose certificates were verified against a CA file. They are verified again when the files change.
     admitted: Arc<Admitted<VerifiedChain>>,
     handshakes: Handshakes,
     /// Set if a client's certificate has to be issued for the address that it connects from.
@@ -71,9 +72,9 @@ struct VerifiedChain {
 }
 
 impl VerifiedChain {
-    /// Verifies the chain again if `verifier` is new, and remembers that verifier. The chain may be valid at either of two times: at the
-    /// handshake, because as in etcd a connection outlives the expiry of its certificate; or now, because a renewed CA may not have been
-    /// valid yet at the handshake.
+    /// Verifies the chain again if `verifier` is new, and remembers that verifier. The chain is accepted if it is valid at the time of the
+    /// handshake, or now. The first is needed because, as in etcd, a connection outlives the expiry of its certificate. The second is
+    /// needed because a renewed CA may not have been valid yet at the handshake.
     fn is_accepted_by(&mut self, verifier: &Arc<ClientVerifier>) -> bool {
         let is_unchanged = Arc::ptr_eq(&std::mem::replace(&mut self.verifier, verifier.clone()), verifier);
         let Some((leaf, intermediates)) = self.certificates.split_first() else { return false };
@@ -174,7 +175,8 @@ impl Acceptor {
         &self.0.workers
     }
 
-    /// Performs the handshake. On failure, logs the error, counts it in `closed`, and returns `None`.
+    /// Performs the handshake. On failure, logs the error, counts it in `closed`, and returns `None`. `free` returns how many more
+    /// connections the port would admit; the timeout is shorter when the port is nearly full.
     pub async fn accept(
         &self,
         stream: Either<TcpStream, UnixStream>,
@@ -213,8 +215,8 @@ impl Acceptor {
         let mut waited = Duration::ZERO;
         handshakes.wait_for_client(&mut waited, free, readable(&stream)).await??;
 
-        // Wait in line for the first answer, which needs a signature. Spend none on a client that has given up meanwhile, or a long queue
-        // would never get shorter.
+        // The server's first answer needs a signature, which is costly, so handshakes wait in line for a *turn* to compute it. Skip a
+        // client that has given up meanwhile, or a long queue would never get shorter.
         let mut turn = handshakes.turn().await;
         if readable(&stream).await?.is_read_closed() {
             return Err(io::Error::from(io::ErrorKind::UnexpectedEof).into());
@@ -261,8 +263,8 @@ impl Acceptor {
         Ok(Box::new(stream))
     }
 
-    /// Registers a client whose handshake has succeeded. Returns its identity, if the cluster has its own CA, and the flag that ends its
-    /// connection when its certificate is no longer accepted.
+    /// Registers a client whose handshake has succeeded. Returns two things: the client's identity, if the cluster has its own CA; and the
+    /// flag that ends the connection once its certificate is no longer accepted.
     async fn admit(
         &self,
         mut certificates: Vec<CertificateDer<'static>>,
@@ -289,7 +291,8 @@ async fn readable(stream: &Either<TcpStream, UnixStream>) -> io::Result<Ready> {
     }
 }
 
-/// A socket that counts the bytes written to it, to detect a peer that does not read.
+/// A socket that counts the bytes written to it, to detect a peer that does not read. It also carries the client's certificate, and fails
+/// all I/O once that is no longer accepted.
 pub(crate) struct CountingSocket {
     stream: Either<TcpStream, UnixStream>,
     written: u64,
@@ -321,8 +324,8 @@ impl AsyncWrite for CountingSocket {
 
     fn poll_write_vectored(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bufs: &[IoSlice<'_>]) -> Poll<io::Result<usize>> {
         self.check_not_revoked()?;
-        // Call `try_write` first, because `poll_write` may also be pending when the task has used up its budget, which does not mean that
-        // the socket is full.
+        // Call `try_write` first, because `poll_write` may also be pending when the task has used up tokio's cooperative budget, which does
+        // not mean that the socket is full.
         let tried = match &self.stream {
             Either::Left(tcp) => tcp.try_write_vectored(bufs),
             Either::Right(unix) => unix.try_write_vectored(bufs),

@@ -1,4 +1,4 @@
-//! The open connections of clients with a certificate, so that a connection can be ended when the trust behind it ends.
+//! The open connections of clients with a certificate, so that a connection can be closed once its certificate is no longer trusted.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, Weak};
@@ -28,7 +28,7 @@ impl Flag {
     }
 }
 
-/// For each connection, the grounds `T` on which it was admitted.
+/// The open connections. Each has its *grounds* `T`: the facts about its certificate that are needed to check it again.
 pub(super) struct Admitted<T>(Mutex<Vec<(T, Weak<Flag>)>>);
 
 impl<T> Default for Admitted<T> {
@@ -42,6 +42,7 @@ impl<T> Admitted<T> {
     pub fn add(&self, grounds: T) -> RevokedFlag {
         let flag = RevokedFlag::default();
         let mut all = lock(&self.0);
+        // Remove closed connections only when the vector would otherwise grow, which amortizes the cost.
         if all.len() == all.capacity() {
             all.retain(|(_, flag)| flag.strong_count() > 0);
         }

@@ -19,10 +19,12 @@ pub(super) fn common_name(der: &[u8]) -> Option<String> {
     parse(der)?.subject().iter_common_name().filter_map(text).last()
 }
 
-/// The end of the common name of read-only credentials. Releases that would not enforce it cannot read such a name, and refuse it.
+/// The end of the common name of read-only credentials. Earlier releases would not enforce the restriction, but they cannot parse a name
+/// with this suffix, and so refuse the certificate.
 pub(super) const READ_ONLY_SUFFIX: &str = " read-only";
 
-/// The identity that a [node's certificate](super::node) claims.
+/// The identity that a [node's certificate](super::node) claims: the node id is its common name, and the member id its organizational unit,
+/// both in hexadecimal. Nothing is verified here, so `is_certified` is false.
 pub(super) fn node_fields(der: &[u8]) -> Option<NodeIdentity> {
     let certificate = parse(der)?;
     let name = certificate.subject().iter_common_name().filter_map(text).last()?;

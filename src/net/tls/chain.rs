@@ -1,14 +1,16 @@
 //! Verifies a certificate's chain by the rules of Go's `crypto/x509`, which etcd uses.
 //!
-//! webpki, which rustls uses, is not enough. It follows the rules of the public web, and refuses certificates that private CAs commonly
-//! issue and etcd accepts: those of version 1, leaves marked as a CA, certificates for any purpose, and critical policies. Nor does it
-//! check a trusted certificate's validity or its right to sign. Here `x509-validator` only builds the chains, and [`GoRules`] checks each.
+//! webpki, which rustls uses, is not enough. It follows the rules of the public web, and refuses several kinds of certificates that private
+//! CAs commonly issue and etcd accepts: version 1 certificates, leaves that are marked as a CA, certificates for any purpose, and
+//! certificates with a critical policies extension. Nor does it check a trusted certificate's validity or its right to sign. Here
+//! `x509-validator` only builds the chains, and [`GoRules`] checks each.
 //!
 //! # Invariants
 //! - Only a CA may sign certificates. A trusted version 1 certificate counts as a CA. A certificate that is itself trusted needs no issuer.
 //! - Every certificate in a chain, including the trusted certificate, must be within its validity period and allow the requested purpose.
 //! - An extension that restricts a certificate is enforced in full, or the chain is refused.
-//! - A verification checks at most [`SIGNATURES_MAX`] signatures, and none by a presented key that is oversized.
+//! - A verification checks at most [`SIGNATURES_MAX`] signatures. A chain that presents an oversized RSA key is refused before any
+//!   signature is checked.
 //! - Certificates must be strict DER, and may have only the critical extensions that Go knows.
 
 use std::cell::Cell;
@@ -49,7 +51,7 @@ const UNDERSTOOD: [Oid<'static>; 10] = [
     oids::OID_X509_EXT_INHIBIT_ANY_POLICY,
 ];
 
-/// The understood extensions that are not taken from `x509-parser`, which refuses some forms that Go accepts.
+/// The understood extensions for which `x509-parser`'s result is not used, because it refuses some forms that Go accepts.
 const UNPARSED: [Oid<'static>; 2] = [oids::OID_X509_EXT_NAME_CONSTRAINTS, oids::OID_X509_EXT_CRL_DISTRIBUTION_POINTS];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -85,7 +87,8 @@ impl TrustedCertificates {
         self.by_subject.keys().map(Vec::as_slice)
     }
 
-    /// Parses the certificates that can end a chain: the leaf itself, or the issuer of a presented certificate.
+    /// Parses the trusted certificates that could end a chain: those with the subject of the leaf itself, or of the issuer of a presented
+    /// certificate.
     pub fn candidates(&self, leaf: &X509Certificate<'_>, intermediates: &[X509Certificate<'_>]) -> Vec<X509Certificate<'_>> {
         let mut subjects = BTreeSet::from([leaf.subject().as_raw(), leaf.issuer().as_raw()]);
         subjects.extend(intermediates.iter().map(|certificate| certificate.issuer().as_raw()));
@@ -125,7 +128,7 @@ impl TrustedCertificates {
     }
 }
 
-/// Whether a certificate is [encoded correctly](encoding), and `x509-parser` has read the extensions that the rules take from it.
+/// Whether a certificate is [encoded correctly](encoding), and `x509-parser` could parse all the extensions for which the rules rely on it.
 fn is_readable(certificate: &X509Certificate<'_>) -> bool {
     let mut enforced =
         certificate.iter_extensions().filter(|extension| UNDERSTOOD.contains(&extension.oid) && !UNPARSED.contains(&extension.oid));
@@ -180,6 +183,7 @@ impl GoRules<'_> {
         }
         for (at, certificate) in chain.iter().enumerate() {
             check_validity(certificate, self.now)?;
+            // Every certificate but the leaf is an issuer, and the last one is the trusted one.
             if let Some(below) = at.checked_sub(1) {
                 check_issuer(certificate, below, at + 1 == chain.len())?;
             }
@@ -214,6 +218,7 @@ fn check_validity(certificate: &X509Certificate<'_>, now: UnixTime) -> Result<()
 fn check_issuer(certificate: &X509Certificate<'_>, intermediates: usize, is_trusted: bool) -> Result<(), CertificateError> {
     let constraints = certificate.basic_constraints().map_err(|_| CertificateError::BadEncoding)?.map(|extension| extension.value);
     let usage = certificate.key_usage().map_err(|_| CertificateError::BadEncoding)?.map(|extension| extension.value);
+    // Certificates before version 3 have no basic constraints. Such a certificate counts as a CA only if it is trusted.
     let is_ca = constraints.map_or(is_trusted && certificate.version() != X509Version::V3, |constraints| constraints.ca);
     if !is_ca || usage.is_some_and(|usage| usage.flags != 0 && !usage.key_cert_sign()) {
         return Err(refused(&format!("{} is not authorized to sign other certificates", certificate.subject())));

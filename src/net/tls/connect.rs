@@ -41,7 +41,7 @@ impl Connector {
         self.config.current().await.expiries.clone()
     }
 
-    /// Whether `http` URLs are dialed with TLS too.
+    /// Whether TLS is required for all connections, so that even `http` URLs are dialed with it.
     pub fn is_required(&self) -> bool {
         self.node.as_ref().is_some_and(NodeTls::is_required)
     }

@@ -29,7 +29,8 @@ pub(super) fn check_names(chain: &[&X509Certificate<'_>]) -> Result<(), String> 
             }
             let [permitted, excluded] = lists.map(|list| list.into_iter().flatten().collect::<Vec<_>>());
             for name in &below {
-                // A name must match one of the permitted bases of its own kind, unless there are none. It must match no excluded base.
+                // Each constraint has a *base*, such as a domain or a network, and covers the *subtree* of names within it. A name must
+                // match one of the permitted bases of its own kind, unless there are none. It must match no excluded base.
                 let of_kind: Vec<bool> = permitted.iter().filter_map(|base| is_within(name, base, false)).collect();
                 let is_permitted = of_kind.is_empty() || of_kind.contains(&true);
                 let is_excluded = excluded.iter().any(|base| is_within(name, base, true) == Some(true));
@@ -41,6 +42,7 @@ pub(super) fn check_names(chain: &[&X509Certificate<'_>]) -> Result<(), String> 
 
         if let Some(extension) = certificate.subject_alternative_name().map_err(|err| err.to_string())? {
             let names = &extension.value.general_names;
+            // Refuse a malformed name, and a critical extension that has only kinds of names that are not enforced.
             if names.iter().any(|name| matches!(name, GeneralName::Invalid(..))) || (extension.critical && !names.iter().any(is_enforced)) {
                 return Err("unhandled subject alternative name".into());
             }
@@ -114,6 +116,8 @@ pub(super) fn check_policies(chain: &[&X509Certificate<'_>]) -> Result<(), Strin
     let mut until_no_mapping = u32::MAX;
     // Skip the trusted certificate, which is exempt from policy processing.
     for (at, certificate) in chain.iter().enumerate().rev().skip(1) {
+        // RFC 5280 exempts a CA certificate that its own subject has issued, as in a key rollover, from the countdowns. Index 0 is the
+        // leaf.
         let is_self_issued = at > 0 && certificate.issuer().as_raw() == certificate.subject().as_raw();
 
         // Keep those of this certificate's policies that the certificates above it allow. Its `anyPolicy` keeps all that they allow.

@@ -1,7 +1,7 @@
 //! The encoding of a certificate, checked as strictly as Go checks it.
 //!
-//! `x509-parser` is built to display certificates: it skips the parts that it cannot read, and ignores many tags. A verifier must not, so
-//! [`is_well_formed`] first compares the DER with a grammar. A certificate that passes is read in full.
+//! `x509-parser` is built to display certificates: it skips the parts that it cannot read, and ignores many tags. A verifier must not be so
+//! lenient, so [`is_well_formed`] first compares the DER with a grammar. A certificate that passes is read in full.
 //!
 //! Unlike Go, the grammar refuses trailing data in the extensions that restrict a certificate. It accepts a negative serial number, as
 //! etcd 3.5 does.
@@ -16,14 +16,14 @@ use super::signature::KeyKind;
 const SEQUENCE: u8 = 0x30;
 const SET: u8 = 0x31;
 
-/// The tags of the kinds of names that are enforced.
+/// The tags of the kinds of names for which a CA's name constraints are enforced.
 const EMAIL: u8 = 0x81;
 const DNS: u8 = 0x82;
 const URI: u8 = 0x86;
 const IP: u8 = 0x87;
 
-/// A part of a grammar for DER. Each `u8` is the tag that an element must have. In the grammars below, which follow RFC 5280, tags from
-/// 0x80 and from 0xa0 are its context-specific `[0]`, `[1]` and so on, primitive and constructed respectively.
+/// A part of a grammar for DER. Each `u8` is the tag that an element must have. The grammars below follow RFC 5280. Its context-specific
+/// tags `[0]`, `[1]` and so on are 0x80, 0x81, ... for primitive elements, and 0xa0, 0xa1, ... for constructed ones.
 enum Shape {
     /// An element whose content passes a test.
     Value(u8, fn(&[u8]) -> bool),
@@ -94,6 +94,7 @@ const ALTERNATIVE_NAME: Shape = OneOf(&[
     OTHER_NAME,
 ]);
 
+/// The domain, mailbox or network that one name constraint permits or excludes.
 const SUBTREE_BASE: Shape = OneOf(&[
     Value(EMAIL, |bytes| if bytes.contains(&b'@') { is_mailbox(ascii(bytes)) } else { is_domain_constraint(bytes) }),
     Value(DNS, is_domain_constraint),
@@ -129,6 +130,7 @@ impl Shape {
         self.consume(&mut der) && der.is_empty()
     }
 
+    /// Advances `der` past one occurrence of this shape. Returns whether it matched.
     fn consume(&self, der: &mut &[u8]) -> bool {
         match self {
             Rest => {
@@ -168,7 +170,7 @@ fn next_element<'a>(der: &mut &'a [u8]) -> Option<(u8, &'a [u8])> {
         [tag, length @ 0..=0x7f, ref rest @ ..] => (tag, u16::from(length), rest),
         [tag, 0x81, length @ 0x80..=0xff, ref rest @ ..] => (tag, u16::from(length), rest),
         [tag, 0x82, high @ 1..=0xff, low, ref rest @ ..] => (tag, u16::from_be_bytes([high, low]), rest),
-        // rustls limits a handshake message to 64 KiB.
+        // Longer lengths need no support, because rustls limits a handshake message to 64 KiB.
         _ => return None,
     };
     let (content, rest) = rest.split_at_checked(length.into())?;
@@ -240,7 +242,8 @@ pub(super) fn is_well_formed(certificate: &X509Certificate<'_>) -> bool {
         && certificate.iter_extensions().all(is_well_formed_extension)
 }
 
-/// Whether the signature's algorithm is the one in the signed part.
+/// Whether the certificate's two copies of the signature algorithm are equal. One is the first SEQUENCE inside the signed part, and the
+/// other follows that part.
 fn has_one_algorithm(certificate: &[u8]) -> bool {
     let mut parts = children(certificate);
     let signed = parts.next().and_then(|(_, fields)| elements(fields).find(|(tag, _)| *tag == SEQUENCE));
@@ -260,7 +263,7 @@ fn has_well_formed_key(certificate: &X509Certificate<'_>) -> bool {
         Some(KeyKind::Ed25519) => parameters.is_none() && bytes.len() == 32,
         // The parameters must be the OID of a curve, and the point must not be compressed.
         Some(_) => parameters.is_some_and(|(tag, _)| tag == 6) && bytes.first() == Some(&4),
-        // No signature by such a key is accepted.
+        // The kind of key is not supported. It need not be checked, because no signature by it is accepted.
         None => true,
     }
 }
@@ -284,6 +287,7 @@ fn is_well_formed_extension(extension: &X509Extension<'_>) -> bool {
 
 /// The permitted and the excluded names of well-formed name constraints. `None` stands for a kind of name that is not enforced.
 pub(super) fn name_constraints(value: &[u8]) -> [Vec<Option<GeneralName<'_>>>; 2] {
+    // These are the tags of `permittedSubtrees` and `excludedSubtrees`.
     [0xa0, 0xa1].map(|list| {
         let subtrees = children(value).filter(|(tag, _)| *tag == list).flat_map(|(_, subtrees)| elements(subtrees));
         let bases = subtrees.map(|(_, subtree)| match elements(subtree).next()? {

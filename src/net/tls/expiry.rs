@@ -3,7 +3,8 @@
 //!
 //! # Invariants
 //! - The report is about the loaded certificates, not the files. If a renewed file cannot be loaded, the warning stays.
-//! - An old CA beside its successor, or beside the issuer of this process's certificate, is not reported.
+//! - A CA file may hold several CAs. An old one is not reported if the file also has its replacement, or has the CA that issued this
+//!   process's certificate.
 //! - The files for peers are not reported while no peer URL has TLS.
 
 use std::convert::Infallible;
@@ -35,6 +36,7 @@ impl Tls {
     /// Passes the current expiries to `report`, and logs each new warning. The connector counts only while `uses_connector` returns true.
     /// Runs until the future is dropped.
     pub async fn follow_expiry(&self, uses_connector: impl Fn() -> bool, report: impl Fn(Vec<Expiry>)) -> Infallible {
+        // No certificate comes from a file, so there is nothing to follow.
         if self.expiries(true).await.is_empty() {
             return std::future::pending().await;
         }

@@ -15,8 +15,9 @@ const EXTENSIONS: [u64; 12] = [14, 15, 17, 19, 30, 31, 32, 33, 35, 36, 37, 54];
 /// The keys of the root, the intermediate and the leaf.
 static KEYS: LazyLock<[KeyPair; 3]> = LazyLock::new(|| [(); 3].map(|()| KeyPair::generate().expect("a key can be generated")));
 
-/// The input is a list of records: a byte that selects a certificate and an extension or an edit, a length, and that many bytes.
-/// Extensions are signed, so they reach the rules. Edits are made after signing, so they must not yield another valid leaf.
+/// The input is a list of records: a byte that selects a certificate and an extension or an edit, a length, and that many bytes. Extensions
+/// are added before signing, so the chain's signatures stay valid and the rules for extensions are exercised. Edits are made after signing,
+/// so they must not yield another valid leaf.
 pub fn certificate_chain(mut input: &[u8]) {
     let mut params = ["root", "intermediate", "leaf"].map(|name| {
         let mut params = CertificateParams::default();

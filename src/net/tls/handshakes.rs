@@ -1,7 +1,8 @@
 //! The limits on the handshakes of one acceptor.
 //!
 //! A handshake alternates between waiting for its client and waiting for the acceptor's [threads](super::workers). Only the wait for the
-//! client counts towards its timeout, so a crowd that reconnects at once is served in order, however long that takes.
+//! client counts towards its timeout, so many clients that reconnect at once are served in order, however long that takes. The diagram
+//! shows which phases count; a *turn* is a place in the threads' queue.
 //!
 //! ```text
 //! the client's hello -> a turn -> our answer -> the client's certificate -> its verification
@@ -21,8 +22,9 @@ use crate::util::stopwatch::{LAP_MAX, Stopwatch};
 /// How long a handshake may wait for its client in total. Beyond it the connection is closed.
 pub(super) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// While more than [`WAITING_MAX`] handshakes wait for their clients, or more than the port has free places, the timeout is
-/// [`CROWDED_TIMEOUT`]. Callers that never finish then give up their connections sooner, so that they do not lock others out.
+/// While more than [`WAITING_MAX`] handshakes wait for their clients, or more than the number of further connections that the port would
+/// admit, the timeout is [`CROWDED_TIMEOUT`]. Callers that never finish then give up their connections sooner, so that they do not lock
+/// others out.
 pub(super) const WAITING_MAX: usize = 512;
 const CROWDED_TIMEOUT: Duration = Duration::from_secs(3);
 

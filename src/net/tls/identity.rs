@@ -33,7 +33,8 @@ impl ClientCertificate {
         self.node.as_ref().is_some_and(|node| node.is_read_only)
     }
 
-    /// Checks that the client may act as a member. Certificates from files are not bound to members.
+    /// Checks that the client may act as a member. Only the cluster's own CA binds certificates to members, so a certificate from a file
+    /// always passes.
     ///
     /// # Errors
     /// The reason for the refusal.
@@ -47,13 +48,14 @@ impl ClientCertificate {
     }
 }
 
-/// A node's trust settings: the trusted CAs, the removed nodes and the pinned keys.
+/// A node's trust settings: the trusted CAs, the removed nodes, and the keys that are *pinned*, that is, bound to a node id.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Trust {
     /// CA certificates, in DER.
     pub authorities: Vec<Vec<u8>>,
     pub removed: std::collections::BTreeSet<u128>,
-    /// The public keys of nodes whose ids are not derived from their keys.
+    /// The pinned public keys, by node id. Most ids are a hash of the node's key, and need no pin. A node that was created without TLS has
+    /// a random id instead.
     pub pins: std::collections::BTreeMap<u128, Vec<u8>>,
 }
 

@@ -86,6 +86,7 @@ impl CertificateKey {
     /// valid key.
     pub fn parse(der: &[u8], kind: KeyKind, public: &SubjectPublicKeyInfo<'_>) -> Option<CertificateKey> {
         let public = &*public.subject_public_key.data;
+        // The private number of an elliptic curve key, padded with zeros to the curve's `len` bytes.
         let scalar = |len: usize| {
             let number = significant(curve_key(der)?.0);
             Some([&vec![0; len.checked_sub(number.len())?][..], number].concat())
@@ -112,6 +113,7 @@ impl CertificateKey {
 
 impl SigningKey for CertificateKey {
     fn choose_scheme(&self, offered: &[SignatureScheme]) -> Option<Box<dyn Signer>> {
+        // A curve has exactly one algorithm. An RSA key, for which `algorithm()` is `None`, can use PSS or PKCS #1.
         let fits =
             |algorithm| self.kind.algorithm().map_or(matches!(algorithm, Algorithm::Pss(_) | Algorithm::Pkcs1(_)), |own| own == algorithm);
         let (scheme, algorithm) = SCHEMES.into_iter().find(|(scheme, algorithm)| fits(*algorithm) && offered.contains(scheme))?;

@@ -20,6 +20,7 @@ pub(super) fn is_network(bytes: &[u8]) -> bool {
 
 /// Whether a text is a URI or a relative reference.
 pub(super) fn is_uri(uri: &str) -> bool {
+    // The URI without its query and its fragment.
     let hierarchy = uri.split(['?', '#']).next().unwrap_or_default();
     let (scheme, rest) = match hierarchy.split_once(':') {
         Some((scheme, rest)) if !scheme.contains('/') => (Some(scheme), rest),

@@ -1,5 +1,8 @@
 //! TLS for nodes whose cluster has its own CA. A certificate names a node's id, and is valid at any address.
 //!
+//! A node that has no certificate from the CA yet can still exchange *sealed* messages, with which nodes form a cluster and ask for
+//! certificates. They are authenticated with the token that all nodes share.
+//!
 //! | connection | the other side needs |
 //! |---|---|
 //! | sealed messages, at the peer port | a certificate for its own id, even self-signed; the seal (an HMAC) proves it knows the token |
@@ -9,8 +12,10 @@
 //! The embedded mode supplies the [`Trust`] and this node's certificate, and replaces both while the node runs.
 //!
 //! Each sealed message names its sender's key, so a message that arrives over a connection with another key is refused. A sealed message
-//! has 256 KiB at most, and on a server its connection counts against limits that are separate from Raft's. A node that was created without
-//! TLS keeps its random id. The cluster *pins* to that id the first key that the node presents together with the token.
+//! has 256 KiB at most, and on a server its connection counts against limits that are separate from Raft's.
+//!
+//! A node's id is normally derived from its key. A node that was created without TLS keeps its random id instead. The cluster *pins* to
+//! that id the first key that the node presents together with the token.
 //!
 //! # Invariants
 //! - A certificate must contain its node's key, regardless of who signed it. The node id is either [derived](authority) from that key or
@@ -57,7 +62,7 @@ struct Shared {
     admitted: Admitted<Grounds>,
 }
 
-/// The certificate with which a connection was accepted.
+/// The facts about an accepted connection's certificate that are needed to check it again: its node, its CA and its expiry.
 struct Grounds {
     node: u128,
     authority: Vec<u8>,
@@ -124,8 +129,8 @@ impl NodeTls {
     }
 
     pub fn set_trust(&self, mut trust: Trust) {
-        // An empty list keeps the current CAs. A client that is being promoted knows no CA until it has fetched their keys, and its local
-        // endpoint must keep accepting certificates meanwhile.
+        // An empty list keeps the current CAs. A client node that is being promoted to a server knows no CA until it has fetched the CAs'
+        // keys. The etcd endpoint that it serves on its own machine must keep accepting certificates meanwhile.
         if trust.authorities.is_empty() {
             trust.authorities.clone_from(&read(&self.0.state).trust.authorities);
         }
@@ -134,14 +139,16 @@ impl NodeTls {
         }
         let mut roots = RootCertStore::empty();
         roots.add_parsable_certificates(trust.authorities.iter().map(|der| CertificateDer::from(&der[..])));
+        // Building the verifier fails if there is no CA.
         let chain = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), self.0.provider.clone()).build().ok();
         let mut state = write(&self.0.state);
         state.trust = trust;
         state.chain = chain;
     }
 
-    /// Ends the accepted connections of removed nodes, and those whose CA is retired or whose certificate has expired. A node that
-    /// `knows_token` keeps its connections through a rotation and a renewal, because it would get a new certificate anyway.
+    /// Ends the accepted connections of removed nodes, and those whose CA is retired or whose certificate has expired. `knows_token` says
+    /// whether a node has the cluster's token. Unless such a node was removed, it keeps its connections when the CA is rotated or its
+    /// certificate expires, because it would get a new certificate anyway.
     pub fn revoke_untrusted(&self, knows_token: impl Fn(u128) -> bool) {
         let authorities = read(&self.0.state).trust.authorities.clone();
         let now = SystemTime::now();

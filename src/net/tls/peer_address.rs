@@ -65,7 +65,8 @@ impl PeerAddresses {
             return Err(format!("x509: certificate is valid for {}, not {ip}", valid.join(", ")));
         }
 
-        // An earlier match still counts unless DNS denies it, so that an outage of DNS does not lock peers out.
+        // An earlier match still counts unless DNS answers that it no longer holds. A timeout or an error keeps it, so that an outage of
+        // DNS does not lock peers out.
         let resolver = resolver();
         let last = lock(&self.matches).get(&ip).filter(|name| names.contains(name)).cloned();
         if let Some(last) = last {

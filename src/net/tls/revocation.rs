@@ -46,6 +46,7 @@ impl RevokedSerials {
             serials.extend(list.iter_revoked_certificates().map(|entry| certificate::significant(entry.raw_serial()).to_vec()));
             Ok::<(), String>(())
         };
+        // A file without PEM blocks is one list in DER.
         if lists.is_empty() {
             add(bytes)?;
         }

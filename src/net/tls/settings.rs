@@ -27,7 +27,8 @@ use crate::telemetry::expiry::Expiry;
 /// Maximum size of a revocation list file, about 400,000 certificates; larger files are refused.
 const CRL_BYTES_MAX: u64 = 16 << 20;
 
-/// The protocols that listeners accept. Connections to members offer only `h2`.
+/// The protocols that listeners accept. Outgoing connections offer only `h2`, except those for peer streams, which replace it with
+/// `http/1.1`.
 pub(super) const PROTOCOLS: [&[u8]; 2] = [b"h2", b"http/1.1"];
 
 /// The configuration of a listener.
@@ -44,17 +45,18 @@ pub(super) struct ClientSide {
     pub expiries: Vec<Expiry>,
 }
 
-/// The TLS settings of one plane. Cloning is fairly cheap.
+/// The TLS settings of one *plane* (a member's client ports, or its peer ports), or of a client. Cloning is fairly cheap.
 #[derive(Clone)]
 pub(super) struct Settings {
     /// The prefix of the names of this plane's settings: `peer-` for the peer plane, and empty for the client plane and for clients.
     prefix: &'static str,
-    /// Overrides the names of the file settings.
+    /// The names by which error messages refer to the file settings, if they differ from a member's flags.
     names: Option<FileNames>,
     files: TransportSecurity,
     /// Whether to accept any server certificate. Needed when servers generate their own certificates, which cannot be verified.
     trusts_any_server: bool,
-    /// Whether an own certificate with a common name is refused.
+    /// Whether this side's own certificate must have no common name. A proxy sets it, or all its callers would be authenticated as that
+    /// user.
     is_anonymous: bool,
     /// With `discovery-srv` and the system's CAs, a member's certificate may name the domain instead of its host, as in etcd.
     domain: Option<String>,
@@ -72,6 +74,7 @@ impl Settings {
         #[allow(deprecated, reason = "newer versions of rustls prefer a provider with post-quantum algorithms")]
         let mut provider = rustls::crypto::ring::default_provider();
         let chosen: Vec<&str> = config.cipher_suites.iter().filter_map(|name| cipher_suite(name)).collect();
+        // Keep the default suites if none of the configured ones is usable.
         if !chosen.is_empty() && config.has_usable_cipher_suite() {
             // As in Go, the TLS 1.3 cipher suites are not configurable.
             provider
@@ -122,7 +125,7 @@ impl Settings {
         Settings { names: Some(names), ..self }
     }
 
-    /// Refuses an own certificate that has a common name.
+    /// Refuses to load this side's own certificate if it has a common name.
     pub fn anonymous(self) -> Settings {
         Settings { is_anonymous: true, ..self }
     }
@@ -235,6 +238,7 @@ impl Settings {
     }
 
     fn invalid_file(&self, name: &str, path: &Path, problem: impl std::fmt::Display) -> Error {
+        // The user has given the contents of a key in place of a path. The message must not print it.
         if is_private_key(path) {
             return Error::Config(format!("{} is set to a key; save that in a file, and set the file's path", self.named(name)));
         }
@@ -242,7 +246,8 @@ impl Settings {
     }
 
     fn unusable(&self, err: &dyn std::fmt::Display) -> Error {
-        // Without a prefix, only a client of a cluster has its own names for the settings, and it connects to servers.
+        // Name the other side of the connection. Settings with a prefix are for peers. Among the others, only a client's have `names`, and
+        // a client connects to servers.
         let plane = match self.names {
             _ if !self.prefix.is_empty() => "peers",
             Some(_) => "servers",
@@ -253,6 +258,7 @@ impl Settings {
 
     fn read(&self, name: &str, path: &Path, max: u64) -> Result<Vec<u8>> {
         let invalid = |err: &std::io::Error| self.invalid_file(name, path, format!("it cannot be read: {err}"));
+        // Blame the setting for the error, unless the process is only short of file descriptors.
         read_up_to(path, max).map_err(|err| Error::io("read", path, err).unless_shortage(invalid))
     }
 

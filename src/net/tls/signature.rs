@@ -172,6 +172,7 @@ pub(super) fn verify(key: &SubjectPublicKeyInfo<'_>, algorithm: Algorithm, messa
     UnparsedPublicKey::new(with_ring, public).verify(message, signature).is_ok()
 }
 
+/// Verifies with an RSA key that is too large for *ring*. Returns `Some` if the signature is valid.
 fn verify_large_rsa(key: &SubjectPublicKeyInfo<'_>, algorithm: Algorithm, message: &[u8], signature: &[u8]) -> Option<()> {
     let PublicKey::RSA(key) = key.parsed().ok()? else { return None };
     let number = |bytes| BoxedUint::from_be_slice_vartime(significant(bytes));

@@ -21,7 +21,8 @@ pub(super) struct AllowedNames {
 
 impl AllowedNames {
     /// # Errors
-    /// `NotValidForName`. A server's wrong host is reported as `NotValidForNameContext` instead.
+    /// `NotValidForName`, if the certificate has none of the allowed names or hosts. This differs from `NotValidForNameContext`, which
+    /// means that a server's certificate is not for the host that was dialed.
     fn check(&self, der: &[u8]) -> Result<(), CertificateError> {
         let by_name = self.names.is_empty() || certificate::common_name(der).is_some_and(|name| self.names.contains(&name));
         let by_host = self.hosts.is_empty() || certificate::hosts(der).is_some_and(|own| self.hosts.iter().any(|host| own.contains(host)));

@@ -5,7 +5,8 @@
 //!
 //! # Invariants
 //! - Jobs run in order, and a job whose caller has given up is skipped. The queue is therefore bounded by the handshakes in progress.
-//! - The threads start with the first job. Dropping [`Workers`] joins them, so a job must not own it.
+//! - The threads start with the first job. Dropping [`Workers`] joins them, so a job must not own the `Workers`: its thread would join
+//!   itself.
 
 use std::io;
 use std::ops::ControlFlow;

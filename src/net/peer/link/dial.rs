@@ -1,4 +1,7 @@
 //! The task that dials a link's missing lanes, falls back to unary calls, and reports a member that it cannot reach.
+//!
+//! A link to a member needs one stream for each *lane*: control, log and bulk. Either member may dial it. If the member accepts connections
+//! but no streams, each call is sent as a unary gRPC request instead.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,8 +21,8 @@ use crate::util::sync::lock;
 /// Minimum time between two dials, regardless of how many calls are waiting for a connection.
 const DIAL_PAUSE: Duration = Duration::from_millis(20);
 
-/// How often to retry opening streams to a member that accepts only unary calls. A member that is upgraded to a release with streams dials
-/// by itself, so it does not wait for the retry.
+/// How often to retry opening streams to a member that accepts only unary calls. The delay does not matter after an upgrade: a member that
+/// restarts with a release that has streams dials them itself.
 const UPGRADE_RETRY: Duration = Duration::from_secs(5);
 
 /// How long dials must have failed before that is logged. It allows for members that start or restart together.
@@ -45,6 +48,8 @@ impl Link {
         let mut next_report = None;
         loop {
             changed.mark_unchanged();
+            // `is_complete`: every lane has a stream. `is_listed`: the membership lists the member. `accepted`: when it last dialed this
+            // member.
             let (is_complete, is_listed, accepted) = {
                 let state = lock(&self.state);
                 (state.missing_lanes().is_empty(), state.addresses.is_listed(), state.accepted)
@@ -87,7 +92,8 @@ impl Link {
     fn report_failure(&self, error: &Status, due: Option<Instant>) -> Instant {
         let now = Instant::now();
         let due = due.unwrap_or(now + REPORT_DELAY);
-        // The handler logs refusals.
+        // `FailedPrecondition` means that the member has refused this one, which `record_failure` reports. A member that the membership
+        // does not list is not worth a warning.
         if now < due || error.code() == Code::FailedPrecondition || !self.is_listed() {
             return due;
         }
@@ -107,6 +113,7 @@ impl Link {
         state.unary = None;
         state.failed = Some(Instant::now());
         state.addresses.advance();
+        // The control stream had closed, and now the dial after it has failed: the member is lost.
         if std::mem::take(&mut state.is_suspect) {
             state.lost = Some(Instant::now());
             self.local.changes.send_replace(());
@@ -119,7 +126,8 @@ impl Link {
         let url = self.url()?;
         let open = async |lane| {
             let opened = handshake::dial(&self.local, &self.resolver, &url, self.id, lane).await?;
-            // Report `Unavailable`, because the local member refused the remote member, not the reverse.
+            // Check the remote member's hello as if it had dialed in. Report a refusal as `Unavailable`, because `FailedPrecondition` would
+            // mean that the remote member has refused this one.
             let refused = |refusal: Status| DialError::Failed(Status::unavailable(refusal.message()));
             let hello = opened.hello;
             self.local.handler().and_then(|handler| handler.admit(&hello)).map_err(refused)?;
@@ -189,7 +197,8 @@ impl Link {
         Ok(())
     }
 
-    /// Makes a call on the open log and bulk channels, which have no pings. A channel that fails is connected again on its next use.
+    /// Tests the unary channels of the log and bulk lanes with a call, if they are open. Only the control channel is pinged, so their
+    /// failure would otherwise go unnoticed. A channel that fails is connected again on its next use.
     fn check_unary_lanes(self: &Arc<Self>) {
         for lane in [Lane::Log, Lane::Bulk] {
             let channel = lock(&self.state).unary.as_ref().map(|channels| channels[lane as usize].clone());

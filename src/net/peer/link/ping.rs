@@ -1,8 +1,10 @@
-//! The pings of a link without streams. Each is a `Members` call, whose response has the member's [`Condition`], so that the decisions
-//! about leadership are the same on all links.
+//! The pings of a link that has no streams, and uses unary calls instead. Each ping is a `Members` call. Its response has the member's
+//! [`Condition`], which is its own view of its fitness to lead. The pings on streams carry the same, so decisions about leadership work
+//! alike on both kinds of link.
 //!
 //! # Caveats
-//! - A member of an earlier release sends no condition. It counts as fit, and takes over only from a leader that must not lead.
+//! - A member of an earlier release sends no condition. It counts as fit, but leadership is handed to it only if the current leader must
+//!   not lead at all.
 //! - A change of the condition arrives with the next ping, whereas a stream carries it at once.
 
 use std::sync::Arc;
@@ -20,7 +22,8 @@ use crate::util::sync::lock;
 /// The timeout of a ping, in ping intervals.
 const TIMEOUT_INTERVALS: u32 = 4;
 
-/// A member that has made no call for this many ping intervals cannot call this member. It allows for one ping that has timed out.
+/// If the member has made no call for this many ping intervals, it is assumed to be unable to reach this member. The limit allows for one
+/// ping that has timed out.
 const ONE_WAY_INTERVALS: u32 = 2 * TIMEOUT_INTERVALS;
 
 /// A call of at least this size may delay the pings on a link that is otherwise good.
@@ -48,6 +51,7 @@ impl Link {
         let response = self.call(Method::Members, MembersRequest::default(), limit).await;
 
         let mut state = lock(&self.state);
+        // The link has changed during the call, so the result no longer applies.
         if !state.is_unary() {
             return;
         }
@@ -58,7 +62,8 @@ impl Link {
         state.has_missed_ping = response.is_err() && !is_busy;
         if let Ok(response) = response {
             state.condition = response.condition.and_then(|bytes| Condition::decode(bytes).ok()).map(Condition::into_received);
-            // A prompt answer counts anyway, or a link that has recovered would stay slow for as long as the load lasts.
+            // Record a prompt answer even around a large call. Otherwise a link that has recovered would count as slow for as long as the
+            // load lasts.
             if !is_busy || began.elapsed() < self.local.ping_interval {
                 state.pings.record(began.elapsed());
             }
@@ -69,7 +74,7 @@ impl Link {
     pub fn is_interrupted(&self) -> bool {
         let state = lock(&self.state);
         let limit = ONE_WAY_INTERVALS * self.local.ping_interval;
-        // A member that sends no condition sends no regular pings either.
+        // A member that sends no condition is of an earlier release, which sends no regular pings either, so its silence means nothing.
         let is_one_way = state.condition.is_some() && state.called.is_some_and(|called| called.elapsed() >= limit);
         state.is_unary() && (state.has_missed_ping || is_one_way)
     }

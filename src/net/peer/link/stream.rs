@@ -1,11 +1,13 @@
-//! One long-lived stream: calls in both directions, pings, and shutdown.
+//! One long-lived stream between two members: calls in both directions, pings, and shutdown. Each stream serves one *lane* of their link:
+//! control, log or bulk.
 //!
 //! A [`Stream`] is the handle through which calls are made; [`run`] is the task that reads, serves and writes.
 //!
 //! # Liveness
-//! The control lane pings at every interval. So do the other lanes while they serve a call or receive a large frame; otherwise they ping
-//! less often, which keeps a firewall from forgetting them. A side that receives nothing for several ping intervals closes the stream.
-//! Silence is measured in timer ticks rather than elapsed time, so a process that was paused does not conclude that its peers were silent.
+//! The control lane pings at every interval. The other lanes do so only while they serve a call or receive a large frame. When idle they
+//! ping less often, but still often enough to keep a firewall from dropping the connection. A side that receives nothing for several ping
+//! intervals closes the stream. Silence is measured in timer ticks rather than elapsed time, so a process that was paused does not conclude
+//! that its peers were silent.
 //!
 //! A firewall may block the streams that one side dialed, but pass the streams that the other side dialed. A silent stream is therefore
 //! replaced sooner if a stream dialed in the opposite direction is working.
@@ -54,8 +56,8 @@ const BULK_SILENCE_INTERVALS: u32 = 14;
 /// silent.
 const IDLE_PING_INTERVALS: u32 = 4;
 
-/// Ping intervals without a received byte after which a stream counts as quiet. A working stream that pings at every interval never reaches
-/// this limit.
+/// Ping intervals without a received byte after which a stream counts as quiet. A quiet stream is not closed yet, but may be replaced if
+/// there are other signs of a failure. A working stream that pings at every interval never reaches this limit.
 const QUIET_INTERVALS: u32 = 2;
 
 /// The number of ping round trips that are remembered.
@@ -97,8 +99,8 @@ struct State {
     goodbye: Option<Status>,
     has_peer_goodbye: bool,
     is_closed: bool,
-    /// `quiet` counts the ping intervals since the last received byte. `waited` counts how many of those intervals this side spent
-    /// expecting data.
+    /// `quiet` counts the ping intervals since the last received byte. `waited` counts the latest of those intervals in which this side was
+    /// expecting data, such as a reply.
     quiet: u32,
     waited: u32,
     /// Ping intervals since the stream was opened.
@@ -221,7 +223,8 @@ impl Stream {
         lock(&self.state).quiet >= QUIET_INTERVALS
     }
 
-    /// Whether the stream is so new that the peer's report of a missing lane may predate it.
+    /// Whether the stream has only just opened. If the peer reports that it has no stream for this lane, the report may be older than the
+    /// stream.
     pub(super) fn is_new(&self) -> bool {
         lock(&self.state).age < SILENCE_INTERVALS
     }
@@ -273,7 +276,8 @@ impl Driver<'_> {
                     continue;
                 }
                 let mut call = Box::pin(self.serve(header, message));
-                // Poll the call now, regardless of the task's budget, so that appends reach Raft in the order in which they were sent.
+                // Poll the call now, regardless of tokio's cooperative budget, so that appends reach Raft in the order in which they were
+                // sent.
                 if tokio::task::unconstrained(&mut call).now_or_never().is_none() {
                     calls.push(call);
                 }
@@ -313,6 +317,7 @@ impl Driver<'_> {
                 self.receive_ping(frame::decode(message)?);
                 return Ok(());
             }
+            // The goodbye's reason may be that the peer refuses this member. Answer with a goodbye, and stop routing calls here.
             kind::GOODBYE => {
                 self.link.report_refusal(&frame::status(frame::decode(message)?));
                 self.link.retire(self.stream, Status::unavailable("the stream is closing"));
@@ -342,6 +347,7 @@ impl Driver<'_> {
             state.transferred = Some(Instant::now());
         }
         drop(state);
+        // The peer lists the lanes for which it has no stream. If this side still has one, it is probably dead.
         self.link.replace_quiet_streams(ping.missing());
         if let Some(condition) = ping.condition {
             self.link.set_condition(condition.into_received());
@@ -394,7 +400,7 @@ impl Driver<'_> {
         Method::from_tag(tag).ok_or_else(|| Status::unimplemented(format!("unknown peer method {tag}")))
     }
 
-    /// Closes the stream gracefully if its member is no longer admitted.
+    /// Closes the stream gracefully if the peer may no longer call this member, for example because it was removed.
     fn check_admission(&self) {
         if let Err(refusal) = self.link.local.handler().and_then(|handler| handler.admit(&self.stream.hello)) {
             self.link.retire(self.stream, refusal);
@@ -461,6 +467,7 @@ impl Driver<'_> {
             }
             self.check_admission();
 
+            // Only the pings of the control lane report this member's fitness to lead (its condition), and the lanes that it lacks.
             let condition = is_control.then(|| conditions.borrow_and_update().clone().into_sent());
             let missing = if is_control { self.link.missing_lanes().into_iter().map(i32::from).collect() } else { Vec::new() };
             let mut state = lock(&self.stream.state);
@@ -487,7 +494,8 @@ impl Driver<'_> {
             Lane::Log => LOG_SILENCE_INTERVALS,
             Lane::Bulk => BULK_SILENCE_INTERVALS,
         };
-        // A peer of an earlier release sends nothing on an idle lane, so its silence counts only while this side expects data.
+        // A peer without `pings_when_idle` is of an earlier release, and sends nothing on an idle lane. Its silence counts only while this
+        // side expects data.
         let silence = if self.stream.hello.pings_when_idle { state.quiet } else { state.waited };
         if silence > limit {
             return Err(io::Error::new(io::ErrorKind::TimedOut, "timed out waiting for data from the member"));

@@ -79,7 +79,7 @@ fn params(common_name: &str, hosts: Vec<String>, now: SystemTime, lifetime: Dura
     params.serial_number = Some(SerialNumber::from_slice(&rand::random::<[u8; 16]>()));
     let epoch = date_time_ymd(1970, 1, 1);
     let now = unix_time::since_epoch(now);
-    // A board without a battery boots in 1970, and rustls rejects any earlier time.
+    // Do not backdate to before 1970, which rustls rejects. A machine without a clock battery boots at exactly that time.
     params.not_before = epoch + now.saturating_sub(BACKDATE);
     params.not_after = epoch + now + lifetime.min(UNLIMITED);
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
