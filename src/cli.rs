@@ -1,8 +1,8 @@
 //! The command line, environment variables and configuration file of the binary, compatible with etcd's.
 //!
-//! [`parse_invocation`] is a pure function from arguments, variables and a file reader to an [`Invocation`], which the binary executes.
-//! It does not read the clock or the process environment, and no input makes it panic. [`parse`] does the same for a server and
-//! the commands that work on its data.
+//! [`parse_invocation`] turns arguments, variables and a file reader into an [`Invocation`], which the binary executes. [`parse`] does the
+//! same for a server and the commands that work on its data. Parsing changes no file, does not read the clock or the process environment,
+//! and does not panic on any input. Some commands, such as `import` and `restore`, do inspect the directories that they are given.
 //!
 //! ```
 //! use quorate::cli::{Action, parse};
@@ -18,9 +18,9 @@
 //! ```
 //!
 //! # Precedence
-//! As in etcd, a configuration file, named by `--config-file` or `ETCD_CONFIG_FILE`, replaces all flags and variables (flags must still be
-//! well-formed). Without a file, a flag takes precedence over its variable, and a variable over the default. For a repeated flag the last
-//! value wins. An empty variable counts as unset.
+//! As in etcd, a configuration file, named by `--config-file` or `ETCD_CONFIG_FILE`, replaces all flags and variables, except those for the
+//! root password. The flags must still be well-formed. Without a file, a flag takes precedence over its variable, and a variable over the
+//! default. For a repeated flag the last value wins. An empty variable counts as unset.
 //!
 //! # Differences from etcd
 //! - Every invalid flag, variable, file or combination exits with 2; etcd exits with 1 for some of them.
@@ -257,7 +257,7 @@ fn parse_server(
 }
 
 /// Reads and validates a server's settings. `refuse` gets the error for each invalid value: it returns `Err` to stop, or `Ok` to go on.
-/// Passing `&mut Err` therefore stops at the first.
+/// Passing `&mut Err`, the constructor used as a function, therefore stops at the first error.
 fn load_settings(
     args: ServerArgs,
     env: impl IntoIterator<Item = (OsString, OsString)>,
@@ -267,6 +267,7 @@ fn load_settings(
     refuse: &mut dyn FnMut(Error) -> Result<()>,
 ) -> Result<()> {
     read_settings(args, env, read_file, settings, notes, refuse)?;
+    // Replace the values that etcd accepts but that cannot work, with a warning for each.
     corrections::correct(settings, notes);
     settings.configure_rotation(notes)?;
     if settings.standalone.restores {
@@ -280,7 +281,7 @@ fn load_settings(
     settings.standalone.validate(&settings.config)
 }
 
-/// Like [`load_settings`], but checks each value only by itself.
+/// The first half of [`load_settings`]: stores the values, and checks each one by itself, but does not validate the settings as a whole.
 fn read_settings(
     ServerArgs { assignments, config_file, .. }: ServerArgs,
     env: impl IntoIterator<Item = (OsString, OsString)>,
@@ -290,11 +291,13 @@ fn read_settings(
     refuse: &mut dyn FnMut(Error) -> Result<()>,
 ) -> Result<()> {
     let env: Vec<_> = env.into_iter().collect();
+    // Warn of variables for the root password or for backups that have no effect, because they are empty or have the wrong prefix.
     notes.extend(env.iter().filter_map(protections::of_variable));
 
     let mut variables = etcd_variables(env)?;
     let file_variable = variables.remove("ETCD_CONFIG_FILE");
     match config_file.or(file_variable) {
+        // The user has given the contents of a key in place of a path. The messages below would print it.
         Some(path) if is_private_key(Path::new(&path)) => return Err(Error::Config(CONFIG_FILE_IS_KEY.into())),
         Some(path) => {
             notes.push(Note::info(format!(
@@ -306,6 +309,7 @@ fn read_settings(
                 variables.into_iter().partition(|(name, _)| name.starts_with("ETCD_ROOT_PASSWORD"));
             let (password_flags, assignments): (Vec<_>, _) =
                 assignments.into_iter().partition(|given| given.flag.name.starts_with("root-password"));
+            // `passwords` turns from variables into assignments here. The flags come last, so that they take precedence.
             let mut passwords = from_env(passwords, &password_flags, notes);
             passwords.extend(password_flags);
             apply(settings, notes, &passwords, refuse)?;
@@ -343,6 +347,7 @@ fn config_text(path: &str, bytes: io::Result<Vec<u8>>) -> Result<String> {
     if bytes.len() > CONFIG_FILE_BYTES_MAX {
         return Err(unusable(&format!("it is larger than {CONFIG_FILE_BYTES_MAX} bytes")));
     }
+    // A file that begins with a UTF-16 byte order mark is decoded as UTF-16. Any other must be UTF-8.
     let utf16 =
         |bytes: &[u8], unit: fn([u8; 2]) -> u16| String::from_utf16(&bytes.as_chunks().0.iter().copied().map(unit).collect::<Vec<_>>());
     match &bytes[..] {

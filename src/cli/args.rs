@@ -28,6 +28,7 @@ pub(super) fn match_args(mut command: Command, args: &[String]) -> Result<Matche
         Err(help) if matches!(help.kind(), ErrorKind::DisplayHelp | ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand) => {
             Ok(Matched::Help(help.to_string()))
         }
+        // Prefer an explanation of a common mistake, such as an unquoted value, to clap's own message.
         Err(error) => Err(Error::Config(slips::explain(&command, &error, args).unwrap_or_else(|| describe(error, args)))),
     }
 }
@@ -52,7 +53,8 @@ fn with_two_dashes(mut command: &Command, args: &[String]) -> Vec<String> {
             Some("help") => "--help".into(),
             _ => format!("--{flag}"),
         });
-        // Exactly the flags that require a value allow hyphens in it. Copy that value unchanged.
+        // If the flag requires a value, copy the next argument unchanged. Such flags are recognized by `allow_hyphen_values`, which is set
+        // for them and for no others.
         if command.get_arguments().any(|known| known.get_long() == Some(flag) && known.is_allow_hyphen_values_set()) {
             rewritten.extend(args.next());
         }
@@ -62,7 +64,8 @@ fn with_two_dashes(mut command: &Command, args: &[String]) -> Vec<String> {
 
 /// Formats a clap error as one line, without the usage.
 fn describe(mut error: clap::Error, args: &[String]) -> String {
-    // If an unknown flag was written with one dash, undo the rewriting in the message. For a single letter, also drop clap's suggestion.
+    // If an unknown flag was written with one dash, undo the rewriting in the message. For a single letter, also drop clap's suggestion of
+    // a similar flag.
     if let Some(ContextValue::String(flag)) = error.get(ContextKind::InvalidArg).cloned()
         && let Some(written) = flag.strip_prefix('-').filter(|written| args.iter().any(|arg| arg.split('=').next() == Some(written)))
         && error.kind() == ErrorKind::UnknownArgument

@@ -1,6 +1,6 @@
 //! The sources of a server's settings: flags and environment variables.
 //!
-//! Each source, and the configuration file too, yields [`Assignment`]s: the flag, the value as text, and how the user wrote it. [`apply`]
+//! Flags, variables and the configuration file all yield [`Assignment`]s: the flag, the value as text, and how the user wrote it. [`apply`]
 //! stores them, so that a value is parsed by the same code wherever it comes from.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -33,8 +33,8 @@ pub(super) struct ServerArgs {
 }
 
 impl ServerArgs {
-    /// Declares the deprecated flag names that occur in `args`. Any flag may have the prefix `experimental-`, so declaring all such names
-    /// would double the number of flags.
+    /// Declares the deprecated flag names that occur in `args`. Any flag may be written with the deprecated prefix `experimental-`.
+    /// Declaring all such names in advance would double the number of flags.
     pub fn deprecated_flags(args: &[String]) -> impl Iterator<Item = Arg> {
         let names: BTreeSet<&str> = args.iter().filter_map(|arg| arg.trim_start_matches('-').split('=').next()).collect();
         names.into_iter().filter_map(|name| {
@@ -50,8 +50,9 @@ impl ServerArgs {
         for (name, value) in given(matches) {
             let Some((flag, is_deprecated)) = server_flags::find(name) else { continue };
             let source = format!("--{name}");
-            // As in etcd, a value may look like a flag: `--name $EMPTY --root-password=x` sets the name. Refuse that one case, because it
-            // would leave the store without a password, and put the password into the log.
+            // As in etcd, a value may look like a flag: if `$EMPTY` expands to nothing, `--name $EMPTY --root-password=x` sets the name to
+            // `--root-password=x`. Refuse that one case, because it would leave the store without a password, and put the password into the
+            // log.
             if value.starts_with("--root-password") {
                 return Err(Error::Config(format!("{source} has taken --root-password as its value; is a variable empty?")));
             }
@@ -59,6 +60,7 @@ impl ServerArgs {
             flag.apply(&mut discarded, &source, &value)?;
             match (&flag.effect, flag.name) {
                 (FlagEffect::Command, "config-file") => parsed.config_file = Some(value).filter(|path| !path.is_empty()),
+                // The only other instruction is `--version`.
                 (FlagEffect::Command, _) => parsed.wants_version = flag.kind.same(&value, "true"),
                 _ => parsed.assignments.push(Assignment { flag, source, value, is_deprecated }),
             }
@@ -67,7 +69,8 @@ impl ServerArgs {
     }
 }
 
-/// The variables that begin with `ETCD_` and are not empty, sorted. Those that set no flag are listed without their values.
+/// The variables that begin with `ETCD_` and are not empty, sorted. A variable that sets no flag gets an empty value, because only its name
+/// is needed, for a warning.
 pub(super) fn etcd_variables(env: impl IntoIterator<Item = (OsString, OsString)>) -> Result<BTreeMap<String, String>> {
     let mut variables = BTreeMap::new();
     for (name, value) in env {
@@ -81,7 +84,7 @@ pub(super) fn etcd_variables(env: impl IntoIterator<Item = (OsString, OsString)>
     Ok(variables)
 }
 
-/// The flag that a variable sets, and whether the variable uses a deprecated name.
+/// The flag that a variable sets, and whether the variable uses a deprecated name. `ETCD_VERSION` sets no flag.
 pub(super) fn flag_of_variable(variable: &str) -> Option<(&'static Flag<ServerSettings>, bool)> {
     let name = variable.strip_prefix("ETCD_").filter(|name| !name.contains(|c: char| c.is_ascii_lowercase() || c == '-'))?;
     server_flags::find(&name.to_ascii_lowercase().replace('_', "-"))
@@ -119,6 +122,7 @@ pub(super) fn apply(
 ) -> Result<()> {
     for (at, Assignment { flag, source, value, is_deprecated }) in assignments.iter().enumerate() {
         flag.apply(settings, source, value).or_else(&mut *refuse)?;
+        // A later value overrides this one, so only the last value of an unsupported flag has to be its default.
         let is_last_value = assignments[at + 1..].iter().all(|later| later.flag.name != flag.name);
         if is_last_value {
             flag.check_supported(source, value).or_else(&mut *refuse)?;
@@ -131,6 +135,7 @@ pub(super) fn apply(
         if matches!(flag.effect, FlagEffect::Set(_)) && flag.kind.is_negative_duration(value) {
             notes.push(Note::warning(format!("{source} is negative; using 0 instead")));
         }
+        // An empty root password or backup key silently turns that protection off, so warn of it.
         if value.is_empty() {
             notes.extend(protections::of_empty(flag.name, source));
         }

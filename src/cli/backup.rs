@@ -40,7 +40,8 @@ pub enum BackupCommand {
         /// The TLS files for `https` endpoints.
         tls: TlsFiles,
     },
-    /// Back up a running cluster that is found by the variables or the directory of an embedded node, or with a key file.
+    /// Like `Save`, for the cases that its fields cannot express: the cluster is found through the variables or the directory of an
+    /// embedded node, or the backup is encrypted.
     #[non_exhaustive]
     SaveFrom {
         /// Where to store the backup: a directory or a URL.
@@ -73,7 +74,7 @@ pub enum BackupCommand {
         /// Whether to print a JSON object instead of a table.
         json: bool,
     },
-    /// Restore a store's latest state into a temporary directory, and report on it.
+    /// Restore the latest state in a backup store into a temporary directory, and report on it.
     #[non_exhaustive]
     Check {
         /// Where the backups are stored: a directory or a URL.
@@ -98,7 +99,7 @@ pub enum BackupCommand {
         /// Whether to print a JSON object instead of text.
         json: bool,
     },
-    /// Report whether an etcd data directory and etcd's settings can be taken over.
+    /// Report whether quorate can take over an etcd data directory, and run with etcd's settings.
     #[non_exhaustive]
     CheckImport {
         /// The data directory of etcd.
@@ -135,7 +136,8 @@ impl BackupCommand {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct RestoreCommand {
-    /// The backup: a file or its URL. It may be a store if the options choose a state from one.
+    /// The backup: a file or its URL. With `--latest`, `--to-revision` or `--to-time`, it may instead be a backup store: the directory or
+    /// URL that holds the backups.
     pub file: PathBuf,
     /// The member to restore the backup to.
     pub options: RestoreOptions,
@@ -319,6 +321,7 @@ pub(super) fn parse_backup(matches: &ArgMatches, env: impl IntoIterator<Item = (
 
     let mut flags = SaveFlags::default();
     apply(matches, SAVE_FLAGS, &mut flags)?;
+    // The flag was given, but its empty value has parsed as `None`.
     if flags.key_file.is_none() && values(matches, "key-file").next().is_some() {
         tracing::warn!("--key-file is empty, so it does not encrypt the backup");
     }
@@ -329,7 +332,8 @@ pub(super) fn parse_backup(matches: &ArgMatches, env: impl IntoIterator<Item = (
     })
 }
 
-/// `data_dir` is the default of `--data-dir`.
+/// Parses `quorate import` as a restore from `etcd_dir`. An import loses no writes, so by default it does not bump the revision. `data_dir`
+/// is the default of `--data-dir`.
 pub(super) fn parse_import(matches: &ArgMatches, etcd_dir: PathBuf, data_dir: Option<PathBuf>) -> Result<RestoreCommand> {
     let command = restore_command(matches, etcd_dir, data_dir, RestoreOptions { bump_revision: 0, ..RestoreOptions::new("") })?;
     if command.options.chooses_state() {
@@ -370,8 +374,10 @@ fn restore_command(matches: &ArgMatches, file: PathBuf, data_dir: Option<PathBuf
                           --name and --initial-cluster";
             Error::Config(needed.into())
         })?;
+        // Refuse the subdirectory in which an embedded node keeps its server; such a node is restored with `--node`.
         kind::check_outside_node(&options.data_dir)?;
         options.mark_compacted = mark_compacted.unwrap_or(is_bumped);
+        // Build the new member's configuration only to validate the options.
         options.bootstrap_config()?;
     }
     Ok(RestoreCommand { file, options, node })

@@ -41,13 +41,14 @@ pub enum ClusterSource {
     Nodes {
         /// A node's data directory, whose servers take the place of `JOIN`.
         data_dir: Option<PathBuf>,
-        /// The client URLs to use with the nodes' credentials. If empty, the nodes are asked for them.
+        /// The client URLs to connect to, with the credentials that the nodes' variables provide. If empty, the nodes are asked for their
+        /// URLs.
         endpoints: Vec<Url>,
     },
 }
 
-/// The values of etcdctl's flags for logging in and for TLS without verification. A command that has them keeps them beside its
-/// [`ClusterSource`].
+/// The values of etcdctl's flags for logging in and for TLS without verification. Only some commands have these flags, so they are not part
+/// of [`ClusterSource`].
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct AccessFlags {
     /// A name, or `name:password`. Both fields are empty unless their flag is given.
@@ -98,7 +99,7 @@ fn negated(value: &str) -> Parsed<bool> {
     boolean(value).map(|value| !value)
 }
 
-/// Checks a list of endpoints. Their default scheme depends on other flags.
+/// Checks a list of endpoints, but keeps it as text: their default scheme depends on other flags, so they are parsed later.
 fn endpoint_list(value: &str) -> Parsed<String> {
     parse_endpoints(value).map(|_| value.to_owned())
 }

@@ -24,7 +24,8 @@ pub struct ClusterCommand {
     pub previous_cluster: String,
     /// The operation.
     pub operation: ClusterOperation,
-    /// For a recovery: the name of the side to keep.
+    /// For a recovery in which no copy of the data has all writes, as after two clusters have diverged: the name of the copy, or *side*, to
+    /// keep.
     pub keep: Option<String>,
 }
 

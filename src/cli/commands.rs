@@ -78,7 +78,7 @@ pub(super) fn short_help() -> String {
 
 /// The completion script for a shell.
 pub(super) fn completions(shell: &str) -> Result<String> {
-    // clap_complete also offers hidden flags, which have no effect or are rejected.
+    // clap_complete would also offer the hidden flags, which have no effect or are rejected. Copy the tree without them.
     fn without_hidden_flags(command: &Command) -> Command {
         Command::new(command.get_name().to_owned())
             .about(command.get_about().cloned().unwrap_or_default())

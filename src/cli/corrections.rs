@@ -29,13 +29,14 @@ pub(super) fn correct(settings: &mut ServerSettings, notes: &mut Vec<Note>) {
     replace(notes, "discovery-dial-timeout", &mut discovery.dial_timeout, Duration::is_zero, default.discovery.dial_timeout);
     replace(notes, "discovery-request-timeout", &mut discovery.request_timeout, Duration::is_zero, default.discovery.request_timeout);
     // In revision mode, etcd interprets a duration's nanoseconds as a revision count. No cluster reaches that count, so it never compacts.
+    // Replace such a value, and any negative one, with 0, which turns compaction off.
     let is_by_revision = config.auto_compaction_mode == AutoCompactionMode::Revision;
     let is_unusable = |text: &String| match text.strip_prefix('-') {
         Some(positive) => parse_duration(positive).is_ok(),
         None => is_by_revision && parse_duration(text).is_ok_and(|duration| !duration.is_zero()),
     };
     replace(notes, "auto-compaction-retention", &mut config.auto_compaction_retention, is_unusable, "0".into());
-    // etcd treats this value as unset, and derives the initial cluster from the member's name instead.
+    // For a member with another name, etcd treats this value as unset, and derives the initial cluster from the member's name instead.
     let is_default = |members: &String| members == "default=http://localhost:2380" && config.name != "default";
     replace(notes, "initial-cluster", &mut config.initial_cluster, is_default, String::new());
     if let Some(why) = settings.log.tracing.obstacle() {

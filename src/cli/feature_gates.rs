@@ -33,6 +33,7 @@ pub(super) fn set(settings: &mut ServerSettings, value: &str) -> Parsed {
         }
         chosen.push((name, is_on));
     }
+    // The last value of a gate wins. A gate that is not named follows `AllAlpha` or `AllBeta`.
     let last = |name: &str| chosen.iter().rev().find(|(chosen, _)| *chosen == name).map(|(_, is_on)| *is_on);
     let gate = |name: &str| {
         let is_alpha = GATES.contains(&(name, true));

@@ -25,7 +25,7 @@ pub(super) enum ValueKind {
     Duration,
     /// A string.
     Text,
-    /// A string, which a configuration file may also give as a number.
+    /// A quantity that is kept as a string, such as `5m` or `1000`. A configuration file may also give it as an integer.
     Amount,
     /// Comma-separated strings. A configuration file may also give them as a list.
     List,
@@ -94,6 +94,7 @@ impl<T> Flag<T> {
     /// Parses a value, and stores it if the flag is a setting. `source` is what the user wrote: the flag, variable or key.
     pub fn apply(&self, settings: &mut T, source: &str, value: &str) -> Result<()> {
         match self.effect {
+            // etcd accepts negative durations. They count as zero.
             FlagEffect::Set(set) => set(settings, if self.kind.is_negative_duration(value) { "0" } else { value }),
             _ => self.kind.check(value),
         }

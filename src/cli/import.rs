@@ -111,7 +111,7 @@ pub(super) fn parse_import(
 
     let SettingsReview { settings, refused, mut ignored } = review_settings(&etcd_flags, env, read_file);
     let data_dir = settings.config.effective_data_dir();
-    // The checked directory counts as a copy if etcd's settings name another data directory.
+    // If etcd's settings name another data directory, assume that the checked directory is a copy of it.
     let is_copy = files::resolved(&etcd_dir) != files::resolved(&data_dir);
     if is_copy && !etcd_flags.is_empty() {
         ignored.push(format!("with these flags a member uses {}, not the directory that was checked; see --data-dir", data_dir.display()));
@@ -148,6 +148,7 @@ fn review_settings(
         refused.push(error.to_string());
         Ok(())
     });
+    // The callback gets the errors of single values. An error in the file, or in the settings as a whole, ends the loading instead.
     refused.extend(loaded.err().map(|error| error.to_string()));
 
     let ignored = notes.into_iter().filter(|note| note.is_warning).map(|note| note.text).chain(settings.config.warnings()).collect();
@@ -156,7 +157,7 @@ fn review_settings(
 
 /// Applies the settings of etcd that affect a conversion: its WAL directory and its learner limit.
 fn apply_etcd_settings(options: &mut RestoreOptions, settings: ServerSettings, etcd_dir: &Path, is_copy: bool) {
-    // The flags name the WAL of the original directory. If a copy is checked and has its own WAL, use that instead.
+    // etcd's `--wal-dir` names the WAL of the original directory. Ignore it if a copy is checked that has a WAL of its own.
     let has_own_wal = is_copy && has_segments(&etcd_dir.join("member/wal"));
     if !has_own_wal && options.etcd_wal_dir.is_none() {
         options.etcd_wal_dir = settings.config.wal_dir;

@@ -46,6 +46,7 @@ pub(super) fn parse(matches: &ArgMatches) -> Result<BackupCommand> {
     let mut flags = InspectFlags::default();
     apply(matches, FLAGS, &mut flags)?;
     let InspectFlags { data_dir, wal_dir, save, salvage, json } = flags;
+    // The directory is given either by the flag or as the operand, but not by both.
     let data_dir = data_dir.xor(values(matches, "DIR").next().map(PathBuf::from));
     let data_dir = data_dir.ok_or_else(|| Error::Config("`quorate inspect` needs one directory: --data-dir DIR".into()))?;
     Ok(BackupCommand::Inspect { options: InspectOptions { data_dir, wal_dir, save, salvage }, json })

@@ -85,7 +85,8 @@ const DEFAULT_MAX_MEGABYTES: u64 = 100;
 pub(super) const ROTATION_JSON: &str = r#"{"maxsize": 100, "maxage": 0, "maxbackups": 0, "localtime": false, "compress": false}"#;
 
 impl LogRotation {
-    /// Applies the JSON object of `log-rotation-config-json`, and returns its unknown keys. The error does not repeat the input.
+    /// Applies the JSON object of `log-rotation-config-json`, and returns its unknown keys. The error does not quote the JSON, because the
+    /// caller adds it.
     pub(super) fn configure(&mut self, json: &str) -> std::result::Result<Vec<String>, String> {
         let settings: Map<String, Value> =
             serde_json::from_str(json).map_err(|err| format!("improperly formatted log rotation config: {err}"))?;

@@ -16,6 +16,7 @@ pub(super) fn page() -> String {
     let mut root = commands::tree();
     root.build();
     let man = Man::new(root.clone()).title("QUORATE").source(concat!("quorate ", env!("CARGO_PKG_VERSION"))).manual("User Commands");
+    // In roff, `.nh` turns hyphenation off, and `.ad l` aligns the text to the left.
     let mut page = render(|out| man.render_title(out)) + ".nh\n.ad l\n" + &render(|out| man.render_name_section(out));
     let commands = runnable(&root);
     let synopses = commands.iter().map(|command| synopsis(command)).collect::<Vec<_>>().join(".br\n");
@@ -25,10 +26,11 @@ pub(super) fn page() -> String {
         let man = Man::new(command.clone());
         let sections = render(|out| man.render_description_section(out).and_then(|()| man.render_options_section(out)));
         let title = command.get_bin_name().unwrap_or_default().to_uppercase();
+        // Each command is a section (`.SH`), so its own sections become subsections (`.SS`).
         page += &format!(".SH {title}\n{}{}", synopsis(command), sections.replace("\n.SH ", "\n.SS "));
     }
     page += &Roff::new().control("SH", ["EXIT STATUS"]).text([roman(EXIT_STATUS)]).render();
-    // Lets a long default value break after a comma.
+    // roff's `\:` lets a long default value break after a comma.
     page.replace(",\"", ",\\:\"") + ".SH SEE ALSO\n.BR etcdctl (1)\n"
 }
 

@@ -20,7 +20,7 @@ pub enum NodeCommand {
         /// Whether to print JSON instead of a table.
         json: bool,
     },
-    /// Move this server's vote to the best client.
+    /// Make this server a client, and promote the best-suited client in its place.
     Drain(String),
     /// Promote these clients.
     Grow(Vec<String>),
@@ -37,7 +37,7 @@ pub enum NodeCommand {
     Remove(String),
     /// Write client credentials into this directory.
     Credentials(PathBuf),
-    /// Write client credentials with other than the default options.
+    /// Like `Credentials`, with options that differ from the defaults.
     IssueCredentials {
         /// The directory for the files.
         dir: PathBuf,
@@ -60,7 +60,7 @@ pub enum NodeCommand {
     Token,
     /// Replace the cluster's CA.
     RotateCa,
-    /// Accept writes again.
+    /// Accept writes again, in a cluster that became read-only when it met an older cluster.
     Resume,
     /// Wait, for at most this long, until the cluster has all its servers.
     Wait(Duration),
@@ -69,7 +69,8 @@ pub enum NodeCommand {
         /// Whether to proceed without asking.
         yes: bool,
     },
-    /// As [`Recover`](Self::Recover), with a choice among the sides.
+    /// As [`Recover`](Self::Recover), when no copy of the data has all writes, as after two clusters have diverged. The operator chooses
+    /// one copy, or *side*, and gives up the writes of the others.
     #[non_exhaustive]
     RecoverKeeping {
         /// The name of the side to keep.

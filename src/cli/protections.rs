@@ -18,7 +18,8 @@ pub(super) fn of_empty(flag: &str, source: &str) -> Option<Note> {
     Some(Note::warning(format!("{source} is empty, so it does not {purpose}")))
 }
 
-/// The warning for such a variable if it is empty, or if it has the embedded mode's prefix `KV_` instead of `ETCD_`.
+/// The warning for a variable that should set a protection, if it is empty, or if it has the embedded mode's prefix `KV_` instead of
+/// `ETCD_`.
 pub(super) fn of_variable((name, value): &(OsString, OsString)) -> Option<Note> {
     let name = name.to_str()?;
     let (mode, setting) = name.split_once('_')?;
@@ -34,9 +35,11 @@ pub(super) fn of_variable((name, value): &(OsString, OsString)) -> Option<Note> 
     }
 }
 
-/// The warning for such a key in the configuration file, if YAML has dropped or converted its value, as it does with `#x`, `!x` or `012`.
-/// `value` is the parsed value, `scalar` the same as the text that the flag gets, and `text` the whole file.
+/// The warning for a key in the configuration file that should set a protection, if YAML has dropped or converted its value, as it does
+/// with `#x`, `!x` or `012`. `value` is the parsed value, `scalar` is that value as the text that the flag gets, and `text` is the whole
+/// file.
 pub(super) fn of_key(key: &str, value: &Value, scalar: Option<&str>, text: &str) -> Option<Note> {
+    // `of_empty` returns `None` for a key that is no protection.
     let empty = of_empty(key, key)?;
     // Find the value as it was typed, on the last line that has the key.
     let typed = text.lines().filter_map(|line| line.trim_start_matches('\u{feff}').strip_prefix(key)?.strip_prefix(':')).next_back();
@@ -45,7 +48,7 @@ pub(super) fn of_key(key: &str, value: &Value, scalar: Option<&str>, text: &str)
     let is_as_typed = match value {
         Value::Null => return Some(Note::warning(format!("{}; if it begins with # or !, put it in quotes", empty.text))),
         Value::String(text) if text.is_empty() => return of_key(key, &Value::Null, None, ""),
-        // A tag or an anchor is no part of the value.
+        // YAML strips a leading tag (`!x`) or anchor (`&x`) from the value.
         Value::String(_) => !typed.starts_with(['!', '&']),
         _ => scalar == Some(typed),
     };

@@ -125,14 +125,14 @@ pub(super) fn command() -> Command {
         .after_help(format!("Accepted for compatibility with etcd:\n{}", flag::names(UNUSED_FLAGS)))
 }
 
-/// Environment variables do not apply.
+/// Parses the proxy's flags. Unlike a member's flags, they cannot be set by environment variables.
 pub(super) fn parse(matches: &ArgMatches) -> Result<ProxyCommand> {
     let mut settings = ProxySettings::default();
     apply(matches, FLAGS, &mut settings)?;
     apply(matches, UNUSED_FLAGS, &mut settings)?;
     let ProxySettings { mut config, endpoints, listen_addr, leasing_prefix, debug } = settings;
 
-    // An address without a scheme uses TLS if its side, the endpoints or the listener, has TLS settings.
+    // An address without a scheme uses TLS if there are TLS settings for it. The endpoints and the listener each have their own settings.
     let parse = |flag, text: &str, is_tls| url(text, is_tls).map_err(|why| flag::invalid(flag, text, &why));
     let dials_tls = !config.tls.is_empty() || config.insecure_skip_tls_verify;
     let endpoints = endpoints.unwrap_or_else(|| vec!["127.0.0.1:2379".into()]);

@@ -187,7 +187,7 @@ pub(super) static FLAGS: &[Flag<ServerSettings>] = &[
     set!(UNSAFE, "unsafe-no-fsync", Bool, "false", "Disable fsync. A crash of the machine then loses acknowledged writes; for tests only.", config.unsafe_no_fsync = boolean),
 ];
 
-/// etcd's remaining flags.
+/// etcd's remaining flags. Each row has an effect, a type and a default, followed by the names of the flags that share them.
 #[rustfmt::skip]
 pub(super) static UNUSED_FLAGS: &[Flag<ServerSettings>] = undescribed! {
     Accepted(BACKEND), Number, "5": "max-snapshots" "max-wals";

@@ -18,7 +18,8 @@ pub(super) struct ServerSettings {
 
 impl Default for ServerSettings {
     fn default() -> Self {
-        // Derive the thread count from the CPU count, because the binary does not share its CPUs with a host program.
+        // `threads: 0` derives the thread count from the CPU count. That suits the binary, which does not share its CPUs with a host
+        // program.
         ServerSettings {
             config: Config { threads: 0, ..Config::default() },
             standalone: StandaloneOptions::default(),

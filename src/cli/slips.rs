@@ -45,6 +45,7 @@ pub(super) fn explain(command: &Command, error: &clap::Error, args: &[String]) -
     if let Some((name, _)) = word.split_once('=').filter(|_| word.starts_with(char::is_uppercase)) {
         return Some(format!("unexpected argument '{}=...'; set a variable before the program's name", name.escape_debug()));
     }
+    // The first word is neither a flag nor a known command.
     if args.first() == Some(word) && !word.starts_with('-') && command.find_subcommand(word).is_none() {
         return of_command(word);
     }
@@ -52,6 +53,7 @@ pub(super) fn explain(command: &Command, error: &clap::Error, args: &[String]) -
         return of_flag(command, word, args).filter(|_| error.kind() == ErrorKind::UnknownArgument);
     }
 
+    // Leave the error to clap if it names something that was not typed. If no flag precedes the word, there is no cause to add.
     let (stray, cause) = args.contains(word).then(|| cause_of(command, word, args))?.unwrap_or((word, String::new()));
     // The cause names the flag before the word. If that flag takes a secret, the word may be part of the secret, so hide it.
     let is_secret = SECRETS.iter().any(|secret| cause.contains(secret));
@@ -63,7 +65,8 @@ pub(super) fn explain(command: &Command, error: &clap::Error, args: &[String]) -
     }
 }
 
-/// The error for an unknown flag that is really the rest of an unquoted password, or that belongs to a command named later on the line.
+/// The error for an unknown flag in two special cases: the "flag" is really the rest of an unquoted password, or it belongs to a command
+/// that is named later on the line.
 fn of_flag(root: &Command, flag: &str, args: &[String]) -> Option<String> {
     // Matches `--password abc -def`. `match_args` has rewritten the last word as `--def`, so `flag` has one more dash than was typed.
     let is_rest = |words: &&[String]| words[0].starts_with('-') && words[0].ends_with("password") && words[2] == flag[1..];

@@ -28,7 +28,7 @@ pub struct TestServerCommand {
     pub config: Config,
     /// Where and how to log.
     pub log: LogConfig,
-    /// The client addresses of the first members.
+    /// Fixed client addresses, in the order of the members. Members beyond this list get free ports.
     pub addresses: Vec<SocketAddr>,
     /// Whether to leave the server running in the background, and exit once it is ready.
     pub detach: bool,
@@ -65,7 +65,8 @@ pub(super) fn command() -> Command {
         .arg(Arg::new("MEMBER_FLAGS").help(help).num_args(0..).last(true))
 }
 
-/// Environment variables do not apply. The member's flags may ask for the help or the version instead of a server.
+/// Parses the command's flags, and the member's flags after `--`. Environment variables do not apply. If the member's flags ask for the
+/// help or the version, the result prints that instead of running a server.
 pub(super) fn parse(matches: &ArgMatches) -> Result<Invocation> {
     let mut command = TestServerCommand { members: 1, ..TestServerCommand::default() };
     apply(matches, FLAGS, &mut command)?;
@@ -82,6 +83,7 @@ pub(super) fn parse(matches: &ArgMatches) -> Result<Invocation> {
         action => return Ok(Invocation::Action(action)),
     };
 
+    // The names of the member's flags that were given, without dashes and values.
     let named = flags.iter().filter(|flag| flag.starts_with('-')).filter_map(|flag| flag.trim_start_matches('-').split('=').next());
     let named: Vec<&str> = named.collect();
     command.warnings = run.notes.iter().filter(|note| note.is_warning).map(|note| note.text.clone()).collect();

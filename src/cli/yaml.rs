@@ -73,6 +73,7 @@ pub(super) fn assignments(text: &str) -> Result<(Vec<Assignment>, Vec<Note>)> {
             }
         } else {
             let flag = server_flags::find(&name).filter(|(flag, _)| !matches!(flag.effect, FlagEffect::Command));
+            // Warn if YAML has dropped or changed the value of a root password or a backup key file.
             notes.extend(protections::of_key(&name, &value, scalar(value.clone()).as_deref(), text));
             push(flag, name, value, &mut assignments, &mut notes)?;
         }
@@ -80,7 +81,7 @@ pub(super) fn assignments(text: &str) -> Result<(Vec<Assignment>, Vec<Note>)> {
     Ok((assignments, notes))
 }
 
-/// Splits a file before the marker that ends its first document. A marker begins a line, and cannot be part of a value.
+/// Splits a file before the marker that ends its first document. A marker (`---` or `...`) begins a line, and cannot be part of a value.
 fn split_first_document(text: &str) -> (&str, &str) {
     let mut at = 0;
     let mut has_begun = false;
@@ -137,7 +138,7 @@ fn entries(text: &str) -> Result<Vec<(String, Value)>> {
     serde_saphyr::from_str_with_options(text, options()).map(|TopLevelEntries(entries)| entries).map_err(parse_error)
 }
 
-/// An entry whose value is a scalar, or a list of scalars that is joined with commas. Null is the empty string.
+/// A top-level key with its value as text. A list of scalars is joined with commas, and null is the empty string.
 pub(crate) struct PlainEntry {
     pub key: String,
     /// The value as it was typed.
