@@ -7,9 +7,9 @@
 //! leader in the same way; see [`proposer`].
 //!
 //! # A read
-//! A linearizable read waits for the [read index](read_index). A write is acknowledged only after it was applied locally, so a sole voter
-//! reads immediately; otherwise a quorum must confirm the leader, and all pending reads share one confirmation round. The read then runs on
-//! the caller's task, except that [long reads](long_reads) take turns on a small thread pool.
+//! A linearizable read waits for the [read index](read_index). A quorum must confirm the leader, and all pending reads share one
+//! confirmation round. The only voter of a cluster skips that round, because it applies each write before acknowledging it. The read then
+//! runs on the caller's task, except that [long reads](long_reads) take turns on a small thread pool.
 //!
 //! # Components
 //! Each component takes its dependencies in its constructor; [`Member::start`] wires them together and spawns the background tasks.
@@ -26,16 +26,16 @@
 //! | [`membership`], [`peer_monitor`], [`peer_store`] | member list, membership changes, member health |
 //! | [`refusals`] | stopping when peers refuse this member |
 //! | [`raft_service`], [`heartbeat`], [`election`] | handling the leader's messages; sending heartbeats; candidacy and votes |
-//! | [`fitness`], [`transfer`], [`lost_entries`] | fitness to lead and to serve; handing over and stepping down; a log that was rolled back |
-//! | [`health`] | the snapshot that health checks and the status page render |
-//! | [`memory`] | counting the state against `memory-limit`, and its bound |
+//! | [`fitness`], [`transfer`], [`lost_entries`] | fitness to lead and to serve; ending a leadership; recovering from a rolled-back log |
+//! | [`health`] | collecting the facts that health checks and the status page show |
+//! | [`memory`] | counting the state's memory against `memory-limit`, and bounding it by `memory-ceiling` |
 //! | [`write_memory`] | the memory of one large write |
 //! | [`diagnostics`] | the scans of `quorate usage`, and the samples of `quorate top` |
 //! | [`corruption`], [`maintenance`] | comparing states; space quota, compaction |
 //! | [`background`] | the thread that writes applied state to disk, and frees space |
 //! | [`log_retention`], [`write_pacer`] | purging the log; slowing writers that outrun the background writer |
 //! | [`snapshot_receiver`], [`snapshot_server`] | receiving the leader's snapshots; serving members that lost their state |
-//! | [`timeline`] | naming the cluster's timeline for its backups |
+//! | [`timeline`] | giving the cluster's timeline an id, which its backups record |
 //! | [`scrubber`], [`repair`] | finding damage; replacing a damaged state with that of a peer |
 
 use std::sync::Arc;
@@ -171,7 +171,7 @@ pub(crate) struct Member {
     catch_ups: CatchUpQueue,
     pub sampler: Arc<Sampler>,
     pub long_reads: LongReads,
-    /// Held during a [scan](Self::usage).
+    /// Held during a [scan](Self::usage) for `quorate usage`, so that scans run one at a time.
     usage_turn: tokio::sync::Mutex<()>,
 }
 
@@ -255,7 +255,8 @@ impl Member {
             reads,
         });
 
-        // This must run before the first request, because an in-process client does not wait for the tasks to start.
+        // Stop serving at once if a CORRUPT alarm names this member. `follow_raft` checks that too, but an in-process client could send a
+        // request before that task has started.
         member.corruption.follow_alarms();
         member.spawn_tasks(events.durable.subscribe());
         member
@@ -312,7 +313,7 @@ impl Member {
         }
     }
 
-    /// Stops the member when its log fails. Raft would notice that only with its next write, which may never be admitted.
+    /// Stops the member when its log fails. Raft would notice the failure only at its next write, which may never come.
     async fn follow_log(self: Arc<Self>) {
         self.ctx.fail(self.ctx.wal.until_failed().await);
     }
@@ -344,7 +345,8 @@ impl Member {
                 let count = lock(&self.machine.members).removals();
                 if count != removals {
                     removals = count;
-                    // Notifies a removed member that is still connected.
+                    // Make each peer stream check whether its peer is still a member. That notifies a removed member that is still
+                    // connected.
                     ctx.network.transport.check_admissions();
                     if lock(&self.machine.members).is_removed(ctx.id()) {
                         self.refusals.stop_removed();
@@ -363,9 +365,9 @@ impl Member {
         }
     }
 
-    /// Waits until a member without peers has elected itself and applied its log; `is_sole_voter` implies both. A member with peers does
-    /// not wait, because the peers may not have started yet; its requests wait for a quorum instead. A joining member does not wait
-    /// either, because the leader contacts it.
+    /// Waits until the member can take requests. A member without peers must first elect itself and apply its log; `is_sole_voter` implies
+    /// both. A member with peers does not wait, because the peers may not have started yet; its requests wait for a quorum instead. A
+    /// joining member does not wait either, because the leader contacts it.
     pub async fn ready(&self) -> Result<()> {
         let mut metrics = self.ctx.raft.metrics();
         while !(self.leadership.is_sole_voter() || self.leadership.has_peers() || self.identity.joined) {
@@ -413,8 +415,8 @@ impl Member {
         self.machine.store()
     }
 
-    /// Whether all peers run a release that writes the caller's key again when a Lock or Campaign call is repeated; the lock protocol in
-    /// `client/queue` may rely on that only then. `None` while no peer has denied it, but some have yet to answer a ping.
+    /// Whether all peers run a release that writes the caller's key again when a Lock or Campaign call is repeated. The lock protocol in
+    /// `client/queue` relies on that rewrite only if they all do. `None` if no peer has said no, but some have yet to answer a ping.
     pub fn do_peers_rewrite_queue_keys(&self) -> Option<bool> {
         let membership = self.machine.applied().membership;
         let answers = lock(&self.ctx.rewrites_queue_keys);
@@ -432,7 +434,7 @@ impl Member {
         &self.pacer.background
     }
 
-    /// Each debt of the background writer with its size and its limit, in bytes.
+    /// Each debt (kind of pending work) of the background writer, with its size and its limit in bytes.
     pub fn debts(&self) -> [(Debt, u64, u64); 4] {
         self.pacer.update_log_debt();
         self.background().debts()
@@ -452,7 +454,8 @@ impl Member {
         self.ctx.is_quarantined()
     }
 
-    /// Subscribes to whether this member [sheds its clients](MemberContext::set_shedding).
+    /// Subscribes to whether this member [sheds its clients](MemberContext::set_shedding): it sends them to other members, because it has
+    /// fallen behind.
     pub fn shedding(&self) -> watch::Receiver<bool> {
         self.ctx.shedding.subscribe()
     }
@@ -476,7 +479,8 @@ impl Member {
         self.queue.len()
     }
 
-    /// Records a hint about another member's URL; see [`Link::hint`](crate::net::peer::Link::hint). Returns whether the hint is new.
+    /// Records a URL at which another member may be reachable after it has moved; see [`Link::hint`](crate::net::peer::Link::hint). Returns
+    /// whether the hint is new.
     pub fn hint(&self, id: u64, url: &str) -> bool {
         self.transport().get(id).is_some_and(|link| link.hint(url))
     }

@@ -46,7 +46,8 @@ impl Admission {
     }
 
     pub fn admit(&self) -> Result<AdmittedCall<'_>> {
-        // Counted before the check, so that a concurrent notice either sees the call or refuses it.
+        // Counted before the check, so that a concurrent notice is not missed: either the departure waits for this call, or the check
+        // refuses it.
         self.calls.fetch_add(1, SeqCst);
         let call = AdmittedCall(self);
         self.check().map(|()| call)

@@ -10,6 +10,9 @@
 //!
 //! While clients write, the thread is [throttled](crate::runtime::throttle): it runs only for a share of the time. As its pending work (its
 //! *debt*) grows, the [controller] raises that share, and then slows the writers, so that freeing keeps pace with writing.
+//!
+//! The storage keeps a *reserve* of allocated disk space. It releases that space when the disk is full, because deletes and compactions
+//! need room before they free any.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard};
@@ -36,15 +39,15 @@ mod worker;
 
 /// Callbacks through which the writer notifies the member.
 pub(crate) trait WriterEvents: Send + 'static {
-    /// Reports that the state is on disk up to the log entry that was committed with `applied`.
+    /// Reports that the state is on disk up to a log entry. `applied` is the encoded position of that entry, as the applier stored it.
     fn durable(&self, applied: Bytes);
     /// Reports that a compaction is complete.
     fn compacted(&self);
     /// Reports that the disk has become full.
     fn full(&self);
-    /// Reports that the storage has failed permanently, or with `Corrupt`, that damage keeps it from being written.
+    /// Reports that the storage cannot be written. `Corrupt` means that it is damaged; any other error means that it has failed for good.
     fn failed(&self, err: Error);
-    /// Whether the store has been given up, and awaits its replacement.
+    /// Whether the store is unusable, and waits to be replaced with that of a peer.
     fn is_halted(&self) -> bool {
         false
     }
@@ -70,9 +73,9 @@ struct Control {
     woken: Condvar,
     /// Whether the thread has found the disk full.
     full: AtomicBool,
-    /// The thread measures the free space once per turn, but writes can fill a nearly full disk within one turn. So each write compares the
-    /// [appended bytes](crate::storage::history::History::appended_bytes) with `appended_max`, at which the measured room is used up, and
-    /// sets `is_room_used_up` if they have reached it.
+    /// The thread measures the free space once per turn, but writes can fill a nearly full disk within one turn. So each client write
+    /// compares the [appended bytes](crate::storage::history::History::appended_bytes) with `appended_max`, the count at which the measured
+    /// space would be used up. If they have reached it, the write sets `is_room_used_up`.
     appended_max: AtomicU64,
     is_room_used_up: AtomicBool,
     /// Whether the last turn has left work that it could continue at once.
@@ -84,6 +87,7 @@ struct Control {
     tasks: AtomicU64,
     /// Skip the final write when stopping.
     skip_last_write: AtomicBool,
+    /// The revision up to which compactions are complete.
     compacted: watch::Sender<i64>,
     compactions: MillisecondLatency,
     compaction_steps: MillisecondLatency,
@@ -166,7 +170,8 @@ impl BackgroundWriter {
         self.is_measured_full() || self.shared.is_room_used_up.load(Ordering::Relaxed)
     }
 
-    /// Like [`is_full`](Self::is_full), but without the estimate that holds only until the next measurement.
+    /// Like [`is_full`](Self::is_full), but only by the thread's last measurement. It ignores the estimate of how much room later writes
+    /// have used.
     pub fn is_measured_full(&self) -> bool {
         self.shared.full.load(Ordering::Relaxed)
     }
@@ -182,8 +187,8 @@ impl BackgroundWriter {
         lock(&self.shared.requests).log_bytes = Some(bytes);
     }
 
-    /// Admits a write of `bytes` to the log, or returns the time that it has to wait at the present rate. A member that `is_following`
-    /// tolerates more unwritten bytes.
+    /// Admits a write of `bytes` to the log, or returns the time that it has to wait at the present rate. If `is_following` is set, the
+    /// member tolerates twice as many unwritten bytes as a leader.
     pub fn admit(&self, bytes: u64, is_following: bool) -> Result<(), Duration> {
         if self.shared.current.get().history().appended_bytes() >= self.shared.appended_max.load(Ordering::Relaxed) {
             self.shared.is_room_used_up.store(true, Ordering::Relaxed);
@@ -218,12 +223,12 @@ impl BackgroundWriter {
         lock(&self.shared.controller).check_quota(needed, is_compaction_pending)
     }
 
-    /// Whether reads have blocked a compaction for so long that they should stop yielding to the clients.
+    /// Whether long reads, such as snapshots, have blocked a compaction for so long that they should now run unthrottled.
     pub fn must_hurry_reads(&self) -> bool {
         lock(&self.shared.controller).must_hurry_reads()
     }
 
-    /// The bytes in use, without those that may be in use only because a read blocks a compaction.
+    /// The bytes in use, minus those that a compaction might have freed if a long read did not block it.
     pub fn unblocked_bytes(&self) -> u64 {
         let in_use = self.shared.current.get().history().live_bytes();
         in_use.saturating_sub(lock(&self.shared.controller).blocked_bytes())
@@ -280,7 +285,7 @@ impl BackgroundWriter {
         self.shared.notify();
     }
 
-    /// Makes the thread check for work, and write only if a write is due.
+    /// Makes the thread check for work. Unlike [`wake`](Self::wake), this causes a write only if one is due anyway.
     pub fn poll(&self) {
         lock(&self.shared.requests).poll = true;
         self.shared.notify();

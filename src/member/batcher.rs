@@ -33,7 +33,8 @@ const PACE_MIN: Duration = Duration::from_micros(500);
 /// Maximum number of paced batches in one round trip. Up to two round trips' worth of paced batches may be in flight.
 const PACED_PER_ROUND_TRIP_MAX: u32 = 64;
 
-/// The total number of permits for paced batches. Each batch takes a share of `interval / (2 * round_trip)`.
+/// The total number of permits for paced batches. Each batch takes the fraction `interval / (2 * round_trip)` of them, so they run out
+/// after two round trips without a response.
 const PACED_PERMITS: u32 = 1 << 16;
 
 pub(super) struct BatchLimits {
@@ -64,7 +65,7 @@ pub(super) struct Batcher<T, R> {
 pub(super) struct ReplySender<R> {
     reply: oneshot::Sender<R>,
     size: usize,
-    /// The caller's runtime, if the caller runs on another connection thread.
+    /// The caller's runtime, if the caller runs on one of the threads that serve connections.
     runtime: Option<Handle>,
     _reserved: Option<OwnedSemaphorePermit>,
 }
@@ -162,7 +163,8 @@ impl<T, R> Batcher<T, R> {
     }
 
     /// Waits for requests and for a free in-flight slot. The batch is in flight until the permit is dropped. `round_trip` is the time that
-    /// a batch spends on the network. Only one task may call this. Cancel safe, and never returns `None`.
+    /// a batch spends on the network. Only one task may call this. Cancel safe. `None` would mean that a semaphore was closed, which never
+    /// happens.
     pub async fn next(&self, round_trip: impl Fn() -> Duration) -> Option<(Vec<(T, ReplySender<R>)>, OwnedSemaphorePermit)> {
         loop {
             while self.len() == 0 {

@@ -10,8 +10,9 @@
 //! ```
 //!
 //! # Invariants
-//! - An [overdue](PendingStep::is_overdue) step skips the queue, so that watches can catch up with the writers. Catching up then gets more
-//!   than its fair share of time, which slows the writes that would otherwise outrun it. A short step is overdue from the start.
+//! - A step is [overdue](PendingStep::is_overdue) once the store reaches the step's *due revision*: if it waited longer, its watches would
+//!   fall further behind. An overdue step skips the queue, so that watches can catch up with the writers. Catching up then gets more than
+//!   its fair share of time, which slows the writes that would otherwise outrun it. A short step is overdue from the start.
 //! - The queue holds at most one step per stream. The step of a closed stream is dropped unread.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -80,7 +81,7 @@ impl WaitingSteps {
         self.by_arrival.insert(self.arrived, step);
     }
 
-    /// Takes the oldest step that has not been abandoned, and all overdue steps.
+    /// Takes the oldest step and all overdue steps. Abandoned steps, whose stream has closed, are dropped.
     fn next_turn(&mut self) -> Vec<PendingStep> {
         let mut turn = Vec::new();
         while turn.is_empty()

@@ -61,8 +61,8 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often a request polls while storage is backlogged.
 pub(super) const BACKLOG_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// A commit that the leader reports is passed to Raft only if it is fewer than this many entries past the end of the local log. While the
-/// disk is stalled, Raft queues a response to each report, and a member that lags this far gains nothing from the reports.
+/// `commit_and_apply` passes a commit index to Raft only if it is fewer than this many entries past the end of the local log. A member that
+/// lags further gains nothing from it, and if its disk has stalled, Raft would pile up a response to each such call.
 const REPORTED_AHEAD_MAX: u64 = 256;
 
 /// The part of the configuration that concerns users.
@@ -77,7 +77,7 @@ pub(crate) struct UserOptions {
 /// The configuration settings that a member's components use.
 #[derive(Clone, Debug)]
 pub(crate) struct MemberOptions {
-    /// The initial value of [`NodeControls::divergence`].
+    /// The initial value of [`NodeControls::divergence`]: set if this cluster is known to have diverged from a rival cluster.
     pub divergence: Option<Divergence>,
     pub budget: Budget,
     /// Puts are rejected when more bytes than this are in use. `None` disables the quota.
@@ -91,8 +91,9 @@ pub(crate) struct MemberOptions {
     /// The term and index that the log has to reach before this member stands for election; see [`lost_entries`](super::lost_entries).
     pub lost_entries: Option<(u64, u64)>,
     pub auto_compaction: Option<AutoCompaction>,
+    /// Whether the leader compacts the history when the quota or the memory is getting full.
     pub compacts_for_space: bool,
-    /// Maximum number of log entries kept below the durable state, for lagging members.
+    /// Maximum number of log entries that are kept for lagging members, although the state on disk already includes them.
     pub catchup_entries: u64,
     /// Options for opening the history when a snapshot replaces the state.
     pub history: HistoryOptions,
@@ -172,6 +173,7 @@ pub(super) struct MemberContext {
     /// See [`set_shedding`](Self::set_shedding). The flag mirrors the channel, so that requests take no lock.
     pub shedding: watch::Sender<bool>,
     is_shedding: AtomicBool,
+    /// Counts the calls in flight, and refuses new ones while this member is about to be removed.
     pub(super) admission: Admission,
     pub controls: NodeControls,
     /// Whether each peer writes the caller's key again when a Lock or Campaign call is repeated, by its last answer to a ping.
@@ -264,7 +266,8 @@ impl MemberContext {
         &self.machine.counters
     }
 
-    /// This member's vote. Unlike Raft's metrics, it never lags behind the messages that this member has sent.
+    /// This member's vote. Unlike Raft's metrics, it never lags behind the messages that this member has sent. `None` if it has not voted,
+    /// or the stored vote cannot be decoded.
     pub fn vote(&self) -> Option<Vote> {
         log::vote(&self.wal).ok().flatten()
     }
@@ -314,7 +317,7 @@ impl MemberContext {
     /// Reads or writes a file of the `member` directory, on a thread that may block. Returns `None` for an in-memory member.
     ///
     /// # Errors
-    /// `Failed` if the directory's path leads elsewhere now; the errors of `work`.
+    /// `Failed` if the directory has been removed or replaced since startup; the errors of `work`.
     pub async fn with_dir<T: Send + 'static>(&self, work: impl FnOnce(&Path) -> Result<T> + Send + 'static) -> Result<Option<T>> {
         let Some(dir) = self.dir.clone() else { return Ok(None) };
         self.blocking(move || work(dir.checked_path()?).map(Some)).await?
@@ -350,7 +353,7 @@ impl MemberContext {
         self.is_quarantined() || self.machine.is_paused()
     }
 
-    /// Rejects reads if this member's state is corrupt, or halted until it is replaced.
+    /// Rejects reads if this member's state is corrupt, or if it is *halted*: unusable until it is replaced with that of a peer.
     pub fn check_not_quarantined(&self) -> Result<()> {
         if self.machine.is_halted() {
             return Err(Error::behind());
@@ -358,8 +361,9 @@ impl MemberContext {
         if self.is_quarantined() { Err(ApplyError::Corrupt.into()) } else { Ok(()) }
     }
 
-    /// Starts or stops shedding this member's clients. While it sheds them, watches and keep-alive streams end, and writes, renewals and
-    /// linearizable reads are rejected. Otherwise a client could keep its place in a lock's queue, and never learn that it has the lock.
+    /// Starts or stops *shedding*, by which a member that has fallen behind sends its clients to other members. Watches and keep-alive
+    /// streams end, and writes, renewals and linearizable reads are rejected. Renewals are included because a client could otherwise keep
+    /// its place in a lock's queue, while its lagging watch never tells it that it has the lock.
     pub fn set_shedding(&self, is_shedding: bool) {
         if self.is_shedding.swap(is_shedding, Ordering::Relaxed) == is_shedding {
             return;
@@ -393,7 +397,8 @@ impl MemberContext {
         REQUEST_TIMEOUT + 2 * self.options.election_timeout
     }
 
-    /// How long a request waits for a new leader to hear from the members. A refusal has to reach etcdctl within its timeout of 5 s.
+    /// How long a membership change or a leadership transfer waits for a new leader to hear from the members. The wait is capped, so that a
+    /// refusal reaches etcdctl within its timeout of 5 s.
     pub fn settling_timeout(&self) -> Duration {
         self.options.election_timeout.min(REQUEST_TIMEOUT / 2)
     }
@@ -416,7 +421,7 @@ impl MemberContext {
             tokio::time::sleep(limit)
         };
 
-        // Boxed to keep enclosing futures small enough for the allocator's fast bins; a future that is moved takes twice its size.
+        // Boxed to keep the enclosing futures small, which makes allocating them faster.
         let given_up = Box::pin(async {
             tokio::select! {
                 biased;
@@ -459,8 +464,8 @@ impl MemberContext {
     }
 
     /// Waits until this member has applied an entry that the leader has reported as committed. The commit is also passed to Raft, because
-    /// the leader's regular commit notice may be delayed. The term in `committed` is 0 if the leader runs a release that does not report
-    /// terms.
+    /// the leader's regular commit notice may be delayed. If the leader runs a release that does not report terms, the term in `committed`
+    /// is 0, and this call only waits.
     pub async fn commit_and_apply(&self, committed: LogId, deadline: Instant) -> Result<()> {
         let commit = async {
             // Passing the commit on is safe if the current leader wrote the entry, because Raft commits only as far as the local log is

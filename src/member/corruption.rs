@@ -17,11 +17,11 @@
 //!
 //! # Effect of an alarm
 //! Once a majority of the voters agrees on a hash, an alarm is raised for each member with a different hash. Such a member is
-//! **quarantined**: reads, writes, renewals, backups and watches fail with etcd's `corrupt cluster`, and it neither leads nor serves
-//! snapshots. Its log is unaffected, so it still votes, stores entries and counts towards the quorum. **The other members keep serving**,
-//! because one divergent member casts no doubt on a consistent majority; in etcd, any CORRUPT alarm stops all writes. Without such a
-//! majority (an alarm for id 0, or for at least half of the voters), the correct state is unknown, and all members reject writes, as in
-//! etcd.
+//! **quarantined**: it fails reads, writes, renewals, backups and watches with etcd's `corrupt cluster`. It also gives up any leadership,
+//! and serves no snapshots. Its log is unaffected, so it still votes, stores entries and counts towards the quorum. **The other members
+//! keep serving**, because one divergent member casts no doubt on a consistent majority; in etcd, any CORRUPT alarm stops all writes.
+//! Without such a majority (an alarm for id 0, or for at least half of the voters), the correct state is unknown, and all members reject
+//! writes, as in etcd.
 //!
 //! A member whose state differs at startup refuses to start. To repair such a member, or a quarantined one, the operator stops it, moves
 //! its `state` directory away, and restarts it. The member then fetches the state again (see `server/damaged_state.rs`).
@@ -30,8 +30,10 @@
 //! # Invariants
 //! - Hashes are compared only if they have the same kind, revision and compaction revision. A hash depends only on these three values and
 //!   on the history, not on the progress of a member's compaction.
-//! - A member that lacks the revision differs only if it has applied the entries that led to it.
-//! - No member is accused on a single comparison: a mismatch counts only if [other hashes](evidence) show it again.
+//! - A member that lacks the compared revision may just be lagging. It counts as different only if it has applied the log entries that
+//!   should have produced that revision.
+//! - No member is accused on a single comparison: a mismatch only makes it a *suspect*, until [separately computed hashes](evidence)
+//!   confirm or clear the suspicion.
 //! - If the majority depends on voters whose hashes are unavailable, the alarm is delayed for at most [`UNDECIDED_TIMEOUT`].
 //! - A member that could not be compared is counted and logged, so that the operator can see which members a successful check covered.
 
@@ -65,8 +67,8 @@ const INITIAL_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long each hash may take when the startup check is repeated after a mismatch.
 const INITIAL_REPEAT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How often a comparison is repeated at most after a mismatch, and the delay before each repetition. A repetition may decide nothing,
-/// as when a compaction begins between two members' hashes.
+/// The maximum number of times that a comparison is repeated after a mismatch, and the delay before each repetition. A repetition may
+/// decide nothing, as when a compaction begins between two members' hashes.
 const REPEATS_MAX: usize = 3;
 const REPEAT_DELAY: Duration = Duration::from_millis(200);
 
@@ -94,6 +96,7 @@ enum Finding {
     Cleared,
     /// A suspected member could not be compared again.
     Unconfirmed,
+    /// The mismatch has occurred again.
     Confirmed(HashOutcome),
 }
 
@@ -129,7 +132,7 @@ impl CorruptionChecker {
         if must_quarantine {
             let state = self.ctx.store().history().backend().path();
             tracing::error!(state = %state.display(), "this member's state differs from the majority's: refusing clients. {REMEDY}");
-            // Idle watches must be cancelled too.
+            // Wake the idle watches, so that they notice the quarantine and are cancelled too.
             machine.hub.wake_all();
         } else {
             tracing::info!("the CORRUPT alarm of this member was disarmed: it serves clients again");
@@ -188,10 +191,13 @@ impl CorruptionChecker {
         }
 
         let others: Vec<u64> = comparison.hashes.iter().filter(|(_, other)| **other != own.hash).map(|(id, _)| *id).collect();
+        // A mismatch that is cleared, or cannot be checked again, does not prevent the start.
         let Finding::Confirmed(verdict) = self.confirm(comparison, &mut Suspects::default(), INITIAL_REPEAT_TIMEOUT).await else {
             return Ok(());
         };
         self.ctx.counters().corruption_mismatches.inc();
+        // If the majority agrees with this member, it raises alarms for the others and starts. In all other cases it refuses to start, and
+        // `doubt` warns the operator if its state may still be the correct one.
         let doubt = match verdict {
             HashOutcome::Wrong(wrong) if !wrong.contains(&self.ctx.id()) => {
                 tracing::error!(revision, members = hex_list(&wrong), "some members' state differs from the majority's");
@@ -279,6 +285,7 @@ impl CorruptionChecker {
     async fn act_on(&self, comparison: Comparison, open: &mut OpenMismatches) -> bool {
         let is_complete = comparison.skipped.is_empty();
         let finding = if comparison.verdict() == HashOutcome::Equal {
+            // Equal hashes clear the suspects that took part. A suspect that was skipped remains one.
             open.suspects.record(&comparison);
             if open.suspects.is_empty() { Finding::Cleared } else { Finding::Unconfirmed }
         } else {
@@ -325,14 +332,16 @@ impl CorruptionChecker {
             };
 
             match suspects.record(&comparison) {
-                // The missing voters may answer the next time.
+                // The mismatch is confirmed, but no hash has a majority yet. Keep repeating, because the missing voters may answer the next
+                // time.
                 Some(HashOutcome::Undecided) => finding = Finding::Confirmed(HashOutcome::Undecided),
                 Some(verdict) => return Finding::Confirmed(verdict),
                 None if suspects.is_empty() => {
                     tracing::info!("the hash mismatch did not recur: the members agree");
                     return Finding::Cleared;
                 }
-                // An undecided comparison makes this member a suspect too. If it has been cleared since, that finding is out of date.
+                // An undecided comparison makes all compared members suspects, including this one. If this member is no longer a suspect, a
+                // later comparison has cleared it, so an earlier `Undecided` finding is out of date.
                 None if !suspects.contains(self.ctx.id()) => finding = Finding::Unconfirmed,
                 None => {}
             }
@@ -360,7 +369,7 @@ impl CorruptionChecker {
         are_raised
     }
 
-    /// Hashes the history up to the newest revision, for which 0 stands.
+    /// Hashes the history up to the newest revision, which `hash` selects for revision 0.
     async fn hash_newest(&self, limit: Duration) -> Result<KvHash> {
         self.ctx.within(limit, self.hash(0)).await?
     }
@@ -375,6 +384,7 @@ impl CorruptionChecker {
     async fn compare(&self, own: KvHash, source: HashSource, limit: Duration) -> Comparison {
         let membership = self.ctx.machine.applied().membership;
         let others = membership.nodes().filter(|(id, _)| **id != self.ctx.id() && !self.ctx.machine.is_corrupt(**id));
+        // The newest entry that this member has begun to apply. Any member that has applied it must have reached the hashed revision.
         let index = self.ctx.machine.exposed().map_or(0, |id| id.index);
         let asked = others.map(|(&id, member)| async move {
             let client = self.ctx.network.client(id, member);

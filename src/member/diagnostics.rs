@@ -26,13 +26,15 @@ impl Member {
         let mut is_first_step = true;
         loop {
             self.ctx.check_running()?;
-            // The scan's pin may block the compaction that would free space. The background writer revokes pins only once writes pile up,
-            // and none do under NOSPACE, so the scan has to give up by itself.
+            // The scan pins the history that it reads, which may block the compaction that would free space. The background writer aborts
+            // such reads only after clients have written much more. They cannot write under a NOSPACE alarm, so the scan has to give up by
+            // itself.
             if scan.delays_compaction() && self.local_health().has_alarm(AlarmType::Nospace) {
                 return Err(ApplyError::Compacted.into());
             }
 
             // Throttle the scan while clients write. Assume that they do in the first step, because the detector needs two observations.
+            // But run at full speed if a compaction has been blocked for too long.
             let may_have_writes = writes.is_recent(self.machine.now(), self.store().revision()) || is_first_step;
             let share = if may_have_writes && !self.background().must_hurry_reads() { SHARE_MIN } else { 1.0 };
             is_first_step = false;
@@ -45,7 +47,7 @@ impl Member {
         }
     }
 
-    /// Counts this member's requests for some time, and then its open watches.
+    /// Counts this member's requests for the requested duration. At the end, also counts its open watches.
     ///
     /// # Errors
     /// `TooManyRequests` if too many samples are running; `Stopped`.

@@ -15,10 +15,11 @@
 //!   late are still counted.
 //! - A member whose own process was paused restarts its timer, because the leader may have been paused too, or the leader's messages may be
 //!   unread. The timer restarts only once until a leader is heard again, so a member that is short of CPU time still stands.
-//! - An unfit member, or a leader that has just failed, lets the other members stand first. It still stands eventually, because it may be
-//!   the only member that can win.
-//!   The causes `behind`, `requests_failing` and `not_replicating` do not delay it, because the leader may be at fault.
-//! - The only voter refuses all candidates while it can lead itself, because it may be [outdated](super::membership::outdated).
+//! - An *unfit* member (one with a problem such as a full or stalled disk), or a leader that has just failed, lets the other members stand
+//!   first. It still stands eventually, because it may be the only member that can win. A member does not wait longer merely because it
+//!   lags or its requests fail (the problems `behind`, `requests_failing` and `not_replicating`), because the leader may be at fault.
+//! - A member that is the only voter in its own log refuses all candidates, as long as it can lead itself. Its data may be an
+//!   [outdated](super::membership::outdated) copy from before the cluster grew, and it must then not follow the real cluster's leader.
 //! - A member at first refuses a candidate that it cannot call. It grants the vote eventually, because no other may be able to win.
 //!
 //! # Invariants
@@ -60,7 +61,7 @@ pub(crate) struct Election {
     ctx: Arc<MemberContext>,
     fitness: Arc<Fitness>,
     state: Mutex<State>,
-    /// Whether the wait after startup is skipped.
+    /// Whether the wait after startup is skipped. Only test clusters set this.
     is_hurried: watch::Sender<bool>,
 }
 
@@ -68,7 +69,8 @@ pub(crate) struct Election {
 struct State {
     /// When this member last cast a vote (for any candidate, including itself) or stopped leading.
     voted: Option<Instant>,
-    /// This member does not stand until this time, so that a candidate with its pre-vote, or any transferee, can go first.
+    /// This member does not stand until this time, so that another can go first: a candidate to which it has granted a pre-vote, or any
+    /// member after this one has failed as the leader.
     yields_until: Option<Instant>,
     /// When this process resumed after the first pause since it heard a leader.
     resumed: Option<Instant>,
@@ -77,7 +79,7 @@ struct State {
 }
 
 impl State {
-    /// Records that this process has just resumed, unless it has already done so since it `heard` a leader.
+    /// Records that this process has just resumed from a pause. Only the first pause after it last `heard` a leader is recorded.
     fn record_pause(&mut self, heard: Option<Instant>) {
         if self.resumed < heard {
             self.resumed = Some(Instant::now());
@@ -154,7 +156,8 @@ impl Election {
                 () = sleep_until(due.unwrap_or(started)), if due.is_some() => {}
             }
 
-            // If the wait took much longer than a tick, the process was paused. A shorter pause cannot make an election due.
+            // If the wait took much longer than a tick, the process was paused. Shorter pauses are ignored, because they cannot make an
+            // election due.
             if slept.elapsed() > timeout / IDLE_POLLS + timeout / 4 {
                 let heard = self.ctx.leadership.heard();
                 lock(&self.state).record_pause(heard);
@@ -175,6 +178,7 @@ impl Election {
             (votes, is_only_voter(latest, own))
         };
         let problem = self.fitness.problem();
+        // Some problems, such as a corrupt state, rule out leading altogether. The others only add a penalty below.
         if !votes || self.ctx.leadership.is_leader() || !problem.may_lead() {
             return None;
         }
@@ -191,8 +195,8 @@ impl Election {
             // The only voter has no leader to wait for. It only spaces out its own candidacies.
             None if is_alone => voted.map_or(started, |voted| voted + wait),
             None if heard.max(voted).is_none() && *self.is_hurried.borrow() => started,
-            // Otherwise wait from the last sign of a leader, vote or pause. If there was none since startup, use a shorter wait, because
-            // the cluster may have no leader yet.
+            // Otherwise the wait begins at the latest of three events: a leader's message, this member's vote, or the end of a pause. If
+            // there was none since startup, use a shorter wait, because the cluster may have no leader yet.
             None => heard.max(voted).max(resumed).map_or(started + timeout * 3 / 8 + spread, |last| last + wait),
         };
 
@@ -201,7 +205,8 @@ impl Election {
             _ if is_alone => Duration::ZERO,
             Problem::None if self.ctx.controls.avoids_leading() => timeout,
             Problem::None => Duration::ZERO,
-            // The stall has ended, so wait only briefly. If all members share the disk that stalled, none of them is fit.
+            // This member is unfit only because of a disk stall that has ended. Wait only briefly: if all members share that disk, there is
+            // no fit member to wait for.
             _ if self.fitness.is_recovering() => timeout / 4,
             _ => UNFIT_TIMEOUTS * timeout,
         };
@@ -210,7 +215,7 @@ impl Election {
 
     /// Starts an election, if a quorum grants its pre-votes while `is_due` holds.
     async fn stand(&self, is_due: impl Fn() -> bool) -> Result<()> {
-        // This call queues behind the vote requests of other members, which may change whether an election is due.
+        // `position` queues behind the vote requests of other members. Those may change whether an election is due, so check again.
         let (before, last) = self.position().await?;
         if !is_due() {
             return Ok(());
@@ -265,8 +270,9 @@ impl Election {
                     // Repeated requests must name the current end of the log.
                     *lock(&round.last) = last;
 
-                    // An election is still due if this member hears the leader but cannot call it. The leader's appends then make
-                    // openraft drop every round, so count the grants here, and start the real election.
+                    // If the link works in one direction only, this member hears the leader but cannot call it, and an election is due
+                    // nevertheless. The leader's appends then make openraft drop every round. So count the grants here, and start the real
+                    // election.
                     let is_one_way = self.ctx.leadership.heard() > Some(began) && is_due();
                     if is_dropped && is_one_way && self.has_quorum(&round) && !round.abandon.is_cancelled() {
                         return self.ctx.raft.trigger().elect(false).await.map_err(Error::failed);
@@ -282,7 +288,8 @@ impl Election {
         is_quorum(&granted, self.ctx.raft.metrics().borrow_watched().membership_config.membership().get_joint_config())
     }
 
-    /// Ends openraft's lease on the leader that `vote` names, if any, so that openraft takes part in an election.
+    /// Ends openraft's *leader lease*, during which it takes part in no election. The only way to do that is a notice that the leader is
+    /// transferring its leadership, here to no member. A `vote` that is not `committed` names no elected leader, so it has no lease.
     async fn end_lease(&self, vote: Vote) -> Result<()> {
         if !vote.committed {
             return Ok(());
@@ -301,6 +308,8 @@ impl Election {
     /// # Errors
     /// `Failed` if Raft refuses that vote, and stays in the term.
     pub(super) async fn step_down(&self, term: u64) -> Result<()> {
+        // Feed openraft a vote request that it cannot refuse: it claims the newest possible log, and poses as a transfer from this leader,
+        // which overrides the leader lease.
         let request = openraft::raft::VoteRequest {
             vote: Vote::new(term + 1, NO_MEMBER),
             last_log_id: Some(log_id(u64::MAX, 0)),
@@ -333,15 +342,18 @@ impl Election {
         let rank = (rpc.last_log_id, Reverse(candidate));
         let prefers_another = || self.supports_leader(candidate) || self.waits_for_reachable(candidate);
         if request.ask_only && !prefers_another() {
-            // Do this before any wait. The other candidate's grant of this member's pre-vote may arrive right after its own request, and
-            // would start this member's election too.
+            // Give way to a better candidate before the first `await`. That candidate may grant this member's pre-vote right after sending
+            // its own request, and both members would then start an election.
             self.abandon_round_below(rank);
         }
 
         let (own_vote, last) = self.position().await?;
 
-        // Refuse if the candidate lacks entries that this member has lost, if this member is the only voter and can lead, or if it prefers
-        // another member outside a transfer. A pre-vote also needs a log that is as recent as this member's.
+        // The reasons to refuse, in the order of the conditions:
+        // - The candidate lacks entries that this member has acknowledged and then lost.
+        // - This member is the only voter, and can lead.
+        // - This member prefers another leader or candidate, and the request is not part of a leadership transfer.
+        // - For a pre-vote: the candidate's log is older than this member's, or this member has just voted in another election.
         let is_refused = self.fitness.lost_entries.is_missing(rpc.last_log_id)
             || (self.ctx.votes_alone() && self.fitness.problem().may_lead())
             || (!request.transfer && prefers_another())
@@ -380,7 +392,8 @@ impl Election {
     }
 
     /// Whether this member cannot call the candidate, and another candidate may still win. Under a leader that it cannot call, this member
-    /// could serve no client. The case arises only with peers that use unary calls instead of streams.
+    /// could serve no client. The case arises only with peers that use unary gRPC calls instead of peer streams, because a stream carries
+    /// calls in both directions.
     fn waits_for_reachable(&self, candidate: u64) -> bool {
         let transport = &self.ctx.network.transport;
         let leaderless = self.ctx.leadership.heard().unwrap_or_else(|| transport.epoch()).elapsed();
@@ -395,8 +408,8 @@ impl Election {
         }
     }
 
-    /// Whether a candidate may have this member's pre-vote. If so, this member also delays its own candidacy, unless it is already
-    /// collecting pre-votes and outranks that candidate.
+    /// Whether a candidate may have this member's pre-vote. If so, this member also delays its own candidacy. The exception is a member
+    /// that is already collecting pre-votes and outranks that candidate: it grants the pre-vote, but carries on.
     fn yield_to(&self, rank: Rank, own_vote: Vote) -> bool {
         self.abandon_round_below(rank);
         let mut state = lock(&self.state);

@@ -1,9 +1,10 @@
-//! Tracks fitness to lead and to serve: this member's own [`Condition`], and the leader's assessment of the cluster.
+//! Tracks fitness to lead and to serve: this member's own [`Condition`], and the leader's assessment of the cluster. A member is *unfit*
+//! while it has a `Problem`, such as a full or stalled disk.
 //!
-//! Each member polls its disks, its links and the outcomes for its clients, and sends the result in its pings. The leader compares its own
-//! condition with the conditions of its followers, and [hands over or steps down](super::transfer) when another member would serve better.
-//! A member's [own problem](Fitness::problem) also delays its [candidacy](super::election). All findings appear in the log, the metrics,
-//! `/health` and the status page.
+//! Each member polls its disks, its links to the other members, and whether its clients' requests succeed. The result is its *condition*,
+//! which it sends in its pings. The leader compares its own condition with the conditions of its followers, and [hands over or steps
+//! down](super::transfer) when another member would serve better. A member's [own problem](Fitness::problem) also delays its
+//! [candidacy](super::election). All findings appear in the log, the metrics, `/health` and the status page.
 //!
 //! | module | job |
 //! |---|---|
@@ -52,7 +53,7 @@ const EXTENSION_TIMEOUTS_MAX: u32 = 10;
 /// A follower that responds but acknowledges no entry for this many election timeouts counts as not replicating.
 const REPLICATION_TIMEOUTS: u32 = 5;
 
-/// The estimated disk space of a lease, which the bytes in use do not include.
+/// The estimated disk space of a lease. It is added to the state's size, because the history's byte count does not include leases.
 const LEASE_BYTES: u64 = 256;
 
 /// Tracks this member's fitness to lead, and the known problems of all members.
@@ -65,16 +66,17 @@ pub(crate) struct Fitness {
     disks: Mutex<Disks>,
     /// The members with a problem, as of the last poll.
     problems: Mutex<BTreeMap<u64, Problem>>,
-    /// As the leader, the wait for each follower to acknowledge an entry.
+    /// As the leader, how long each follower has failed to acknowledge a further entry.
     replication: Mutex<BTreeMap<u64, StallDetector>>,
 }
 
 #[derive(Clone, Copy, Default)]
 struct Disks {
+    /// Times the writes of the Raft log.
     log: StallDetector,
-    /// Times the background writer's whole turns, so that members can compare their speed.
+    /// Times the background writer's whole turns (iterations of its loop), so that members can compare their speed.
     state: StallDetector,
-    /// Times the steps within a turn. After a large delete, or on a slow disk, a long turn still makes progress.
+    /// Times the steps within a turn. This tells a stalled disk from a turn that is long but makes progress, as after a large delete.
     state_steps: StallDetector,
 }
 
@@ -108,7 +110,7 @@ impl Fitness {
         self.background.is_full() || self.ctx.wal.space_low()
     }
 
-    /// Whether a measurement has confirmed that a disk is [full](Self::is_disk_full).
+    /// Like [`is_disk_full`](Self::is_disk_full), but only by a measurement of the free space, not by an estimate from recent writes.
     pub(super) fn is_disk_measured_full(&self) -> bool {
         self.background.is_measured_full() || self.ctx.wal.space_low()
     }
@@ -149,9 +151,11 @@ impl Fitness {
     fn condition(&self) -> Condition {
         let problem = self.problem();
         let Disks { log, state, .. } = *lock(&self.disks);
-        // A voter counts as reached if this member, as the leader, could count on it for a quorum. This member has no link to itself.
+        // A voter counts as reached if this member, were it the leader, could count on that voter for a quorum. This member has no link to
+        // itself, so the last arm covers it.
         let is_reached = |id: &u64| match self.ctx.network.transport.get(*id) {
-            // A slow link is no good for leading, and over an interrupted link the voter could not forward its clients' requests.
+            // A slow link is no good for leading. An interrupted link fails in at least one direction, so the voter might be unable to
+            // forward its clients' requests.
             Some(link) if link.is_slower_than(self.ctx.options.election_timeout / 2) || link.is_interrupted() => false,
             Some(link) => link.is_connected() && completes_quorum(link.condition().unwrap_or_default().problem()),
             None => *id == self.ctx.id() && problem == Problem::None,
@@ -217,8 +221,8 @@ impl Fitness {
     }
 }
 
-/// Whether a leader can count on a follower with this problem to store entries. A follower that has lost entries only needs them sent
-/// again, and one with damaged data still appends to its log.
+/// Whether a leader can count on a follower with this problem to store entries. Two problems are harmless here: a follower that has lost
+/// entries only needs them sent again, and a follower with damaged data still appends to its log.
 fn completes_quorum(problem: Problem) -> bool {
     matches!(problem, Problem::None | Problem::LostEntries | Problem::Damaged)
 }

@@ -50,7 +50,8 @@ impl Member {
         self.ctx.label(id)
     }
 
-    /// Waits until the leader changes, or until the next poll of the member's fitness. A member without peers is not woken.
+    /// Waits until the leader changes, or until the next poll of the member's fitness. A member without peers does not poll, so it waits
+    /// only for a change of leader.
     pub async fn next_health_poll(&self) {
         let tick = async {
             self.leadership.peers().await;

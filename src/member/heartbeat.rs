@@ -33,7 +33,8 @@ pub(super) async fn run(ctx: Arc<MemberContext>) {
     }
 }
 
-/// Sends heartbeats as read index rounds, which openraft does not log, and counts late heartbeats.
+/// Sends heartbeats, and counts those that are late. Each round is started by asking openraft to confirm a read, because openraft writes no
+/// log message for that. The result of the confirmation is not needed.
 async fn send_to_voters(ctx: &MemberContext) {
     let every = ctx.options.heartbeat;
     loop {
@@ -56,7 +57,7 @@ async fn send_to_voters(ctx: &MemberContext) {
     }
 }
 
-/// Triggers heartbeats to learners explicitly, because a sole voter confirms reads without a heartbeat round.
+/// Triggers heartbeats to learners explicitly, because a sole voter confirms a read without sending any.
 async fn send_to_learners(ctx: &MemberContext) {
     while ctx.raft.trigger().heartbeat().await.is_ok() {
         ctx.next_tick(ctx.options.heartbeat).await;

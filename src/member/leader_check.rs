@@ -13,7 +13,7 @@
 //!
 //! # Invariants
 //! - Only messages sent after the check began count.
-//! - The returned entry is at least as new as any entry that a client has seen at any member before the check began.
+//! - The entry that `read_entry` returns is at least as new as any entry that a client has seen at any member before the check began.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
@@ -61,11 +61,12 @@ impl LeaderCheck {
         LeaderCheck { ctx, fastest: Mutex::default() }
     }
 
-    /// Returns the entry that a member must apply before it serves reads that began before this call. `None` if this member does not lead,
-    /// or no quorum confirms it within two election timeouts.
+    /// Returns the entry that a member must apply before it serves reads that began before this call. Returns `None` if this member does
+    /// not lead, or no quorum confirms it within two election timeouts. `witness` is the follower that has asked, if any.
     pub async fn read_entry(&self, witness: Option<Witness>) -> Option<LogId> {
         let checking = async {
             let (vote, membership) = self.established().await?;
+            // The newest entry that this leader has begun to apply, or has announced as committed. No reader can have seen a later one.
             let entry = self.ctx.machine.exposed()?;
             // This leader confirms itself, and so does the follower that asked, if it is in the same term.
             let witness = witness.filter(|witness| witness.term == vote.leader_id.term).map(|witness| witness.member);
@@ -92,6 +93,7 @@ impl LeaderCheck {
                 if now.state != ServerState::Leader || self.ctx.vote()?.leader_id != vote.leader_id {
                     return None;
                 }
+                // `has_fault` is true only in a simulation that injects this bug on purpose.
                 if has_applied_own_term(&now) || environment::has_fault(Fault::EarlyReads) {
                     return Some((vote, now.membership_config.clone()));
                 }

@@ -1,4 +1,5 @@
-//! Sends requests to the leader when it is another member, and records whether they are answered.
+//! Sends requests to the leader when it is another member, and records whether they are answered. The fitness monitor polls that record, to
+//! detect a leader that fails to serve this member.
 
 use std::future::Future;
 use std::sync::{Arc, Mutex};
@@ -13,7 +14,8 @@ use crate::net::peer::{CallError, Link, Method, Request};
 use crate::proto::stream::Lane;
 use crate::util::sync::lock;
 
-/// The kinds of calls whose outcomes are recorded separately: writes, and reads with renewals. They take different lanes.
+/// The number of kinds of calls whose outcomes are recorded separately. Writes are one kind; read confirmations and lease renewals are the
+/// other. The two kinds use different peer streams (*lanes*), so one can fail without the other.
 pub(super) const CALL_KINDS: usize = 2;
 
 /// The outcome of a request to the leader.
@@ -89,7 +91,7 @@ impl LeaderClient {
         let calls = match method {
             Method::Propose => &self.calls[0],
             Method::ReadIndex | Method::Renew => &self.calls[1],
-            // A membership change may wait for seconds by design.
+            // Other calls are not recorded. A membership change, for example, may wait for seconds by design.
             _ => return None,
         };
 
@@ -156,7 +158,7 @@ impl LeaderClient {
     }
 }
 
-/// Parses an error message that another member has sent.
+/// Converts the text of an error that another member has sent back into that error. An unknown text becomes `Internal`.
 pub(super) fn refusal(text: &str) -> ApplyError {
     ApplyError::ALL.iter().find(|err| err.to_string() == text).copied().unwrap_or(ApplyError::Internal)
 }

@@ -56,7 +56,8 @@ pub(crate) struct LeaderTracker {
     adding_voters: AtomicUsize,
     /// The term in which this member has begun to transfer its leadership, and the transferee.
     transferring: Mutex<Option<(u64, u64)>>,
-    /// The last term whose leader is known to give up its role, and the reason.
+    /// The last term whose leader is known to be giving up its leadership, and the reason. It serves only to explain the change to
+    /// operators.
     departure: Mutex<Option<(u64, &'static str)>>,
 }
 
@@ -103,7 +104,8 @@ impl Drop for AddingVoters<'_> {
     }
 }
 
-/// Whether a member that reports this condition is fit, keeps up, and reaches a quorum of fit voters other than `without`.
+/// Whether a member could lead, judging by the `condition` that it reports: it has no problem, keeps up with the log, and reaches a quorum
+/// of healthy voters. The voter `without` does not count towards that quorum.
 pub(super) fn can_lead(condition: &Condition, without: Option<u64>, voter_sets: &[BTreeSet<u64>]) -> bool {
     let reached = condition.reaches.iter().copied().filter(|id| Some(*id) != without).collect();
     condition.problem() == Problem::None && !condition.is_lagging && is_quorum(&reached, voter_sets)
@@ -163,7 +165,8 @@ impl LeaderTracker {
         self.is_member.load(Ordering::Relaxed)
     }
 
-    /// The voters. A joining member takes part before it knows them, and assumes that it and all its peers vote.
+    /// The ids of the voters. A joining member does not know them until it receives the membership, so it assumes that it and all its peers
+    /// vote.
     pub(super) fn presumed_voters(&self) -> Vec<u64> {
         if self.is_member() {
             self.raft.metrics().borrow_watched().membership_config.voter_ids().collect()
@@ -258,8 +261,9 @@ impl LeaderTracker {
     /// Returns when the transport lost its connection to the leader, unless the leader has been heard from since. A leader whose removal
     /// this member has applied also counts as lost.
     ///
-    /// With unary calls instead of streams, this member may receive a leader's messages but be unable to connect to it. Each failed dial
-    /// then counts as a loss, except in the leader's first election timeout.
+    /// A link that uses unary gRPC calls instead of peer streams may work in one direction only: this member hears the leader, but cannot
+    /// connect to it. Hearing the leader then does not cancel the loss, and the time of the last failed dial is returned. Dials during the
+    /// leader's first election timeout are ignored.
     pub(super) fn leader_lost(&self) -> Option<Instant> {
         let link = self.network.transport.get(self.leader())?;
         let heard = *lock(&self.heard);
@@ -301,7 +305,8 @@ impl LeaderTracker {
 
         let decides_alone = votes_alone && now.state == ServerState::Leader && has_applied_own_term(now);
         let is_adding = || self.adding_voters.load(Ordering::SeqCst) > 0;
-        // Sequentially consistent with `adding_voters`, which accesses the two atomics in the opposite order.
+        // This races with the method `adding_voters`, which raises the counter and then clears the flag. Here the flag is set and then the
+        // counter is read again, so with `SeqCst` one of the two always clears the flag.
         self.is_sole_voter.store(decides_alone && !is_adding(), Ordering::SeqCst);
         if is_adding() {
             // Another thread began a change after the first check.
@@ -339,7 +344,7 @@ impl LeaderTracker {
         self.record_departure("it has handed over");
     }
 
-    /// Why the leader of a term has just ceased to be the live leader, as a clause whose subject is that leader.
+    /// Explains to an operator why `leader` no longer leads in `term`. In the returned text, "it" is that leader.
     pub fn departure_reason(&self, leader: u64, term: u64) -> &'static str {
         let recorded = *lock(&self.departure);
         let is_connected = || self.network.transport.get(leader).is_some_and(|link| link.is_connected());

@@ -3,6 +3,9 @@
 //! Every member stores all leases, but only the leader's [`Lessor`](crate::state::lease::Lessor) tracks time. Renewals are not written to
 //! the log. Followers batch their clients' renewals and forward them to the leader, as they do with commands.
 //!
+//! A new leader restarts each lease from its full TTL. So that a long lease still expires while leaders keep changing, the leader
+//! periodically logs its remaining time as a *checkpoint*, from which the next leader resumes.
+//!
 //! ```text
 //! keep-alive of 7, 8 at b:   b --Renew [7, 8]--> a (leads): TTLs 60, 0 (no such lease)
 //! lease 9 expires at a:      a proposes LeaseExpiry {9, term 5}: applied only in an entry of term 5
@@ -11,8 +14,8 @@
 //! # Invariants
 //! - A leader that may have been deposed renews no leases, because the next leader may let the lease expire.
 //! - Leases do not age while there is no quorum. A leader that regains its quorum postpones all expiries by the length of the outage.
-//! - A lease expiry, or a checkpoint of a long lease's remaining time, is applied only in the term in which the leader decided on it,
-//!   because another leader may have renewed the lease since.
+//! - An expiry or a checkpoint is applied only in the term in which the leader decided on it, because another leader may have renewed the
+//!   lease since.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -48,13 +51,13 @@ const REVOKE_MAX: usize = 1000;
 /// How often a renewal polls whether an expired lease has been revoked.
 const EXPIRED_RETRY: Duration = Duration::from_millis(50);
 
-/// How often the expiry task polls whether the quarantine has been lifted.
+/// How often the expiry task polls while this member's state is corrupt or being replaced.
 const QUARANTINE_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Limits for forwarded renewals: the queue is bounded by the number of keep-alive streams, and a message holds up to 4096.
+/// Limits for forwarded renewals. A message holds up to 4096. The queue needs no limit, because the number of keep-alive streams bounds it.
 const RENEWALS: BatchLimits = BatchLimits { queue_len: usize::MAX, queue_bytes: 0, batch_len: 4096, batch_size: 0, in_flight: 1 };
 
-/// In a batch response, marks a renewal that must be retried on its own.
+/// Sent in place of a TTL in the response to a batch. It marks a renewal that must be retried in a request of its own.
 const RETRY_ALONE: i64 = -1;
 
 /// Renews leases, reports their remaining time, and revokes them when they expire.
@@ -63,6 +66,7 @@ pub(crate) struct LeaseKeeper {
     leader: Arc<LeaderClient>,
     queue: Arc<ProposalQueue>,
     proposer: Arc<Proposer>,
+    /// Renewals to forward to the leader: each is a lease id, and is answered with its TTL.
     renewals: Batcher<i64, i64>,
     /// The term in which this member's lessor tracks time, or 0. Changed only with the lessor locked.
     term: AtomicU64,
@@ -93,7 +97,7 @@ impl LeaseKeeper {
         })
     }
 
-    /// Promotes the lessor while this member leads, and demotes it otherwise.
+    /// Starts the lease clocks when this member becomes the leader, and stops them when it no longer leads.
     pub(super) fn update(&self, now: &RaftMetrics<TypeConfig>) {
         let previous_term = self.term.load(Ordering::Relaxed);
         // A new leader starts the clocks only once it has applied an entry of its term, and so knows all leases.
@@ -132,8 +136,8 @@ impl LeaseKeeper {
         self.term.store(term, Ordering::Relaxed);
     }
 
-    /// Whether this member was still the leader half an election timeout before `asked`. That suffices because a later leader extends every
-    /// lease by a full election timeout.
+    /// Whether a quorum has confirmed this member as the leader at most half an election timeout before `asked`, when the request arrived.
+    /// So old a confirmation suffices, because a later leader extends every lease by a full election timeout.
     fn is_confirmed(&self, asked: Instant) -> bool {
         let is_recent = |confirmed: InstantOf<TypeConfig>| asked.elapsed() + self.ctx.options.election_timeout / 2 > confirmed.elapsed();
         self.ctx.leadership.is_sole_voter()
@@ -198,6 +202,7 @@ impl LeaseKeeper {
     /// `NotLeader`; `TimeoutLeaderFail` if this member may have been deposed; `LeaseNotFound`.
     fn try_renew(&self, id: i64, asked: Instant) -> Result<Renewal, ApplyError> {
         let mut lessor = lock(&self.ctx.machine.lessor);
+        // The lessor is *primary* while its clocks run. `has_fault` is true only in a simulation that injects this bug on purpose.
         if lessor.is_primary() && !self.is_confirmed(asked) && !environment::has_fault(environment::Fault::UnsureRenewals) {
             return Err(ApplyError::TimeoutLeaderFail);
         }
@@ -300,7 +305,7 @@ impl LeaseKeeper {
         Ok(TimeToLiveResponse { remaining: remaining.unwrap_or(-1), not_leader: remaining.is_none() })
     }
 
-    /// Rejects a grant at [`LEASES_MAX`]. In-flight grants may exceed the limit.
+    /// Rejects a grant at [`LEASES_MAX`]. Grants that are already in flight are not counted, so they may exceed the limit.
     pub(super) fn check_room(&self) -> Result<(), ApplyError> {
         if lock(&self.ctx.machine.lessor).len() < LEASES_MAX {
             return Ok(());
@@ -311,8 +316,8 @@ impl LeaseKeeper {
         Err(ApplyError::NoSpace)
     }
 
-    /// Returns an id for a new lease. It is positive, so that it prints the same everywhere. As in etcd, a member's ids ascend, so leases
-    /// granted together are stored together.
+    /// Returns an id for a new lease. It is positive, so that it prints the same whether a client treats it as signed or unsigned. As in
+    /// etcd, a member's ids ascend, so leases granted together are stored together.
     pub(super) fn unused_id(&self) -> i64 {
         let next = self.next_id.get_or_init(|| AtomicU64::new(environment::random()));
         loop {
@@ -366,8 +371,9 @@ impl LeaseKeeper {
                 let due = if lessor.next_checkpoint().is_some_and(|at| at <= now) { lessor.checkpoints_due(now) } else { Vec::new() };
                 let checkpoints: Vec<_> = due.into_iter().map(|(id, remaining_ttl)| LeaseCheckpoint { id, remaining_ttl }).collect();
 
-                // Queue the checkpoints while the lessor is locked, so that they precede the command with which a renewal clears its
-                // checkpoint. If the queue is full, the checkpoints are due again after another interval.
+                // Queue the checkpoints while the lessor is locked. A renewal clears its lease's checkpoint with a command of its own, and
+                // that command must not enter the log before the checkpoint does. If the queue is full, the checkpoints are due again after
+                // another interval.
                 let op = (!checkpoints.is_empty()).then_some(Op::LeaseCheckpoints(LeaseCheckpoints { term, checkpoints }));
                 let queued = op.and_then(|op| self.queue.try_enqueue(Command::of(op)).ok());
                 (expired, queued, term)

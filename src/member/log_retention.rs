@@ -1,10 +1,12 @@
 //! Purges the log once the durable state includes its entries, and bounds the part that is retained for other members.
 //!
-//! Entries are retained for a follower that is catching up, for the receiver of a snapshot, for continuous backups, and
-//! `snapshot-catchup-entries` of them for any member that is down. All of that ends at the [limit](retained_bytes_max): a member that lags
-//! further is sent a snapshot, which is then smaller than the log that it replaces. A damaged segment, and those before it, are never
-//! retained. A member without peers keeps `snapshot-catchup-entries` too: a file-level copy of its running directory may take the state
-//! first and the log later, and can start only if that log still reaches back to that state.
+//! Entries are retained for a follower that is catching up, for the receiver of a snapshot, and for continuous backups. In addition, the
+//! last `snapshot-catchup-entries` are retained in case a member is down. The total size has a [limit](retained_bytes_max): a member that
+//! lags further is sent a snapshot, which is then smaller than the log that it replaces. A damaged segment, and those before it, are never
+//! retained.
+//!
+//! A member without peers keeps `snapshot-catchup-entries` too. An operator who copies the files of a running member may get the state
+//! first and the log later, and that copy can start only if its log still reaches back to its state.
 //!
 //! ```text
 //! state durable up to 900, a follower at 700, the newest segments within the limit begin at 600  ->  purged up to 700
@@ -29,7 +31,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const RETAINED_BYTES_MIN: u64 = 128 << 20;
 
 /// The maximum size of the retained log. It grows with the state, because a follower needs the entries that are written while it receives
-/// and installs a snapshot. The history that such a snapshot pins does not count, or a slow transfer would raise its own limit.
+/// and installs a snapshot. History that is kept only because such a snapshot blocks a compaction does not count towards the state's size.
+/// Otherwise a slow transfer would raise its own limit.
 pub(super) fn retained_bytes_max(background: &BackgroundWriter) -> u64 {
     scaled(RETAINED_BYTES_MIN) + 2 * background.unblocked_bytes()
 }
@@ -40,6 +43,7 @@ pub(super) async fn purge_log(ctx: Arc<MemberContext>, background: Arc<Backgroun
     loop {
         let is_damaged = ctx.wal.is_damaged();
         if is_damaged {
+            // The segment that is being written cannot be purged, so move on to the next one.
             ctx.wal.leave_damaged_segment();
         } else if was_damaged {
             tracing::info!("the damaged segment of the log was purged");
@@ -47,9 +51,10 @@ pub(super) async fn purge_log(ctx: Arc<MemberContext>, background: Arc<Backgroun
         was_damaged = is_damaged;
 
         let mut index = *durable.borrow_and_update();
-        // `durable` changes only with a sync, so ask the state machine in two cases. A state that was fetched from a peer may be ahead of
-        // Raft, and is not synced again until the log has caught up. And a damaged segment must be purged even if the member has been idle,
-        // and so has not synced, since it started.
+        // `durable` changes only when the state is synced. In two cases no sync may come, so ask the state machine instead:
+        // - The state is *detached*: it does not apply Raft's entries at present. For example, it was fetched from a peer and is ahead of
+        //   Raft, and is not synced again until the log has caught up.
+        // - A segment is damaged. It must be purged even if the member has been idle since it started.
         let is_detached = !ctx.machine.follows_raft();
         if is_detached || is_damaged {
             index = ctx.machine.purgeable().log_id.map_or(0, |id| id.index);
@@ -63,10 +68,11 @@ pub(super) async fn purge_log(ctx: Arc<MemberContext>, background: Arc<Backgroun
         }
 
         if is_disk_full {
+            // Remove the segment files that were kept for reuse.
             ctx.wal.drop_spares();
         }
-        // Deletes and compactions need room in the log too, so borrow it from the state's reserve. It is returned when the current segment
-        // is purged.
+        // Deletes and compactions need room in the log too, so borrow it from the disk space that the state holds in reserve. The space is
+        // returned when the current segment is purged.
         if let Some(bytes) = ctx.wal.urgently_needed_bytes() {
             background.make_room_for_log(bytes);
         }
@@ -95,7 +101,8 @@ async fn purge(ctx: &MemberContext, durable: u64, retained_bytes: u64) {
     }
     let durable = durable.min(registered());
 
-    // Purge what no member and no backup needs, and in any case (`forced`) the durable entries that exceed the limit.
+    // Purge what no member and no backup needs. The entries up to `forced` exceed the size limit, so they go even if they are needed.
+    // `has_fault` is true only in a simulation that injects this bug on purpose.
     let first_within_limit = if environment::has_fault(Fault::UnboundedLog) { 0 } else { ctx.wal.first_within(retained_bytes) };
     let forced = first_within_limit.saturating_sub(1).min(durable);
     let upto = unneeded(ctx, durable).min(ctx.machine.transfers.unneeded_by_backup()).max(forced);
@@ -106,7 +113,7 @@ async fn purge(ctx: &MemberContext, durable: u64, retained_bytes: u64) {
         return tracing::warn!(error = %err, "failed to purge the Raft log");
     }
 
-    // Replication that still needs these entries would postpone the purge.
+    // Fail any replication that still needs the entries up to `forced`, because it would postpone the purge.
     ctx.network.abandon_entries(forced);
 }
 

@@ -1,7 +1,7 @@
 //! Rate-limits logins while other clients write.
 //!
-//! Verifying a recently verified password is free, so clients that log in before each request can fill the log with thousands of logins per
-//! second, which delays every write.
+//! Each login is a command in the Raft log. A recently verified password is cached, and costs nothing to verify again. So clients that log
+//! in before each request could fill the log with thousands of logins per second, which would delay every write.
 //!
 //! ```text
 //! the revision has changed since the last login     wait for PAUSE, one login at a time

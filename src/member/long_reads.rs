@@ -3,8 +3,8 @@
 //! An [`Allowance`] meters the work of a step: when it is used up, the read returns an error, and is called again to continue.
 //!
 //! A read's first step starts at once, so a get from the disk or a page of a list does not wait for long lists. Each further step waits in
-//! line for one of a few permits, called *turns*. A sort, a read-only Txn and the encoding of previous pairs keep their turn until they
-//! are done.
+//! line for one of a few permits, called *turns*. Work that cannot be resumed keeps its turn until it is done: a sort, a read-only Txn, and
+//! the encoding of previous values for a watch.
 //!
 //! ```text
 //! lists a, b, c, d and e; page p      a b c d e p | a b c | d e a | b c d | ...
@@ -12,7 +12,8 @@
 //! ```
 //!
 //! # Invariants
-//! - There are fewer turns than threads in the pool. Long entries, catch-ups and snapshots therefore wait only for first steps.
+//! - There are fewer turns than threads in the pool. Other users of the pool, such as snapshots and lagging watches, therefore wait only
+//!   for first steps.
 //! - A turn is held only while a step runs, even if the read's caller is not polled.
 
 use std::ops::ControlFlow;
@@ -28,7 +29,7 @@ use crate::runtime::environment;
 use crate::runtime::tasks::TaskHandle;
 use crate::state::mvcc::allowance::Allowance;
 
-/// The number of reads that may run a step after their first at the same time. Further ones wait, in the order of their arrival.
+/// The number of steps that may run at the same time, not counting first steps. Further steps wait, in the order of their arrival.
 const TURNS: usize = 3;
 
 /// A read, which is called once for each step.
@@ -66,7 +67,8 @@ impl LongReads {
             ControlFlow::Continue(read) => read,
         };
 
-        // Wait for turns in a task, because a caller that is not polled would keep its turn from all others.
+        // Run the remaining steps in a spawned task. If they ran in this future and its caller stopped polling it, the future could be
+        // granted a turn and never release it.
         let runtime = self.runtime.clone();
         let turns = async move {
             loop {
@@ -89,7 +91,7 @@ impl LongReads {
     ) -> Result<ControlFlow<T, Read<T>>> {
         let step = move || {
             let _turn = turn;
-            // Charging nothing fails if the read was cancelled while the step was queued.
+            // `charge(0)` only checks whether the read was cancelled while this step was queued.
             match allowance.charge(0).and_then(|()| read(&allowance)) {
                 Err(_) if allowance.needs_turn() => Ok(ControlFlow::Continue(read)),
                 outcome => outcome.map(ControlFlow::Break),

@@ -6,7 +6,8 @@
 //!
 //! # Caveats
 //! - Only the leader that received the acknowledgements can reveal the loss, and only once its first heartbeat has arrived.
-//! - Over unary calls a heartbeat looks like any append, so the member catches up without noticing the loss.
+//! - If the leader uses unary gRPC calls instead of peer streams, a heartbeat looks like any append, so the member catches up without
+//!   noticing the loss.
 
 use std::sync::{Arc, Mutex};
 

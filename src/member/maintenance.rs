@@ -1,14 +1,16 @@
 //! Bounds storage use: the space quota, and compaction of old revisions. The [bound on memory](super::memory) acts like the quota.
 //!
+//! The member that has exceeded its quota is the *owner* of the alarm. The *fill* is the usage as a fraction of the quota.
+//!
 //! ```text
-//! put over the quota       ->  NOSPACE alarm for this member, put rejected      every member rejects puts
-//! compaction, deletions    ->  usage has fallen, to at most 90 % of the quota   alarms raised by quotas are disarmed
-//! restart, absence         ->  an alarm's process is gone, and there is room    that alarm is disarmed
+//! put over the quota        ->  NOSPACE alarm for this member, put rejected     every member rejects puts
+//! compaction, deletions     ->  usage has fallen, to at most 90 % of the quota  alarms raised by quotas are disarmed
+//! owner restarts or is down ->  the usage is at most 90 % of the quota          the owner's alarm is disarmed
 //! ```
 //!
 //! # Invariants
 //! - Requests that free space are never rejected for lack of space.
-//! - Data that is compacted but not yet removed does not raise the alarm.
+//! - Data that a running compaction is about to remove does not raise the alarm.
 //! - A member catches up before it raises the alarm, because the others may have freed space that it still counts.
 //! - An alarm raised by a client is disarmed only by a client.
 
@@ -86,7 +88,8 @@ impl Maintenance {
         Ok(self.exceeded(cost)?.map(|_| self.confirm_quota(cost).boxed()))
     }
 
-    /// The limit that a request exceeds in this member's state, if any. Fails if the request is refused without a new alarm.
+    /// Returns the limit that a request of `cost` bytes would exceed, judging by this member's state, which may lag. Fails if the request
+    /// must be refused for a reason that calls for no new alarm, such as a full disk or an existing alarm.
     fn exceeded(&self, cost: u64) -> Result<Option<Exceeded>> {
         self.ctx.check_writable()?;
         if self.ctx.machine.has_alarm(AlarmType::Nospace) || self.fitness.is_disk_full() {
@@ -141,13 +144,14 @@ impl Maintenance {
         Err(ApplyError::NoSpace.into())
     }
 
-    /// Waits for a running compaction, and then frees the [reclaimable](memory) keys.
+    /// Waits for a running compaction, and then frees the [reclaimable](memory) keys: those that were deleted exactly at the compacted
+    /// revision, and that only a later compaction drops.
     async fn reclaim_memory(&self) -> Result<()> {
         let (newest, compacted) = self.ctx.store().revisions();
         self.background.compacted().wait_for(|done| *done >= compacted).await.map_err(|_| Error::Stopped)?;
 
-        // `count` leaves out the reclaimable keys. If it is below the bound, then only they fill the memory, and compacting one revision
-        // further frees them.
+        // `is_reached` includes the reclaimable keys, and `count` does not. If only the former is at the bound, then compacting one
+        // revision further makes room.
         if newest > compacted && self.memory.is_reached(&self.ctx) && memory::count(&self.ctx) < 1.0 {
             match self.compact(CompactionRequest { revision: compacted + 1, physical: true }).await {
                 Ok(_) | Err(Error::Apply(ApplyError::Compacted)) => {}
@@ -157,13 +161,15 @@ impl Maintenance {
         Ok(())
     }
 
+    /// Raises or disarms a NOSPACE alarm on the quota's behalf. `in_use` is recorded with a new alarm, to tell later whether usage has
+    /// fallen.
     async fn propose_alarm(&self, member_id: u64, action: AlarmAction, in_use: Option<u64>) -> Result<Reply> {
         let request = AlarmRequest { action: action as i32, member_id, alarm: AlarmType::Nospace as i32 };
         self.proposer.propose_own(Command { id: BY_QUOTA, op: Some(Op::Alarm(request)), in_use, ..Command::default() }).await
     }
 
-    /// Raises the alarm if the writes of other members' clients take this member to its bound on memory. Like the quota in etcd, the
-    /// smallest bound of any voter then holds for all.
+    /// Raises the alarm if the writes of other members' clients take this member to its bound on memory. The smallest bound of any voter
+    /// thus limits the whole cluster, as the smallest quota does in etcd.
     pub async fn enforce_memory_bound(self: Arc<Self>) {
         let mut checked = memory::written_bytes(&self.ctx);
         loop {
@@ -209,17 +215,18 @@ impl Maintenance {
     }
 
     /// Whether this member, whose quota has room, disarms the alarm that member `owner` has raised. `is_freed` means that usage has fallen
-    /// since then. Otherwise the alarm stands while the process that raised it is running and fit, because that process would only raise it
-    /// again.
+    /// since then. Otherwise the alarm stands while the process that raised it is running and fit (has no known problem), because that
+    /// process would only raise it again.
     fn should_disarm(&self, owner: u64, is_freed: bool) -> bool {
         let is_leader = self.ctx.leadership.is_leader();
         let is_owner_fit = self.fitness.problem_of(owner).is_none();
 
         if owner == self.ctx.id() {
-            // Only the owner knows that it was restarted, perhaps with a larger quota. An unfit follower may have an outdated state.
+            // If this process has not raised the alarm, the member was restarted since, perhaps with a larger quota. Only the owner can
+            // know that. An unfit follower disarms nothing, because its state may be outdated.
             (is_leader || is_owner_fit) && (is_freed || !self.has_raised_alarm.load(Ordering::Relaxed))
         } else {
-            // All members store the same data, so the leader can act for them. An owner without a condition is not connected.
+            // All members store the same data, so the leader can act for them. `condition_of` is `None` if the owner is not connected.
             is_leader && (is_freed || !is_owner_fit || self.fitness.condition_of(owner).is_none())
         }
     }
@@ -232,6 +239,7 @@ impl Maintenance {
         let outcome = self.proposer.propose(Command::of(Op::Compaction(request))).await;
         self.background.wake();
 
+        // A physical compaction responds only once the compacted records have been removed.
         if physical && matches!(outcome, Ok(_) | Err(Error::Apply(ApplyError::Compacted))) {
             // As in etcd, also wait for an earlier compaction that covers this one.
             let mut done = self.background.compacted();
@@ -288,8 +296,8 @@ impl Maintenance {
 
     /// As the leader, halves the retained history whenever the quota or the memory is getting full.
     pub async fn compact_for_space(self: Arc<Self>) {
-        // The lowest fill since this task last compacted. If current values fill the quota, compacting again helps only after some growth,
-        // so the threshold below rises to halfway between this fill and the limit.
+        // The lowest fill since this task last compacted. If it stays high, the current values themselves take the space, and another
+        // compaction helps only once more history has accumulated. So the threshold below rises to halfway between this fill and 100 %.
         let mut least_used: f64 = 0.0;
         let mut is_still_full = false;
         loop {

@@ -5,17 +5,18 @@
 //! members of the embedded mode, and `Enlist` is the request that adds them.
 //!
 //! ```text
-//! add d (learner)     ->  Raft: learner          promote d  ->  Raft: voter, if d has the log
-//! add d to 2 or 4     ->  Raft: voter, because the quorum stays the same
-//! add d to 1 or 3     ->  Raft: learner, promoted automatically, at the latest with the log; clients see a voter from the start
-//! remove d            ->  Raft: removed, and its id is never reused; d finishes its calls first: see `departure`
-//! add servers d, e    ->  Raft: learners, promoted automatically in one change: see `promotion`
+//! add d as a learner   ->  Raft: learner          promote d  ->  Raft: voter, if d has the log
+//! add d to 2, 4 voters ->  Raft: voter, because the quorum stays the same
+//! add d to 1, 3 voters ->  Raft: learner, promoted automatically, at the latest once it has the log; clients see a voter at once
+//! remove d             ->  Raft: removed, and its id is never reused; d finishes its calls first: see `departure`
+//! add servers d, e     ->  Raft: learners, promoted automatically in one change: see `promotion`
 //! ```
 //!
 //! # Invariants
-//! - A new voter raises the quorum only once it runs, so a member that never starts or has wrong URLs does no harm. Apart from that, it
-//!   counts as early as in etcd, except for one commit after a removal, and while one voter is down and two are pending. etcd's checks
-//!   apply to the member list that clients see.
+//! - A new voter raises the quorum only once it runs, so a member that never starts or has wrong URLs does no harm. While it waits for its
+//!   promotion, it is *pending*. etcd's checks apply to the member list that clients see, in which a pending member is a voter.
+//! - Otherwise a new voter helps to form a quorum as early as in etcd, with two exceptions. If a removal makes room for a pending member,
+//!   its promotion takes one more commit. And while a voter is down, two pending members wait until one of them has the log.
 //! - A change that the leader rejected or never received was not made. The outcome is reported as unknown only if the change may have been
 //!   made.
 //! - Without a leader, a change waits only while [a quorum is up](quorum). Otherwise it is rejected immediately.
@@ -71,7 +72,7 @@ pub(crate) struct ClusterMembership {
     one_change: Mutex<()>,
     /// How long an added server may make no progress before it is removed again. Unlimited if unset.
     promotion_timeout: OnceLock<Duration>,
-    /// The progress of the added servers that vote already, and are still catching up.
+    /// The progress of the added servers that were promoted early, and are still catching up.
     lagging_voters: std::sync::Mutex<promotion::StallTimers>,
 }
 
@@ -130,7 +131,7 @@ impl ClusterMembership {
     pub async fn remove_dead(&self, id: u64) -> Result<()> {
         let term = self.ctx.leadership.term();
         let leads = || self.ctx.leadership.is_leader() && self.ctx.leadership.term() == term;
-        // Wait as long as for the replacement of a dead server.
+        // Wait as long as if a dead server were being replaced. The `Enlist` only selects that duration, and is not executed.
         let still_leads = self.wait_for_contact(&Enlist { replaces: vec![id], ..Enlist::default() }, leads).await?;
 
         if self.ctx.leadership.contact(&self.ctx.raft.metrics().borrow_watched(), id).recent {
@@ -199,7 +200,8 @@ impl ClusterMembership {
         let deadline = self.ctx.deadline() + timeouts * self.ctx.options.election_timeout;
         let mut backoff = LEADER_BACKOFF;
 
-        // Adding servers has its own checks.
+        // With `strict_reconfig`, a change fails at once if there is no leader and no quorum is up. Adding servers is exempt, because it
+        // has its own checks.
         let is_strict = self.ctx.options.strict_reconfig && !matches!(change, Change::Enlist(_));
         let mut has_leader = self.ctx.leadership.has_leader();
         loop {
@@ -251,7 +253,8 @@ impl ClusterMembership {
         }
     }
 
-    /// Waits while the leader's [notice](departure) of this member's removal holds. Returns whether the member has then stopped as removed.
+    /// Waits for the result of a removal that the leader has [announced](departure) to this member: until the member stops, or the
+    /// announcement expires. Returns whether the member has stopped because it was removed.
     async fn learns_of_removal(&self) -> bool {
         while self.is_leaving() && self.ctx.pause(LEADER_RETRY).await.is_ok() {}
         matches!(*self.ctx.health.borrow(), Health::Failed(Error::Removed))
@@ -263,7 +266,7 @@ impl ClusterMembership {
         self.ctx.check_running()?;
 
         let sent = if self.ctx.leadership.is_leader() {
-            // Adding servers relies on this leader's contact with the members.
+            // Adding servers is confined to the current term, because it relies on which members this leader has heard from.
             let term = matches!(change, Change::Enlist(_)).then(|| self.ctx.leadership.term());
             self.change_as_leader(&change, term).await
         } else {
@@ -306,6 +309,7 @@ impl ClusterMembership {
             if !leads() {
                 return Ok(Sent::Refused);
             }
+            // There is no view while the previous change is in progress, so wait for that.
             let Some(view) = view else {
                 self.ctx.pause(LEADER_RETRY).await?;
                 continue;
@@ -334,6 +338,8 @@ impl ClusterMembership {
                 planned => planned?,
             };
 
+            // Let the leaving member finish its calls. If that is this leader, it hands over instead, and the caller retries at the new
+            // leader.
             if let (Change::Remove(_), Plan::Replace(next)) = (change, &plan)
                 && !self.prepare_departures(next).await
             {
@@ -383,10 +389,12 @@ impl ClusterMembership {
     async fn append(&self, plan: Plan, at: Option<LogId>) -> Result<Appended> {
         let is_current = [Precondition::LastMembershipLogId { last_membership_log_id: at }];
         let raft = &self.ctx.raft;
-        // Boxed, because openraft's futures are so deeply nested that a host's own would exceed the compiler's recursion limit.
+        // Boxed, because openraft's futures are deeply nested. A program that embeds this crate would otherwise exceed the compiler's
+        // recursion limit in its own futures.
         let result = match plan {
             Plan::Replace(membership) => {
                 let has_other_voters = !is_only_voter(&membership, self.ctx.id());
+                // From here on, this member must not serve reads as the sole voter, because another voter could be elected.
                 let _adding = has_other_voters.then(|| self.ctx.leadership.adding_voters());
                 Box::pin(raft.append_membership(membership, EntryPayload::Blank, is_current)).await
             }
@@ -427,6 +435,8 @@ impl ClusterMembership {
 
         let known = lock(&self.ctx.machine.members);
         let members = membership.nodes().map(|(&id, member)| {
+            // `voter_to_be` marks a member that was added as a voter, even while it is pending. A member has started if it has published
+            // its attributes. An initial member counts as started too; unlike an added one, it has a name in the membership.
             let status = MemberStatus {
                 voter: member.voter_to_be || voters.contains(&id),
                 started: known.attributes(id).is_some() || !member.name.is_empty(),

@@ -1,7 +1,8 @@
 //! Counts the index of keys and the leases against `memory-limit`, and bounds them by `memory-ceiling`.
 //!
-//! The state's memory is subtracted from the pool for clients. Under a ceiling, the state also has a bound. The bound must cover the state
-//! plus a *reserve* for the larger of two jobs that a member cannot refuse:
+//! The state's memory is subtracted from the pool for clients' connections and requests. If `memory-ceiling` is set, the state also has a
+//! *bound*, at which the store counts as full and refuses puts. The bound must cover the state plus a *reserve* for the larger of two jobs
+//! that a member cannot refuse:
 //!
 //! | job | needs |
 //! |---|---|
@@ -23,10 +24,10 @@ use crate::budget::memory::{Ceiling, Part};
 use crate::telemetry::status::LowMemory;
 use crate::util::sync::lock;
 
-/// How often the state is counted.
+/// How often the state's memory is measured.
 const COUNT_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Writers also count the state after this many bytes of records, because small keys can add tens of megabytes in one interval.
+/// Writes also trigger a measurement after this many bytes of records, because small keys can add tens of megabytes in one interval.
 const RECOUNT_BYTES: u64 = 256 << 10;
 
 /// The memory of a lease, including its entry in the cache of the backend.
@@ -51,8 +52,8 @@ impl StateBound {
             count(ctx);
         }
 
-        // `is_full` counts the reclaimable memory, and `fill` does not. Reclaiming needs a revision after the compacted one. Until there is
-        // one, ignore the reclaimable memory, so that one write can pass.
+        // `is_full` includes the reclaimable memory, and `fill` does not. Reclaiming needs a revision after the compacted one. Until such a
+        // revision exists, ignore the reclaimable memory, so that one write can pass and create it.
         let (newest, compacted) = ctx.store().revisions();
         if newest == compacted { ceiling.fill() >= 1.0 } else { ceiling.is_full() }
     }
@@ -63,7 +64,8 @@ pub(super) fn written_bytes(ctx: &MemberContext) -> u64 {
     ctx.store().history().appended_bytes() + ctx.counters().leases_granted.get() * LEASE_BYTES as u64
 }
 
-/// Counts the state now, and returns its [share of the bound](Ceiling::fill); 0 without a ceiling.
+/// Measures the state's memory now, and publishes the result. Returns the [fraction of the bound](Ceiling::fill) that the state and its
+/// reserve take, without the reclaimable part; 0 without a ceiling.
 pub(super) fn count(ctx: &MemberContext) -> f64 {
     let (leases, (attached_keys, attached_key_bytes)) = {
         let lessor = lock(&ctx.machine.lessor);
@@ -82,13 +84,14 @@ pub(super) fn count(ctx: &MemberContext) -> f64 {
     let has_peers = ctx.machine.applied().membership.membership().nodes().count() > 1;
     let for_deletion = deletion_bytes(ctx, store.keys()) + attached_bytes;
     let needed = |state_bytes: usize| state_bytes + for_deletion.max(if has_peers { state_bytes } else { 0 });
+    // The second argument of `set_needed` is the amount by which the need would fall if the reclaimable keys were dropped.
     let reclaimable = (index_bytes as f64 * store.compacted_deletion_share()) as usize;
     ceiling.set_needed(needed(state_bytes), needed(state_bytes) - needed(state_bytes - reclaimable));
     ceiling.fill()
 }
 
-/// The memory for deleting this many keys at once. Their tombstones are unwritten changes, so the fixed share for unwritten changes is
-/// subtracted.
+/// The memory for deleting this many keys at once. The budget already has a fixed share for changes that are not written yet, which their
+/// tombstones can use. Only the excess is returned.
 pub(super) fn deletion_bytes(ctx: &MemberContext, keys: usize) -> usize {
     ctx.store().deletion_memory(keys).saturating_sub(2 * ctx.options.budget.unwritten_bytes)
 }

@@ -15,7 +15,8 @@ use crate::util::sync::lock;
 /// dropped, or its own timeout expires.
 pub(crate) type LastRead = oneshot::Sender<()>;
 
-/// The state of a request that the member's [arbiter](crate::recovery::arbiter) look for a successor in the backup store.
+/// The state of a *store check*: before it uploads, the backup task may ask whether the backup store holds a successor of this cluster. The
+/// member's [arbiter](crate::recovery::arbiter), which compares its cluster with other clusters, carries out the check.
 #[derive(Default, PartialEq)]
 enum StoreCheck {
     /// The member has no arbiter, so requests are ignored.
@@ -33,7 +34,7 @@ pub(crate) struct NodeControls {
     is_read_only: AtomicBool,
     read_only_reason: Mutex<String>,
     startup_delay: Mutex<Option<String>>,
-    /// Whether `divergence` stops the writes, so that requests need no lock.
+    /// Whether `divergence` stops the writes. It mirrors that field, so that requests need no lock.
     is_fenced: AtomicBool,
     divergence: Mutex<Option<Divergence>>,
     store_check: Mutex<StoreCheck>,
@@ -80,7 +81,7 @@ impl NodeControls {
         self.is_read_only.store(reason.is_some(), Ordering::Release);
     }
 
-    /// Reports that the cluster has diverged from another, and rejects client writes if that calls for it.
+    /// Reports that the cluster has diverged from another. Client writes are rejected if the divergence has `stops_writes` set.
     pub fn set_divergence(&self, divergence: Option<Divergence>) {
         let mut current = lock(&self.divergence);
         self.is_fenced.store(divergence.as_ref().is_some_and(|divergence| divergence.stops_writes), Ordering::Release);
@@ -113,7 +114,8 @@ impl NodeControls {
         *lock(&self.store_check) = StoreCheck::Idle;
     }
 
-    /// Reports the writes that a former member in this directory had, and that the cluster lacks.
+    /// Sets a warning for the status page about writes that were *set aside*: this directory held a member of an earlier cluster, whose
+    /// data was moved away, and had writes that the current cluster lacks.
     pub fn set_writes_set_aside(&self, description: Option<String>) {
         *lock(&self.writes_set_aside) = description;
     }
@@ -122,7 +124,8 @@ impl NodeControls {
         lock(&self.writes_set_aside).clone()
     }
 
-    /// Reports that the root password in the settings does not protect the store, or does not log in.
+    /// Sets a warning for the status page about the configured root password: either it does not protect the store, or a login with it
+    /// fails.
     pub fn set_login_warning(&self, warning: Option<NodeWarning>) {
         *lock(&self.login_warning) = warning;
     }
@@ -131,7 +134,8 @@ impl NodeControls {
         lock(&self.login_warning).clone()
     }
 
-    /// Sets the number of members that the cluster is meant to have.
+    /// Sets the number of members in `initial-cluster`, so that the status page can warn if fewer vote. It stays 0 unless
+    /// `initial-cluster-state` is `auto`.
     pub fn set_listed_members(&self, count: usize) {
         self.listed_members.store(count, Ordering::Relaxed);
     }

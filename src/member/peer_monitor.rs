@@ -15,7 +15,7 @@ use crate::proto::peer::MembersRequest;
 use crate::proto::stream::Lane;
 use crate::util::sync::lock;
 
-/// How often a member pings a peer. The ping also checks that the sender still belongs to the cluster.
+/// How often a member pings a peer. A peer refuses the ping of a removed member, which thus learns of its removal.
 const PING_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The largest clock difference between two members that causes no warning, as in etcd.
@@ -85,13 +85,14 @@ pub(super) async fn ping_members(ctx: Arc<MemberContext>, on_applied: impl Fn(u6
         }
         ctx.next_tick(PING_INTERVAL).await;
 
-        // Use the membership even if it is uncommitted. A member that has bootstrapped its cluster a second time is refused by its peers,
-        // so it can never commit that membership.
+        // Use the membership even if it is uncommitted. A member that has lost its data and bootstrapped its cluster again is refused by
+        // its peers, so it can never commit that membership. It must still ping them, to learn of the refusal.
         let membership = ctx.raft.metrics().borrow_watched().membership_config.membership().clone();
         let others = || membership.nodes().filter(|(id, _)| **id != ctx.id());
         let Some((&id, member)) = others().find(|(id, _)| **id > last_pinged).or_else(|| others().next()) else {
             // There is no member to ping. A member that was removed before it received any entries knows only its configured peers, so ask
-            // those. The last member of a cluster does not ask: another node may have taken over a removed member's address.
+            // those. The last remaining member of a cluster does not ask, because another node may have taken over a removed member's
+            // address.
             if ctx.identity.joined
                 && membership.get_node(&ctx.id()).is_none()
                 && let Some(url) = initial_peers.next()

@@ -5,7 +5,8 @@
 //! ```
 //!
 //! The file follows the latest membership in this member's log asynchronously, so its addresses may be stale and are only a starting point.
-//! Nothing waits for the write, and a failed write is not fatal. A directory that has since been mounted at the path is left alone.
+//! Nothing waits for the write, and a failed write is not fatal. Nothing is written if another directory has been mounted at the member's
+//! path since startup.
 
 use std::sync::{Arc, Mutex};
 

@@ -1,7 +1,8 @@
 //! The leader's proposal queue: batches commands into log entries, and returns each command's outcome to its caller.
 //!
 //! While the disk syncs one entry, the commands for the next accumulate, so a thousand clients cost only a few syncs. Entries are
-//! [paced](super::write_pacer), and proposals wait while the state or the log has too many unwritten bytes.
+//! [paced](super::write_pacer) to the rate at which the state can be written to disk, and proposals wait while the state or the log has too
+//! many unwritten bytes.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -25,17 +26,17 @@ use crate::raft::{Callback, Outcome, Proposal, Reply, TypeConfig};
 use crate::state::mvcc::txn;
 use crate::storage::wal::Room;
 
-/// Limits for commands waiting to be proposed or forwarded; a batch is one log entry or one message. With more batches in flight, each
-/// batch would be smaller, and with fewer, the disk would be idle during apply.
+/// Limits for commands waiting to be proposed or forwarded; a batch is one log entry or one message. Two batches are in flight: with more,
+/// each batch would be smaller, and with one, the disk would be idle during apply. `command_queue` sets `queue_bytes`.
 pub(super) const COMMANDS: BatchLimits =
     BatchLimits { queue_len: 20_000, queue_bytes: 0, batch_len: 1024, batch_size: 2 << 20, in_flight: 2 };
 
-/// Returns an empty queue of commands, whose bytes the member's budget limits.
+/// Returns an empty queue of commands. The member's memory budget limits its size in bytes.
 pub(super) fn command_queue<R>(ctx: &MemberContext) -> Batcher<Command, R> {
     Batcher::new(BatchLimits { queue_bytes: ctx.options.budget.proposal_bytes, ..COMMANDS })
 }
 
-/// Whether cloning or encoding these commands would delay Raft.
+/// Whether these commands have so many Txn operations that cloning or encoding them on this thread would delay Raft.
 pub(super) fn has_many_ops(commands: &[Command]) -> bool {
     txn::has_many_ops(commands.iter().filter_map(|command| if let Some(Op::Txn(request)) = &command.op { Some(request) } else { None }))
 }
@@ -58,8 +59,8 @@ impl ProposalQueue {
         self.commands.len()
     }
 
-    /// Sets whether a handover is expected because the state disk has stalled. While a handover is expected, this leader buffers as much as
-    /// a follower does, so that writes do not pause.
+    /// Sets whether this leader expects to hand over its leadership because its state disk has stalled. Meanwhile it buffers twice as many
+    /// unwritten changes, as a follower does, so that writes continue until the handover.
     pub fn set_handover_expected(&self, is_expected: bool) {
         self.is_handover_expected.store(is_expected, Ordering::Relaxed);
     }
@@ -73,7 +74,7 @@ impl ProposalQueue {
         self.outcome(wait, deadline).await
     }
 
-    /// Replaces the error of a command that has waited in vain, if it waited for a file descriptor or a thread.
+    /// Replaces `TooManyRequests` with the real cause, if writes are held up by a shortage of file descriptors or threads.
     fn name_shortage(&self, err: Error) -> Error {
         match (err, self.ctx.shortage()) {
             (Error::Apply(ApplyError::TooManyRequests), Some(shortage)) if shortage.blocks_writes => {
@@ -90,16 +91,18 @@ impl ProposalQueue {
 
     /// Queues a command for which capacity has been reserved.
     pub fn push(&self, command: Command, bytes: usize, reserved: OwnedSemaphorePermit) -> Result<oneshot::Receiver<Outcome>> {
-        // The queue's byte count already includes this command.
+        // Check that the log's disk has room for all queued commands. Their byte count already includes this one, hence the 0.
         if self.ctx.wal.room_for(0, self.commands.bytes()) == Room::Exhausted {
-            // A full leader is about to hand over if it can. The caller then repeats the command at the new leader.
+            // A leader with a full disk is about to hand over, if another voter can lead. `NotLeader` makes the caller retry there.
             return Err(if self.has_transferee() { ApplyError::NotLeader } else { ApplyError::NoSpace }.into());
         }
         Ok(self.commands.push(command, bytes, Some(reserved))?)
     }
 
-    /// The error for commands that need space, if storing them would use up a member's reserved space.
+    /// The error for commands that need space, such as puts, while disks are full; `None` if they may be proposed. A full disk's remaining
+    /// space is reserved for the commands that free space.
     fn space_refusal(&self) -> Option<ApplyError> {
+        // The quorum is full if it cannot be formed without a voter whose disk is full.
         let is_quorum_full = self.fitness.is_quorum_full();
         if (is_quorum_full || self.fitness.is_disk_full()) && self.has_transferee() {
             return Some(ApplyError::NotLeader);
@@ -144,8 +147,8 @@ impl ProposalQueue {
         is_state_behind || self.is_log_backlogged() || self.ctx.wal.room_for(bytes, pending) == Room::Pending
     }
 
-    /// Whether too many bytes are queued for the log's disk, as when only the leader's disk stalls. The log's own limit is at least twice as
-    /// high.
+    /// Whether too many bytes are queued for the log's disk, as when only the leader's disk stalls. This limit is at most half of the log's
+    /// own, at which the member would stop.
     fn is_log_backlogged(&self) -> bool {
         self.ctx.wal.queued_bytes() > self.ctx.options.budget.proposal_bytes as u64
     }

@@ -11,7 +11,7 @@
 //! # Invariants
 //! - A command is resent only if it was certainly not proposed. Otherwise the client gets a timeout: the command may have been executed,
 //!   and this member never causes it to be executed twice.
-//! - An unresponsive leader does not delay commands that arrive after the next one was elected.
+//! - An unresponsive leader does not delay the commands that arrive after a new leader was elected.
 
 use std::sync::Arc;
 
@@ -86,8 +86,8 @@ impl Proposer {
         self.finish(self.enqueue(command))
     }
 
-    /// Like [`propose_own`](Self::propose_own), for a client's command. It is refused if this member is a learner, is leaving, or sheds its
-    /// clients.
+    /// Like [`propose_own`](Self::propose_own), for a client's command. It is refused if this member is a learner, is leaving, or has
+    /// fallen behind and is sending its clients to other members.
     pub(super) fn propose(&self, command: Command) -> impl Future<Output = Result<Reply>> + Send + '_ {
         self.finish(self.begin(command))
     }
@@ -95,14 +95,15 @@ impl Proposer {
     /// Like [`propose`](Self::propose), for a Txn or a DeleteRange whose response may be large. The leader does not send such a response.
     /// Instead this member [claims](crate::state::mvcc::claims) it: it keeps the response that it computes when it applies the command.
     pub(super) async fn propose_claimed(&self, command: Command) -> Result<Reply> {
-        // The ids up to `FROM_ETCD` are reserved as markers; see `raft::apply`.
+        // A random id links the command to its claim. The ids up to `FROM_ETCD` are reserved as markers; see `raft::apply`.
         let id = environment::random().max(FROM_ETCD + 1);
         let claim = self.ctx.machine.claims.claim(id);
         let pending = self.begin(Command { id, ..command })?;
 
         let outcome = async move {
             match self.outcome(pending).await {
-                // The leader has not reported the outcome, but this member may have applied the command.
+                // The leader has not reported the outcome, either because the response is large or because the call has failed. If this
+                // member has applied the command, the claim holds the response.
                 Err(unknown @ (Error::Timeout | Error::Apply(ApplyError::TimeoutLeaderFail))) => match claim.take() {
                     Some(Response::ResponseTxn(response)) => Ok(Reply::Txn(response)),
                     Some(Response::ResponseDeleteRange(response)) => Ok(Reply::DeleteRange(response)),
@@ -119,6 +120,7 @@ impl Proposer {
         self.ctx.admission.check()?;
         self.ctx.leadership.check_voter()?;
         self.ctx.check_not_shedding()?;
+        // Reject a caller whose token is invalid before its command reaches the log.
         if let (Some(caller), Some(_)) = (&command.caller, &command.op) {
             caller.check_token()?;
         }
@@ -244,6 +246,7 @@ impl Proposer {
 
         // `otherwise` answers each caller for which the leader has sent no outcome.
         let (replies, otherwise) = match sent {
+            // Report the outcomes only once this member has applied the batch, so that a client can read its own write here.
             Sent::Done(answer)
                 if answer.outcomes.len() == callers.len()
                     && self.ctx.commit_and_apply(log_id(answer.term, answer.index), self.ctx.deadline()).await.is_ok() =>
@@ -303,7 +306,8 @@ impl Proposer {
             };
 
             let mut outcome = Proposed { outcome: Some(reply) };
-            // The response must fit into one message. It always does if the values are within the request size limit.
+            // The response must fit into one message, so report an outcome that does not fit as unknown. That cannot happen if all stored
+            // values are within the request size limit.
             if bytes + outcome.encoded_len() > MESSAGE_BYTES_MAX - MESSAGE_BYTES_MAX / 8 {
                 outcome.outcome = Some(Reply::Unknown(Nothing {}));
             }
@@ -325,6 +329,7 @@ impl Proposer {
             Some(Op::DeleteRange(delete)) => txn::check_delete(delete)?,
             Some(Op::Txn(txn)) => *txn = self.checked_txn(std::mem::take(txn)).await?,
             Some(_) => {}
+            // A login or a change to users has no `op`.
             None if matches!(command.users, Some(Users::Login(_) | Users::AuthChange(AuthChange { change: Some(_) }))) => {}
             // This command is from a later release. It may be used only once all members run that release.
             None => return Err(ApplyError::NotCapable.into()),

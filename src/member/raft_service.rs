@@ -20,7 +20,7 @@ use crate::raft::{decode_payload, log_id_from_proto, rpc, vote_from_proto};
 use crate::storage::wal::Room;
 
 /// A member with a full disk still accepts this many bytes of puts, even if the others could commit without it. When all disks fill up at
-/// once, refusing the last few puts would keep it from receiving the compaction that follows them.
+/// once, a compaction follows the last few puts in the log, and a member that refused those puts could not receive it.
 const LATE_PUT_BYTES_MAX: usize = 1 << 20;
 
 pub(crate) struct RaftService {
@@ -73,15 +73,16 @@ impl RaftService {
         }
     }
 
-    /// Waits until pacing lets the request's entries through, and the log has room for them.
+    /// Waits until the request's entries may be appended: the background writer must keep up with them, and the log must have room.
     async fn admit(&self, request: &AppendRequest) -> Result<Appending<'_>> {
         let len = if request.entries.is_empty() { 0 } else { request.encoded_len() };
 
-        // A peer that uses unary calls sends its heartbeats as empty appends. Those may overtake waiting entries, unless they refer to one.
+        // A peer that uses unary gRPC calls instead of peer streams sends its heartbeats as empty appends. Such a heartbeat may overtake
+        // the entries that wait here, unless its `previous` entry is not in the log yet.
         let is_independent = len == 0 && request.previous.map(log_id_from_proto).is_none_or(|id| self.ctx.wal.log_id(id.index).is_some());
         let _turn = if is_independent { None } else { Some(self.admission.lock().await) };
 
-        // A backlogged member does not wait here, because it rejects the entries below.
+        // If a disk has stalled, skip the pacing, because the loop below rejects the entries anyway.
         if len > 0 && self.fitness.backlog().is_none() {
             let is_following = true;
             self.pacer.pace(len, is_following).await?;
@@ -117,6 +118,7 @@ impl RaftService {
 
         let mut late_bytes = self.late_put_bytes.load(Ordering::Relaxed);
         for entry in &request.entries {
+            // Only commands can be puts. A malformed entry is rejected later, in `pass_to_raft`.
             let Ok(EntryPayload::Normal(proposal)) = decode_payload(entry.payload.clone()) else { continue };
             let bytes: usize = proposal.commands().iter().filter(|command| needs_space(command)).map(Message::encoded_len).sum();
             late_bytes = late_bytes.saturating_add(bytes);
@@ -132,6 +134,7 @@ impl RaftService {
 
     async fn pass_to_raft(&self, request: AppendRequest) -> Result<AppendResponse> {
         let request = rpc::append_from_proto(request).map_err(Error::Failed)?;
+        // Stop this member if the append proves that its data is an old copy, from a time when it was the only voter.
         outdated::check_leader(&self.ctx, &request.vote)?;
 
         let answer = self.ctx.raft.append_entries(request).await.map_err(Error::failed)?;
@@ -150,7 +153,8 @@ impl RaftService {
 
         let vote = request.vote.map(vote_from_proto);
         let previous = request.previous.map(log_id_from_proto);
-        // A read confirmation only checks the vote, so it can be answered without going through Raft's event loop.
+        // A heartbeat that names no entry is the leader's check that it still leads, for a linearizable read. That only compares votes, so
+        // it can be answered without going through Raft's event loop.
         let is_confirmation = previous.is_none() && request.committed.is_none();
         if is_confirmation && vote.is_some() && vote == self.ctx.vote() {
             self.ctx.leadership.hear_leader();

@@ -61,8 +61,10 @@ impl ReadIndex {
             return Ok(());
         }
 
+        // A member that has fallen behind, or is about to be removed, sends its clients to other members.
         self.ctx.check_not_shedding()?;
         let _call = self.ctx.admission.admit()?;
+        // `has_fault` is true only in a simulation that injects this bug on purpose.
         if environment::has_fault(environment::Fault::UnconfirmedReads) && self.ctx.leadership.is_leader() {
             return Ok(());
         }
@@ -75,6 +77,7 @@ impl ReadIndex {
         if matches!(confirmed, Err(Error::Timeout)) {
             self.ctx.counters().slow_read_indexes.inc();
         }
+        // `confirm_batch` drops a read without an answer if the member stops, or does not apply the log in time.
         confirmed?.map_err(|_| self.ctx.check_running().err().unwrap_or(Error::Timeout))
     }
 
@@ -137,6 +140,7 @@ impl ReadIndex {
 
         // The leader may take two election timeouts to confirm. Allow extra time for its response to cross a slow link.
         let limit = 4 * self.ctx.options.election_timeout;
+        // The request names this member's term, so that the leader can count the request itself as one confirmation.
         let request = ReadIndexRequest { member: self.ctx.id(), term: self.ctx.vote().map_or(0, |vote| vote.leader_id.term) };
         let response = self.leader.response(self.leader.send(request, limit)).await?;
         (!response.not_leader).then(|| log_id(response.term, response.index))

@@ -1,13 +1,14 @@
-//! Decides whether this member stops when a peer refuses it: as removed, as having another data directory, or as a copy.
+//! Decides whether this member stops when a peer refuses its calls. A peer does so for three reasons: this member was removed; its data
+//! directory is not the one that it had before; or it is a duplicate, because another process runs with the same member id.
 //!
 //! The refusing peer may be the one that is wrong. If a backup is restored on two of three machines, and the third returns with its old
 //! directory, then it has the same cluster id as the others, but a different history. So a refusal stops a member only in these cases:
 //!
 //! | refusal | stops this member if |
 //! |---|---|
-//! | removed | it has applied its removal, or shares a history with the peer; otherwise as in the next row |
-//! | another data directory | this member holds no data, or the voters that do not refuse it are no quorum |
-//! | a copy | this member has no leader. The peer has just had a response from the other process |
+//! | removed | it has applied its removal, or is known to share a history with the peer, or the next row holds |
+//! | another data directory | it holds no data, or the voters that do not refuse it are too few for a quorum |
+//! | duplicate | it has no leader. The other process is alive, because the peer has just had a response from it |
 //!
 //! # Invariants
 //! - One member from another history never stops a majority. It is refused in turn, so it takes no part in their elections or their log.
@@ -34,7 +35,8 @@ const NOTIFIED_GRACE: Duration = Duration::from_millis(200);
 /// The message with which the peer port refuses a removed member.
 pub(crate) const REMOVED: &str = "the member has been permanently removed from the cluster";
 
-/// Part of the message with which the peer port refuses a member whose data directory does not match the incarnation that it published.
+/// Part of the message with which the peer port refuses a member whose data directory is not the one that it has published. A directory is
+/// identified by a random number, its *incarnation*.
 pub(crate) const OTHER_DATA: &str = "has come back with another data directory than it had";
 
 pub(super) struct Refusals {
@@ -52,12 +54,13 @@ impl Refusals {
     pub fn handle(&self, by: u64, reason: &str) -> bool {
         let ctx = &self.ctx;
         let id = ctx.id();
-        // The epoch is this member's start. After a restart, the leader needs a moment to find this member again.
+        // The transport's `epoch` is the time at which this member started. After a restart, the leader needs a moment to find this member
+        // again.
         let has_waited_for_leader = ctx.network.transport.epoch().elapsed() >= 2 * ctx.options.election_timeout;
 
         if reason == REMOVED {
-            // An incarnation identifies a member's data directory. If this member's state records the peer's, it has sent that with its
-            // call, and the peer has checked it before refusing. So the two share a history.
+            // If this member's state records the peer's incarnation, its call has named that incarnation, and the peer has checked it
+            // before refusing. The peer thus still has the data directory that this member knows, so the two share a history.
             let members = lock(&ctx.machine.members);
             let is_certain = members.is_removed(id) || members.incarnation(by).is_some();
             drop(members);
@@ -92,8 +95,8 @@ impl Refusals {
         });
     }
 
-    /// Records a refusal. Returns whether it must stop this member: the member holds no data, is not in its own membership, or the voters
-    /// that do not refuse it are no quorum.
+    /// Records a refusal. Returns whether this member must stop, which it must in any of three cases: it holds no data; its own membership
+    /// does not list it; or the voters that do not refuse it are too few for a quorum.
     fn is_decisive(&self, by: u64) -> bool {
         let ctx = &self.ctx;
         let stored = ctx.raft.metrics().borrow_watched().membership_config.clone();

@@ -1,5 +1,5 @@
-//! Replaces the state of a running member with that of a peer: if it is damaged, if it needs a damaged entry of the log, or if it fills the
-//! disk with data that the others have freed.
+//! Replaces the state of a running member with that of a peer, the *source*. That is needed in three cases: the state is damaged; it has
+//! yet to apply a log entry that is damaged; or it fills the disk with data that the other members have already freed.
 //!
 //! ```text
 //! damaged                 hand over leadership -> trial -> pause -> fetch, build beside the old state, verify -> switch -> replay the log
@@ -7,8 +7,8 @@
 //! halted, no peer helps   step down -> reload the state from its own files -> replay the log
 //! ```
 //!
-//! A *trial* reads a peer's whole state without storing it. The log and the vote are never touched, so the member counts towards the quorum
-//! throughout. `raft/machine/gate.rs` describes the switch. A state may be:
+//! A *trial* reads the source's whole state without storing it, to prove that the source can supply it. The log and the vote are never
+//! touched, so the member counts towards the quorum throughout. `raft/machine/gate.rs` describes the switch. A state may be:
 //!
 //! | term | meaning |
 //! |---|---|
@@ -19,9 +19,11 @@
 //!
 //! # Invariants
 //! - A damaged state that still applies entries stays until its replacement is verified, and serves all that it can read. Its clients are
-//!   sent away only after a trial. A blocked state has no clients, so without room for a second state it is treated like a full one.
-//! - A state is removed first only if the other voters are a fit quorum, one of them has just read out its whole state, and that will fit.
-//! - A leader does not replace its state, because it would lose the clocks of the leases.
+//!   sent away only after a trial. A blocked state serves no clients, so if the disk has no room for a second state, it is removed first,
+//!   as on a full disk.
+//! - A state is removed before its replacement has arrived only on three conditions: the other healthy voters are a quorum, the source has
+//!   just passed a trial, and the removal leaves enough disk space for the source's state.
+//! - A leader does not replace its state, because it would lose the remaining times of the leases, which only it tracks.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -48,13 +50,13 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The delays after failed attempts. Each attempt may read a whole state.
 const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(60));
 
-/// A full member waits this long for a compaction that the others have done, before it gives up its state.
+/// How long a state must stay stuck before it is discarded. Meanwhile a compaction that the other members have done may free its space.
 const STUCK_TIME: Duration = Duration::from_secs(4);
 
 /// The space that a new state needs besides its data and its snapshot: for its reserves, and for a segment of the log.
 const OVERHEAD_BYTES: u64 = 24 << 20;
 
-/// A state is not removed for a smaller gain than this.
+/// A state on a full disk is not discarded unless its replacement is smaller by at least this much.
 const GAIN_BYTES_MIN: u64 = 8 << 20;
 
 /// The bytes of log entries that are replayed before other tasks may run.
@@ -79,17 +81,18 @@ struct RepairSource {
     condition: Condition,
 }
 
-/// The free space that is needed to fetch and build a state of `state_bytes`.
+/// The free space that is needed to fetch and build a state of `state_bytes`. The data is stored twice: as a snapshot file, and as a state.
 fn required_bytes(state_bytes: u64) -> u64 {
     state_bytes.saturating_mul(2).saturating_add(OVERHEAD_BYTES)
 }
 
-/// Whether a new state fits into `free_bytes`. The log may have taken its part of the overhead already.
+/// Whether a new state fits into `free_bytes`. Only half of the overhead is required, because the log may have taken its part already.
 fn fits(state_bytes: u64, free_bytes: u64) -> bool {
     free_bytes >= required_bytes(state_bytes) - OVERHEAD_BYTES / 2
 }
 
-/// Picks the next source after each failure, because a member may fail for a reason that it does not report.
+/// Picks a source, and a different one after each failure, because a member may fail for a reason that it does not report. `None` if there
+/// are no sources.
 fn in_turn(mut sources: Vec<RepairSource>, failures: usize) -> Option<RepairSource> {
     let at = failures.checked_rem(sources.len())?;
     Some(sources.swap_remove(at))
@@ -128,7 +131,8 @@ impl StateRepair {
                 continue;
             }
             if self.ctx.leadership.is_leader() {
-                // A halted leader without a transferee would otherwise lead forever, and never be repaired.
+                // A leader is not repaired until it has handed over. If it is halted and no member can take over, it must step down by
+                // itself, or it would lead forever.
                 if machine.is_halted() && !self.has_source() {
                     self.step_down().await;
                 }
@@ -136,6 +140,7 @@ impl StateRepair {
             }
 
             let is_unusable = machine.is_blocked() || self.ctx.store().history().damage().first().is_some();
+            // Discarding only removes the state. That leaves it blocked, so a later iteration fetches the replacement.
             let outcome = match discard_for {
                 Some(source) if stuck_since.is_some_and(|since| since.elapsed() >= STUCK_TIME) => self.discard(&source).await,
                 // Do not fetch a state while the leader offers a snapshot, which repairs the state as well.
@@ -168,7 +173,8 @@ impl StateRepair {
             let condition = self.fitness.condition_of(id)?;
             let is_sound = match condition.problem() {
                 Problem::None | Problem::DiskFull => !condition.is_lagging,
-                // A damaged peer may still have an intact copy in its cache. That is worth a try only if this member has nothing to lose.
+                // A damaged peer may still have an intact copy in its cache. That is worth a try only if this member's state is blocked, so
+                // that it has nothing to lose.
                 Problem::Damaged => machine.is_blocked(),
                 _ => false,
             };
@@ -198,7 +204,8 @@ impl StateRepair {
         suitable
     }
 
-    /// Whether it is safe and necessary to remove the state, and the source's state would then fit.
+    /// Whether this member should delete its own state to make room for `source`'s: deleting must be safe and necessary, and must leave
+    /// enough disk space.
     async fn may_discard_for(&self, source: &RepairSource) -> bool {
         let state_bytes = source.condition.state_bytes;
         let is_size_known = state_bytes != 0;
@@ -212,7 +219,9 @@ impl StateRepair {
         let helps = self.ctx.blocking(move || {
             let space = backend.space();
             let own_bytes = backend.disk_bytes();
-            // Require a clear gain. Otherwise a state that was just fetched would be discarded again if the disk stayed full.
+            // A blocked state must be replaced anyway, so it is deleted first only if there is no room for both. A state that merely fills
+            // the disk is deleted only if it is clearly larger than the source's. Otherwise a state that was just fetched would be
+            // discarded again if the disk stayed full.
             let is_larger = own_bytes > state_bytes.saturating_add(state_bytes / 4 + GAIN_BYTES_MIN);
             let is_necessary = if is_blocked { !fits(state_bytes, space.free_bytes) } else { is_larger };
 
@@ -222,8 +231,9 @@ impl StateRepair {
         helps.await.unwrap_or(false)
     }
 
-    /// Removes the state, if the source proves that it can supply another.
+    /// Removes the state, if the source passes a trial.
     async fn discard(&self, source: &RepairSource) -> Result<(), FetchError> {
+        // The replacement must include all applied entries, and any entry that could not be applied or read.
         let min_index = self.ctx.machine.required_index();
         self.wait_for_commit(source, min_index).await;
         source.client.verify_snapshot(min_index).await?;
@@ -279,6 +289,7 @@ impl StateRepair {
     /// Fetches the source's state, and switches to it.
     async fn replace(&self, source: &RepairSource, member_dir: &HeldDir) -> Result<(), FetchError> {
         let machine = &self.ctx.machine;
+        // While this lock is held, the leader's snapshots are refused, because the disk may not have room for both.
         let _fetching = self.receiver.fetching.lock().await;
         self.check_room(source).await?;
         // Pausing ends the clients' watches, so first make sure that the source can supply its state.
@@ -303,6 +314,7 @@ impl StateRepair {
         let is_from_raft = false;
         let is_installed = may_install && machine.install(prepared, is_from_raft).await.inspect_err(|err| self.ctx.fail(err.clone()))?;
         if !is_installed {
+            // This member leads now, or the fetched state is too old. Have the unused store removed in the background.
             machine.retire(store);
             return Ok(());
         }
@@ -341,8 +353,8 @@ impl StateRepair {
         self.fitness.announce();
     }
 
-    /// Gives the source time to reach an index, because an older snapshot is useless. An earlier release reports its progress only on
-    /// streams.
+    /// Gives the source time to reach an index, because an older snapshot is useless. The wait is limited, because a source may not report
+    /// its progress: an earlier release does so only on peer streams.
     async fn wait_for_commit(&self, source: &RepairSource, index: u64) {
         let deadline = Instant::now() + 2 * self.ctx.options.election_timeout;
         while Instant::now() < deadline && self.fitness.condition_of(source.client.id()).is_some_and(|now| now.committed < index) {

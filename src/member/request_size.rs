@@ -11,8 +11,9 @@
 
 use crate::proto::internal::command::Op;
 
-/// The size of etcd's request header. The header's ID starts with two bytes of the member id, so the encoded ID takes nine bytes on half of
-/// all members and ten on the rest. Nine is used here, so that every request that some etcd member would accept is accepted.
+/// The size of etcd's request header. It consists of the header's tag (2 bytes), its length (1), the tag of its ID (1), and the ID. The ID
+/// starts with two bytes of the member id, so as a varint it takes nine bytes on half of all members and ten on the rest. Nine is used
+/// here, so that every request that some etcd member would accept is accepted.
 const HEADER_BYTES: usize = 2 + 1 + 1 + 9;
 
 /// The size of a request, in bytes.

@@ -7,13 +7,17 @@
 //! ```
 //!
 //! # The memory of a read
-//! A large read asks its [`Ticket`] for memory. `cover` asks for memory that the read needs. If that is denied, the ticket is *short*: the
-//! read drops all that it holds, waits, and starts over. `cover_spare` asks for memory that only makes the read faster, and a denial just
-//! selects the slower way.
+//! Memory is charged to the `Account` of the client's connection. A large read asks for it through a [`Ticket`], which tracks what that
+//! read has been granted. `cover` asks for memory that the read needs. If that is denied, the ticket is *short*: the read drops all that it
+//! holds, waits, and starts over. `cover_spare` asks for memory that only makes the read faster, and a denial just selects the slower way.
+//! Calls from the host program have no account, and no limit.
+//!
+//! A *pin* keeps a compaction from removing the revision that a read uses. A *hit* is a key that a Range has found; its value is either
+//! held in memory, or read again when the response is encoded.
 //!
 //! # Invariants
 //! - A request that is rejected here has changed nothing. State-dependent checks run in the applier, identically on every member.
-//! - Reads and checks that exceed the inline limits of a Range run on the blocking pool, because the calling thread may be Raft's.
+//! - Only short reads and checks run on the calling thread, which may be Raft's. Longer ones run on the blocking pool.
 //! - Local settings are resolved into a command before it is proposed, never during apply.
 //! - Every wait of a request is bounded by its deadline, except that a physical compaction waits until the compaction has finished.
 //!   A read waits for memory as long as its caller does.
@@ -52,7 +56,8 @@ use crate::state::mvcc::watch::Session;
 use crate::state::mvcc::{Pin, txn};
 use crate::util::sync::{lock, read};
 
-/// The bytes of a Range that are encoded at a time, and the same while memory is scarce. The last pair of a chunk may exceed them.
+/// The bytes of a Range response that are encoded at a time: normally, and while memory is scarce. A chunk may exceed that size by its last
+/// key-value pair.
 const CHUNK_BYTES: usize = 1 << 20;
 const SCARCE_CHUNK_BYTES: usize = 64 << 10;
 
@@ -66,7 +71,7 @@ pub(crate) struct RangeAnswer {
     pub pin: Option<Pin>,
     pub keys_only: bool,
     pub header: ResponseHeader,
-    /// Counts a large result, and the chunk that is being read.
+    /// The memory that is charged for a large result, and for the chunk that is being read. It is released when the answer is dropped.
     pub charge: Option<Charge>,
     pub chunk_bytes: usize,
 }
@@ -156,9 +161,10 @@ impl Member {
 
         // A range at an old revision has to visit (walk) its keys during apply, on every member. Refuse a Txn that would visit too many.
         if txn::has_walks(&request) {
-            // Counting keys is expensive, so check permissions first.
+            // Counting those keys is expensive, so check permissions first.
             self.users.check(|auth| auth.check_txn(&caller, &request, &lock(&self.machine.lessor))).await?;
             let store = self.store();
+            // A bounded count on this thread settles most cases. Only a larger Txn needs the full count, on the blocking pool.
             if !txn::has_short_walks(&request, &store) {
                 let check = move |allowance: &Allowance| {
                     // The check cannot be interrupted, so it first waits for its turn among the long reads.
@@ -180,7 +186,8 @@ impl Member {
         response!(self, Txn, self.propose_reading(Command::of_caller(caller, Op::Txn(request))).await?)
     }
 
-    /// Proposes a Txn or a DeleteRange, and [claims](crate::state::mvcc::claims) its response if that may be large.
+    /// Proposes a Txn or a DeleteRange. If its response may be large, this member [claims](crate::state::mvcc::claims) it: it builds the
+    /// response itself when it applies the command, so that the leader need not send it.
     async fn propose_reading(&self, command: Command) -> Result<Reply> {
         let bytes = response_bytes(&command, self.options.max_request_bytes);
         if self.ctx.leadership.is_sole_voter() || bytes <= ANSWER_BYTES_MAX.min(FEW_PAIRS * self.options.max_request_bytes) {
@@ -210,6 +217,7 @@ impl Member {
                     self.long_reads.run(move |allowance| Ok((long.run(allowance, &mut ticket)?, std::mem::take(&mut ticket)))).await?
                 }
             };
+            // Respond if the evaluation got all its memory, and the response is granted its own. Otherwise wait, and evaluate again.
             if !ticket.is_short() && ticket.cover(evaluated.0.as_ref().map_or(0, Message::encoded_len)) {
                 return self.finish_read_only_txn(caller, request, evaluated);
             }
@@ -218,7 +226,8 @@ impl Member {
         }
     }
 
-    /// Waits for the memory that a read was short of. It then reads a newer state, which is as linearizable as the one that it found.
+    /// Waits for the memory that a read was short of. The caller then reads a newer state. That needs no second read index, because a newer
+    /// state is still linearizable.
     async fn wait_to_read(&self, ticket: Ticket) -> Result<Ticket> {
         let ticket = ticket.wait_as_call().await?;
         self.ctx.check_not_quarantined()?;
@@ -228,7 +237,8 @@ impl Member {
 
     fn finish_read_only_txn(&self, caller: &Caller, request: &TxnRequest, (response, tally): Evaluated) -> Result<TxnResponse> {
         tally.count(self.counters());
-        // Check again: authentication may have been enabled meanwhile, and an anonymous caller has no auth revision that would go stale.
+        // Check the permissions again, because they may have changed during the read. `check_current` alone, which compares the caller's
+        // auth revision, is not enough: authentication may have been enabled meanwhile, and an anonymous caller has no such revision.
         self.machine.check_access(|auth| {
             auth.check_txn(caller, request, &lock(&self.machine.lessor))?;
             auth.check_current(caller)
@@ -250,7 +260,7 @@ impl Member {
             request.id = self.leases.unused_id();
         }
 
-        // The minimum TTL is a local setting, so it is resolved here and not during apply.
+        // The minimum TTL is a local setting, so it is resolved here. `TTL_IS_FINAL` tells the applier not to raise the TTL again.
         request.ttl = lock(&self.machine.lessor).raised_ttl(request.ttl);
         let command = Command { id: TTL_IS_FINAL, op: Some(Op::LeaseGrant(request)), ..Command::default() };
         response!(self, LeaseGrant, self.proposer.propose(command).await?)
@@ -283,7 +293,7 @@ impl Member {
 
     // ---- Reads
 
-    /// A Range for the host, whose memory is not limited.
+    /// A Range for the host program, whose reads never wait for memory.
     pub fn range(&self, caller: &Caller, request: &RangeRequest) -> impl Future<Output = Result<RangeAnswer>> {
         self.range_for(caller, request, None)
     }
@@ -362,6 +372,7 @@ impl Member {
 
     fn start_range(&self, request: &RangeRequest) -> Result<StartedRange> {
         let store = self.store();
+        // The fast path: one key at the newest revision, with its value in memory.
         if let Some((result, revision)) = RangeResult::of_one(&store, request) {
             return Ok(Ok(RangeAnswer::new(result, None, false, self.header(revision))));
         }
@@ -383,7 +394,8 @@ impl Member {
     ) -> Result<Option<RangeAnswer>> {
         let bytes = scan.working_bytes(pin.store());
         if !ticket.cover_spare(bytes + HOLD_BYTES) {
-            // Memory is scarce, so the scan holds few values. It waits only if it needs much memory even without them.
+            // Memory is scarce, so the scan keeps few values in memory instead of `HOLD_BYTES`. It has to wait only if its own working
+            // memory (`bytes`) is large.
             let exempt_bytes = if request.limit == 1 { QUEUE_SCAN_BYTES } else { SMALL_BYTES };
             if bytes > exempt_bytes && !ticket.cover(bytes + 2 * SCARCE_CHUNK_BYTES) {
                 return Ok(None);
@@ -405,6 +417,7 @@ impl Member {
     }
 
     pub async fn hash_kv(&self, revision: i64) -> Result<KvHash> {
+        // A compaction at this revision may have cached the hash.
         if let Some(known) = self.store().known_hash(revision) {
             return Ok(known);
         }
@@ -457,7 +470,8 @@ impl Member {
         Session::new(self.machine.hub.clone(), self.store()).reading_elsewhere(Arc::new(move |step| queue.push(step)))
     }
 
-    /// Opens a watch stream for a connection, whose thread may be Raft's.
+    /// Opens a watch stream for a connection. That connection's thread may be Raft's, so large responses are encoded on the blocking pool,
+    /// and the slow parts of closing the stream run in a task.
     pub fn network_watch(&self, account: Account) -> Session {
         let reads = self.long_reads.clone();
         let ctx = self.ctx.clone();

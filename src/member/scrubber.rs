@@ -2,14 +2,14 @@
 //!
 //! | damaged | response |
 //! |---|---|
-//! | a value | it is recorded, and the state is [replaced](super::repair) |
-//! | sled's own files | the database is rewritten; if that needs the damaged bytes, as for a value |
+//! | a value | the damage is recorded, and the state is [replaced](super::repair) |
+//! | sled's own files | the database is rewritten; if that fails because of the damage, the state is replaced |
 //! | a segment of the log | it is purged as soon as the state includes its entries |
 //! | `identity`, or another small file | it is written again |
 //!
 //! A pass that finds nothing also clears the record of earlier damage, because a compaction may have removed the damaged data. While such a
-//! record exists, a pass reads the values through the page cache too, because the damaged copy may be only there. Damage to the history's
-//! structure is never cleared, because a pass does not check the structure.
+//! record exists, a pass reads the values through the page cache too, because the damaged copy may be only there. A pass verifies only
+//! checksums, so it never clears the record of an inconsistency in the history's structure.
 //!
 //! While the state is known to be damaged, a pass begins every ten minutes, and skips the log unless it finds the state intact.
 
@@ -33,7 +33,8 @@ use crate::util::unix_time;
 /// The rate limit, at which a pass over 2 GiB takes about five minutes.
 const BYTES_PER_SECOND: f64 = (8 << 20) as f64;
 
-/// The time before the first pass, and before the next one while there is damage or the last one has failed, unless the interval is shorter.
+/// The delay before the first pass. It is also the delay before the next pass while there is damage, or after a failed pass. A shorter
+/// configured interval takes precedence.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(10 * 60);
 
 pub(crate) struct Scrubber {
@@ -70,7 +71,9 @@ impl Scrubber {
 
     /// Begins a pass once per `interval`.
     pub(super) async fn run(self: Arc<Self>, interval: Duration) {
-        // If the identity is damaged, its format is unknown. Assume the newer one, so that earlier releases refuse the directory.
+        // The `identity` file has two formats: it is *upgraded* once the member may hold users, so that releases without authentication
+        // refuse the directory. Note the format now, in case the file has to be written again. If it is already damaged, assume the
+        // upgraded format, which is the safe one.
         let was_upgraded = !matches!(self.ctx.with_dir(dir::is_upgraded).await, Ok(Some(false)));
 
         let mut last_pass: Option<Instant> = None;
@@ -129,6 +132,7 @@ impl Scrubber {
     async fn scrub_state(&self) -> Result<()> {
         // A strong reference would keep the files of a replaced store.
         let store = Arc::downgrade(&self.ctx.store());
+        // The record of damage is cleared at the end only if this count is unchanged, so that a finding during the pass is not lost.
         let findings_before = self.ctx.store().history().damage().count();
         let mut cursor = ScrubCursor::default();
         cursor.reads_cache = self.ctx.store().history().damage().first().is_some();

@@ -60,7 +60,8 @@ pub(crate) struct SnapshotReceiver {
     incoming: Mutex<Option<IncomingSnapshot>>,
     /// When the leader last sent a chunk, or asked whether it may.
     offered: std::sync::Mutex<Option<Instant>>,
-    /// Held while this member fetches a state by itself. The leader's snapshot is refused meanwhile, because both may not fit on the disk.
+    /// Held while this member fetches a state from a peer, to repair its own. The leader's snapshot is refused meanwhile, because the disk
+    /// may not have room for both.
     pub(super) fetching: Mutex<()>,
 }
 
@@ -123,7 +124,8 @@ impl SnapshotReceiver {
 
         let mut slot = self.incoming.lock().await;
         let is_installing = slot.as_ref().is_some_and(IncomingSnapshot::is_installing);
-        // A halted state is not written, so the room on its disk is not measured.
+        // A halted state, one that is unusable until it is replaced, is no longer written. The room on its disk is then not measured, so
+        // rely on the log's measurement alone.
         let is_full = if self.ctx.machine.is_halted() { self.ctx.wal.space_low() } else { self.fitness.is_disk_full() };
         if is_full && !is_installing {
             // Leave the remaining space to the log. The leader waits until more space is free, and starts over.
@@ -140,7 +142,7 @@ impl SnapshotReceiver {
                 Some(incoming) if incoming.term > request.term && request.offset == 0 => {
                     return refused(format!("the leader of term {} is already sending a snapshot", incoming.term));
                 }
-                // The transfer began before this member restarted, or was replaced by another transfer.
+                // The transfer began before this member restarted, or was replaced by another transfer. Report that none of it is here.
                 _ if request.offset > 0 => return have(0),
                 _ => {}
             }
@@ -165,7 +167,7 @@ impl SnapshotReceiver {
         // If the call is cancelled during this write, the same chunk is sent again and overwrites itself.
         let written = self.ctx.blocking(move || file.write(request.offset, &request.bytes));
         if let Err(err) = written.await? {
-            // Free the space for the log.
+            // Remove the incomplete file, because the disk may be full and the log needs the space.
             let failed = slot.take();
             self.ctx.blocking(move || drop(failed)).await?;
             return Err(err);
@@ -253,8 +255,9 @@ impl SnapshotReceiver {
         let store = prepared.store().clone();
         let snapshot = openraft::storage::Snapshot { meta: prepared.meta(), snapshot: SnapshotHandle::Incoming(Box::new(prepared)) };
 
-        // First send a heartbeat that commits the snapshot's last entry if the log has it: the log is then applied, and the snapshot is
-        // ignored, so that the member keeps its store and its clients' tokens.
+        // The log may have received the snapshot's last entry meanwhile. So first pass openraft an empty append in the leader's name, which
+        // commits that entry if the log has it. openraft then applies the log and ignores the snapshot. That is preferable, because
+        // installing a snapshot invalidates the clients' login tokens.
         let commit = AppendEntriesRequest { vote, prev_log_id: Some(last), entries: Vec::new(), leader_commit: Some(last) };
         // Ignore the result, because the next call also reports a rejected vote or a stopped Raft.
         let _ = self.ctx.raft.append_entries(commit).await;
@@ -290,13 +293,15 @@ impl SnapshotReceiver {
     /// Removes abandoned snapshots, which may be as large as the state, and replaced stores that are no longer being read.
     pub(super) async fn release_unused(self: Arc<Self>) {
         loop {
-            // Snapshots come only from other members.
+            // Snapshots come only from other members, so a member without peers sleeps, unless a replaced (*retired*) store is still
+            // waiting to be removed.
             if !self.ctx.machine.has_retired() {
                 self.ctx.leadership.peers().await;
             }
             self.ctx.next_tick(RELEASE_INTERVAL).await;
 
             let unused = self.ctx.machine.take_unused();
+            // The remaining retired stores still have readers. On a full disk, remove their files anyway, which makes those reads fail.
             if self.ctx.machine.has_retired() && self.fitness.is_disk_full() {
                 let machine = self.ctx.machine.clone();
                 let _ = self.ctx.blocking(move || machine.close_retired()).await;

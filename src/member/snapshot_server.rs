@@ -14,7 +14,7 @@
 //! # Invariants
 //! - One snapshot is served at a time. Its pinned revision and history are released when no chunk was requested for [`IDLE_TIMEOUT`]; a
 //!   later request must start over.
-//! - A quarantined member serves no snapshots.
+//! - A quarantined member, whose state is known to differ from the majority's, serves no snapshots.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -79,6 +79,7 @@ impl SnapshotServer {
             *slot = None;
             let start = self.begin().await?;
             let Some(last) = start.position.log_id else { return refused("it has no state yet") };
+            // The trailer holds a SHA-256 only if the receiver's release requires one.
             let trailer = Trailer::for_transfer(request.is_sha256_optional);
             let snapshot = OutgoingSnapshot::new(self.ctx.identity.cluster_id, self.ctx.id(), start, trailer)?;
             tracing::info!(id = %format_args!("{:x}", request.id), entry = last.index, "serving a snapshot to a member that has lost its state");
@@ -88,9 +89,10 @@ impl SnapshotServer {
         let Some(ServedSnapshot { snapshot, last_request, .. }) = slot.as_mut().filter(|served| served.id == request.id) else {
             return refused("there is no such snapshot any more");
         };
+        // The time since the previous request determines the size of the next chunk.
         let round_trip = std::mem::replace(last_request, Instant::now()).elapsed();
 
-        // The latest chunk may have been lost in transit, in which case it is sent again.
+        // Produce the next chunk, unless the request asks again for the latest one (`piece`), which was lost in transit.
         if request.offset != snapshot.offset || snapshot.piece.is_empty() {
             if request.offset != snapshot.next_offset() || snapshot.end {
                 return refused("the snapshot has no chunk at this offset");

@@ -3,7 +3,7 @@
 //!
 //! # Invariants
 //! - A backup never fails because the id is missing: it may be needed most when the cluster cannot commit.
-//! - No id is proposed while a member is seen to run an earlier release, which would miss it. A silent member is not waited for.
+//! - No id is proposed while a member is seen to run an earlier release, which would ignore the command. A silent member is not waited for.
 //! - An id that a peer has is adopted, not replaced.
 
 use std::collections::BTreeMap;
@@ -46,8 +46,8 @@ impl Member {
         }
     }
 
-    /// Begins a new timeline at the present state, because backups of the current one have writes that this cluster lacks, or
-    /// because an operator has chosen this cluster over those in `forks`.
+    /// Begins a new timeline at the present state. That is needed if backups of the current timeline have writes that this cluster lacks,
+    /// or if an operator has chosen this cluster over others. `forks` names the timelines that the new one replaces.
     ///
     /// # Errors
     /// Those of a write.
@@ -81,8 +81,8 @@ impl Member {
         // Ignore peers that have not applied the fork yet.
         others.retain(|other| other.parent == own.parent);
 
-        // Merge the peers' ancestry, because only a member that was restored with access to the backup store knows which backups the
-        // restore has replaced.
+        // Merge the peers' records of earlier timelines (`predecessors` and `forks`). They may differ, because only a member that was
+        // restored with access to the backup store knows which backups the restore has replaced.
         own.predecessors.extend(others.iter().flat_map(|other| &other.predecessors));
         for other in &others {
             own.forks = forks::merged(&[&own.forks, &other.forks]);
@@ -98,7 +98,8 @@ impl Member {
         self.proposer.propose_own(command(Change::Name(named), Vec::new())).await.map(drop)
     }
 
-    /// The state's position, read between two entries: a long entry publishes its revision before it counts as applied.
+    /// The state's revision and log index, with 0 as the timeline id. They are read between two entries, because during a long entry the
+    /// revision advances before the index does.
     pub(crate) async fn applied_point(&self) -> Result<TimelinePoint> {
         let machine = self.ctx.machine.clone();
         let cluster_id = self.identity.cluster_id;

@@ -1,5 +1,8 @@
 //! Ends this member's leadership: transfers it on request or before shutdown, and hands it over when the leader is [unfit](super::fitness).
 //!
+//! The leader polls whether it should keep leading. Here a *verdict* is a poll's conclusion that it should not, for example because its
+//! disk is full. The verdict gives the reason, and names the *transferee*, the member that should take over, if there is one.
+//!
 //! ```text
 //! verdict holds for some polls -> transfer to b -> b leads
 //!                              -> no transferee, or b is not elected in time -> step down -> ordinary election
@@ -27,12 +30,12 @@ use crate::raft::voters::is_voter;
 /// The number of consecutive polls for which most verdicts must hold before the leader acts.
 const CONFIRMING_POLLS: u32 = 3;
 
-/// The number of polls after a pause of this process in which the followers' silence proves nothing. They were sent no heartbeat to
-/// answer, and may have been paused too.
+/// For this many polls after a pause of this process, the followers' silence proves nothing: they were sent no heartbeat to answer, and may
+/// have been paused too.
 const RESUMING_POLLS: u32 = POLLS;
 
-/// The number of consecutive polls for a [`Reason::FewerReached`] verdict. It is higher because members notice a failed link at different
-/// times.
+/// The number of consecutive polls for a [`Reason::FewerReached`] verdict, by which another member reaches more voters than this leader. It
+/// is higher because members notice a failed link at different times.
 const FEWER_REACHED_POLLS: u32 = 2 * POLLS;
 
 /// Counts the consecutive polls with a verdict, so that the leader does not act on a passing state.
@@ -109,6 +112,8 @@ impl LeadershipTransfer {
             }
 
             let view = self.fitness.leader_view(began.elapsed());
+            // If the state disk has begun to stall and a handover will follow, let the queue buffer more, so that writes continue until
+            // then.
             let is_stalling = view.state_wait >= timeout / 2;
             self.queue.set_handover_expected(is_stalling && view.has_transferee_for_state_stall());
 
@@ -116,7 +121,7 @@ impl LeadershipTransfer {
             let is_confirmed = confirmation.poll(verdict.map(|verdict| verdict.reason), self.fitness.is_disk_measured_full());
             let Some(StepDown { reason, transferee }) = verdict.filter(|_| is_confirmed) else { continue };
 
-            // This member looks healthy to itself in these cases, and would otherwise win the next election.
+            // Delay this member's next candidacy. It looks healthy to itself in these cases, and would otherwise win the next election.
             if matches!(reason, Reason::NoCommit | Reason::Unserved) {
                 self.election.stand_last();
             }
@@ -162,6 +167,7 @@ impl LeadershipTransfer {
         if limit.is_zero() || !self.ctx.leadership.is_leader() || self.ctx.leadership.transferring_to().is_some() {
             return;
         }
+        // This member now counts as stopping, so the verdict names the best transferee, if any voter is ready.
         let Some(to) = self.fitness.leader_view(Duration::ZERO).verdict().and_then(|verdict| verdict.transferee) else { return };
         self.ctx.leadership.record_departure(Problem::Stopping.description());
         if let Err(err) = self.ctx.within(limit, self.move_leader(to)).await.flatten() {
@@ -234,7 +240,8 @@ impl LeadershipTransfer {
         }
         let machine = &self.ctx.machine;
         if !is_ready || (machine.is_corrupt(to) && !machine.is_all_corrupt()) {
-            // Refuse an unready transferee. Nothing is proposed during a transfer, so the transfer must be short.
+            // Refuse a transferee that is silent, lags far, or is known to be corrupt while the majority is not. Nothing is proposed during
+            // a transfer, so the transfer must be short.
             return Err(ApplyError::TimeoutLeaderTransfer.into());
         }
         Ok(())

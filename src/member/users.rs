@@ -70,7 +70,8 @@ impl Users {
     /// authentication is disabled.
     ///
     /// # Errors
-    /// The token is invalid; this member has not applied its login yet; or verifying it would take milliseconds and `can_wait` is false.
+    /// `InvalidToken`; `NotApplied` if this member has yet to apply the token's login; `NotVerified` if the token's signature has to be
+    /// checked, which takes milliseconds, and `can_wait` is false.
     pub fn identify(&self, token: Option<&[u8]>, certificate: Option<&str>, can_wait: bool) -> Result<Caller, Unidentified> {
         let (is_enabled, revision) = {
             let auth = read(&self.ctx.machine.auth);
@@ -122,8 +123,9 @@ impl Users {
 
     /// Like [`identify`](Self::identify), but first catches up with the log. `index` is the log index of the token's login.
     pub async fn identify_later(&self, token: Option<&[u8]>, certificate: Option<&str>, index: u64) -> Result<Caller> {
-        // Do not wait for `index`: the log restarts after a restore, so the client would time out without learning that its token is
-        // invalid. A learner must wait for `index` anyway, because it cannot request a read index.
+        // Catch up by a read index instead of waiting for `index`. The log restarts after a restore, so an old token's index may never be
+        // reached, and the client would time out without learning that its token is invalid. A learner has to wait for `index`
+        // nevertheless, because it cannot request a read index.
         if !self.ctx.leadership.is_learner() {
             self.reads.barrier().await?;
         } else if matches!(self.ctx.applied_upto(index, self.ctx.deadline()).await, Err(Error::Stopped)) {
@@ -165,7 +167,8 @@ impl Users {
         let AuthenticateRequest { name, password } = request;
         self.reads.barrier().await?;
 
-        // Only callers with the right password enter the pacer. The second check below hits the cache.
+        // Check the password first, so that only valid logins wait in the pacer, which rate-limits logins. The check in the loop below is
+        // then cheap, because verified passwords are cached.
         self.check_password(&name, &password).await?;
         self.pacer.turn(|| self.ctx.store().revision()).await;
 
@@ -193,7 +196,7 @@ impl Users {
             let login = Login { user: name.clone(), token_hash: Bytes::copy_from_slice(&hash), revision };
             match self.propose(Caller::host(), Command::Login(login)).await {
                 // Every member that has applied this entry knows the token. If the token is already gone here, the user has been changed
-                // since.
+                // since, so start over.
                 Ok(()) => {
                     if let Some(index) = self.ctx.machine.tokens.index(&hash) {
                         return Ok(format!("{letters}.{index}"));
@@ -214,7 +217,8 @@ impl Users {
         Ok(read_out(&read(&self.ctx.machine.auth))?)
     }
 
-    /// Checks a request against the local users and roles and, if that fails, again after a read barrier.
+    /// Checks a request against the local users and roles. If that fails, catches up with the log and checks again, because the permission
+    /// may just have been granted.
     ///
     /// # Errors
     /// Returns the error of `check`.
@@ -239,6 +243,7 @@ impl Users {
             let message = "etcdserver: authentication cannot be enabled in the embedded mode, whose nodes have no users".into();
             return Err(Error::Refused { code: Code::FailedPrecondition as i32, message });
         }
+        // A cluster that has stopped its writes, because it has diverged from a rival, accepts no changes to users either.
         self.ctx.controls.check_not_diverged()?;
         self.check_members().await?;
 
@@ -256,6 +261,7 @@ impl Users {
                 request.hashed_password = if password.is_empty() {
                     // Without a password, the request carries its hash in base64.
                     let hash = BASE64_STANDARD.decode(&request.hashed_password).ok().and_then(|hash| String::from_utf8(hash).ok());
+                    // A malformed hash is an error, unless the user is one that has no password.
                     match (hash, read(&self.ctx.machine.auth).user(&request.name)) {
                         (Some(hash), _) => hash,
                         (None, None) => return Err(ApplyError::UserNotFound.into()),

@@ -1,5 +1,8 @@
 //! Measures the memory that a Txn or DeleteRange needs for the pairs that it returns, and for the keys that it deletes. This happens before
 //! the write is proposed, because once it is in the log, every member has to apply it.
+//!
+//! The *ceiling* is the setting `memory-ceiling`. A write whose memory would exceed it is refused. Otherwise a write with a large result
+//! waits until the memory pool for clients has room for that result.
 
 use super::Member;
 use super::memory::deletion_bytes;
@@ -20,7 +23,7 @@ impl Member {
     /// Waits for the memory of a Txn's result. A small result does not wait, and gets `None`.
     ///
     /// # Errors
-    /// A refusal, if the result would pass the ceiling, or if there is no room to wait.
+    /// A refusal if the result would exceed the ceiling, or if too many requests are already waiting for memory.
     pub async fn reserve_txn_result(&self, caller: &Caller, request: &TxnRequest, account: &Account) -> Result<Option<Charge>> {
         // A Txn that will be refused anyway is not measured. Measuring would take time, and would reveal the size of keys that the caller
         // may not read.
@@ -30,6 +33,8 @@ impl Member {
         }
 
         let store = self.store();
+        // `estimate` counts the keys only up to a small limit. If there are few, measure on this thread, and otherwise on the blocking
+        // pool.
         let is_quick_to_measure = store.estimate(|estimate| estimate.add_txn(request)).is_some();
         let bytes = if is_quick_to_measure {
             result_bytes(request, &store, &Allowance::default())?
@@ -42,7 +47,7 @@ impl Member {
             };
             self.long_reads.run(measure).await?
         };
-        // With a revision filter the estimate may be far too high, so it is no reason to refuse the Txn.
+        // The measurement ignores revision filters. If the Txn has one, `bytes` may be far too high, and is no reason to refuse it.
         if !has_filter(request) {
             account.memory.check_ceiling(bytes, SMALLER_RESULT)?;
         }
@@ -58,7 +63,8 @@ impl Member {
         Box::pin(self.reserve_txn_result(caller, &TxnRequest { success, ..TxnRequest::default() }, account)).await
     }
 
-    /// Refuses a delete that would pass the ceiling. That can happen only in a store that is beyond its [bound](super::memory).
+    /// Refuses a delete whose tombstones would exceed the ceiling. That can happen only in a store that has outgrown its
+    /// [bound](super::memory) on memory, because the bound leaves room for deleting all keys.
     pub(super) fn check_delete_memory(&self, request: &DeleteRangeRequest) -> Result<()> {
         self.check_deleted_keys(|| self.keys_in_range(request))
     }

@@ -17,7 +17,8 @@ pub(super) struct WritePacer {
 }
 
 impl WritePacer {
-    /// Waits until entries of `bytes` may be appended. A member that `is_following` tolerates more unwritten bytes.
+    /// Waits until entries of `bytes` may be appended. If `is_following` is set, the member tolerates twice as many unwritten bytes as a
+    /// leader.
     ///
     /// # Errors
     /// `Stopped`.
@@ -25,11 +26,12 @@ impl WritePacer {
         loop {
             self.update_log_debt();
             let Err(delay) = self.background.admit(bytes as u64, is_following) else { return Ok(()) };
-            // The rate rises as soon as the debt falls.
+            // Ask again soon instead of waiting for the whole delay, because the rate rises as the background writer catches up.
             self.ctx.pause(delay.min(BACKLOG_POLL_INTERVAL)).await?;
         }
     }
 
+    /// Tells the background writer by how much the log exceeds its retained size. That excess is a *debt*: pending work that slows writers.
     pub fn update_log_debt(&self) {
         self.background.set_log_debt(self.ctx.wal.used_bytes().saturating_sub(retained_bytes_max(&self.background)));
     }

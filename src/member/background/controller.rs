@@ -1,6 +1,8 @@
 //! Balances background work against the clients. This module is pure logic, and reads no clock.
 //!
-//! Each kind of [`Debt`] has a limit, and the *pressure* is the largest ratio of a debt to its limit:
+//! A [`Debt`] is work that client writes have left for the background writer. Each kind has a limit, and the *pressure* is the largest
+//! ratio of a debt to its limit. The pressure determines the *share* of the time for which the background writer may run, and the rate at
+//! which clients may write:
 //!
 //! ```text
 //! pressure             0 ....... 0.1 ........... 0.4 ... 0.5 ............... 1 ......
@@ -12,7 +14,8 @@
 //! oscillate as a rate that adapts step by step can.
 //!
 //! # Invariants
-//! - A debt counts only as far as clients have written since it arose. A single large compaction is no threat, and yields to the clients.
+//! - The debts of compaction and waste are capped by the bytes that clients have written since the debt arose. So a single large compaction
+//!   causes little pressure, and does not slow the clients.
 //! - A debt does not count while slower writers would not reduce it, as when a long read blocks a compaction.
 
 use std::collections::VecDeque;
@@ -30,8 +33,8 @@ const SHARE_PRESSURES: (f64, f64) = (0.1, 0.4);
 const RATE_PRESSURES: (f64, f64) = (0.5, 1.0);
 const RATES: (f64, f64) = (256e6, 1e6);
 
-/// The bytes that one step may copy, at the least and at the greatest share. Each step costs several syncs, but a write to the Raft log has
-/// to wait until the disk has written the step's data.
+/// The bytes that one step of freeing space may copy, at the least and at the greatest share. Large steps are more efficient, because each
+/// step costs several syncs. But they delay the Raft log, whose writes wait until the disk has written the step's data.
 const STEP_BYTES: (f64, f64) = (256.0 * 1024.0, 2.0 * 1024.0 * 1024.0);
 
 /// The limits of compaction and waste are half of the bytes in use, but at least `LIMIT_BYTES`. A small quota or a nearly full disk lowers
@@ -44,7 +47,7 @@ const LOG_LIMIT_BYTES: u64 = 256 << 20;
 /// While a compaction runs, the bytes in use may exceed the quota by an *overdraft*: the quota itself, but at least this much.
 const OVERDRAFT_BYTES_MIN: u64 = 64 << 20;
 
-/// A write is charged at most this much, so that no write waits longer than two seconds for its predecessor.
+/// A write counts against the rate as at most this many bytes. Even at the lowest rate, the next write then waits only about two seconds.
 const CHARGE_BYTES_MAX: u64 = 2 << 20;
 
 /// A shorter delay is carried over to a later write, because timers are not precise enough.
@@ -83,9 +86,10 @@ impl Debt {
 /// The state of the store after a turn of the background writer. Sizes are in bytes.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Observation {
-    /// The total of all records that were appended so far.
+    /// The total size of all records (puts and deletions) that were appended to the history so far.
     pub appended: u64,
     pub in_use: u64,
+    /// The free space on the disk.
     pub free: u64,
     pub waste: u64,
     /// The revisions of the newest requested compaction, and of the newest complete one.
@@ -109,7 +113,7 @@ pub(super) struct Controller {
     observed: Observation,
     /// The revision of each unfinished compaction, and the appended bytes when it was requested, oldest first.
     compactions: VecDeque<(i64, u64)>,
-    /// The bytes in use that the last complete compaction has kept, without later writes.
+    /// The bytes in use after the last complete compaction, not counting those written since it was requested.
     kept: u64,
     /// The appended bytes when a read last blocked a compaction.
     blocked_until: u64,
@@ -117,7 +121,7 @@ pub(super) struct Controller {
     waste_since: u64,
     unwritten: u64,
     unwritten_limit: u64,
-    /// Whether the member buffers twice as many unwritten bytes as a leader does.
+    /// Whether the member is paced as a follower, which may buffer twice as many unwritten bytes as a leader.
     is_following: bool,
     log: u64,
     /// The leaky bucket of [`admit`](Self::admit): the admitted bytes that have yet to drain, and the time of the last draining.
@@ -155,6 +159,7 @@ impl Controller {
 
     pub fn observe(&mut self, now: Observation) {
         let newest_known = self.compactions.back().map_or(self.observed.compacted, |(revision, _)| *revision);
+        // Track a newly requested compaction. If the list is full, merge it into the newest entry.
         if now.requested > newest_known {
             match self.compactions.get_mut(COMPACTIONS_MAX - 1) {
                 Some((revision, _)) => *revision = now.requested,
@@ -162,6 +167,7 @@ impl Controller {
             }
         }
 
+        // Drop the compactions that have completed, and estimate how much data they have kept.
         while let Some((_, appended)) = self.compactions.pop_front_if(|(revision, _)| *revision <= now.compacted) {
             let written_since = now.appended.saturating_sub(appended);
             self.kept = now.in_use.saturating_sub(written_since);
@@ -176,7 +182,8 @@ impl Controller {
         self.observed = now;
     }
 
-    /// Sets the unwritten bytes, which grow even while the background writer is stalled, and their limit at a leader.
+    /// Sets the unwritten bytes, and the limit that applies to them at a leader. They are not part of an `Observation`, because they keep
+    /// growing while the background writer is stalled in a turn.
     pub fn set_unwritten(&mut self, bytes: u64, limit: u64) {
         self.unwritten_limit = limit;
         self.unwritten = bytes;
@@ -202,6 +209,7 @@ impl Controller {
 
     pub fn limit(&self, debt: Debt) -> u64 {
         let Observation { in_use, free, .. } = self.observed;
+        // `scaled` leaves a limit unchanged, except in a simulation, where it shrinks the limit so that small loads reach it.
         let bounded = |room: u64| (in_use / 2).max(scaled(LIMIT_BYTES)).min(room / 2).max(scaled(LIMIT_BYTES_MIN));
         match debt {
             Debt::Unwritten if self.is_following => 2 * self.unwritten_limit,
@@ -232,6 +240,7 @@ impl Controller {
     /// Admits a write of `bytes`, or returns the time that it has to wait at the present rate.
     pub fn admit(&mut self, now: Duration, bytes: u64) -> Result<(), Duration> {
         let elapsed = now.saturating_sub(std::mem::replace(&mut self.paid_at, now));
+        // If the previous call was told to wait, add the time that it has actually waited to the total.
         self.delayed += elapsed.min(std::mem::take(&mut self.delay));
 
         let Some(rate) = self.write_rate() else {
@@ -256,8 +265,9 @@ impl Controller {
         self.delayed
     }
 
-    /// Checks a request that would bring the bytes in use to `needed`. During a compaction it is unknown how many of them will remain, so
-    /// the request is admitted, unless the previous compaction has kept more than the quota or the overdraft is used up.
+    /// Checks a request that would bring the bytes in use to `needed`. During a compaction it is unknown how many of those bytes will
+    /// remain, so a request over the quota is still admitted. It gets `Pending` instead if the previous compaction has kept more than the
+    /// quota, or if the overdraft is used up.
     pub fn check_quota(&self, needed: u64, is_compacting: bool) -> Quota {
         match self.quota {
             Some(quota) if needed > quota && !is_compacting => Quota::Exceeded,
@@ -271,7 +281,7 @@ impl Controller {
         if self.observed.is_blocked { self.compaction_lag() } else { 0 }
     }
 
-    /// Whether reads have blocked a compaction for so long that they should stop yielding to the clients.
+    /// Whether reads have blocked a compaction for so long that they should now run unthrottled.
     pub fn must_hurry_reads(&self) -> bool {
         self.blocked_bytes() > self.limit(Debt::Compaction)
     }

@@ -4,20 +4,31 @@
 //! The loop works on the member's [current](crate::state::mvcc::Current) store. After a snapshot has replaced that store, the next turn
 //! switches to the new one and drops all unwritten changes of the old one.
 //!
+//! Space is freed in stages:
+//!
+//! | task | effect |
+//! |---|---|
+//! | compact | marks the records (versions of keys) that a compaction removes as *dead*, in memory; the next write stores the marks |
+//! | collect | repacks the live records of blocks that are mostly dead |
+//! | reclaim | returns the space of deleted values, such as those blocks, to the file system |
+//! | rewrite | copies the whole database into new files, on request or when it has grown too wasteful |
+//!
 //! # Compaction
 //! A compaction is done in rounds of at most about [`ROUND_TIME`]. The dead-record marks of each round are written before the next round,
 //! so that neither memory nor batches grow. A compaction needs no further log entry, so the space of an idle store is freed too. A
 //! compaction is [complete](super::BackgroundWriter::compacted) once all its dead-record marks are written to the storage.
 //!
 //! # When the disk is full
-//! The disk counts as [full](super::BackgroundWriter::is_full) while the changes in memory still fit, and the reserve has room for
-//! deleting every key. The member then refuses requests that need space, and serves those that free it. Reads that block a compaction are
-//! aborted. If a write fails nevertheless, its changes stay in memory. Space is still reclaimed, and every [`FULL_RETRY`] the storage is
-//! reopened and the write is retried.
+//! The storage keeps a *reserve* of allocated space, which it releases when the disk runs out. The disk counts as
+//! [full](super::BackgroundWriter::is_full) early, while the changes in memory still fit and the reserve still has room for deleting every
+//! key. The member then refuses requests that need space, and serves those that free it. Reads that block a compaction are aborted. If a
+//! write fails nevertheless, its changes stay in memory. Space is still reclaimed, and every [`FULL_RETRY`] the storage is reopened and the
+//! write is retried.
 //!
 //! Meanwhile, compaction continues in memory, up to [`DEAD_RECORDS_HIGH`] dead records, because records marked dead in the tail need never
-//! be written. The failed batch cannot be changed, because its number and digest are published and a part of it may be
-//! in the storage. So a compaction that finds dead records completes only when that batch and the new marks fit on the disk.
+//! be written. The batch of changes whose write has failed cannot be shrunk in that way: its sequence number and its digest of the stored
+//! values are fixed, and a part of it may already be in the storage. So a compaction that finds dead records completes only when that batch
+//! and the new marks fit on the disk.
 //!
 //! # When the storage is damaged
 //! The damage is [recorded](crate::storage::damage), so that the member replaces the store. Until then the tasks that do not need the
@@ -52,8 +63,9 @@ use crate::util::sync::lock;
 /// How often the thread checks for work.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The poll interval while idle. The member [polls](super::BackgroundWriter::poll) the thread after it has applied entries, so this only
-/// serves to check the files. In tests the interval is too long to expire, so that a missing call is noticed.
+/// The poll interval while idle. The member [polls](super::BackgroundWriter::poll) the thread after it has applied entries, so this
+/// interval only serves to check that the storage's files are still in place. In tests the interval is too long to expire, so that a
+/// missing call is noticed.
 const IDLE_INTERVAL: Duration = Duration::from_secs(if cfg!(test) { 3600 } else { 5 });
 
 /// Applied state is written after `WRITE_INTERVAL`, or once the unwritten changes reach `WRITE_BYTES`. Each write costs several syncs, and
@@ -72,13 +84,14 @@ const FULL_RETRY: Duration = Duration::from_millis(500);
 /// A full disk accepts puts again once it has this much room, so that the state does not change with every write.
 const RESUME_BYTES: u64 = 2 << 20;
 
-/// The size of the blocks that one turn repacks on a full disk. It needs twice as much free or reserved space.
+/// The total size of the blocks that one turn repacks on a full disk. Repacking starts only if twice as much space is free or reserved.
 const FULL_COLLECT_BYTES: usize = 512 << 10;
 
 /// The time after which a round of a task starts no further step.
 const ROUND_TIME: Duration = Duration::from_millis(20);
 
-/// The maximum number of compaction steps that mark records between two writes. 16 steps mark at most 16,384 records dead.
+/// The maximum number of compaction steps in one round. Steps that mark no record dead do not count. 16 steps mark at most 16,384 records
+/// dead.
 const COMPACT_STEPS: usize = 16;
 
 /// Maximum number of dead records (about 64 MiB) that wait in memory while the disk is full. At this limit, compaction pauses too.
@@ -202,8 +215,8 @@ impl Worker {
         (self.shared.clock)()
     }
 
-    /// The part of its time for which the thread may run. It pauses a little even without writers, because the lock that compaction shares
-    /// with requests is unfair.
+    /// The part of its time for which the thread may run. The thread pauses a little even while no client writes: compaction takes a lock
+    /// that requests need too, and that lock is unfair, so they could starve.
     fn share(&mut self) -> f64 {
         if self.activity.is_recent(self.now(), self.store.revision()) { self.shared.controller().share() } else { SHARE_MAX }
     }
@@ -230,7 +243,7 @@ impl Worker {
         self.switch_store();
         let rewrite_requested = !defragment.is_empty();
         self.waiting.extend(defragment);
-        // A halted store must not be written. Wait for its replacement.
+        // A halted store is unusable, and must not be written. Wait until it is replaced.
         if self.events.is_halted() {
             self.end_rewrite(&Err(Error::behind()));
             return (!stop).then_some(FULL_RETRY);
@@ -246,6 +259,7 @@ impl Worker {
         }
 
         self.size_reserve();
+        // The Raft log has asked for disk space, so release a part of the reserve.
         if let Some(bytes) = log_bytes {
             self.backend.lend_reserve(bytes);
         }
@@ -280,7 +294,7 @@ impl Worker {
         })
     }
 
-    /// Whether the last write has failed for a cause that may pass.
+    /// Whether the last write has failed for a temporary cause. The storage must then be reopened before the next write.
     fn must_reopen(&self) -> bool {
         self.hit_full_disk || self.hit_shortage
     }
@@ -296,6 +310,7 @@ impl Worker {
         // The log can grow without changing the state much, as with transactions whose compares fail.
         let is_log_large = elapsed >= POLL_INTERVAL && self.shared.controller().debt(Debt::Log) > 0;
         let is_large = (stats.written_bytes + stats.tail_bytes).saturating_sub(self.synced_bytes) >= scaled(SYNC_BYTES);
+        // After a failed write, sync with each retry, and not in between.
         if self.must_reopen() || self.hit_damage { self.is_write_due(false) } else { is_log_large || is_large || elapsed >= SYNC_INTERVAL }
     }
 
@@ -338,6 +353,7 @@ impl Worker {
         let is_full = self.report_room(&space);
 
         let requested = self.store.revisions().1;
+        // The marks are written once none is pending, unless the write that took them has failed.
         self.has_unwritten_marks &= history.pending_dead_records() > 0 || self.must_reopen();
         // A compaction is complete only when all its dead-record marks are written.
         let compacted = if self.has_unwritten_marks { *self.shared.compacted.borrow() } else { self.store.compaction_done() };
@@ -353,7 +369,8 @@ impl Worker {
 
         let mut controller = self.shared.controller();
         controller.observe(observation);
-        // The controller aborts reads only once writes have piled up behind them. On a full disk none do, so abort the reads at once.
+        // The controller asks to abort the reads that block a compaction only after clients have written much more. Clients cannot do that
+        // on a full disk, so there the reads are aborted at once.
         let must_abort_reads = controller.must_abort_reads() || (is_full && observation.is_blocked);
         drop(controller);
         if must_abort_reads && self.store.revoke_pins(requested) {
@@ -371,11 +388,12 @@ impl Worker {
     fn report_room(&self, space: &Space) -> bool {
         let history = self.store.history();
         let room = space.room_bytes.saturating_sub(history.unwritten_bytes());
+        // A disk that is already full needs more room to count as usable again, so that the state does not flap.
         let room_min = if self.shared.full.load(Ordering::Relaxed) { RESUME_BYTES } else { RESUME_BYTES / 2 };
         let is_full = self.hit_full_disk || space.is_low || room < room_min;
         self.set_full(is_full, &"only reserved space is left");
 
-        // The log may be on the same disk, and grows by as much as the state.
+        // Allow only half of the room for new records, because the log may be on the same disk, and grows by as much as the state.
         self.shared.appended_max.store(history.appended_bytes().saturating_add(room / 2), Ordering::Relaxed);
         self.shared.is_room_used_up.store(false, Ordering::Relaxed);
         is_full
@@ -384,7 +402,8 @@ impl Worker {
     /// Sizes the storage's reserve for deleting all keys. The space for a deleted key stays reserved until its tombstone is written.
     fn size_reserve(&mut self) {
         let for_live_keys = self.store.deletion_bytes();
-        // The worst case is that all unwritten bytes are tombstones of the shortest key, which cost the most for their size in memory.
+        // The reserve may shrink only as far as it still covers the unwritten tombstones. Their number is unknown, so assume the worst
+        // case: all unwritten bytes are tombstones of the shortest key, which need the most disk space for their size in memory.
         let tombstones_max = self.store.history().unwritten_bytes().div_ceil(RECORD_OVERHEAD);
         // After a write has found the disk full, the reserve does not shrink at all.
         let reserve_max = if self.hit_full_disk { u64::MAX } else { for_live_keys + tombstones_max * deletion_cost(0) };
@@ -404,7 +423,7 @@ impl Worker {
     }
 
     /// Writes the applied changes, and syncs if `sync` is set. `is_last` marks the write before the thread stops. If the previous write
-    /// found the disk full, the storage is reopened first.
+    /// failed for a temporary cause, the storage is reopened first. As a task, this never has more to do, so it returns `false`.
     fn write(&mut self, sync: bool, is_last: bool) -> Result<bool> {
         let outcome = self.try_write(sync, is_last);
         self.hit_damage = false;
@@ -438,7 +457,8 @@ impl Worker {
             self.synced_bytes = self.store.history().stats().written_bytes;
         }
 
-        // Do not let the log be purged if a restart would not find the state.
+        // Reporting the state as durable lets the log be purged. So first check that the state's files have not been deleted or replaced,
+        // or a restart would find neither.
         if sync && !is_last {
             self.backend.check_files()?;
         }
@@ -475,7 +495,8 @@ impl Worker {
             self.events.failed(err.clone());
         }
 
-        // The backend aborts a rewrite in progress, either now or before the next write. The rewrite may have filled the disk.
+        // The backend aborts a rewrite in progress, either now or before the next write. Do not start another soon, because the rewrite may
+        // be what has filled the disk.
         if self.rewrite_began.is_some() {
             self.paused_until = self.now() + REWRITE_PAUSE;
         }
@@ -503,8 +524,8 @@ impl Worker {
         Ok(true)
     }
 
-    /// Repacks blocks that are mostly dead. That takes space until the old blocks are reclaimed, so on a full disk it must not get ahead
-    /// of reclaiming: a refused batch would hold up all later ones.
+    /// Repacks blocks that are mostly dead. The copies take extra space until the old blocks are reclaimed. So on a full disk, repacking
+    /// waits for reclaiming: if its write were refused, all later writes would be held up.
     fn collect(&self, step_bytes: usize) -> Result<bool> {
         let history = self.store.history();
         if !self.shared.full.load(Ordering::Relaxed) {

@@ -1,7 +1,8 @@
 //! Decides which members the comparisons of hashes prove to be wrong. This module has no I/O.
 //!
 //! One comparison only makes a member a suspect, because the fault may lie in the hash rather than in the state. A second comparison, of
-//! hashes that were computed separately, confirms the suspicion or clears it.
+//! hashes that were computed separately, confirms the suspicion or clears it. For example, with members a, b and c, and four comparisons in
+//! a row:
 //!
 //! ```text
 //! compaction at 900    a: 5d1b    b: 5d1b    c: 77ac       c is a suspect
@@ -91,6 +92,7 @@ impl Suspects {
     /// members that have failed twice. A verdict without a majority is confirmed only if all compared members have failed twice.
     pub fn record(&mut self, comparison: &Comparison) -> Option<HashOutcome> {
         let verdict = comparison.verdict();
+        // Without a majority it is unknown which hash is correct, so all compared members fail.
         let failed = match &verdict {
             HashOutcome::Equal => Vec::new(),
             HashOutcome::Wrong(wrong) => wrong.clone(),
@@ -99,9 +101,11 @@ impl Suspects {
 
         // Comparing the cached hashes of one compaction a second time proves nothing new.
         let is_independent = |earlier: &HashSource| *earlier == HashSource::Recomputed || *earlier != comparison.source;
+        // `has_fault` is true only in a simulation that injects this bug on purpose.
         let has_failed_before = |id: &u64| self.0.get(id).is_some_and(is_independent) || has_fault(Fault::UnpinnedHashes);
         let confirmed: Vec<u64> = failed.iter().copied().filter(has_failed_before).collect();
 
+        // An earlier suspect stays one only if this comparison says nothing about it, or if it has failed again.
         self.0.retain(|id, _| comparison.leaves_open(*id));
         self.0.extend(failed.iter().map(|id| (*id, comparison.source)));
 

@@ -10,7 +10,8 @@ pub(super) struct LagDetector {
     /// The index of the picked entry, and how long it has waited so far.
     target: u64,
     waited: Duration,
-    /// The wait for the previous target. It keeps a member that advances, but stays far behind, from looking current at each new target.
+    /// The wait for the previous target. Without it, a member that advances but stays far behind would seem up to date whenever a new
+    /// target is picked.
     previous: Duration,
 }
 

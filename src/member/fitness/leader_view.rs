@@ -1,4 +1,6 @@
-//! Builds the [`LeaderView`] from Raft's metrics and the followers' reports.
+//! Builds the [`LeaderView`] from Raft's metrics and the followers' reports. The view holds the facts from which a leader decides whether
+//! another member should lead. A *report*, or *condition*, is what a member says in its pings about its own problems, and about the voters
+//! that it reaches.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -13,7 +15,8 @@ use crate::raft::voters::is_quorum;
 use crate::raft::{StoredMembership, TypeConfig};
 use crate::util::sync::lock;
 
-/// The maximum number of entries by which a voter may lag and still take over leadership. Nothing is proposed until it has caught up.
+/// The maximum number of entries by which a voter may lag and still take over leadership. The limit keeps a transfer short: the cluster
+/// accepts no writes until the new leader has caught up.
 const LAG_MAX: u64 = 1000;
 
 /// The state of a leader's quorum.
@@ -48,8 +51,9 @@ impl Fitness {
             .chain([(id, own.clone())])
             .flat_map(|(voter, report)| report.failed_leaders.into_iter().map(move |failed| (voter, failed)));
 
-        // An entry excuses this leader's lag only if applying it takes this long. A quicker entry causes no lag, and a slower one suggests
-        // that this member's disk hangs.
+        // A leader that lags because of one expensive entry need not hand over, since every member has to apply that entry. This excuse
+        // holds only if the time to apply the entry is in this range. A quicker entry causes no lag, and a slower one suggests that this
+        // member's disk hangs.
         let long_entry_durations = self.ctx.options.election_timeout..2 * self.ctx.request_timeout();
         LeaderView {
             has_other_quorum: reports().any(|(_, report)| {
@@ -72,6 +76,7 @@ impl Fitness {
 
     fn quorums(&self, now: &RaftMetrics<TypeConfig>, tenure: Duration) -> Quorums {
         let membership = now.membership_config.membership();
+        // A voter that has not responded in this term counts as silent since this member became the leader.
         let in_contact = |voter: &u64| self.ctx.leadership.contact(now, *voter).ago.unwrap_or(tenure) < self.election_timeout_of(*voter);
         let in_contact: BTreeSet<u64> = membership.voter_ids().filter(in_contact).collect();
         let is_quorum_of =
@@ -95,6 +100,7 @@ impl Fitness {
     /// Whether a follower would lead as well as this leader does.
     pub fn is_equally_fit(&self, id: u64) -> bool {
         let LeaderView { condition: own, followers, .. } = self.leader_view(Duration::ZERO);
+        // The follower's log disk must be as fast as this leader's. Delays of up to one poll interval are too short to compare.
         let delay_max_ms = own.log_delay_ms.max((self.ctx.options.election_timeout / POLLS).as_millis() as u64);
         followers.iter().any(|Follower { id: other, condition, .. }| {
             let reaches_all = own.reaches.iter().all(|voter| condition.reaches.contains(voter));

@@ -1,4 +1,7 @@
 //! The polling loop: feeds the detectors, announces this member's condition, and collects the problems of all members.
+//!
+//! A member's *condition* is the report on its own problems that it sends in its pings. The *detectors* measure for how long the disks, the
+//! applier and the requests to the leader have made no progress.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -38,6 +41,7 @@ impl Fitness {
                 self.announce();
             }
 
+            // Each of these is a progress counter, or `None` while the disk is idle. A counter that stays the same indicates a stall.
             let log_at = self.ctx.wal.waits_at();
             let state_at = self.background.current_turn();
             let state_progress = self.background.progress();
@@ -50,13 +54,15 @@ impl Fitness {
             let is_waiting = self.service.poll(self.findings(), period);
             self.publish(self.find_problems(period));
 
+            // Poll more often while work is pending or this member leads, so that a stall is noticed soon.
             let is_busy = is_waiting || log_at.is_some() || state_at.is_some() || self.lost_entries.is_catching_up();
             period = timeout / if is_busy || self.ctx.leadership.is_leader() { POLLS } else { IDLE_POLLS };
         }
     }
 
     fn findings(&self) -> Findings {
-        // The leader lists the followers that respond but acknowledge no entries.
+        // The leader's condition lists the followers that respond but acknowledge no entries. If it lists this member, which has no problem
+        // of its own, then the leader's entries are not arriving.
         let is_stalled = self.reported(self.ctx.leadership.leader()).is_some_and(|leader| leader.not_replicating.contains(&self.ctx.id()));
         Findings { election_timeout: self.slowest_election_timeout(), is_starved: is_stalled && self.problem() == Problem::None }
     }
@@ -93,7 +99,8 @@ impl Fitness {
         problems.filter(|(_, problem)| ![Problem::None, Problem::Stopping, Problem::Corrupt].contains(problem)).collect()
     }
 
-    /// Whether a large append or a snapshot to a follower is making progress. Unary calls show no progress, so there any snapshot counts.
+    /// Whether a large append or a snapshot to a follower is making progress. A link without peer streams has no round-trip time and
+    /// reports no progress, so on such a link any snapshot in flight counts.
     fn is_receiving(&self, id: u64) -> bool {
         let Some(link) = self.ctx.network.transport.get(id) else { return false };
         let timeout = self.ctx.options.election_timeout;

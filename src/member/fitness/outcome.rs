@@ -3,14 +3,16 @@
 //! Requests count as failing when none is answered for a while although some are waiting. A member remembers the leaders under which that
 //! happened, so that leadership does not go back and forth when the fault lies with the member itself, or with all members alike.
 //!
-//! If a handover does not help, the next follows after 10 s. The delay then doubles, up to 11 minutes.
+//! A remembered leader is assumed to fail that member again. So if a handover does not help, the next follows after 10 s, at the default
+//! election timeout. The delay then doubles each time, up to 11 minutes.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::super::leader_client::CallActivity;
 
-/// While no request waits, the measured waits shrink by the elapsed time divided by this value. Rare requests that all fail still add up.
+/// While no request waits, the measured waits shrink by the elapsed time divided by this value. They are not reset, so that occasional
+/// requests which all fail still add up to a failure.
 const DECAY: u32 = 4;
 
 /// The number of election timeouts for which a failed leader is remembered. The period doubles with each further failure.
@@ -22,7 +24,7 @@ const SUSPECT_DOUBLINGS_MAX: u32 = 6;
 pub(super) struct WaitLimits {
     /// The limit while no large transfer is in progress that would explain the wait.
     pub stalled: Duration,
-    /// The limit even during such a transfer.
+    /// The limit that applies even during such a transfer.
     pub total: Duration,
 }
 

@@ -24,9 +24,10 @@ impl Fitness {
     pub fn problem(&self) -> Problem {
         let Disks { log, state, .. } = *lock(&self.disks);
         let timeout = self.ctx.options.election_timeout;
-        // An overdue entry is this member's own backlog only if it has received the commit. Otherwise the leader may be at fault.
+        // An entry is overdue if the cluster committed it long ago, and this member has yet to apply it. That is this member's own backlog
+        // only if it has received the commit. Otherwise the leader may be at fault.
         let has_entry = |index: u64| self.ctx.raft.metrics().borrow_watched().local_committed.is_some_and(|id| id.index >= index);
-        // Tolerate a longer stall without a backlog, because clients wait for the state disk only once many writes have accumulated.
+        // Tolerate a longer stall of the state disk while few changes are unwritten, because clients do not wait for that disk until then.
         let state_limit = if self.ctx.store().history().is_behind() { timeout } else { STALL_TIMEOUTS * timeout };
 
         let problem = first_that_holds([
@@ -50,7 +51,8 @@ impl Fitness {
         let is_log_stalled = log.current() >= limit;
         let is_state_stalled = state_steps.current() >= limit;
 
-        // The rows that compare `leading` take their problem from the other list, so they hold only if it is the most serious one there.
+        // `leading` is the most serious reason not to lead. The rows that test it therefore apply only if no more serious reason hides
+        // theirs.
         let leading = self.problem();
         let own = first_that_holds([
             (leading == Problem::Rebuilding, Problem::Rebuilding),

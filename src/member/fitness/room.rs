@@ -1,4 +1,5 @@
-//! Decides whether commands that need space may enter a log, so that full members keep their reserves for those that free it.
+//! Decides whether commands that need space, such as puts, may enter a log. A member with a full disk has a *reserve* of space left, which
+//! it must keep for the commands that free space: deletes and compactions.
 //!
 //! ```text
 //! a quorum has room      the leader proposes puts; a full follower refuses them, and falls behind
@@ -19,7 +20,7 @@ use crate::proto::internal::command::Op;
 use crate::proto::stream::{Condition, Problem};
 use crate::raft::voters::is_quorum;
 
-/// Whether a command is refused for lack of space.
+/// Whether a command needs space, and so may be refused when a disk is full.
 pub(in crate::member) fn needs_space(command: &Command) -> bool {
     match &command.op {
         Some(Op::Put(_) | Op::LeaseGrant(_)) => true,
@@ -40,13 +41,15 @@ fn is_full(condition: &Condition) -> bool {
     condition.is_disk_full || condition.problem() == Problem::DiskFull
 }
 
-/// Whether a member can commit puts in place of a full one. The leader and the full member must agree on this.
+/// Whether a member that reports this condition can help to commit puts. The leader and a full follower both use this test, so that they
+/// agree on whether that follower is needed.
 fn takes_puts(condition: &Condition) -> bool {
     completes_quorum(condition.problem()) && !condition.is_lagging && !is_full(condition)
 }
 
 impl Fitness {
-    /// Whether the voters that this member reaches are a quorum only with one whose disk is full.
+    /// Whether full disks prevent puts: the connected voters are a quorum, but those that can take puts are not, and some voter's disk is
+    /// full.
     pub fn is_quorum_full(&self) -> bool {
         let is_quorum_connected = || self.is_quorum_with(true, |_| true);
         let has_quorum_with_room = self.is_quorum_with(!self.is_disk_full(), takes_puts);
@@ -64,7 +67,8 @@ impl Fitness {
     pub(in crate::member) fn may_refuse_puts(&self, are_committed: bool) -> bool {
         let counts_self = false;
         self.is_quorum_with(counts_self, |condition| match condition.problem() {
-            // A full voter can still commit the deletes and compactions that follow, provided that it has not refused these entries too.
+            // If the puts are already committed, only the deletes and compactions that follow them need a quorum. Another full voter can
+            // help with those, unless it lags because it has refused the puts too.
             Problem::DiskFull => are_committed && !condition.is_lagging,
             _ => takes_puts(condition),
         })
@@ -76,7 +80,8 @@ impl Fitness {
         Some(link.condition().unwrap_or_default())
     }
 
-    /// Whether the connected voters whose condition `counts` are a quorum, together with this member if `counts_self` is set.
+    /// Whether a quorum can be formed from the connected voters whose condition passes the test `counts`. This member is included if
+    /// `counts_self` is set.
     pub(in crate::member) fn is_quorum_with(&self, counts_self: bool, counts: impl Fn(&Condition) -> bool) -> bool {
         let stored = self.ctx.raft.metrics().borrow_watched().membership_config.clone();
         let is_counted = |id: &u64| if *id == self.ctx.id() { counts_self } else { self.condition_of(*id).as_ref().is_some_and(&counts) };

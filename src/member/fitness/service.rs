@@ -3,12 +3,12 @@
 //!
 //! ```text
 //! commits wait for half a request timeout    lagging: the health check fails
-//! commits wait for a request timeout         the member sheds its clients, if another voter is current
+//! commits wait for a request timeout         the member sheds its clients (sends them away), if another voter is up to date
 //! requests to the leader get no answer       the health check fails, and the leader hands over if another member would serve more voters
 //! ```
 //!
 //! # Invariants
-//! - A member that misses no commit keeps its clients, unless it is replacing its state.
+//! - A member that has applied all commits keeps its clients, unless it is replacing its state.
 //! - Requests are not held against a leader that this member does not hear, because elections handle that case.
 
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -25,7 +25,8 @@ use crate::proto::stream::Condition;
 use crate::runtime::environment::{Fault, has_fault};
 use crate::util::sync::lock;
 
-/// Requests count as failing after this many election timeouts without an answer or a transfer, but not before [`STALL_MIN`].
+/// Requests count as failing after this many election timeouts in which there was neither an answer nor progress on a large transfer, but
+/// not before [`STALL_MIN`].
 const STALL_TIMEOUTS: u32 = 2;
 const STALL_MIN: Duration = Duration::from_secs(2);
 
@@ -47,6 +48,7 @@ struct State {
     committed: u64,
     /// The current leader, while it fails to serve this member.
     failing_leader: Option<u64>,
+    /// The leaders that have recently failed to serve this member.
     suspects: Suspects,
 }
 
@@ -105,7 +107,8 @@ impl Service {
         let leader = leadership.leader();
         let term = leadership.term();
 
-        // Add the leader explicitly, because this member's membership may be too old to list it.
+        // Collect the conditions that the other voters report. Add the leader explicitly, because this member's membership may be too old
+        // to list it.
         let links: Vec<_> =
             leadership.presumed_voters().into_iter().chain([leader]).filter_map(|id| ctx.network.transport.get(id)).collect();
         let peers: Vec<Condition> =
@@ -113,12 +116,13 @@ impl Service {
 
         let is_leader = leadership.is_leader();
         let timeout = ctx.options.election_timeout;
+        // A large append or a snapshot explains a wait. A leader considers all its links, and a follower only its link to the leader.
         let is_transferring = links.iter().filter(|link| is_leader || link.id() == leader).any(|link| link.has_transferred_within(timeout));
         let hears_leader =
             leader != 0 && (is_leader || leadership.heard().is_some_and(|heard| heard.elapsed() < findings.election_timeout));
         let applied = ctx.machine.applied_log_id().map_or(0, |id| id.index);
 
-        // Start over in a new term, and while no leader is heard: those waits are not the current leader's fault.
+        // Reset the request detectors in a new term, and while no leader is heard: the waits so far are not the current leader's fault.
         let mut state = lock(&self.state);
         let is_new_term = std::mem::replace(&mut state.term, term) != term;
         if is_new_term {
@@ -139,20 +143,23 @@ impl Service {
         state.committed = committed;
         let activities = if is_leader { [own_log, CallActivity::default()] } else { self.leader.take_activity() };
 
-        // The total stays below the request timeout, so that a poll still sees the request waiting.
+        // `total` limits the wait even during a large transfer. It is below the request timeout, so that it is reached before the request
+        // gives up.
         let limits =
             WaitLimits { stalled: STALL_MIN.max(STALL_TIMEOUTS * findings.election_timeout), total: ctx.request_timeout() - timeout };
         for (detector, activity) in state.requests.iter_mut().zip(activities) {
             detector.poll(activity, is_transferring, period, limits);
         }
 
-        // Report a leader that fails this member, and remember it unless it is this member itself.
+        // Report a leader that fails this member, and remember it unless it is this member itself. `has_fault` is true only in a simulation
+        // that injects this bug on purpose.
         let fails = hears_leader && (findings.is_starved || state.requests.iter().any(FailureDetector::is_failing));
         state.failing_leader = (fails && !has_fault(Fault::OutcomesIgnored)).then_some(leader);
         let suspect = if is_leader { None } else { state.failing_leader.map(|leader| (leader, term)) };
         state.suspects.poll(suspect, period, timeout);
 
-        // Shed clients only if some peer is current enough to serve them.
+        // A lagging member sheds its clients only if some peer is up to date, and can serve them. A member that has paused applying
+        // entries, to replace its state, always sheds them.
         let is_behind = state.lag.lag() >= ctx.request_timeout();
         drop(state);
         let sheds = is_behind && peers.iter().any(|peer| !peer.is_lagging) && !has_fault(Fault::NoShedding);

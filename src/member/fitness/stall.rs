@@ -27,7 +27,8 @@ pub(super) struct StallDetector {
 }
 
 impl StallDetector {
-    /// Records a poll. `position` is where the work is waiting, or `None` if it is idle. `period` is the time since the previous poll.
+    /// Records a poll. `position` is a counter that changes whenever the work makes progress, or `None` if there is no work. `period` is
+    /// the time since the previous poll.
     pub fn poll(&mut self, position: Option<u64>, period: Duration, election_timeout: Duration) {
         self.current = if position.is_some() && position == self.position { self.current + period } else { Duration::ZERO };
         self.remembered = self.remembered.saturating_sub(period / DECAY).max(self.current).min(REMEMBERED_TIMEOUTS_MAX * election_timeout);

@@ -1,7 +1,14 @@
 //! Decides whether a leader should keep leading. This module performs no I/O and reads no clock.
 //!
-//! A leader hands over only to a follower that is fit and reaches a quorum of fit voters, so leadership does not flap when all members are
-//! equally slow or full. If requests fail for no known cause, the handover is a trial, and [repeats](super::outcome) ever more rarely.
+//! Each member reports its *condition*: its most serious problem, and the voters that it reaches. A member without a problem is *fit*.
+//!
+//! A leader hands over only to a follower (the *transferee*) that is fit and reaches a quorum of fit voters, so leadership does not flap
+//! when all members are equally slow or full. The exception is a leader that must not lead at all, such as a corrupt or stopping one: it
+//! hands over to any follower that may lead.
+//!
+//! If requests fail for no known cause, the leader hands over to see whether that helps. Such attempts [repeat](super::outcome) ever more
+//! rarely.
+//!
 //! A leader steps down without a transferee only if it was removed, has no quorum, or cannot commit while others form a quorum.
 
 use std::collections::BTreeSet;
@@ -20,10 +27,12 @@ const SLOWER_BY: u32 = 4;
 #[derive(Clone, Debug)]
 pub(in crate::member) struct Follower {
     pub id: u64,
+    /// The index up to which the follower is known to have the leader's log.
     pub matched: u64,
     pub condition: Condition,
 }
 
+/// The facts from which a leader decides whether to keep leading.
 #[derive(Clone, Debug)]
 pub(in crate::member) struct LeaderView {
     pub id: u64,
@@ -38,7 +47,7 @@ pub(in crate::member) struct LeaderView {
     /// How long the leader has been waiting for its log disk and its state disk, respectively.
     pub log_wait: Duration,
     pub state_wait: Duration,
-    /// Whether the leader is busy with a long entry, which costs its followers as much.
+    /// Whether the leader is busy with an entry that takes long to apply. A handover would not help, because the followers apply it too.
     pub has_long_entry: bool,
     pub condition: Condition,
     pub followers: Vec<Follower>,
@@ -46,6 +55,7 @@ pub(in crate::member) struct LeaderView {
     pub unserved: BTreeSet<u64>,
     /// Pairs of a voter and a leader, present or past, that has recently failed to serve it.
     pub failures: BTreeSet<(u64, u64)>,
+    /// The voters: one set, or two while the membership is joint.
     pub voter_sets: Vec<BTreeSet<u64>>,
 }
 
@@ -93,6 +103,7 @@ impl LeaderView {
             return Some(StepDown { reason: Reason::Removed, transferee: None });
         }
         if !self.has_quorum {
+            // `has_fault` is true only in a simulation that injects this bug on purpose.
             if environment::has_fault(Fault::NoCheckQuorum) {
                 return None;
             }
@@ -156,8 +167,8 @@ impl LeaderView {
         !self.has_long_entry && is_faster(follower.condition.state_delay_ms, self.state_wait) && self.can_replace(follower)
     }
 
-    /// Whether a follower is fit, keeps up, and reaches a quorum of fit voters. The follower's report may predate this leader's problem, so
-    /// the leader counts only if it is currently fit.
+    /// Whether a follower is fit, keeps up, and reaches a quorum of fit voters. This leader counts towards that quorum only if it is fit
+    /// now, because the follower's report may predate the leader's problem.
     fn can_replace(&self, follower: &Follower) -> bool {
         let is_fit = self.can_commit && self.condition.problem() == Problem::None;
         can_lead(&follower.condition, (!is_fit).then_some(self.id), &self.voter_sets)

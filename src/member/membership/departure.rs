@@ -1,10 +1,10 @@
 //! Lets a member that is up leave the cluster without failing a call.
 //!
-//! A removed member gets no further entries, so the calls that it has accepted would end with an unknown outcome, and a removed leader
-//! would leave an election behind. So before the entry that removes a member:
+//! A removed member gets no further entries, so the calls that it has accepted would end with an unknown outcome. Removing the leader would
+//! also force an election. So before the entry that removes a member:
 //!
 //! ```text
-//! the leader leaves    it hands over to a voter that stays, and that one goes on with the change
+//! the leader leaves    it hands over to a voter that stays, and the new leader makes the change
 //! a follower leaves    the leader gives it notice. The follower refuses new calls, finishes those in flight, and then responds
 //! ```
 //!
@@ -53,6 +53,7 @@ impl ClusterMembership {
             return self.ctx.leadership.is_leader();
         }
 
+        // Give notice to each leaving follower, and wait for its response. Failures are ignored, because the removal is safe without it.
         let is_connected = |id: &u64| self.ctx.network.transport.get(*id).is_some_and(|link| link.is_connected());
         let clients = leaving.into_iter().filter(is_connected).filter_map(|id| Some(self.ctx.network.client(id, current.get_node(&id)?)));
         let request = MembersRequest { removal_follows: true, ..MembersRequest::default() };

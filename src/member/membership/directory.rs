@@ -1,7 +1,7 @@
 //! The member list as applied from the log, and the publication of this member's name and client URLs.
 //!
-//! [`members`](ClusterMembership::members) returns the list with the index of its log entry. A promotion carries that index, so that a
-//! client can distinguish a newer promotion from an older one.
+//! [`members`](ClusterMembership::members) returns the list with the index of its log entry. In the embedded mode, the message that
+//! promotes a client node to a server carries that index, so that the node can tell a newer promotion from an older one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -41,7 +41,7 @@ pub(crate) struct MemberInfo {
 }
 
 impl MemberInfo {
-    /// Whether the member was added as a server, and does not vote yet.
+    /// Whether the member was added as a server of the embedded mode (`enlisted` is not 0), and does not vote yet.
     pub fn is_being_promoted(&self) -> bool {
         self.member.enlisted != 0 && !self.votes
     }
@@ -68,6 +68,7 @@ impl ClusterMembership {
             self.ctx.with_dir(dir::upgrade).await?;
         }
 
+        // The leader is about to remove this member, and waits for this response until the calls in flight have finished.
         if request.removal_follows {
             self.finish_calls().await?;
         }
@@ -77,14 +78,16 @@ impl ClusterMembership {
         let applied = Some(self.ctx.machine.applied_log_id().map_or(0, |id| id.index));
         let is_disk_full = self.fitness.is_disk_full();
 
-        // Add the backup settings to the encoded condition: concatenating two protobuf messages merges them.
+        // The condition is this member's report on its health, which the transport keeps in encoded form. Add the backup settings to it:
+        // concatenating two protobuf messages merges them.
         let backups = Condition { backups: self.ctx.counters().backups.setup().clone(), ..Condition::default() };
         let condition = Some([&self.ctx.network.transport.encoded_condition()[..], &backups.encode_to_vec()].concat().into());
 
         let known = lock(&self.ctx.machine.members);
         let members = members.into_iter().map(|(id, MemberInfo { member, votes, published })| {
-            // A process without data refuses to join as a member that votes, because that member may have run before. An added voter
-            // may vote before its first start, so it is listed as voting only once it has published itself.
+            // A process without data refuses to join as a member that is listed as voting, because that member may have run before and lost
+            // its data. But a member that was added as a voter (`voter_to_be`) may be a Raft voter even before its first start. So that it
+            // can join, it is listed as voting only once it has published itself.
             let votes = votes && (published || !member.voter_to_be);
             let name = known.attributes(id).map_or(member.name, |attributes| attributes.name.clone());
             ListedMember { id, name, peer_urls: member.peer_urls, published, votes }
@@ -125,7 +128,8 @@ impl ClusterMembership {
         answer.map_err(|status| status.message().to_owned())
     }
 
-    /// Asks another member for its backup settings. Returns them with its label, unless it does not tell in time.
+    /// Asks another member for its backup settings. Returns the member's name for operators, and its settings. `None` if it does not
+    /// respond in time, or reports no settings.
     pub async fn ask_backup_setup(&self, id: u64, limit: Duration) -> Option<(String, BackupSetup)> {
         let client = self.ctx.network.client(id, &self.members().1.remove(&id)?.member);
         let answer = tokio::time::timeout(limit, client.call(MembersRequest::default(), limit)).await.ok()?.ok()?;
@@ -140,7 +144,9 @@ impl ClusterMembership {
         let id = self.ctx.id();
         let machine = &self.ctx.machine;
 
-        // If the marker cannot be read, publish `false`. The other members then ask this member directly whether it supports users.
+        // `knows_users` says that this member supports authentication, and that its data directory is marked to keep older releases out. An
+        // in-memory member needs no mark. If the mark cannot be read, publish `false`. The other members then ask this member directly
+        // whether it supports users.
         let knows_users = self.ctx.with_dir(dir::is_upgraded).await.is_ok_and(|known| known.unwrap_or(true));
         let name = self.ctx.identity.name.clone();
         let incarnation = self.ctx.identity.incarnation;

@@ -1,7 +1,7 @@
-//! Detects outdated data of a sole voter: the cluster has since gained other voters, but the machine was rolled back.
+//! Detects a member whose machine was rolled back to a time when it was the only voter, although the cluster has gained other voters since.
 //!
-//! A voter that has other voters in its log needs one of them to be elected, and catches up from it. A sole voter would elect itself, and
-//! start a second history. So it must be stopped before Raft runs, on evidence from outside its log: see [`OtherVotersAt`].
+//! A rolled-back member that has other voters in its log cannot be elected without them, and catches up from them. A sole voter would elect
+//! itself, and start a second history. So it must be stopped before Raft runs, on evidence from outside its log: see [`OtherVotersAt`].
 //!
 //! If no such evidence arrives in time, the member must at least never follow the real cluster's leader: see [`check_leader`]. By electing
 //! itself, it may have reused a term of the history that it has lost, so that different entries in the two logs have the same term and
@@ -27,6 +27,7 @@ impl OtherVotersAt {
     /// # Errors
     /// `Failed` if the log is outdated.
     pub fn check(self, id: u64, index: u64, membership: &Membership) -> Result<()> {
+        // `has_fault` is true only in a simulation that injects this bug on purpose.
         if self.0 <= index || !is_only_voter(membership, id) || has_fault(Fault::OutdatedDataServed) {
             return Ok(());
         }

@@ -1,4 +1,7 @@
 //! Validates membership changes on the leader, with etcd's checks in etcd's order, and computes the resulting membership.
+//!
+//! Clients and Raft may disagree on who votes. A member that is added as a voter, but would raise the quorum, starts as a Raft learner with
+//! `voter_to_be` set, and is promoted automatically. Clients see it as a voter from the start.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,8 +14,8 @@ use crate::raft::voters::{is_only_voter, quorum};
 use crate::raft::{LogId, Membership};
 use crate::runtime::environment::{Fault, has_fault};
 
-/// Maximum lag of a learner at promotion, in addition to etcd's limit of a tenth of the log. The limit exists because the quorum may have
-/// to wait for the missing entries.
+/// The maximum number of entries that a learner may lack at its promotion, because commits may have to wait until it has them. etcd's limit
+/// of a tenth of the log applies too.
 const LAG_MAX: u64 = 1000;
 
 /// One member, as the leader sees it.
@@ -64,8 +67,8 @@ impl MembershipView {
         self.membership.nodes().map(|(&id, member)| (id, member.clone())).collect()
     }
 
-    /// Whether a voter may be up but not counted yet. It either responds and has yet to publish itself, or has acknowledged nothing to this
-    /// leader, which may be new.
+    /// Whether some voter may be up although the checks do not count it yet. Either it responds but has yet to publish its name, or it has
+    /// acknowledged nothing to this leader, which may just have been elected.
     pub fn is_settling(&self) -> bool {
         self.count_voters(|member| if member.active { !member.started } else { member.matched == 0 }) > 0
     }
@@ -95,6 +98,7 @@ impl MembershipView {
     /// Whether one more voter would leave the quorum as it is, and so can only add to the fault tolerance.
     pub fn has_room_for_voter(&self) -> bool {
         let voters = self.membership.voter_ids().count();
+        // `has_fault` is true only in a simulation that injects this bug on purpose.
         quorum(voters + 1) == quorum(voters) && !has_fault(Fault::HiddenVoters)
     }
 
@@ -167,8 +171,9 @@ impl MembershipView {
                 if self.members.get(id).is_some_and(|member| member.voter) {
                     return Err(ApplyError::MemberNotLearner.into());
                 }
-                // A learner in a group (`enlisted` is not 0) is promoted only with its group. Unlike in etcd, a learner that is down is
-                // never ready, however much of the log it has: promoting it would reduce fault tolerance.
+                // A learner that was added as a server of the embedded mode (`enlisted` is not 0) is promoted only together with its group.
+                // Unlike in etcd, a learner that is down is never ready, however much of the log it has: promoting it would reduce fault
+                // tolerance.
                 if member.enlisted != 0 || !self.is_in_sync(*id) || (strict && !self.is_active(*id)) {
                     return Err(ApplyError::LearnerNotReady.into());
                 }
@@ -202,6 +207,7 @@ impl MembershipView {
     fn check_add(&self, learner: bool) -> Result<(), ApplyError> {
         let voters = self.count_voters(|_| true);
         let started = self.count_voters(|member| member.started);
+        // Any second voter raises the quorum above the voters that exist, so the checks below would keep a single member from growing.
         if voters == 1 {
             return if learner || started == 1 { Ok(()) } else { Err(ApplyError::NotEnoughStarted) };
         }
@@ -238,7 +244,7 @@ impl MembershipView {
             return Err(ApplyError::NotEnoughStarted);
         }
 
-        // A member that is down is not part of the live quorum.
+        // Removing a member that is down cannot cost the quorum.
         if id != self.leader && !self.is_active(id) {
             return Ok(());
         }

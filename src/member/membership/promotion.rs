@@ -1,5 +1,7 @@
-//! Automatic promotion of learners: individually if they were added as voters, or as a group if they were added as servers, the
-//! members of the embedded mode.
+//! Promotes learners automatically. There are two kinds:
+//!
+//! - A member that a client has added as a voter starts as a learner if it would raise the quorum. It is promoted individually.
+//! - *Servers*, the members of the embedded mode, are added by an `Enlist` request, and are promoted as a group.
 //!
 //! Servers join as learners, and are promoted in a single change once all of them have the log. A cluster thus grows from one server to
 //! three without ever having two, where the loss of either server would stop the cluster. Likewise, a replaced server leaves in the same
@@ -11,11 +13,10 @@
 //! [a b d]       c, in place of d             [a b d] to [a b c]; then [a b c], and d is removed
 //! ```
 //!
-//! The replacement of a dead server is promoted as soon as it runs, provided that the other voters can commit without it. If the leader is
-//! lost while the replacement catches up, the replacement's vote can then help to elect another, whereas the dead server's could not. If
-//! the replacement stalls after its promotion, it is not removed, because its place would be empty:
-//! [`stalled_voters`](ClusterMembership::stalled_voters) reports it, so that it can be replaced in turn. A single server that fills a
-//! vacancy is promoted early too.
+//! There are two exceptions to waiting for the log: the replacement of a dead server, and a single server that fills a vacancy. Such a
+//! server is promoted as soon as it runs, provided that the other voters can commit without it. If the leader is lost while that server
+//! catches up, its vote can then help to elect another. If it stalls after its promotion, it is not removed, because its place would be
+//! empty: [`stalled_voters`](ClusterMembership::stalled_voters) reports it, so that it can be replaced in turn.
 //!
 //! The intent is stored in the membership. A learner that was added as a voter has `voter_to_be`. A learner that was added as a server
 //! records its group in `enlisted` (0 for none), and the members it `replaces`. This record is written by the entry that adds the learners,
@@ -28,7 +29,7 @@
 //! | if the membership | the leader appends |
 //! |---|---|
 //! | is joint | its second set: [`leave_joint`](ClusterMembership::leave_joint) |
-//! | has a learner that was added as a voter, and may count | its promotion: [`ready_voter`](MembershipView::ready_voter) |
+//! | has a learner that was added as a voter, and is ready | its promotion: [`ready_voter`](MembershipView::ready_voter) |
 //! | has learners added as servers | their promotion or removal: [`added_servers_step`](MembershipView::added_servers_step) |
 //!
 //! # Leader failure between the two entries
@@ -39,8 +40,8 @@
 //! its log does not                the old voters and the learners remain, and it starts the change again
 //! ```
 //!
-//! While the joint entry is in a member's log, that member needs a majority of both sets to be elected or to commit. So if the failed
-//! leader was the only server, or if another of three servers is already dead, the cluster waits for that leader to return, as it would
+//! While the joint entry is in a member's log, that member needs a majority of both sets to be elected or to commit. So the cluster has to
+//! wait for the failed leader to return if that was its only server, or if another of its three servers is already dead. The same holds
 //! during any other change. No acknowledged write is lost. A joint membership only ever moves to its second set: added servers can be
 //! removed again only before the joint entry.
 //!
@@ -50,8 +51,9 @@
 //! - Servers are added one group at a time. They do not affect the quorum while they wait.
 //! - Adding servers leaves one, three or five voters. A learner in a group cannot be promoted in any other way.
 //! - A learner that makes no progress for the promotion timeout is removed together with the rest of its group, which cannot be promoted
-//!   without it. Progress means that its log grows, that it is up and has the whole log, or that it accepts or installs a snapshot.
-//!   After three failed transfers to it, the steps of a snapshot no longer count, because each transfer starts from the first chunk.
+//!   without it. A learner makes progress while its log grows, or while it receives or installs a snapshot. After three failed transfers,
+//!   snapshots no longer count, because each transfer starts again from the first chunk. A learner that is up and has the whole log never
+//!   times out.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -80,7 +82,7 @@ const SERVERS: [usize; 3] = [1, 3, 5];
 /// silent that long.
 pub(super) const DEAD_TIMEOUTS: u32 = 3;
 
-/// The length of a node id, in bytes.
+/// The length of a node id, in bytes. It identifies a node of the embedded mode, and is distinct from the id of that node's member.
 const NODE_BYTES: usize = 16;
 
 /// How often the leader polls for learners to promote.
@@ -170,7 +172,8 @@ impl MembershipView {
         for Enlisted { peer_urls, node } in new {
             let urls = checked_urls(peer_urls)?;
 
-            // A node must not be a member twice, unless it replaces its own dead member, as after it was rolled back to a client.
+            // A node must not be a member twice, unless it replaces its own dead member. That happens if the node's machine was rolled back
+            // to a time when it was a client.
             let is_same_node = |(id, member): &(&u64, &Member)| member.node == *node && (!replaces.contains(id) || self.is_active(**id));
             if let Some((&id, _)) = members.iter().find(is_same_node) {
                 return Err(ineligible(reason::ALREADY_MEMBER, format!("the node at {} is {}", urls.join(", "), self.name(id))));
@@ -209,9 +212,10 @@ impl MembershipView {
             return Err(ineligible(reason::SERVER_COUNT, what));
         }
 
+        // The servers that stay must be a quorum of the present voters by themselves.
         let active = self.count_active(&stay);
         let needed = quorum(voters.len());
-        // When a single server moves to another node, no servers stay.
+        // The exception is a single server that moves to another node, where no server stays.
         if !stay.is_empty() && active < needed {
             let what = format!("only {active} of the {} remaining servers are up, and {needed} are needed", stay.len());
             return Err(ineligible(reason::QUORUM_AT_RISK, what));
@@ -238,7 +242,8 @@ impl MembershipView {
             return Some(Step::Remove(format!("with {} others there would be {} voters", goal.len() - added.len(), goal.len())));
         }
 
-        // A server may vote before it has the log only if it takes no working server's place, and no commit depends on it.
+        // A server may vote before it has the log only if it takes no working server's place, and no commit depends on it. `has_fault` is
+        // true only in a simulation that injects this bug on purpose.
         let staying: BTreeSet<u64> = voters.difference(&replaced).copied().collect();
         let replaces_dead_voters = goal.len() == voters.len() && self.count_active(&replaced) == 0;
         let fills_vacancy = replaced.is_empty() && added.len() == 1;
@@ -263,7 +268,7 @@ impl MembershipView {
         let learners = self.membership.nodes().filter(|(id, member)| member.voter_to_be && !voters.contains(id));
         let (up, down): (Vec<u64>, Vec<u64>) = learners.map(|(&id, _)| id).partition(|id| self.is_active(*id));
 
-        // One more voter does not raise the quorum then, so the learner need not even be up.
+        // If one more voter does not raise the quorum, the learner need not even be up.
         if self.has_room_for_voter() {
             return up.first().or(down.first()).copied();
         }
@@ -280,7 +285,7 @@ impl MembershipView {
 pub(super) struct StallTimers {
     /// For each server, a number that grows with its progress, and the time since it last grew.
     servers: BTreeMap<u64, (u64, Duration)>,
-    /// Measures the time between two polls. A leader that was paused has sent nothing meanwhile.
+    /// Measures the time between two polls. It discounts pauses of this process, because a paused leader sends nothing.
     stopwatch: Stopwatch,
 }
 
@@ -311,7 +316,7 @@ impl ClusterMembership {
             self.ctx.pause(self.ctx.options.election_timeout).await?;
 
             let is_up = |id: &u64| self.ctx.leadership.contact(&self.ctx.raft.metrics().borrow_watched(), *id).recent;
-            // The change will be rejected anyway.
+            // A server that is to be replaced as dead has responded. The change will be rejected, so there is no need to wait longer.
             if !servers.even_alive && servers.replaces.iter().any(is_up) {
                 break;
             }
@@ -400,10 +405,11 @@ impl ClusterMembership {
             let matched = view.members.get(&id).map_or(0, |member| member.matched);
             let has_log = view.is_in_sync(id) && view.is_active(id);
             if has_log && view.voters().contains(&id) {
-                // A learner with the log only waits for its group, so it is never stalled. A voter with the log is still lagging because it
-                // has not applied the log. Further entries do not help with that, so report constant progress, which lets its timer run.
+                // This voter has the log, so the caller has listed it as lagging because it has not applied that log. Receiving further
+                // entries is no progress then, so report a constant value, which lets its timer run.
                 return (id, 0, false);
             }
+            // A learner that has the log only waits for its group, so it never counts as stalled.
             (id, matched + snapshot_steps, has_log)
         });
         timers.find_stalled(Instant::now(), self.promotion_timeout(), progress)
