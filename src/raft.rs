@@ -8,7 +8,7 @@
 //! | [`log`] | stores openraft's log in the segments of the write-ahead log |
 //! | [`machine`], [`alarms`], [`members`] | the applied state |
 //! | [`apply`] | applies entries to the state |
-//! | `long_entry_times` | tells whether a lag is due to a long entry |
+//! | `long_entry_times` | tells whether this member lags only because an entry takes long to apply |
 //! | [`voters`] | the roles and quorums of a membership |
 //! | [`config`] | openraft's settings, and the departures from its contracts |
 //! | [`network`], [`rpc`] | clients of the other members; Raft's messages, and pipelined appends |
@@ -162,8 +162,9 @@ pub(crate) type Outcome = Result<Reply, ApplyError>;
 /// A metadata change: the key and its new value, or `None` to delete it.
 type StoredChange = (Vec<u8>, Option<Bytes>);
 
-/// The response to a command, in the form in which a leader returns it to another member. Its header contains only the revision. Applying a
-/// command never yields `Refused`, `NotLeader` or `Unknown`: etcd's errors are in [`Outcome`].
+/// The response to a command, in the form in which a leader returns it to another member. Its header contains only the revision. The
+/// variants `Refused`, `NotLeader` and `Unknown` occur only in messages between members. The applier reports errors through [`Outcome`]
+/// instead.
 pub(crate) use crate::proto::peer::proposed::Outcome as Reply;
 
 /// The empty reply to a user-related command. It reuses an existing empty variant, because a new one would break programs that match

@@ -1,4 +1,5 @@
-//! Alarm state: the raised alarms, and which of them the space quota raised and may disarm.
+//! The raised alarms. A client can raise an alarm, and so can a member that exceeds its space quota. The quota *owns* the alarms that it
+//! has raised, and only those are disarmed automatically.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -21,8 +22,8 @@ const META_QUOTA: &[u8] = b"alarm-by-quota/";
 pub(super) struct Alarms {
     /// The type and member id of each raised alarm.
     raised: BTreeSet<(i32, u64)>,
-    /// Members whose NOSPACE alarm was raised by the space quota, with the bytes in use at the time; the usage is `None` if the alarm was
-    /// raised before startup.
+    /// Members whose NOSPACE alarm was raised by the space quota, with the bytes in use at the time; the usage is not stored on disk, so it
+    /// is `None` if the alarm was loaded from there.
     by_quota: BTreeMap<u64, Option<u64>>,
 }
 

@@ -19,8 +19,9 @@
 //! - A command's outcome depends only on the state and the command. An [`ApplyError`] is an outcome. Any other error, such as an unreadable
 //!   record, is a fault: the member replaces its state or stops, because it would otherwise diverge. The one exception to determinism is a
 //!   lease grant proposed by an earlier release: see [`TTL_IS_FINAL`]. A large response exists only at the member that has claimed it.
-//! - The store calls neither watchers nor the lessor. Both are updated here, after the commit and before the response.
-//! - The lessor's lock is a leaf: it is taken while the store's writer is held, never the other way round.
+//! - The store calls neither the watchers nor the lessor, which tracks the leases and their keys. Both are updated here, after the commit
+//!   and before the response.
+//! - The lessor's lock may be taken while the store's writer is held, but never the other way round.
 
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
@@ -69,8 +70,8 @@ pub(crate) const BY_QUOTA: u64 = 1;
 /// logs replay unchanged.
 pub(crate) const TTL_IS_FINAL: u64 = 2;
 
-/// The command id of a Txn or DeleteRange from etcd's log. Such a command must not be rejected for exceeding a limit, because another
-/// member may already have applied it to its database.
+/// The command id of a Txn or DeleteRange that is replayed from etcd's log during a migration. Such a command must not be rejected for
+/// exceeding one of quorate's limits, because another etcd member may already have applied it to its database.
 pub(crate) const FROM_ETCD: u64 = 3;
 
 /// Maximum total bytes of key-value pairs in the responses to one entry. Beyond it, further reading commands fail with `too many requests`
@@ -78,7 +79,7 @@ pub(crate) const FROM_ETCD: u64 = 3;
 /// response.
 const ENTRY_RESPONSE_BYTES_MAX: usize = 128 << 20;
 
-/// Maximum bytes of key-value pairs that a member keeps of a response that another member has claimed.
+/// If another member has claimed a response, this member builds it only if its key-value pairs take at most this many bytes.
 const UNCLAIMED_BYTES_MAX: usize = 1 << 20;
 
 /// Maximum total cost of evaluating one entry's Txns, enforced like [`ENTRY_RESPONSE_BYTES_MAX`]; see `Tally::work`.
@@ -128,7 +129,8 @@ impl StateMachine {
                 break;
             }
 
-            // The tally also counts the pairs that are not kept, so that the outcomes are the same on every member and in every replay.
+            // The tally also counts the pairs that this member leaves out of a response claimed elsewhere, so that the outcomes are the
+            // same on every member and in every replay.
             let is_full = tally.pair_bytes > ENTRY_RESPONSE_BYTES_MAX || tally.work > ENTRY_WORK_MAX;
             let outcome = if is_full && reads(command) { Err(ApplyError::TooManyRequests) } else { apply(command, &mut tally)? };
 
@@ -162,7 +164,8 @@ impl StateMachine {
         }
     }
 
-    /// Applies a command from a foreign log, offline. All such commands share `log_id`.
+    /// Applies a command that is not in this cluster's log, such as one from etcd's log, during an offline restore. All such commands share
+    /// `log_id`.
     ///
     /// # Errors
     /// Fails only on a fault, such as an unreadable record. The state is unusable afterwards.
@@ -212,6 +215,8 @@ impl StateMachine {
                 self.grant(request.id, ttl)
             }
             Some(command::Op::LeaseRevoke(request)) => self.revoke(request.id, tally, pause),
+            // A leader's expiries and checkpoints apply only in the term in which it decided on them, because another leader may have
+            // renewed the leases since.
             Some(command::Op::LeaseExpiry(expiry)) if expiry.term == term => self.revoke(expiry.id, tally, pause),
             Some(command::Op::LeaseExpiry(_)) => Err(ApplyError::NotLeader.into()),
             Some(command::Op::LeaseCheckpoint(checkpoint)) => self.checkpoint(&[*checkpoint]),
@@ -261,7 +266,7 @@ impl StateMachine {
             Some(command::Op::Txn(request)) => auth.check_txn(caller, request, &lock(&self.lessor)),
             Some(command::Op::LeaseRevoke(request)) => auth.check_lease_write(caller, request.id, &lock(&self.lessor)),
             None if matches!(command.users, Some(command::Users::AuthChange(_))) => auth.check_admin(caller),
-            // Other commands are checked on arrival, or come only from members.
+            // Other commands are checked when a member receives them from a client, or come only from members.
             _ => Ok(()),
         }
     }
@@ -323,7 +328,7 @@ impl StateMachine {
     }
 
     /// Runs a write request, and passes its changes to the lessor and the watchers. `request` gets the store's writer, and a test for
-    /// whether a lease exists.
+    /// whether a lease exists. `pause` is set for a long write, which calls it between its steps to let Raft's thread run.
     fn write<T>(
         &self,
         tally: &mut Tally,
@@ -331,7 +336,8 @@ impl StateMachine {
         request: impl FnOnce(&mut Writer<'_>, &dyn Fn(i64) -> bool) -> Result<T>,
     ) -> Result<T> {
         let store = self.store();
-        // A `sparing` writer drops its events if there are many, to save memory. They are then published in steps.
+        // A `sparing` writer does not keep its watch events if there are many, to save memory. They are then read back from the store, and
+        // published in steps.
         let mut writer = pause.map_or_else(|| store.begin(), |pause| store.begin_in_steps(pause)).sparing();
         let response = request(&mut writer, &|id| lock(&self.lessor).contains(id));
         writer.tally.end_txn();
@@ -349,7 +355,8 @@ impl StateMachine {
     }
 
     /// As [`write`](Self::write), for the command with this id. If another member has [claimed](crate::state::mvcc::claims) a large
-    /// response, this member builds none, and reports the outcome as unknown.
+    /// response, this member executes the write but builds no response. It reports `TimeoutLeaderFail`, an unknown outcome, at which the
+    /// claiming member uses its own copy.
     fn write_claimable<T>(
         &self,
         id: u64,
@@ -369,6 +376,7 @@ impl StateMachine {
 
     /// Finishes a long write, and calls `pause` between the steps of updating the lessor and the watchers.
     fn finish_in_steps(&self, writer: Writer<'_>, store: &Store, pause: &dyn Fn()) {
+        // Tell the lessor's readers that its lists of keys reflect only a part of this write until the flag is cleared.
         self.are_keys_moving.store(true, Ordering::SeqCst);
         let committed = writer.finish();
         for step in committed.iter().flat_map(|committed| committed.leases.chunks(STEP_KEYS)) {
@@ -382,7 +390,8 @@ impl StateMachine {
         }
     }
 
-    /// Moves keys between leases, where 0 stands for no lease; see [`Committed::leases`](crate::state::mvcc::Committed::leases).
+    /// Moves keys between leases. Each move is a key, its old lease and its new lease, where 0 stands for no lease; see
+    /// [`Committed::leases`](crate::state::mvcc::Committed::leases).
     fn move_keys(&self, moves: &[(Bytes, i64, i64)]) {
         if moves.is_empty() {
             return;
@@ -522,6 +531,7 @@ impl RaftStateMachine<TypeConfig> for Applier {
     where
         S: Stream<Item = std::io::Result<EntryResponder<TypeConfig>>> + Unpin + OptionalSend,
     {
+        // The operations that were applied on this thread since it last yielded.
         let mut inline_ops = 0;
         while let Some(next) = entries.next().await {
             let (entry, responder) = next?;
@@ -552,11 +562,13 @@ impl RaftStateMachine<TypeConfig> for Applier {
         let revision = prepared.store().revision();
         let index = meta.last_log_id.map_or(0, |id| id.index);
 
-        // The snapshot is not installed if the member has fetched a newer state by itself. Raft's position advances either way.
+        // The snapshot is not installed if the member has meanwhile fetched a newer state from a peer, to repair its own. Raft's position
+        // advances either way.
         let is_from_raft = true;
         let is_installed = self.machine.install(*prepared, is_from_raft).await.map_err(to_io)?;
         self.machine.set_raft_position(Position { log_id: meta.last_log_id, membership: meta.last_membership.clone() });
         if is_installed {
+            // If applying was paused for a repair, the new state ends that pause.
             self.machine.resume();
             self.machine.counters.snapshots_received.inc();
             tracing::info!(revision, index, "the state was replaced with a snapshot from the leader");
@@ -568,7 +580,8 @@ impl RaftStateMachine<TypeConfig> for Applier {
         if self.machine.applied_log_id().is_none() {
             return Ok(None);
         }
-        // This may wait for a replay, which can advance the state or halt it.
+        // This may wait for a repair that is applying entries from the log. Those entries can advance the state, or *halt* it: make it
+        // unusable until it is replaced.
         let (position, snapshot) = match self.machine.begin_live_snapshot().await {
             Ok(start) => (start.position.clone(), SnapshotHandle::Outgoing(Box::new(start))),
             // An error would stop Raft. A snapshot without content only fails the transfer.

@@ -4,14 +4,16 @@
 //! because its timeouts follow the latency of its disks and the state of its connections, whereas openraft's are fixed at startup.
 //!
 //! # Elections
-//! - The member sends heartbeats and starts elections (`member::heartbeat`, `member::election`), because its timeouts vary and an unfit
-//!   member stands last.
-//! - The leader lease lasts an hour, and a voter ends it with a transfer notice that names no transferee (`Election::end_lease`). A voter
-//!   that has lost its connection to the leader must vote at once, and openraft has no other way to end a lease. A short lease would make
-//!   the leader refuse writes. No read relies on the lease.
-//! - A transfer's vote request overrides the voter's lease, whichever leader authorized it, because the released message has only a flag.
-//! - `pre_vote` asks again instead of returning a refusal, because voters notice the loss of a leader at different times. It returns a
-//!   grant from a later term as a refusal, because earlier releases ignore the term (`rpc::vote`).
+//! - The member sends heartbeats and starts elections (`member::heartbeat`, `member::election`), because its timeouts vary and a member
+//!   with a problem, such as a stalled disk, must stand last.
+//! - During its *leader lease*, openraft refuses all candidates. The lease is set to an hour, because a leader refuses writes once its
+//!   lease has expired. But a voter that has lost its connection to the leader must vote at once. So it ends the lease with a transfer
+//!   notice that names no transferee (`Election::end_lease`), which is the only way that openraft offers. No read relies on the lease.
+//! - A transfer's vote request overrides the voter's lease, whichever leader authorized it. The wire format has only a flag for a transfer,
+//!   and does not name that leader.
+//! - `pre_vote` asks again instead of returning a refusal, because voters notice the loss of a leader at different times. If a voter is
+//!   already in a later term, its grant is returned as a refusal, because earlier releases grant pre-votes whatever their term
+//!   (`rpc::vote`).
 //! - openraft drops a round of pre-votes when it accepts an append. A follower that hears a leader but cannot call it then counts the
 //!   grants itself (`Election::pre_vote`).
 //! - A leader steps down by voting for no member in the next term (`Election::step_down`). openraft can be told to step down only when it
@@ -33,7 +35,8 @@
 //!   disk is the snapshot, so building one only tells openraft how much of the log it may purge.
 //! - `save_vote` does not wait for the disk if only the `committed` flag changes, and `purge` never waits. Losing either in a crash is
 //!   harmless.
-//! - A damaged log entry is not an error: replication reads no entries, and the applier reads blank ones that the state ignores (`log`).
+//! - A damaged log entry is not an error: replication reads no entries, and the applier reads blank entries, while the state waits for a
+//!   repair (`log`).
 
 use openraft::StepDownPolicy;
 

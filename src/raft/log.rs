@@ -13,7 +13,7 @@
 //! | reader | gets | and then |
 //! |---|---|---|
 //! | replication | no entries | the follower gets them from the next leader, or gets a snapshot |
-//! | the applier | blank entries, which pass the paused state | the member fetches a state that includes the real ones |
+//! | the applier | blank entries, which the now paused state skips | the member fetches a peer's state that includes the real ones |
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt::Debug;
@@ -89,7 +89,7 @@ impl RecentEntries {
         }
     }
 
-    /// The entries in `start..end`, up to `max_bytes` but at least one. `None` if `start` may precede the cache.
+    /// The entries in `start..end`, up to `max_bytes` but at least one. `None` if the cache is empty, or begins after `start`.
     fn get(&self, start: u64, end: u64, max_bytes: usize) -> Option<Vec<RaftEntry>> {
         let first = self.entries.front()?.0.log_id.index;
         let skip = usize::try_from(start.checked_sub(first)?).ok()?;
@@ -137,6 +137,7 @@ impl LogStore {
     /// Reads committed entries for the applier. If they are damaged, pauses the state and returns blank ones.
     fn read_to_apply(&self, indexes: Range<u64>) -> Result<Vec<RaftEntry>> {
         self.read(indexes.clone(), usize::MAX).or_else(|error| {
+            // This returns the error unless it is damage that a peer's state can repair.
             self.machine.pause_through(indexes.end.saturating_sub(1), error.clone())?;
 
             let blank = |index| Some(RaftEntry { log_id: from_wal(self.wal.log_id(index)?), payload: EntryPayload::Blank });
@@ -226,8 +227,8 @@ pub(crate) fn newest_membership(wal: &Wal, from: u64) -> Result<Option<(u64, Mem
     Ok(newest)
 }
 
-/// Appends a single-member membership, with that member as the leader of a new term, and then the command `first`. Waits until
-/// both entries are durable.
+/// For `--force-new-cluster`: makes member `id` the only member, and the leader of a new term. Appends that membership, and then the
+/// command `first`. Waits until both entries are durable.
 ///
 /// # Errors
 /// As [`Wal::append`], or a failed write.
@@ -291,8 +292,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
-        // The term and candidate are already on disk, and it is harmless to forget that the candidate won. Not waiting saves two syncs per
-        // election.
+        // If the term and the candidate are already on disk, the new vote only adds that the candidate has won, which is harmless to
+        // forget. Not waiting saves two syncs per election.
         if self::vote(&self.wal)?.is_some_and(|saved| saved.leader_id == vote.leader_id) {
             return self.wal.save_vote(encode_vote(vote), Box::new(drop)).map_err(to_io);
         }

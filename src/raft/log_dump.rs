@@ -19,8 +19,8 @@
 //!
 //! # Invariants
 //! - Every entry of the log from the requested index on is printed once, in order, without a gap.
-//! - Memory use is bounded by the sum of two segments, eight bytes for each entry of the log, and the larger of [`READ_BYTES`] and one
-//!   entry.
+//! - Memory use is bounded. It is at most two segments, plus eight bytes for each entry of the log, plus one batch of entries. A batch is
+//!   [`READ_BYTES`], or a single entry if that is larger.
 //! - Secrets can appear only in the printed keys and values: password hashes and the contents of unknown commands are not printed.
 //!
 //! # Caveat
@@ -59,8 +59,8 @@ const RETRY: Duration = Duration::from_millis(50);
 /// Bytes of entries that are read at a time.
 const READ_BYTES: usize = 1 << 20;
 
-/// Prints the log in `wal_dir`, from the index `from` on, as text or as JSON lines. `DIR/member/wal` stands for the log of the member or
-/// embedded node in `DIR`, wherever that log is.
+/// Prints the log in `wal_dir`, from the index `from` on, as text or as JSON lines. If `wal_dir` has the form `DIR/member/wal`, the log of
+/// the member or embedded node in `DIR` is printed, even if it is stored elsewhere.
 ///
 /// # Errors
 /// [`Error::Io`] if the log cannot be read or the output cannot be written; [`Error::Corrupt`] or [`Error::Format`] for a damaged or
@@ -80,7 +80,8 @@ pub fn print(wal_dir: &Path, from: u64, json: bool, out: &mut impl Write) -> Res
     }
 }
 
-/// Finds the log of a data directory, if `wal_dir` is its default location. The log may be a node's, or in a separate directory.
+/// Resolves a path of the form `DIR/member/wal` to the actual log of the data directory `DIR`. An embedded node keeps its log under
+/// `server/`, and a member that ran with `--wal-dir` keeps it in that directory. Any other path is returned unchanged.
 fn locate(wal_dir: &Path) -> Result<PathBuf> {
     let Some(data_dir) = wal_dir.ancestors().nth(2) else { return Ok(wal_dir.to_owned()) };
     if !wal_dir.ends_with("member/wal") {
@@ -94,6 +95,7 @@ fn locate(wal_dir: &Path) -> Result<PathBuf> {
 /// Opens the log, and prints it from index `next` on. Updates `next` and `has_header`, so that a retry prints nothing twice.
 fn print_remaining(wal_dir: &Path, next: &mut u64, has_header: &mut bool, json: bool, out: &mut impl Write) -> Result<()> {
     let (wal::Recovered { state, .. }, log) = wal::dump(wal_dir)?;
+    // If the log records no readable commit index, no entry is known to be committed.
     let committed = state.committed.as_ref().and_then(|bytes| internal::LogId::decode(bytes.as_ref()).ok()).map_or(0, |id| id.index);
 
     let mut line = String::new();
@@ -210,6 +212,7 @@ fn describe(command: &Command) -> (String, Value) {
             ("alarm", text, json!({ "action": action, "alarm": kind, "member": member }))
         }
         Some(Op::ClusterVersion(version)) => ("cluster-version", format!("{:?}", version.version), version.version.as_str().into()),
+        // A change of the timeline poses as member attributes, so that earlier releases ignore it.
         Some(Op::MemberAttributes(_)) if let Some(change) = command.timeline.as_ref().and_then(|it| it.change.as_ref()) => match change {
             TimelineChange::Name(named) => ("timeline", format!("{:x}", named.id), json!({ "id": format!("{:x}", named.id) })),
             TimelineChange::ForcedFrom(id) => ("timeline-fork", format!("from cluster {id:x}"), json!({ "cluster": format!("{id:x}") })),

@@ -1,11 +1,13 @@
-//! Describes the writes in a copy of a cluster's data, as a [`LogSummary`].
+//! Builds the [`LogSummary`] of one server's data or of a backup. Its *last write* is the last log entry that may hold a client's write.
+//! Recovery compares summaries to find out which writes it would lose.
 //!
 //! # Invariants
 //! - The last write is an upper bound. Entries that cannot be examined count as writes, and so do those that are not known to be committed,
 //!   because a leader may have acknowledged them.
 //!
 //! # Caveats
-//! - A state at its cluster's first revision counts as having no write, although its users may have changed.
+//! - A state that is still at its cluster's first revision counts as having no write. That misses changes to users, which create no
+//!   revision.
 
 use openraft::EntryPayload;
 use prost::Message;
@@ -17,11 +19,12 @@ use crate::raft::log::decode;
 use crate::raft::timeline::forks;
 use crate::storage::wal::{LogEntry, LogId, Wal};
 
-/// Maximum entries that are examined in one search for the last write. Beyond it, the next entry counts as that write.
+/// Maximum entries that are examined in one search for the last write. At this limit the search stops, and the entry that it has reached
+/// counts as the last write.
 const EXAMINED_MAX: u64 = 100_000;
 
 impl LogEnd {
-    /// The key by which the more recent of two logs of one timeline is the greater.
+    /// A sort key for logs of the same timeline: the more recent log has the greater rank.
     pub(crate) fn rank(self) -> (u64, u64) {
         (self.term, self.index)
     }
@@ -32,7 +35,7 @@ impl LogEnd {
 }
 
 /// Whether an entry may change keys or users on a client's behalf. The end of a lease does not count, because the lease would expire in a
-/// successor too, and neither does the root user that a new cluster's members create.
+/// successor too. Nor does the creation of the root user by a new cluster's own members. An entry that cannot be decoded counts as a write.
 pub(crate) fn is_write(entry: &LogEntry) -> bool {
     let writes = |command: &Command| {
         let is_by_member = command.caller.as_ref().is_some_and(|caller| caller.is_host);
@@ -49,10 +52,12 @@ pub(crate) fn is_write(entry: &LogEntry) -> bool {
 impl LogSummary {
     /// The log summary of a state at the entry `applied`, without a log. `revision` is 0 if it is unknown.
     pub(crate) fn of_state(cluster_id: u64, timeline: &Timeline, applied: Option<LogEnd>, revision: i64) -> LogSummary {
+        // A cluster that was not restored begins at revision 1. For any other, `first_revision` is 0 if it is unknown.
         let has_started_empty = timeline.parent.is_none() && timeline.first_revision == 0;
         let first_revision = if has_started_empty { 1 } else { timeline.first_revision };
 
-        // The state has no write of its own if it is still at entry 1 of a restored cluster, or still at its first revision.
+        // The state has no write of its own if it is still at its first revision, or at entry 1 of a restored cluster, which stands for the
+        // restored data. Otherwise, without a log to examine, assume that the last applied entry was a write.
         let is_as_restored = timeline.parent.is_some() && applied.is_some_and(|applied| applied.index <= 1);
         let is_unchanged = is_as_restored || (revision != 0 && revision == first_revision);
         LogSummary {
@@ -93,12 +98,14 @@ impl LogSummary {
         LogSummary { end, last_write: find_last_write(), committed: committed.max(purged.committed), ..purged }
     }
 
-    /// Whether the cluster has got beyond its creation. A restored one begins with entry 1, and its first leader appends the next.
+    /// Whether the log has grown beyond the entries that create the cluster. A restored cluster begins with entry 1, and its first leader
+    /// appends the next.
     pub(crate) fn has_served(&self) -> bool {
         self.end.is_some_and(|end| end.index > 1)
     }
 
-    /// Whether this is a copy of the given timeline. The id 0, of a timeline that is not named yet, matches any timeline of its cluster.
+    /// Whether the summarized data belongs to the given timeline. A timeline has the id 0 until its first backup, so 0 matches any timeline
+    /// of the same cluster.
     pub(crate) fn is_on(&self, cluster_id: u64, timeline: u64) -> bool {
         self.cluster_id == cluster_id && (self.timeline == timeline || self.timeline == 0 || timeline == 0)
     }

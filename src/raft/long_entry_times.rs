@@ -1,5 +1,5 @@
-//! Tracks how long [long entries](super::apply) keep this member busy. Every member spends about as long on applying such an entry, and
-//! then on writing its changes. So a leader that lags for that reason gains nothing by a handover.
+//! Tracks how long [long entries](super::apply), which touch many keys or watches, keep this member busy. Every member spends about as long
+//! on applying such an entry, and then on writing its changes. So a leader that lags for that reason gains nothing by a handover.
 //!
 //! # Caveats
 //! - An entry that is long because of this member's watches counts too, although the other members do not have that work.
@@ -34,7 +34,8 @@ impl LongEntryTimes {
         }
     }
 
-    /// Whether an entry whose duration is within `durations` is being applied, or its changes may still be being written.
+    /// Whether a long entry keeps this member busy: it is being applied, or its changes may not be written yet. An entry counts only if the
+    /// time spent on applying it is within `durations`.
     pub fn is_busy(&self, now: Duration, durations: Range<Duration>) -> bool {
         let is_applying = self.running_since.is_some_and(|began| durations.contains(&now.saturating_sub(began)));
         is_applying || (durations.contains(&self.took) && now < self.written_by)

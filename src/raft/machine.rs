@@ -6,7 +6,10 @@
 //! # Replacing the state
 //! A member that lags too far is sent a snapshot. It is [built into a new state](super::transfer::build) next to the current one, and
 //! [replaces](StateMachine::replace) it between two entries: store, leases, alarms, membership and position change together. A multi-step
-//! reader keeps the old store and its files alive until it is done. A member that replaces its state by itself closes the [`gate`] first.
+//! reader keeps the old store and its files alive until it is done.
+//!
+//! A member may also fetch a peer's state by itself, to repair its own. It first closes the [`gate`], which pauses the applying of entries.
+//! A state that is unusable until it has been replaced is *halted*.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -51,12 +54,14 @@ pub(super) const META_VERSION: &[u8] = b"cluster/version";
 /// The last entry of the installed snapshot. Local to this member, and never part of a snapshot.
 pub(super) const META_INSTALLED: &[u8] = b"raft/installed";
 
-/// Monotonic time since the server started. Injected, so that no layer below `member` reads a clock.
+/// Monotonic time since the server started. Injected, so that the state machine itself reads no clock.
 pub(crate) type Clock = Arc<dyn Fn() -> Duration + Send + Sync>;
 
 /// A member's applied state: store, leases, users, alarms and membership.
 pub(crate) struct StateMachine {
+    /// The store that is in use. Installing a snapshot swaps it.
     pub current: Arc<Current>,
+    /// Delivers events to the watches.
     pub hub: Arc<WatchHub>,
     pub lessor: Mutex<Lessor>,
     /// Set while the lessor's lists of keys reflect only a part of a long write. Read it with the lessor locked.
@@ -94,7 +99,8 @@ pub(crate) struct StateMachine {
     installed: Option<LogId>,
     /// Stores that were replaced. Each is kept until its last reader is done.
     retired: Mutex<Vec<RetiredStore>>,
-    /// The responses to this member's own proposals that may be large. They are kept when a snapshot replaces the store.
+    /// Holds large responses to this member's own proposals. The member builds them while it applies the commands, so that the leader need
+    /// not send them. They outlive a replacement of the store.
     pub claims: Claims,
     pub(super) long_entry_thread: Mutex<Option<Arc<JobThread>>>,
     gate: Gate,
@@ -146,8 +152,8 @@ pub(crate) struct Position {
 impl StateMachine {
     /// Loads the state from storage.
     ///
-    /// `attached` are the keys with leases, as [`Store::open`] reported them. An entry that takes longer than `slow` to apply is
-    /// logged.
+    /// `saved` holds the stored metadata and position, and `attached` the keys with leases, both as [`Store::open`] reported them. An entry
+    /// that takes longer than `slow` to apply is logged.
     ///
     /// # Errors
     /// `Corrupt` if stored data cannot be read, or the history does not match the recorded position.
@@ -214,7 +220,8 @@ impl StateMachine {
         if self.is_auth_enabled() { check(&read(&self.auth)) } else { Ok(()) }
     }
 
-    /// The last entry of the installed snapshot, as of startup. The log should have been purged up to it.
+    /// The last entry of the most recently installed snapshot, as read at startup. If the log has not been purged up to that entry, startup
+    /// must do so.
     pub fn installed(&self) -> Option<LogId> {
         self.installed
     }
@@ -275,7 +282,7 @@ impl StateMachine {
         let retired = std::mem::take(&mut *lock(&self.retired));
         let current = self.store();
         for backend in retired.iter().map(|retired| retired.store.history().backend()) {
-            // A reloaded state uses the files of its predecessor.
+            // A state that was reloaded from its own files shares them with the retired store, so those must stay.
             if !Arc::ptr_eq(backend, current.history().backend()) {
                 backend.close();
             }
@@ -298,6 +305,7 @@ impl StateMachine {
             return Err(Error::behind());
         }
         let store = self.store();
+        // Two pins keep compactions from removing what the snapshot reads: `floor` for the history, and `pin` for the newest revision.
         let PinnedHistory { pin: floor, compacted, .. } = store.pin_history();
         let position = self.applied();
         let metas = self.metas();
@@ -330,8 +338,8 @@ impl StateMachine {
         lock(&self.applied).log_id
     }
 
-    /// The newest committed entry that this member has begun to apply, or has announced to another member. If this member is the leader and
-    /// has applied an entry of its own term, no reader on any member can have seen a later entry.
+    /// The newest entry whose effects a reader may have seen: this member has begun to apply it, or has announced its commit to another
+    /// member. If this member is the leader and has applied an entry of its own term, no reader on any member can have seen a later entry.
     pub fn exposed(&self) -> Option<LogId> {
         self.applied_log_id().max(*lock(&self.exposed))
     }
@@ -347,7 +355,8 @@ impl StateMachine {
         lock(&self.durable).clone()
     }
 
-    /// Records a storage sync, given the bytes passed to the last commit that it covers. Returns the log index.
+    /// Records that the storage has been synced. `applied` is the encoded position of the last entry that the sync covers. Returns that
+    /// entry's index; `None` if `applied` names no entry, or if the durable position is already past it.
     pub fn set_durable(&self, applied: Bytes) -> Option<u64> {
         let applied = internal::Applied::decode(applied).ok()?;
         let log_id = applied.log_id.map(log_id_from_proto)?;
@@ -394,8 +403,8 @@ impl StateMachine {
         self.list_alarms(AlarmType::Corrupt).iter().any(|alarm| alarm.member_id == member)
     }
 
-    /// Whether corruption was detected and either the intact members are not a majority, or it is unknown which member is corrupt. All
-    /// writes are then rejected, as in etcd. Otherwise the intact members keep serving.
+    /// Whether CORRUPT alarms leave the correct state unknown. That is so if an alarm names no specific member, or if the voters without an
+    /// alarm are not a majority. All writes are then rejected, as in etcd. Otherwise the intact members keep serving.
     pub fn is_all_corrupt(&self) -> bool {
         let corrupt: Vec<u64> = self.list_alarms(AlarmType::Corrupt).iter().map(|alarm| alarm.member_id).collect();
         if corrupt.is_empty() {

@@ -8,8 +8,8 @@
 //!
 //! # Invariants
 //! - A removed member's id is never reused. Any process that uses it is refused, so a removed member cannot disturb the others.
-//! - A member keeps the first incarnation that it publishes until it is removed. A process with a different incarnation lacks the member's
-//!   data.
+//! - An *incarnation* is a random number that identifies a data directory. A member keeps the first incarnation that it publishes until it
+//!   is removed. A process with a different incarnation lacks the member's data.
 //! - Removed ids and incarnations derive only from the log, and are the same on all members at the same applied index.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -31,7 +31,8 @@ const META_REMOVED: &[u8] = b"member/removed/";
 /// single metadata value, with some room left for the enclosing message.
 const MEMBERS_BYTES_MAX: usize = META_BYTES_MAX - 1024;
 
-/// Bytes that a member takes in a stored membership in addition to its fields: its id, up to three times.
+/// Bytes that a member takes in a stored membership in addition to its fields: its id, as the key of its entry and in up to two sets of
+/// voters.
 const MEMBER_OVERHEAD: usize = 40;
 
 /// Whether a membership of these members can be stored. If not, it must never enter the log, where it would stop all members permanently.

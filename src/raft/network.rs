@@ -41,7 +41,7 @@ pub(crate) struct PreVotes {
     pub granted: Mutex<BTreeSet<u64>>,
 }
 
-/// Summarizes the replies in which one member accepted this member as the leader of a term.
+/// Summarizes a follower's replies to this member as the leader of `term`.
 #[derive(Clone, Copy)]
 pub(crate) struct Acknowledged {
     pub term: u64,
@@ -103,7 +103,8 @@ impl Network {
         Status::aborted("the member lags further than the log is retained")
     }
 
-    /// When a member last showed that it follows this leader in `term`, either by replying or, after a reply, by receiving a large append.
+    /// When a member last showed that it follows this leader in `term`, by a reply or by progress on a large append. `None` until it has
+    /// replied in that term.
     pub fn last_contact(&self, id: u64, term: u64) -> Option<Instant> {
         Some(self.acknowledged(id, term)?.replied).max(self.transport.get(id).and_then(|link| link.entries_transferred()))
     }

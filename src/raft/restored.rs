@@ -10,8 +10,7 @@
 //!
 //! # Invariants
 //! - The backup's members are not restored: they do not belong to the new cluster, whatever their ids.
-//! - The vote of term 1 goes to the member with the lowest id, which never becomes leader in that term, so the first leader is elected in
-//!   term 2.
+//! - No member leads in term 1. All members start with a vote for the lowest id in that term, but the first leader is elected in term 2.
 
 use std::collections::BTreeMap;
 
@@ -47,8 +46,10 @@ pub(crate) fn last() -> LogId {
     log_id(TERM, INDEX)
 }
 
-/// Whether a backup's metadata entry with this name is restored. The compaction is handled separately.
+/// Whether a backup's metadata entry with this name is restored. The compaction revision is not covered here, because it is restored
+/// separately.
 pub(crate) fn is_kept(name: &[u8]) -> bool {
+    // `META_FENCE` is the marker that makes releases without authentication reject a state with users.
     name.starts_with(META_LEASE) || name.starts_with(META_AUTH) || name == META_FENCE || name == META_VERSION
 }
 
@@ -65,8 +66,9 @@ pub(crate) fn renewed(name: &[u8], value: Bytes) -> std::result::Result<Bytes, S
     Ok(Bytes::copy_from_slice(&Lease { remaining_ttl: 0, ..lease }.encode()))
 }
 
-/// Turns a state onto which the old cluster's log was replayed into the initial state of the new one, with its `metas` and at its first
-/// `revision`. Only the stored state changes, so the machine must be closed afterwards.
+/// Turns the state in `machine` into the initial state of the new cluster, after the restore has replayed the old cluster's log onto it.
+/// `metas` is the new cluster's metadata, and `revision` is its first revision. Only the stored state changes, not the copy in memory, so
+/// the machine must be closed afterwards.
 ///
 /// # Errors
 /// `Io` if the state cannot be written.
@@ -74,7 +76,7 @@ pub(crate) fn reset(machine: &StateMachine, metas: &[Meta], revision: i64) -> Re
     let store = machine.store();
     let history = store.history();
 
-    // The log has brought back members, alarms and the remaining times of leases.
+    // The replay has brought back the old cluster's members and alarms, and the remaining times of leases. Remove those again.
     for (name, value) in machine.metas() {
         if is_kept(&name) {
             let renewed = renewed(&name, value.clone()).map_err(|what| history.damaged(what))?;

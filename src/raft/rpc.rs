@@ -71,12 +71,13 @@ impl NetStreamAppend<TypeConfig> for MemberClient {
         Box::pin(async move {
             let method = if self.sends_heartbeats { Method::Heartbeat } else { Method::Append };
             if !self.sends_heartbeats {
-                // Wait for a connection, so that replication resumes as soon as the member is back. The wait is limited, because the log
-                // would never be purged unless the attempt failed from time to time.
+                // Wait for a connection, so that replication resumes as soon as the member is back. The wait is limited: openraft purges no
+                // entries while it is replicating them, so the attempt must fail from time to time.
                 self.link.wait_until_connected(method.lane()).await;
             }
             let route = self.link.connect(method.lane()).await.map_err(|status| unreachable(self.id(), &status))?;
-            // Delay commit notices only on streams, because releases without streams do not learn of commits from replies.
+            // `coalesce` delays the empty appends that only announce a commit. Do that only on peer streams (`keeps_order`): a follower
+            // with streams also learns of commits from the replies to its forwarded requests, but releases without streams do not.
             let requests = if route.keeps_order() { coalesce(requests).left_stream() } else { requests.right_stream() };
             Ok(pipeline(requests, route.keeps_order(), move |request| self.append(&route, method, request)).boxed())
         })
@@ -99,7 +100,7 @@ impl NetTransferLeader<TypeConfig> for MemberClient {
             return Ok(Ok(()));
         }
         tracing::warn!(peer = %format_args!("{:x}", self.id()), error = response.refused, "a member refused the leadership transfer");
-        // Only the other member knows the details; openraft merely logs this error.
+        // The refusal is only a text, so report it as an arbitrary one of openraft's errors. openraft merely logs it.
         Ok(Err(TransferLeaderError::LogNotFlushed { expected: rpc.last_log_id().copied(), actual: None }))
     }
 }
@@ -140,8 +141,8 @@ impl MemberClient {
         REPLY_TIMEOUTS * self.network.election_timeout
     }
 
-    /// Asks the member whether it still accepts this leader's vote. `None` if the call fails. The reply does not count as contact, because
-    /// a member replies even while its Raft task is blocked.
+    /// Asks the member whether it still accepts this leader's vote. `None` if the call fails. The reply is not recorded as contact with the
+    /// member, because a member replies even while its Raft task is blocked.
     pub async fn accepts(&self, vote: Vote) -> Option<bool> {
         let request = AppendRequest { vote: Some(vote_to_proto(&vote)), ..AppendRequest::default() };
         let response = self.link.call(Method::Heartbeat, request, self.reply_limit()).await.ok()?;
@@ -160,6 +161,7 @@ impl MemberClient {
         let previous = request.previous.map(log_id_from_proto);
         // The entry up to which the member's log matches if the call succeeds.
         let last = request.entries.last().and_then(|entry| entry.id).map(log_id_from_proto).or(previous);
+        // `has_fault` is true only in a simulation that injects this bug on purpose.
         let drops_late = self.sends_heartbeats && environment::has_fault(Fault::LateRepliesDropped);
         let limit = if drops_late { self.network.election_timeout / 10 } else { self.reply_limit() };
         let response = route.call(method, request, limit);
@@ -167,6 +169,7 @@ impl MemberClient {
         Box::pin(async move {
             let id = client.id();
             let term = vote.map_or(0, |vote| vote.term);
+            // Give up on an append if the member lags so far that the entries it needs must be purged.
             let response = tokio::select! {
                 biased;
                 response = response => response.map_err(Status::from),
@@ -183,8 +186,9 @@ impl MemberClient {
             let entry = result.as_ref().ok().copied().flatten();
             client.network.record_reply(id, Acknowledged { term, replied: Instant::now(), entry });
 
-            // A conflict at or before an entry that the member has acknowledged means that it has lost that entry. The member must be told,
-            // unless this request was a heartbeat that named that very entry.
+            // A conflict at or before an entry that the member has acknowledged means that it has lost that entry, for example because its
+            // disk was rolled back. The member must be told, so that it votes as if it still had the entry. It already knows if this
+            // request was a heartbeat that named that very entry.
             let is_unreported = |acked: &LogId| Some(*acked) > previous || (Some(*acked) == previous && method == Method::Append);
             if result.is_err()
                 && let Some(lost) = client.network.acknowledged(id, term).and_then(|known| known.entry).filter(is_unreported)

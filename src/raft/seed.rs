@@ -39,8 +39,8 @@ pub(crate) struct Seed {
 }
 
 impl Seed {
-    /// Creates the seed of a member that has voted for `voted_for` in `term`. The vote is uncommitted, so the first leader is elected in a
-    /// later term.
+    /// Creates the seed of a member that has voted for `voted_for` in `term`. The vote does not record that candidate as elected, so the
+    /// first leader is elected in a later term.
     pub fn new(last: LogId, membership: Membership, term: u64, voted_for: u64) -> Seed {
         Seed { last, membership: StoredMembership::new(Some(last), membership), vote: Vote::new(term, voted_for) }
     }
@@ -60,7 +60,8 @@ pub(crate) fn applied(last: LogId, revision: i64) -> Bytes {
 }
 
 /// Writes a state into an empty directory and syncs it. The state consists of the items that `next` yields, followed by the metadata that
-/// `finish` returns. `next` must validate its items. `source` names the origin of the items in errors.
+/// `finish` returns. `applied` is the state's encoded position. `next` must validate its items. `source` names the origin of the items in
+/// errors.
 ///
 /// # Errors
 /// `Corrupt` if a metadata item is too large; `Io`; any error from `next` or `finish`.
@@ -145,6 +146,7 @@ pub(crate) fn write_log(path: &Path, seed: &Seed, entries: &mut dyn Iterator<Ite
     let (wal, _) = Wal::open(path, WalOptions::default())?;
     let mut write = || {
         durable(|done| wal.save_vote(encode_vote(&seed.vote), done))?;
+        // Purging the empty log makes it begin after the state's last entry.
         durable(|done| wal.purge(to_wal(seed.last), done))?;
         let mut batch = Vec::new();
         let mut bytes = 0;

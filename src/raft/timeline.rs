@@ -10,8 +10,16 @@
 //! first backup         id 91ab…, parent 5e0c… at r900
 //! ```
 //!
-//! The id is drawn [when it is first needed](crate::member), so members that are restored separately need not agree on a random number.
-//! A timeline also lists the peer URLs of its voters, by which a restore tells a deployment's own backups from those of a copy.
+//! In the diagram, `r900` is revision 900, and "force" is `--force-new-cluster`. The id is a random number. A [member](crate::member)
+//! *names* the timeline by committing that id through the log. This happens only when the id is first needed, so that members which are
+//! restored separately need not agree on one.
+//!
+//! A timeline also records:
+//!
+//! - its `parent`: the point of the earlier timeline at which it began;
+//! - its `predecessors`: for each earlier timeline, the last point that this one contains or replaces;
+//! - its `forks`: the same ancestry, with what an operator has agreed to lose;
+//! - the peer URLs of its voters, by which a restore tells a deployment's own backups from those of a copy.
 //!
 //! # Invariants
 //! - The first id that is committed (the timeline's *name*) stays until the timeline forks.
@@ -45,8 +53,8 @@ const FORMER_URLS_MAX: usize = 64;
 /// apart.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Branching {
-    /// `--force-new-cluster`. The command's fork names the last entry that is shared with the old cluster, because entries of the new
-    /// cluster lie between that entry and the command.
+    /// `--force-new-cluster`. The command carries a fork with `is_ancestor` set, which names the last entry shared with the old cluster.
+    /// The command's own index would not do, because other entries of the new cluster precede it.
     Forced,
     /// The backup store has writes of this timeline that the cluster lacks. The command has a fork from the current timeline.
     Contradicted,
@@ -67,7 +75,8 @@ impl Branching {
 }
 
 impl TimelinePoint {
-    /// The point at a log entry. Its time is the maximum, so that it [reaches](Self::reaches) every backup of that state.
+    /// The point at a log entry. `created_ms`, which orders backups of the same state, is set to the maximum, so that the point
+    /// [reaches](Self::reaches) all of them.
     pub(crate) fn at_entry(cluster_id: u64, timeline: u64, revision: i64, index: u64) -> TimelinePoint {
         TimelinePoint { cluster_id, timeline, revision, index, created_ms: u64::MAX }
     }
@@ -90,7 +99,8 @@ impl TimelinePoint {
 }
 
 impl Timeline {
-    /// A new timeline that forks from this one at `fork`, and also takes the place of the timelines up to the points in `replaced`.
+    /// A new timeline that continues this one from the point `fork`. It also takes the place of other timelines, each up to its point in
+    /// `replaced`.
     pub(crate) fn fork(&self, fork: TimelinePoint, replaced: &[TimelinePoint]) -> Timeline {
         let predecessors = merged([&[fork], replaced, &self.predecessors].concat());
         // Members that are restored separately must get equal parents, so drop the time: it comes from the backup's file name, which may
@@ -99,7 +109,8 @@ impl Timeline {
         Timeline { parent: Some(parent), predecessors, forks: self.known_forks(fork.cluster_id), ..Timeline::default() }
     }
 
-    /// Returns this timeline with the given id. `now` is the last point at which the timeline had no id.
+    /// Returns this timeline with the given id. `now` is the last point at which the timeline had no id. `incarnations` identify the
+    /// members' data directories, and through them the cluster's earlier backups, which have no timeline id.
     pub(crate) fn named(&self, id: u64, now: TimelinePoint, incarnations: Vec<u64>) -> Timeline {
         Timeline { id, predecessors: merged([&[now][..], &self.predecessors].concat()), incarnations, ..self.clone() }
     }
@@ -119,8 +130,8 @@ impl Timeline {
     /// Applies a change in the entry at `index` of `term`, at which the store has `revision`. Returns the metadata to store, if any.
     pub(super) fn apply(&mut self, change: &TimelineChange, revision: i64, term: u64, index: u64) -> Option<StoredChange> {
         *self = match change.change.as_ref()? {
-            // The first name wins, unless it was proposed for another parent, before a fork. Keep the own forks and first revision, because
-            // a name that release 0.1.4 has proposed lacks them.
+            // The first name wins. A name with another parent is ignored, because it was proposed before the timeline forked. Keep this
+            // timeline's forks and first revision, because a name that release 0.1.4 has proposed lacks them.
             Change::Name(named) if self.id == 0 && (self.parent.is_none() || self.parent == named.parent) => {
                 Timeline { first_revision: named.first_revision.max(self.first_revision), ..named.clone() }.with_forks(&self.forks)
             }
@@ -166,7 +177,7 @@ impl Timeline {
     /// metadata to store, if any.
     pub(super) fn follow(&mut self, before: &Membership, after: &Membership) -> Option<StoredChange> {
         let [before, after] = [before, after].map(voter_urls);
-        // A timeline without URLs gets them later, when it is named.
+        // Nothing changes if the voters' URLs are the same. A timeline that has no URLs yet gets them when it is named.
         if self.peer_urls.is_empty() || before.keys().eq(after.keys()) {
             return None;
         }

@@ -6,8 +6,9 @@
 //! | a member's state is lost or unusable | that member [fetches](fetch), from any other | `GetSnapshot` | that member, without Raft |
 //!
 //! Both cases use chunks with a checksum. The leader keeps several in flight. A fetching member cannot know the offsets of later chunks, so
-//! it is sent larger ones instead. Both adapt to the link, so that a chunk is answered within [`CHUNK_LATENCY`]. The snapshot's SHA-256 is
-//! computed only for a receiver of 0.1.5 or earlier, which requires it.
+//! it requests one at a time, and is sent larger ones instead. The number or size of the chunks adapts to the link, so that each is
+//! answered within [`CHUNK_LATENCY`]. A SHA-256 of the whole snapshot is computed only for a receiver that runs 0.1.5 or earlier, which
+//! requires it.
 //!
 //! ```text
 //! SnapshotStart ── SnapshotWriter ──> chunks ── network ──> SnapshotFile ── StateBuilder ──> PreparedState
@@ -61,6 +62,7 @@ pub(crate) struct OutgoingSnapshot {
     pub end: bool,
     /// `None` while a chunk is being produced, after a failure, and after the last chunk. Dropping the writer releases the pinned history.
     writer: Option<SnapshotWriter>,
+    /// Keeps the log from being purged during the transfer, because the receiver needs the entries that follow the snapshot.
     _transfer: RunningTransfer,
 }
 

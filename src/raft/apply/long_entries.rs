@@ -1,8 +1,9 @@
 //! Keeps long entries off Raft's thread, which has to send and answer heartbeats meanwhile.
 //!
 //! Most entries are short, and are applied at once. A long one visits many keys, or its events reach many watches. Its commands run on a
-//! blocking thread, and those that are long by themselves run as [long writes](crate::state::mvcc::long_write). Both ways have the same
-//! effect, so the choice may differ between members. Later entries wait, and so do the reads that need this one.
+//! blocking thread, and those that are long by themselves run as [long writes](crate::state::mvcc::long_write). An entry has the same
+//! effect either way, so members may differ in which entries they treat as long. Later entries wait for a long entry, and so do the reads
+//! that must see it.
 //!
 //! ```text
 //! Raft's thread      estimate | heartbeats, appends, serializable reads, renewals ...  | commit the entry, respond
@@ -10,8 +11,8 @@
 //! ```
 //!
 //! # Invariants
-//! - An entry begins and ends on Raft's thread, and the state is [held](StateMachine::hold) in between. To the gate and to snapshots, a long
-//!   entry is therefore as atomic as a short one.
+//! - An entry begins and ends on Raft's thread, and in between the state is [held](StateMachine::hold), so that it cannot be replaced. To
+//!   repairs and to snapshots, a long entry is therefore as atomic as a short one.
 //! - A pause lasts until Raft's thread has run, so that thread never waits for a lock for longer than one step.
 
 use std::sync::{Arc, mpsc};
@@ -40,8 +41,8 @@ fn commands_of(entry: &RaftEntry) -> &[Command] {
 }
 
 impl StateMachine {
-    /// Takes a committed entry from Raft. If the state cannot apply it now, the outcomes of its commands are unknown. Adds the operations
-    /// that have run on this thread to `inline_ops`.
+    /// Takes a committed entry from Raft. The state may be paused for a repair, and not follow Raft. The entry then *passes* without effect
+    /// for now, and the outcomes of its commands are reported as unknown. Adds the operations that have run on this thread to `inline_ops`.
     pub(super) async fn receive(self: &Arc<Self>, entry: &RaftEntry, wants_outcomes: bool, inline_ops: &mut usize) -> Result<Vec<Outcome>> {
         if self.follows_raft() {
             let applied = match self.short_ops(commands_of(entry)) {
@@ -62,7 +63,8 @@ impl StateMachine {
             }
         }
 
-        // The state is paused, or has just halted. Raft moves on without it, and the entry takes effect with the repair.
+        // The state is paused, or damage has just halted it in the middle of this entry. Raft moves on without it, and the entry takes
+        // effect with the repair.
         self.pass(entry);
         Ok(vec![Err(ApplyError::TimeoutLeaderFail); commands_of(entry).len()])
     }
@@ -81,7 +83,8 @@ impl StateMachine {
         applied.map(drop).or_else(|error| self.halt_at(entry.log_id.index, error))
     }
 
-    /// The number of operations and deliveries to watches in these commands; `None` if they are long.
+    /// Estimates the work of these commands, as their operations plus the events that they deliver to watches. `None` if that is too much
+    /// for Raft's thread, so that the commands count as long.
     fn short_ops(&self, commands: &[Command]) -> Option<usize> {
         let lease_keys = |id| lock(&self.lessor).keys(id).map_or(0, |keys| keys.len());
         let ops = self.store().estimate(|estimate| {
@@ -100,6 +103,7 @@ impl StateMachine {
 
     /// The number of deliveries to watches that short commands may cause; `None` if those are many.
     fn few_deliveries(&self, commands: &[Command]) -> Option<usize> {
+        // `fan_out` is `None` if there are no watches. Its `add_*` methods return whether the deliveries so far are still few.
         let Some(mut fan_out) = self.hub.fan_out() else { return Some(0) };
         let are_few = commands.iter().all(|command| match &command.op {
             Some(Op::Put(put)) => fan_out.add_key(&put.key),
@@ -113,8 +117,8 @@ impl StateMachine {
         are_few.then_some(fan_out.deliveries)
     }
 
-    /// The thread for long entries, which starts with the first one. Long entries may take much memory, which the allocator then keeps for
-    /// the thread, so they all run on the same one. `None` in a simulation, or if the thread cannot be started.
+    /// The thread for long entries, which starts with the first one. They all run on the same thread, because they may take much memory,
+    /// and the allocator keeps freed memory for the thread that has used it. `None` in a simulation, or if the thread cannot be started.
     fn long_entry_thread(&self) -> Option<Arc<JobThread>> {
         let mut thread = lock(&self.long_entry_thread);
         if thread.is_none() && !environment::is_simulated() {
@@ -126,13 +130,14 @@ impl StateMachine {
     /// Applies an entry of commands. The caller holds the state.
     async fn apply_long(self: &Arc<Self>, entry: &RaftEntry, wants_outcomes: bool) -> Result<Vec<Outcome>> {
         let EntryPayload::Normal(proposal) = &entry.payload else { return self.apply_entry(entry, wants_outcomes) };
+        // A reader may see the entry's effects before it counts as applied, so the read index must cover it from now on.
         self.expose(entry.log_id);
         let began = self.now();
 
         let machine = self.clone();
         let proposal = proposal.clone();
         let term = *entry.log_id.leader_id;
-        // A simulation runs blocking work on this same thread.
+        // A simulation runs blocking work on Raft's own thread, so a pause there must not wait for that thread.
         let runtime = (!environment::is_simulated()).then(Handle::current);
         let apply = move || {
             let pause = || runtime.iter().for_each(wait_for_turn_of);

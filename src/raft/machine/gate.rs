@@ -1,7 +1,8 @@
 //! Separates the state from Raft's position in the log, so that a running member can replace its state with one from any peer.
 //!
-//! openraft installs only snapshots that are ahead of its log, and it stalls if applying does. While the gate is closed, committed entries
-//! therefore *pass* the state without effect, and the member keeps voting and storing entries. They are applied from the log later.
+//! openraft cannot do that by itself: it installs only snapshots that are ahead of its log, and it stalls if the state stops taking
+//! entries. So a *gate* stands between the two. While the gate is closed, the state is *paused*: committed entries *pass* it without
+//! effect, and the member keeps voting and storing entries. They are applied from the log later.
 //!
 //! ```text
 //! entry       20      21 22 23 24      25 26
@@ -11,8 +12,9 @@
 //!
 //! # Invariants
 //! - The state never moves backwards, and applies each entry at most once. If it is ahead of Raft, entries pass until Raft reaches it.
-//! - The position that openraft may purge up to is beyond neither the durable state nor Raft's own.
-//! - A halted state is neither read, written nor sent. Only its replacement opens the gate again.
+//! - openraft may purge the log only up to the durable state or up to Raft's own position, whichever is earlier.
+//! - A *halted* state, one that holds only a part of an entry or whose files were removed, is neither read, written nor sent. Only its
+//!   replacement opens the gate again.
 //! - The gate stays closed while the state lacks an entry that could not be applied or read.
 //! - The gate changes only on Raft's thread, where each entry begins and ends. A pause during a long entry takes effect after it.
 
@@ -157,7 +159,8 @@ impl StateMachine {
     }
 
     /// Replaces the state, on disk and in memory, unless the new one is too old. Returns whether it did. The caller then
-    /// [resumes](Self::resume). `is_from_raft` means that Raft hands over no entries meanwhile, so that the gate can stay open.
+    /// [resumes](Self::resume). `is_from_raft` means that openraft is installing a leader's snapshot. It hands over no entries meanwhile,
+    /// so the gate can stay open.
     ///
     /// # Errors
     /// As [`Backend::activate`](crate::storage::Backend::activate). The member must stop.

@@ -1,6 +1,7 @@
-//! Reloads a halted state from its own files, as a restart would. This helps if no peer has a state, and the fault has passed.
+//! Reloads a halted state from its own files, as a restart would. A state *halts* when a read fails in the middle of applying an entry.
+//! Reloading helps if no peer can supply a state, and the read error was temporary.
 //!
-//! Only memory holds the part of the entry that failed. The files end at an earlier entry, so they are brought up to date first:
+//! The half-applied entry is only in memory. The files end at an earlier entry, so they are brought up to date first:
 //!
 //! ```text
 //! verify the files -> load a private state -> apply the log through the failed entry -> sync -> load the replacement -> switch
@@ -26,7 +27,8 @@ use crate::util::sync::lock;
 impl StateMachine {
     /// Replaces a halted state with the content of its files. Returns whether it did; the caller then [resumes](Self::resume).
     ///
-    /// The background writer must have noticed the halt. `read_log` returns the first entries of a range.
+    /// The background writer must have noticed the halt, so that it no longer writes. `read_log` returns the entries in a range of indexes,
+    /// or a prefix of them.
     ///
     /// # Errors
     /// `Corrupt` if the damage is still there; `Io`. The state stays halted, and the call may be repeated.
@@ -70,8 +72,8 @@ impl StateMachine {
         drop(private);
 
         let (store, saved, attached) = open()?;
-        // The scrub has found a defect in sled's own files, which may have loaded only thanks to the page cache. Record it, so that the
-        // member stays unfit until the scrubber has rewritten them.
+        // `suspect` is a defect that the verification has found in sled's own files, which may have loaded only thanks to the page cache.
+        // Record it, so that the member counts as damaged until the periodic scrub has rewritten those files.
         if let Some(error) = &cursor.suspect {
             store.history().damage().report(error);
         }

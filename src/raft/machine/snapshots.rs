@@ -17,9 +17,12 @@ const RELEASE_DELAY: Duration = Duration::from_secs(30);
 
 /// The state captured at the start of a snapshot.
 pub(crate) struct SnapshotStart {
+    /// Pins the snapshot's revision, so that no compaction removes it.
     pub pin: Pin,
-    /// Pins the history between the last compaction and `pin`. Both pins are revocable, and this one is revoked first.
+    /// Pins the history between the last compaction and `pin`. The store may revoke both pins if space runs out. This one is revoked first,
+    /// so it is the one to check.
     pub floor: Pin,
+    /// The revision of the last compaction.
     pub compacted: i64,
     pub position: Position,
     /// The metadata, by name.
@@ -33,7 +36,8 @@ pub(crate) struct SnapshotTransfers {
     running: AtomicUsize,
     /// The time until which the log is retained for members that have received a snapshot.
     keep_log_until: Mutex<Duration>,
-    /// The first entry that continuous backups need. Their store is one more receiver of a snapshot, and of the log after it.
+    /// The first entry that continuous backups need. Like a lagging member, the backup store gets a snapshot, and then the log that follows
+    /// it.
     backup_from: Mutex<Option<u64>>,
 }
 
@@ -42,7 +46,7 @@ impl SnapshotTransfers {
         SnapshotTransfers { clock, running: AtomicUsize::new(0), keep_log_until: Mutex::default(), backup_from: Mutex::default() }
     }
 
-    /// Retains the log from this index on for continuous backups, within the limit for a follower that lags.
+    /// Retains the log from this index on for continuous backups, subject to the same size limit as for a lagging follower.
     pub fn retain_for_backup(&self, from: Option<u64>) {
         *lock(&self.backup_from) = from;
     }

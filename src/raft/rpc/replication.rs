@@ -1,7 +1,8 @@
 //! Pipelined appends to one member.
 //!
 //! openraft yields requests as fast as they are polled. They are sent without waiting for replies until [`WINDOW_BYTES`] are in flight, and
-//! the replies are yielded in the order of the requests. Unary calls may overtake each other, so they are sent one at a time.
+//! the replies are yielded in the order of the requests. That needs a peer stream, which keeps the order. To a member without streams, each
+//! append is a gRPC call of its own; such calls may overtake each other, so they are sent one at a time.
 //!
 //! The second append is not sent until the first has been answered. openraft starts a new pipeline after each failure, and a member that
 //! keeps refusing, as with a full disk, would otherwise be sent a whole window each time.

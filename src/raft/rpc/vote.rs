@@ -46,7 +46,8 @@ impl MemberClient {
         let mut backoff = Backoff::new(PRE_VOTE_RETRY, self.network.election_timeout / 4);
         loop {
             match self.request_vote(&rpc, true).await {
-                // Releases up to 0.1.2 grant a pre-vote for any term, but openraft adopts a voter's term only from a refusal.
+                // The voter has already reached the proposed term, so this candidate must adopt the voter's term. openraft does that only
+                // after a refusal, but releases up to 0.1.2 grant the pre-vote even then. So always report a refusal.
                 Ok(response) if response.vote.leader_id.term >= rpc.vote.leader_id.term => {
                     return VoteResponse { vote_granted: false, ..response };
                 }
@@ -64,6 +65,7 @@ impl MemberClient {
             transfer: rpc.leadership_transfer_from.is_some(),
             ask_only,
         };
+        // `has_fault` is true only in a simulation that injects this bug on purpose.
         let drops_late = environment::has_fault(Fault::LateRepliesDropped);
         let response = self.call(request, if drops_late { self.network.election_timeout * 3 / 8 } else { self.reply_limit() }).await?;
         Ok(VoteResponse::new(vote_from_proto(response.vote.unwrap_or_default()), response.last.map(log_id_from_proto), response.granted))

@@ -7,7 +7,8 @@
 //! # Example
 //! Cluster A is lost, and an operator restores its backup as B on the same machines, with `--rejoin`. Later B's disks are lost, and its
 //! servers restore themselves as C. An operator then tries a backup of C on a spare machine, without `--rejoin`, which creates D. Each
-//! restore adds a fork from its parent in front of the parent's own forks:
+//! restore adds a fork from its parent in front of the parent's own forks. The table gives each fork's position and `ForkKind`. The *stated
+//! family* is the part of the family that an operator has vouched for:
 //!
 //! ```text
 //! cluster   forks, newest first                                      family    stated family
@@ -31,20 +32,22 @@
 //! - The parent is the first ancestor in the list.
 //!
 //! # Caveats
-//! - Release 0.1.4 records no forks, and drops existing forks when it passes a timeline on. The forks are then derived from the
-//!   predecessors, without terms.
-//! - Releases up to 0.1.5 record no intent in a fork, so their restores count as claims, unless a node's record says otherwise.
+//! - Release 0.1.4 records no forks, and drops existing forks when it passes a timeline on. The forks are then derived from the timeline's
+//!   `predecessors`, an older record of the same ancestry that has no Raft terms.
+//! - Releases up to 0.1.5 do not record whether a restore was meant as a copy, so their restores count as claims, unless a node's own files
+//!   say otherwise.
 
 use super::PREDECESSORS_MAX;
 use crate::proto::internal::fork::Consent;
 use crate::proto::internal::{Fork, Timeline, TimelinePoint};
 
-/// The intent behind a fork. It is not stored, but derived from the fork's `consent` and `decision`.
+/// The intent behind a fork. It is not stored, but derived from two fields: `consent` says which later writes of the earlier timeline an
+/// operator has agreed to lose, and `decision` is not 0 if a recovery has made the fork.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ForkKind {
     /// The later timeline claims nothing.
     Copy,
-    /// No operator has agreed to lose a write, as in a self-restore.
+    /// No operator has agreed to lose a write, as when servers restore a backup by themselves.
     Automatic,
     /// An operator has restored a backup or forced a new cluster, and accepts the loss of the last writes.
     Restore,
@@ -70,7 +73,8 @@ impl Fork {
         Fork { cluster_id, timeline, consent: consent.into(), ..Fork::default() }
     }
 
-    /// A fork from an ancestor, after an entry of `term`.
+    /// A fork from an *ancestor*, a timeline whose state the later one began with. `term` is the term of the entry at `point`, or 0 if
+    /// unknown.
     pub(crate) fn at(point: TimelinePoint, term: u64, consent: Consent) -> Fork {
         let TimelinePoint { cluster_id, timeline, revision, index, .. } = point;
         Fork { term, index, revision, is_ancestor: true, ..Fork::replacing(cluster_id, timeline, consent) }
@@ -89,8 +93,8 @@ impl Fork {
         self.consent() != Consent::Unclaimed
     }
 
-    /// Combines two forks from the same timeline. Keeps the stronger consent, and the position of an ancestor's fork or else the later
-    /// position.
+    /// Combines two forks from the same timeline. Keeps the stronger consent. If only one is an ancestor's fork, its position is kept;
+    /// otherwise the later position is.
     fn merged(self, other: Fork) -> Fork {
         let further = std::cmp::max_by_key(other, self, |fork| (fork.is_ancestor, fork.term, fork.index));
         Fork {
@@ -130,7 +134,8 @@ pub(crate) fn stated_family(cluster_id: u64, forks: &[Fork]) -> Vec<u64> {
     // The newest forks come first, so collect the claims up to the first self-restore.
     let mut stated: Vec<Fork> = Vec::new();
     for fork in forks.iter().filter(|fork| fork.is_claim()) {
-        // A cluster that begins a new timeline while it runs also makes an automatic fork, but from its own cluster id.
+        // A cluster that begins a new timeline while it runs also makes an automatic fork, but from its own cluster id. So only a fork from
+        // a cluster that has not appeared yet can be a self-restore.
         let is_from_further_cluster = family(cluster_id, &stated).all(|id| id != fork.cluster_id);
         let is_self_restore = fork.is_ancestor && fork.kind() == ForkKind::Automatic && is_from_further_cluster;
 
@@ -176,6 +181,8 @@ impl Timeline {
 
         // A predecessor with this cluster's id and no timeline id is not a fork. It only marks the point at which the timeline was named.
         let is_fork = |point: &&TimelinePoint| point.key() != (cluster_id, 0);
+        // Such a timeline records no consent. A point in another cluster is taken for an operator's restore, and a point in this cluster
+        // for an automatic fork.
         let consent = |point: &TimelinePoint| if point.cluster_id == cluster_id { Consent::None } else { Consent::LostSuffix };
         let parent = self.parent.iter().filter(is_fork).map(|point| Fork::at(*point, 0, consent(point)));
         let others =

@@ -1,5 +1,8 @@
 //! Builds a new store, next to the current one, from a received file in [the snapshot format](crate::state::snapshot).
 //!
+//! `CURRENT` is the file that names the store in use. The diagram shows a snapshot from the leader. A state that the member has fetched by
+//! itself is built in the same way, but is installed without openraft.
+//!
 //! ```text
 //! incoming-<id>  --StateBuilder::step, a bounded amount at a time-->  a new store in the state directory, synced
 //!                --finish: read back in full, as at startup-------->  PreparedState
@@ -11,8 +14,8 @@
 //! # Invariants
 //! - The old store is unchanged until `CURRENT` names the new one. A file that is truncated, damaged, or from another cluster, or that ends
 //!   at a different entry than its sender claims, yields an error that names the file. The new store's files are then removed.
-//! - The new store is checked three times: each frame against its checksum and the file against its counts, the store against its own
-//!   checksums when it is read back, and its revision against the recorded revision.
+//! - The data is checked three times. The decoder verifies the file's checksums and item counts. Reading the new store back verifies the
+//!   store's own checksums. Finally, the store's revision must equal the one in the file's header.
 //! - The new store records the snapshot's last entry ([`META_INSTALLED`]). If the log is older than that at startup, the installation was
 //!   interrupted, and startup [finishes](StateMachine::installed) the purge. In no other case may the state be ahead of the log.
 

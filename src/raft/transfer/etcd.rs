@@ -2,7 +2,7 @@
 //!
 //! | bucket | content |
 //! |---|---|
-//! | `key` | the history since the last compaction: `main _ sub`, with a `t` suffix for a deletion, and the encoded key-value |
+//! | `key` | the history: the key is `<revision>_<sub-revision>`, with a `t` suffix for a deletion; the value is the encoded key-value |
 //! | `meta` | the compaction revision and the applied log position |
 //! | `lease`, `auth`, `authUsers`, `authRoles`, `alarm`, `members`, `members_removed` | the metadata |
 //! | `cluster` | nothing: etcd decides its cluster version anew |
@@ -12,7 +12,8 @@
 //! while !writer.is_finished() { send(writer.step()?) }
 //! ```
 //!
-//! Leases get no checkpoints: an etcd without `LeaseCheckpoint` never clears one, and would renew the lease by that remainder alone.
+//! Leases are written without their checkpoints (recorded remaining times). An etcd without the feature `LeaseCheckpoint` never clears a
+//! checkpoint, so each renewal would grant only that remaining time instead of the TTL.
 //!
 //! # Invariants
 //! - The snapshot has the same history as a snapshot [for a member](super::write): the records that the last compaction keeps.
@@ -58,7 +59,8 @@ pub(crate) struct StoredLease {
 pub(crate) struct RaftMetadata<'a> {
     pub members: &'a [Member],
     pub removed: &'a BTreeSet<u64>,
-    /// The term and index of the last applied entry, for a database that etcd starts on. A restore replaces those of a snapshot.
+    /// The term and index of the last applied entry, for a database that etcd will start on directly. `None` for a snapshot, whose position
+    /// etcd's restore overwrites anyway.
     pub position: Option<(u64, u64)>,
     pub storage_version: Option<&'a str>,
 }
@@ -69,11 +71,12 @@ pub(crate) struct EtcdSnapshotWriter {
     sum: Sha256,
     /// The metadata buckets that remain to be written.
     metadata: VecDeque<Bucket>,
-    /// Pins the snapshot's revision.
+    /// Pins the snapshot's revision, so that no compaction removes it.
     pin: Pin,
     compacted: i64,
     /// Pins the history from the last compaction on, until the writer is dropped.
     floor: Pin,
+    /// The entries of the bucket named `meta`. It is written after the records, and is not part of `metadata`.
     meta: Vec<(&'static str, Vec<u8>)>,
     /// The next revision to write.
     next: Revision,
@@ -99,7 +102,8 @@ impl EtcdSnapshotWriter {
     pub fn new(start: SnapshotStart, raft: &RaftMetadata<'_>) -> Result<EtcdSnapshotWriter> {
         let buckets = metadata_buckets(&start.metas, raft.members, raft.removed).map_err(Error::Failed)?;
         let stats = start.pin.store().history().stats();
-        // The file's size must be known up front. In bbolt, each record has a revision key in place of the history's own overhead.
+        // The file's size must be fixed up front, so compute an upper bound for each bucket. In bbolt, each record has a revision key in
+        // place of the history's own overhead.
         let history = BucketSize {
             entries: stats.live_records,
             bytes: stats.live_bytes + (REVISION_BYTES as u64) * stats.live_records - RECORD_OVERHEAD * stats.live_records,
@@ -192,6 +196,7 @@ impl EtcdSnapshotWriter {
         let mut bytes = 0;
         let mut is_scan_complete = true;
         pin.store().history().scan(*next, end, &mut |revision, record| {
+            // Skip the records that the last compaction has dropped, but that are still waiting to be removed.
             if pin.store().is_kept(*compacted, revision, record)? {
                 bolt.put(&revision_key(revision.main, revision.sub, record.tombstone), &record.bytes);
             }

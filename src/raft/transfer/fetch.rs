@@ -34,10 +34,11 @@ pub(crate) enum FetchError {
 }
 
 impl MemberClient {
-    /// Fetches a snapshot that includes at least entry `least` into a file. Returns the file and the snapshot's last entry.
+    /// Fetches a snapshot into a file in `member_dir`. The snapshot must reach at least the log index `least`. Returns the file and the
+    /// snapshot's last entry.
     ///
     /// # Errors
-    /// See [`FetchError`]; `Stopped` if startup was cancelled.
+    /// See [`FetchError`]; `Stopped` once `given_up` returns true, as when startup is cancelled.
     pub async fn fetch_snapshot(
         &self,
         member_dir: &Path,
@@ -102,7 +103,8 @@ impl MemberClient {
                     continue;
                 }
                 Ok(_) => ("a snapshot chunk failed its checksum".into(), false),
-                // If even the first call fails, the member is probably down, so let the caller try the others first.
+                // If even the first call fails, the member is probably down, so let the caller try the others first. `FailedPrecondition`
+                // means that the member refuses this one, which a retry would not change.
                 Err(status) => (status.message().to_owned(), status.code() == Code::FailedPrecondition || offset == 0),
             };
 

@@ -1,8 +1,10 @@
 //! The leader's side: sends a snapshot to a member and requests its installation.
 //!
-//! A transfer is abandoned after [`STALL_TIMEOUT`] without progress, or when the log no longer reaches back to the snapshot. openraft then
-//! starts a new transfer with a new snapshot. Nothing stays pinned for a member that is down, and no new snapshot is started until that
-//! member responds, because starting a snapshot copies all metadata on the leader's main thread.
+//! A transfer is abandoned after [`STALL_TIMEOUT`] without progress, or when the entries that follow the snapshot have to be purged from
+//! the log. openraft then starts a new transfer with a new snapshot.
+//!
+//! A snapshot *pins* the history, which blocks compactions, so it is dropped if the member is down. No new snapshot is started until that
+//! member responds, because starting one copies all metadata on the leader's main thread.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -42,7 +44,8 @@ struct Upload<'a> {
 }
 
 impl Upload<'_> {
-    /// The unacknowledged chunk at `index`, which is produced if it is the next one. `None` after the last chunk.
+    /// Returns the chunk at position `index` of `unacknowledged`. If `index` is just past the end, produces the next chunk first. `None`
+    /// after the last chunk.
     async fn chunk(&mut self, index: usize) -> Result<Option<PutSnapshotRequest>, Failure> {
         if index == self.unacknowledged.len() && !self.snapshot.end {
             self.snapshot.advance(CHUNK_BYTES).await.map_err(|err| Failure::Final(internal(err)))?;
@@ -120,7 +123,7 @@ impl MemberClient {
         }
     }
 
-    /// Checks that the member is up, and accepts snapshots. Returns the trailer that it needs.
+    /// Checks that the member is up, and accepts snapshots. Returns how the snapshot must end for that member: with a SHA-256, or without.
     async fn check_accepts_snapshots(&self) -> Result<Trailer, Status> {
         // A chunk at this offset belongs to no snapshot, so the call has no effect.
         let request = PutSnapshotRequest { offset: u64::MAX, ..PutSnapshotRequest::default() };

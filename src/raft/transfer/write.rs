@@ -1,7 +1,7 @@
 //! Encodes the state at one log position as chunks of [the snapshot format](crate::state::snapshot), in bounded steps.
 //!
-//! [`SnapshotStart`] is taken between two entries: it pins the revision and copies the metadata, both as of the same entry.
-//! [`SnapshotWriter`] then reads the history up to that revision while the member keeps running.
+//! [`SnapshotStart`] is taken between two entries: it pins the revision against compaction and copies the metadata, both as of the same
+//! entry. [`SnapshotWriter`] then reads the history up to that revision while the member keeps running.
 //!
 //! ```text
 //! start = machine.begin_snapshot()?                          revision 900 held, entry 17, leases, alarms, membership
@@ -43,7 +43,8 @@ pub(crate) struct SnapshotWriter {
     floor: Pin,
     /// The next revision to write.
     next: Revision,
-    /// The latest chunk. It is held back because the final chunk ends with the checksum, which must be split off into its own chunk.
+    /// The encoder's latest chunk. It is held back in case it is the final one: that ends with the checksum, which must be split off into a
+    /// chunk of its own.
     last: Bytes,
     finished: bool,
     /// The [pieces](Self::piece) that may still be in flight, oldest first. They are kept so that their buffers can be reused.
@@ -59,7 +60,7 @@ impl SnapshotWriter {
         SnapshotWriter::with_trailer(cluster_id, member_id, created, start, Trailer::Sha256)
     }
 
-    /// As [`new`](Self::new), for a transfer to another member.
+    /// As [`new`](Self::new), for a transfer to another member, whose `trailer` may omit the SHA-256.
     pub fn with_trailer(cluster_id: u64, member_id: u64, created: u64, start: SnapshotStart, trailer: Trailer) -> Result<SnapshotWriter> {
         let SnapshotStart { pin, floor, compacted, position, metas, .. } = start;
         let applied = position.log_id;
@@ -92,7 +93,8 @@ impl SnapshotWriter {
         self.finished
     }
 
-    /// Joins several steps into one transfer chunk of about `bytes`. The result is empty only after the last chunk.
+    /// Joins the small chunks of several steps into one *piece* of about `bytes`, which a transfer sends as one message. The result is
+    /// empty only if the snapshot is already finished.
     ///
     /// # Errors
     /// As [`step`](Self::step).
