@@ -211,9 +211,9 @@ pub struct EncodedKv {
     form: Form,
 }
 
-/// The representation of a pair. A pair from the wire is decoded field by field. Merging each field into encoded bytes would require
-/// searching for an earlier field with the same number and shifting the bytes after it, so received fields are collected separately and
-/// encoded on demand.
+/// The representation of a pair. A pair from the wire is decoded field by field. The received fields are collected separately, and encoded
+/// on demand. Merging each field into encoded bytes would cost more: it would have to search for an earlier field with the same number, and
+/// shift the bytes after that field.
 #[derive(Clone)]
 enum Form {
     /// The encoded bytes, as the history stores them.

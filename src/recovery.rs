@@ -33,8 +33,8 @@
 //!
 //! # Invariants
 //! The simulation checks each invariant under the name given here, and `exploration` checks them for every ordering of a few events.
-//! - *No silent loss:* if the serving cluster lacks an acknowledged write that a running node or the backup store has, then an operator has
-//!   accepted the loss, or health reports it.
+//! - *No silent loss:* suppose that a running node or the backup store has an acknowledged write, and the serving cluster lacks it. Then
+//!   either an operator has accepted the loss, or health reports the loss.
 //! - *No unasked rollback:* a cluster that has kept serving gives up a write only if an operator chooses the other side.
 //! - *No flip:* after two sides have met, at most one takes writes, and no restart or election changes which.
 //! - *A way out:* once the faults end, the cluster serves, or its status names a command that makes it serve.
@@ -46,8 +46,9 @@
 //!
 //! # Caveats
 //! - A partition that also hides the backup store looks like a loss. Both sides then take writes, until they meet.
-//! - Writes carry no timestamps. So writes that old servers took after a recovery, but before their last restart, may be mistaken for the
-//!   *lost suffix*: the last writes before the disaster, whose loss an operator has accepted. Such writes are set aside and reported.
+//! - The *lost suffix* is the last writes before a disaster, whose loss an operator has accepted. Old servers may take further writes after
+//!   a recovery, and then restart. Writes carry no timestamps, so the writes from before the restart may be mistaken for the lost suffix.
+//!   They are then set aside and reported.
 //! - Servers of release 0.1.4 and earlier join any successor at once, and keep taking writes in a cluster that has diverged.
 
 pub(crate) mod arbiter;

@@ -15,11 +15,18 @@
 //! | `quorate-read-<name>` | long reads, backups and logins; up to [`BLOCKING_THREADS`] plus [password threads](password::threads) |
 //!
 //! # Order
-//! - Start: [convert](from_etcd) an etcd directory; open and lock the directory; check that it is not [another member's](misplaced); open
-//!   the log and the state (a damaged state is fetched from another member: see [`damaged_state`]); start Raft and the peer listeners;
-//!   check that the state matches that of the other members; start the client listeners.
-//! - Stop: hand over leadership; close client connections and peer streams; stop background tasks and Raft; close the state and the log;
-//!   release the lock.
+//! - Start:
+//!   1. [Convert](from_etcd) an etcd directory.
+//!   2. Open and lock the directory, and check that it is not [another member's](misplaced).
+//!   3. Open the log and the state. A damaged state is fetched from another member: see [`damaged_state`].
+//!   4. Start Raft and the peer listeners.
+//!   5. Check that the state matches that of the other members.
+//!   6. Start the client listeners.
+//! - Stop:
+//!   1. Hand over leadership.
+//!   2. Close client connections and peer streams.
+//!   3. Stop background tasks and Raft.
+//!   4. Close the state and the log, and release the lock.
 //!
 //! Acknowledged writes are on disk at every point of both sequences.
 

@@ -74,8 +74,9 @@ pub mod wal;
 pub use space::Space;
 
 /// Maximum value size in bytes; `apply` rejects larger values. A sled page holds up to 19 values, and must stay below 512 KiB. sled would
-/// move a larger page to a separate *blob file*, and it neither syncs those files nor survives a full disk while writing one. Large values
-/// normally go to value files, but the limit holds for them too, because they fall back to sled when a value file cannot be written.
+/// move a larger page to a separate *blob file*. Blob files are unsafe: sled does not sync them, and does not survive a full disk while
+/// writing one. Large values normally go to value files, but the limit holds for them too, because they fall back to sled when a value file
+/// cannot be written.
 pub const VALUE_BYTES_MAX: usize = 16 * 1024;
 
 /// Maximum key size in bytes; `apply` rejects larger keys for the same reason (256 keys share a page).

@@ -48,7 +48,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// [suffice](Maintenance::should_disarm): a large request may have raised the alarm while usage was already below it.
 const DISARM_FILL: f64 = 0.9;
 
-/// An alarm is not disarmed automatically before it has stood this long, so that the client that was refused can still list and disarm it.
+/// The minimum age at which an alarm is disarmed automatically. The delay lets the refused client list the alarm and disarm it.
 const ALARM_TIME_MIN: Duration = Duration::from_secs(5);
 
 /// The fill beyond which [`compact_for_space`](Maintenance::compact_for_space) shortens the history; and how often that is checked.
@@ -214,9 +214,10 @@ impl Maintenance {
         }
     }
 
-    /// Whether this member, whose quota has room, disarms the alarm that member `owner` has raised. `is_freed` means that usage has fallen
-    /// since then. Otherwise the alarm stands while the process that raised it is running and fit (has no known problem), because that
-    /// process would only raise it again.
+    /// Whether this member disarms the alarm that member `owner` has raised. The caller has checked that this member's quota has room.
+    ///
+    /// `is_freed` means that usage has fallen since the alarm was raised. If usage has not fallen, the process that raised the alarm would
+    /// only raise it again. The alarm then stands for as long as that process is running and fit (has no known problem).
     fn should_disarm(&self, owner: u64, is_freed: bool) -> bool {
         let is_leader = self.ctx.leadership.is_leader();
         let is_owner_fit = self.fitness.problem_of(owner).is_none();

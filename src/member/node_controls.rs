@@ -114,8 +114,8 @@ impl NodeControls {
         *lock(&self.store_check) = StoreCheck::Idle;
     }
 
-    /// Sets a warning for the status page about writes that were *set aside*: this directory held a member of an earlier cluster, whose
-    /// data was moved away, and had writes that the current cluster lacks.
+    /// Sets a warning for the status page about writes that were *set aside*. This directory once held a member of an earlier cluster, and
+    /// that member's data was moved away. The moved data has writes that the current cluster lacks.
     pub fn set_writes_set_aside(&self, description: Option<String>) {
         *lock(&self.writes_set_aside) = description;
     }

@@ -1,8 +1,11 @@
-//! Decides whether this member stops when a peer refuses its calls. A peer does so for three reasons: this member was removed; its data
-//! directory is not the one that it had before; or it is a duplicate, because another process runs with the same member id.
+//! Decides whether this member stops when a peer refuses its calls. A peer refuses them for one of three reasons:
+//! - This member was removed.
+//! - This member's data directory is not the one that it had before.
+//! - This member is a duplicate: another process runs with the same member id.
 //!
-//! The refusing peer may be the one that is wrong. If a backup is restored on two of three machines, and the third returns with its old
-//! directory, then it has the same cluster id as the others, but a different history. So a refusal stops a member only in these cases:
+//! The refusing peer may be the one that is wrong. Suppose that a backup is restored on two of three machines, and the third machine
+//! returns with its old directory. The third member then has the same cluster id as the others, but a different history. So a refusal stops
+//! a member only in these cases:
 //!
 //! | refusal | stops this member if |
 //! |---|---|
@@ -95,8 +98,10 @@ impl Refusals {
         });
     }
 
-    /// Records a refusal. Returns whether this member must stop, which it must in any of three cases: it holds no data; its own membership
-    /// does not list it; or the voters that do not refuse it are too few for a quorum.
+    /// Records a refusal. Returns `true` if this member must stop, which is so in each of these cases:
+    /// - It holds no data.
+    /// - Its own membership does not list it.
+    /// - The voters that do not refuse it are too few for a quorum.
     fn is_decisive(&self, by: u64) -> bool {
         let ctx = &self.ctx;
         let stored = ctx.raft.metrics().borrow_watched().membership_config.clone();

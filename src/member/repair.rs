@@ -1,5 +1,7 @@
-//! Replaces the state of a running member with that of a peer, the *source*. That is needed in three cases: the state is damaged; it has
-//! yet to apply a log entry that is damaged; or it fills the disk with data that the other members have already freed.
+//! Replaces the state of a running member with that of a peer, the *source*. A replacement is needed in three cases:
+//! - The state is damaged.
+//! - The state has yet to apply a log entry that is damaged.
+//! - The state fills the disk with data that the other members have already freed.
 //!
 //! ```text
 //! damaged                 hand over leadership -> trial -> pause -> fetch, build beside the old state, verify -> switch -> replay the log

@@ -186,8 +186,8 @@ impl Member {
         response!(self, Txn, self.propose_reading(Command::of_caller(caller, Op::Txn(request))).await?)
     }
 
-    /// Proposes a Txn or a DeleteRange. If its response may be large, this member [claims](crate::state::mvcc::claims) it: it builds the
-    /// response itself when it applies the command, so that the leader need not send it.
+    /// Proposes a Txn or a DeleteRange. If the response may be large, this member [claims](crate::state::mvcc::claims) the response. The
+    /// member then builds the response itself when it applies the command, so the leader need not send it.
     async fn propose_reading(&self, command: Command) -> Result<Reply> {
         let bytes = response_bytes(&command, self.options.max_request_bytes);
         if self.ctx.leadership.is_sole_voter() || bytes <= ANSWER_BYTES_MAX.min(FEW_PAIRS * self.options.max_request_bytes) {

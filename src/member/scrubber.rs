@@ -132,7 +132,8 @@ impl Scrubber {
     async fn scrub_state(&self) -> Result<()> {
         // A strong reference would keep the files of a replaced store.
         let store = Arc::downgrade(&self.ctx.store());
-        // The record of damage is cleared at the end only if this count is unchanged, so that a finding during the pass is not lost.
+        // New damage may be reported during the pass, and must not be forgotten. So the record of damage is cleared at the end only if this
+        // count is unchanged.
         let findings_before = self.ctx.store().history().damage().count();
         let mut cursor = ScrubCursor::default();
         cursor.reads_cache = self.ctx.store().history().damage().first().is_some();

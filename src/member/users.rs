@@ -124,8 +124,8 @@ impl Users {
     /// Like [`identify`](Self::identify), but first catches up with the log. `index` is the log index of the token's login.
     pub async fn identify_later(&self, token: Option<&[u8]>, certificate: Option<&str>, index: u64) -> Result<Caller> {
         // Catch up by a read index instead of waiting for `index`. The log restarts after a restore, so an old token's index may never be
-        // reached, and the client would time out without learning that its token is invalid. A learner has to wait for `index`
-        // nevertheless, because it cannot request a read index.
+        // reached. The client would then time out without learning that its token is invalid. A learner cannot request a read index, so it
+        // has to wait for `index` anyway.
         if !self.ctx.leadership.is_learner() {
             self.reads.barrier().await?;
         } else if matches!(self.ctx.applied_upto(index, self.ctx.deadline()).await, Err(Error::Stopped)) {

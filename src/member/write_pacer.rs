@@ -1,7 +1,7 @@
 //! Delays entries on their way into the log, at the rate that the [background writer](crate::member::background) can sustain.
 //!
-//! A leader paces its proposals. A follower paces the appends that it accepts: if it is one of the quorum, that slows the writers, and
-//! otherwise it falls behind without slowing anyone.
+//! A leader paces its proposals. A follower paces the appends that it accepts. If the follower is part of the quorum, its pacing slows the
+//! writers. Otherwise the follower falls behind without slowing anyone.
 
 use std::sync::Arc;
 

@@ -5,10 +5,10 @@
 //! https://  TCP ──> TLS handshake ─┘                  └─> no byte, or not HTTP/2 ──> an error with the cause
 //! ```
 //!
-//! A successful TCP connection does not prove that the server is usable. A server that expects TLS closes a plaintext connection silently
-//! or with an alert, and a server that rejects the client's certificate reports it only after the client has finished its handshake.
-//! [`ChannelConnector::connect`] therefore waits for the server's first byte: such failures surface before a request is sent, so the caller
-//! knows that no request was executed.
+//! A successful TCP connection does not prove that the server is usable. A server that expects TLS closes a plaintext connection, silently
+//! or with an alert. A server that rejects the client's certificate says so only after the client has finished its handshake.
+//! [`ChannelConnector::connect`] therefore waits for the server's first byte. Such failures then surface before a request is sent, so the
+//! caller knows that no request was executed.
 //!
 //! Callers build on these channels. The client adds a login and a cluster id to its calls. Members add their ids, and wrap the channel in a
 //! [`peer`] channel that reconnects.

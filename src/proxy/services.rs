@@ -1,9 +1,12 @@
 //! The gRPC methods of a proxy. Requests that contain keys are decoded, because the mirror and the namespace need the keys. In an embedded
 //! cluster, Lock, Campaign and Observe wait here, so that they survive the failure of a server. All other requests are forwarded unchanged.
 //!
-//! Serializable reads may be served by the proxy's *mirror*, a local copy of some prefixes, or by a lagging server. Two revisions keep them
-//! from going back in time: `written` is that of the last write through this proxy, and `shown` is the highest that a read of mirrored keys
-//! has returned. Neither applies while the store is *lost*, that is, known to be unreachable.
+//! Serializable reads may be served by the proxy's *mirror*, a local copy of some prefixes, or by a lagging server. The proxy tracks two
+//! revisions to keep these reads from going back in time:
+//! - `written` is the revision of the last write through this proxy.
+//! - `shown` is the highest revision that a read of mirrored keys has returned.
+//!
+//! Neither applies while the store is *lost*, that is, known to be unreachable.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -183,8 +186,9 @@ impl Proxy {
         self.client_for(&call.credentials())
     }
 
-    /// Returns the error that ends a stream of Observe or of the Health service: when the proxy stops or, if the caller requires a leader,
-    /// when the store is cut off. A stream of lease renewals does not end when the leader is lost, because its renewals may still succeed.
+    /// Waits until a stream of Observe or of the Health service must end, and returns the error to end it with. The stream ends when the
+    /// proxy stops. If the caller requires a leader, the stream also ends when the store is cut off. A stream of lease renewals does not
+    /// end when the leader is lost, because its renewals may still succeed.
     async fn stream_end(self: Arc<Self>, requires_leader: bool) -> Error {
         let leaderless = async {
             while !self.client.are_watches_cut_off() {

@@ -22,8 +22,8 @@ const META_QUOTA: &[u8] = b"alarm-by-quota/";
 pub(super) struct Alarms {
     /// The type and member id of each raised alarm.
     raised: BTreeSet<(i32, u64)>,
-    /// Members whose NOSPACE alarm was raised by the space quota, with the bytes in use at the time; the usage is not stored on disk, so it
-    /// is `None` if the alarm was loaded from there.
+    /// Members whose NOSPACE alarm was raised by the space quota, with the bytes in use at the time. The usage is not stored on disk, so it
+    /// is `None` for an alarm that was loaded from disk.
     by_quota: BTreeMap<u64, Option<u64>>,
 }
 

@@ -7,8 +7,9 @@
 //! - The member sends heartbeats and starts elections (`member::heartbeat`, `member::election`), because its timeouts vary and a member
 //!   with a problem, such as a stalled disk, must stand last.
 //! - During its *leader lease*, openraft refuses all candidates. The lease is set to an hour, because a leader refuses writes once its
-//!   lease has expired. But a voter that has lost its connection to the leader must vote at once. So it ends the lease with a transfer
-//!   notice that names no transferee (`Election::end_lease`), which is the only way that openraft offers. No read relies on the lease.
+//!   lease has expired. But a voter that has lost its connection to the leader must vote at once. So that voter ends the lease with a
+//!   transfer notice that names no transferee (`Election::end_lease`). openraft offers no other way to end a lease. No read relies on the
+//!   lease.
 //! - A transfer's vote request overrides the voter's lease, whichever leader authorized it. The wire format has only a flag for a transfer,
 //!   and does not name that leader.
 //! - `pre_vote` asks again instead of returning a refusal, because voters notice the loss of a leader at different times. If a voter is
@@ -16,8 +17,8 @@
 //!   (`rpc::vote`).
 //! - openraft drops a round of pre-votes when it accepts an append. A follower that hears a leader but cannot call it then counts the
 //!   grants itself (`Election::pre_vote`).
-//! - A leader steps down by voting for no member in the next term (`Election::step_down`). openraft can be told to step down only when it
-//!   is removed: it keeps leading without a quorum, and ends a failed transfer only by its election timer.
+//! - A leader steps down by voting for no member in the next term (`Election::step_down`). openraft has no call for this, except for a
+//!   leader that is removed. By itself, openraft keeps leading without a quorum, and ends a failed transfer only by its election timer.
 //!
 //! # Replication
 //! - RPCs ignore `RPCOption::soft_ttl`. A call fails when it makes no progress, so that a large append can cross a slow link.
@@ -25,8 +26,8 @@
 //!   tell a follower which entries it has lost (`MemberClient::append`).
 //! - A follower passes openraft empty appends in the leader's name, when a reply or a snapshot from the leader shows that an entry is
 //!   committed (`MemberContext::commit_and_apply`, `SnapshotReceiver::replace_state`). The leader's own notice may come later.
-//! - An append in flight is reported as failed if the follower lags beyond the retained log. openraft never purges entries that it is
-//!   replicating, and has no other way to give up (`Network::abandon_entries`).
+//! - If a follower lags beyond the retained log, the append in flight is reported as failed (`Network::abandon_entries`). openraft never
+//!   purges entries that it is replicating, and only a failure makes it give them up.
 //! - A follower's log may revert, because a data directory may be replaced with an older copy. The member then votes as if it still had
 //!   the entries (`member::lost_entries`).
 //!

@@ -2,8 +2,8 @@
 //! Recovery compares summaries to find out which writes it would lose.
 //!
 //! # Invariants
-//! - The last write is an upper bound. Entries that cannot be examined count as writes, and so do those that are not known to be committed,
-//!   because a leader may have acknowledged them.
+//! - The last write is an upper bound. An entry that cannot be examined counts as a write. So does an entry that is not known to be
+//!   committed, because a leader may have acknowledged it.
 //!
 //! # Caveats
 //! - A state that is still at its cluster's first revision counts as having no write. That misses changes to users, which create no

@@ -76,8 +76,9 @@ impl NetStreamAppend<TypeConfig> for MemberClient {
                 self.link.wait_until_connected(method.lane()).await;
             }
             let route = self.link.connect(method.lane()).await.map_err(|status| unreachable(self.id(), &status))?;
-            // `coalesce` delays the empty appends that only announce a commit. Do that only on peer streams (`keeps_order`): a follower
-            // with streams also learns of commits from the replies to its forwarded requests, but releases without streams do not.
+            // `coalesce` delays the empty appends that only announce a commit. Use it only on peer streams (`keeps_order`). A follower with
+            // streams also learns of commits from the replies to its forwarded requests, so the delay is harmless. A follower of a release
+            // without streams does not learn of commits that way.
             let requests = if route.keeps_order() { coalesce(requests).left_stream() } else { requests.right_stream() };
             Ok(pipeline(requests, route.keeps_order(), move |request| self.append(&route, method, request)).boxed())
         })
@@ -186,9 +187,9 @@ impl MemberClient {
             let entry = result.as_ref().ok().copied().flatten();
             client.network.record_reply(id, Acknowledged { term, replied: Instant::now(), entry });
 
-            // A conflict at or before an entry that the member has acknowledged means that it has lost that entry, for example because its
-            // disk was rolled back. The member must be told, so that it votes as if it still had the entry. It already knows if this
-            // request was a heartbeat that named that very entry.
+            // The member may report a conflict at or before an entry that it has acknowledged. It has then lost that entry, for example
+            // because its disk was rolled back. The member must be told, so that it votes as if it still had the entry. There is no need to
+            // tell it if this request was a heartbeat that named that very entry.
             let is_unreported = |acked: &LogId| Some(*acked) > previous || (Some(*acked) == previous && method == Method::Append);
             if result.is_err()
                 && let Some(lost) = client.network.acknowledged(id, term).and_then(|known| known.entry).filter(is_unreported)

@@ -11,8 +11,8 @@
 //! ```
 //!
 //! In the diagram, `r900` is revision 900, and "force" is `--force-new-cluster`. The id is a random number. A [member](crate::member)
-//! *names* the timeline by committing that id through the log. This happens only when the id is first needed, so that members which are
-//! restored separately need not agree on one.
+//! *names* the timeline by committing that id through the log. The timeline is named only when its id is first needed. So members that are
+//! restored separately need not agree on an id.
 //!
 //! A timeline also records:
 //!

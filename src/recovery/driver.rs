@@ -139,8 +139,9 @@ fn is_transient(err: &Error) -> bool {
 /// Waits until the cluster serves, and has either completed its work or stopped making progress.
 ///
 /// # Errors
-/// `Failed` if the cluster has found writes that the plan did not cover; `OutcomeUnknown` if the cluster does not appear; any error of the
-/// transport.
+/// - `Failed` if the cluster has found writes that the plan did not cover.
+/// - `OutcomeUnknown` if the cluster does not appear.
+/// - Any error of the transport.
 pub(crate) async fn follow<T: Transport>(transport: &mut T) -> Result<Progress> {
     let mut stall = StallTimer::start(T::STALL_TIMEOUT);
     let mut last_without_divergence = Instant::now();

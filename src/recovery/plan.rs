@@ -290,8 +290,8 @@ fn sides(candidates: &[Candidate]) -> Vec<Side> {
 
     // A server that has joined a successor may have set aside writes that the successor lacks. If the cluster's health warns of that loss,
     // the source has `is_reported` set. Make such a source a side, so that the operator can either accept the loss by keeping the serving
-    // side, or choose those writes instead. Do so only if the serving side is the only other one, so that these writes never delay a
-    // rebuild.
+    // side, or choose those writes instead. These writes must never delay a rebuild. So add the side only if there is exactly one side so
+    // far, and that side is serving.
     if let [only] = heads[..]
         && only.is_serving
     {

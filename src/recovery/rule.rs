@@ -33,8 +33,9 @@
 //! # Invariants
 //! - Terms and indexes are compared only within one timeline.
 //! - The two sides' verdicts fit together: at most one joins the other, and at most one keeps taking writes.
-//! - A cluster with a quorum stops only for another quorum, or for a successor that has writes. The exception is a cluster that was
-//!   bootstrapped empty, and in which a majority of the servers has no write: it must not serve an empty store in place of the real data.
+//! - A cluster with a quorum stops only for another quorum, or for a successor that has writes. There is one exception: the cluster was
+//!   bootstrapped empty, and a majority of its servers has no write. Such a cluster must not serve an empty store in place of the real
+//!   data.
 
 use crate::proto::internal::Fork;
 use crate::proto::internal::fork::Consent;
@@ -130,8 +131,10 @@ fn meet_successor(own: &LogSummary, successor: &LogSummary) -> Verdict {
 /// The verdict when two clusters belong to one deployment but neither claims the other, for example after two independent recoveries.
 fn meet_without_claim(own: &LogSummary, other: &LogSummary, meeting: Meeting) -> Verdict {
     let lacks_writes = loss(own, other) == Loss::Unaccepted;
-    // Wait in two cases. A server without entries does not know its cluster's writes yet. And a new cluster that has never had a leader may
-    // still dissolve by itself, so it needs no verdict unless it lacks writes of the other.
+    // Give no verdict yet in two cases:
+    // - This server has no entries, so it does not know its cluster's writes yet.
+    // - This cluster has never had a leader, so it may still dissolve by itself. It does get a verdict if it lacks writes of the other
+    //   cluster.
     if own.end.is_none() || (!lacks_writes && !own.has_served()) {
         return Verdict::Apart;
     }
@@ -173,8 +176,9 @@ pub(crate) fn successor_in_store<'a>(own: &LogSummary, ends: &'a [LogSummary]) -
         return None;
     }
 
-    // A successor counts only if it has a write that this cluster lacks, so ask what would be lost if this cluster took the successor's
-    // place. Treat this server's log as endless for that: if it lags, it gets the rest of its own timeline from its peers.
+    // A successor counts only if it has a write that this cluster lacks. To find out, ask what would be lost if this cluster took the
+    // successor's place. In that comparison, treat this server's log as endless: a server that lags will get the rest of its own timeline
+    // from its peers.
     let whole = LogSummary { end: Some(LogEnd { term: u64::MAX, index: u64::MAX }), ..own.clone() };
     let is_successor = |end: &&LogSummary| succeeds(end, own) && forks_from(end, own).any(Fork::is_claim);
     ends.iter().filter(is_successor).find(|end| loss(&whole, end) != Loss::None)
@@ -232,8 +236,9 @@ pub(crate) fn is_chosen_over(keeper: &LogSummary, other: &LogSummary) -> bool {
     succeeds(keeper, other) && forks_from(keeper, other).any(|fork| fork.consent() == Consent::All)
 }
 
-/// Whether an operator has yet to acknowledge the loss of the writes in `suffix`, the data that a server left behind when it joined a
-/// successor. False if `keeper` does not replace that server's old cluster, for example because that cluster was kept after all.
+/// Whether an operator has yet to acknowledge the loss of the writes in `suffix`. `suffix` is the data that a server left behind when it
+/// joined a successor. Returns `false` if `keeper` does not replace the cluster of `suffix`, for example because the old cluster was kept
+/// after all.
 pub(crate) fn is_suffix_unacknowledged(keeper: &LogSummary, suffix: &LogSummary) -> bool {
     // Check the fork's consent too, because `loss` sees only the readable part of a damaged suffix, which may show no loss.
     let is_left_behind = forks_from(keeper, suffix).any(|fork| fork.consent() == Consent::LostSuffix) || loss(keeper, suffix) != Loss::None;

@@ -1,9 +1,12 @@
 //! The runtime environment: randomness, the wall clock, tasks, and threads for blocking work, provided by the system or by a simulation.
 //!
-//! By default these functions forward to `rand` and tokio. With the feature `simulation`, on a thread that has called
-//! [`enter`](simulated::enter), a seed determines everything: random numbers come from a generator with that seed, blocking work runs as an
-//! ordinary task, and every task belongs to the simulated [`Process`](simulated::Process) of the member that spawned it. A process can be
-//! paused or killed between any two steps of its tasks, as by SIGSTOP or a power cut.
+//! By default these functions forward to `rand` and tokio. With the feature `simulation`, a thread can call [`enter`](simulated::enter). On
+//! that thread, a seed then determines everything:
+//! - Random numbers come from a generator with that seed.
+//! - Blocking work runs as an ordinary task.
+//! - Every task belongs to the simulated [`Process`](simulated::Process) of the member that spawned it.
+//!
+//! A process can be paused or killed between any two steps of its tasks, as by SIGSTOP or a power cut.
 //!
 //! ```text
 //! process.enter(start a member) -> its tasks, their tasks, ...     process.pause(): none of them is polled, but time advances

@@ -40,9 +40,9 @@ const POOL_ATTEMPTS: u32 = 16;
 ///
 /// The hook must return quickly. If it panics, the thread logs that and runs anyway.
 ///
-/// sled has one pool of threads for the whole process, `sled-io-N`, which does not run the hook. Its threads are started by threads that
-/// have run it, so on Linux they inherit the affinity and the priority: those of the first server in the process, unless the host has used
-/// sled before.
+/// sled has one pool of threads for the whole process, `sled-io-N`, which does not run the hook. The pool's threads are started by threads
+/// that have run the hook, so on Linux they inherit the affinity and the priority. These settings come from the first server in the
+/// process, unless the host has used sled before.
 ///
 /// ```
 /// use quorate::config::ThreadHook;
@@ -125,8 +125,9 @@ pub(crate) fn spawn_scoped<'scope, T: Send + 'scope>(
     })
 }
 
-/// Runs one-off work that needs much memory on a short-lived thread, or on this thread if none can be started. glibc reserves freed memory
-/// for the thread that used it, and hands it to the next new thread only once that thread has exited.
+/// Runs one-off work that needs much memory on a short-lived thread, or on this thread if none can be started. The thread is short-lived
+/// because glibc reserves freed memory for the thread that used it. Once that thread has exited, glibc hands the memory to the next new
+/// thread.
 pub(crate) fn run_apart<T: Send>(name: &str, work: impl Fn() -> T + Sync) -> T {
     let dispatcher = tracing::dispatcher::get_default(Clone::clone);
     let span = tracing::Span::current();
@@ -194,8 +195,8 @@ pub(crate) fn runtime(pool_name: &str, pool_threads: usize) -> io::Result<Runtim
         .on_thread_start(move || run_hook(hook.clone()))
         .build()?;
 
-    // Start the pool's first thread. Retry for a while before failing, because a failure can leak: with tokio's feature `test-util`, a job
-    // that no thread has taken keeps its runtime's descriptors open.
+    // Start the pool's first thread. Retry for a while before failing, because a failure can leak descriptors. With tokio's feature
+    // `test-util`, a job that no thread has taken keeps the runtime's descriptors open.
     let mut probe = PoolProbe::new()?;
     for _ in 1..POOL_ATTEMPTS {
         if probe.start_thread(runtime.handle()).is_ok() {

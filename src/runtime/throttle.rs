@@ -14,13 +14,14 @@
 //! other processes could then starve it.
 //!
 //! # Invariants
-//! - No pause happens while holding a lock that a request may wait for. A paused thread may hold only two kinds of lock: those that only
-//!   the writers of the storage use, and read locks whose write lock no other thread takes.
+//! - No pause happens while holding a lock that a request may wait for. A paused thread may hold only two kinds of lock:
+//!   - a lock that only the writers of the storage use;
+//!   - a read lock, if no other thread takes the matching write lock.
 //!
 //! # Measurements
-//! Without throttling, at 2000 puts/s on two cores while a million revisions were compacted, the background writer held a core for up to
-//! 6.5 ms at a time, and the log thread waited 1.3 ms (p99) for a core. Put p99 was 4.4 ms, against 0.8 ms at rest; the disk was nearly
-//! idle.
+//! The load was 2000 puts/s on two cores, while a million revisions were compacted. Without throttling, the background writer held a core
+//! for up to 6.5 ms at a time. The log thread waited 1.3 ms (p99) for a core. Put p99 was 4.4 ms, against 0.8 ms at rest; the disk was
+//! nearly idle.
 
 use std::cell::Cell;
 use std::cmp::Ordering;

@@ -318,9 +318,9 @@ fn removed(id: u64) -> Error {
     ))
 }
 
-/// The identity of an initial member with an empty directory. Asks the other initial members, to check that this member has not run before
-/// and lost its data; members that are down, as on the first start of the cluster, are ignored. If they already run with the ids of the
-/// first release, this member uses that scheme too.
+/// The identity of an initial member with an empty directory. This member may have run before and lost its data, so it checks with the
+/// other initial members. Members that are down, as on the first start of the cluster, are ignored. If the other members already run with
+/// the id scheme of the first release, this member uses that scheme too.
 ///
 /// # Errors
 /// `Config` if another member's response shows that this member has already run in the cluster.

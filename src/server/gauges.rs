@@ -13,8 +13,10 @@ use crate::util::sync::{lock, read};
 const NORMAL_SIZE_FACTOR: u64 = 3;
 const NORMAL_SIZE_MARGIN: u64 = 100 << 20;
 
-/// The database size to report in etcd's metric: the bytes in use, plus only the disk space beyond the normal size. etcd's alerts compare
-/// this size with the quota, and ask for a defragmentation if it far exceeds the bytes in use. Normal overhead must trigger neither.
+/// The database size to report in etcd's metric: the bytes in use, plus any disk space beyond the normal size for those bytes.
+///
+/// etcd's alerts use this metric in two ways. One compares it with the quota. Another asks for a defragmentation if it far exceeds the
+/// bytes in use. Normal overhead is left out, so that it triggers neither alert.
 fn etcd_total_bytes(in_use: u64, disk: u64) -> u64 {
     in_use + disk.saturating_sub(NORMAL_SIZE_FACTOR * in_use + NORMAL_SIZE_MARGIN)
 }

@@ -5,7 +5,7 @@
 //! WARN lost leader      leader="b (91bc…)" term=3 reason="the connection to it is lost" unreachable="a (8211…), b (91bc…)"
 //! ```
 //!
-//! A leader that is replaced within half an election timeout is not logged as lost, so that a handover is one line and no warning.
+//! A leader that is replaced within half an election timeout is not logged as lost. A handover thus logs one line, and no warning.
 
 use tokio::time::Instant;
 

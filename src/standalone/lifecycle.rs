@@ -4,8 +4,8 @@
 //! with other clusters, and decides whether its data may still be used. Any other member has no arbiter, and runs its server once.
 //!
 //! The *listed* members are those in `initial-cluster`, and a *survey* asks each of them for its state. A member whose data may no longer
-//! be used is *retired*: its directory is marked as removed, and the data is *set aside* in a subdirectory once the member has joined
-//! again. A *self-restore* happens with `--restore=auto`, when all members are empty and the backup store has data.
+//! be used is *retired*: its directory is marked as removed. Once the member has joined again, the old data is *set aside* in a
+//! subdirectory. A *self-restore* happens with `--restore=auto`, when all members are empty and the backup store has data.
 
 use std::collections::BTreeMap;
 use std::future::{pending, ready};

@@ -1,7 +1,7 @@
 //! Leases: a key that is attached to a lease is deleted when the lease expires, unless a client renews the lease in time.
 //!
-//! The [`Lessor`] is a pure state machine. It reads no clock, does no I/O and keeps nothing on disk: callers pass `now`, the monotonic time
-//! since the server's start, and the code that applies the log stores the result of [`Lease::encode`].
+//! The [`Lessor`] is a pure state machine. It reads no clock, does no I/O and keeps nothing on disk. Callers pass `now`, the monotonic time
+//! since the server's start. The code that applies the log stores the result of [`Lease::encode`].
 //!
 //! # Replicated and local state
 //!
@@ -11,8 +11,8 @@
 //!
 //! *Local state*: when each lease expires. Only the *primary*, which is the leader, tracks expiries. It polls for
 //! [`expired`](Lessor::expired) leases and proposes their revocation; a lease is removed when that entry is applied, not before. Expiries
-//! are never replicated, so a new leader gives every lease its full TTL again (or the remaining time of its checkpoint): a lease may
-//! outlive its TTL, but never expires early.
+//! are never replicated. So a new leader gives every lease its full TTL again, or the remaining time of its checkpoint if it has one. A
+//! lease may thus outlive its TTL, but never expires early.
 //!
 //! There may be millions of leases, so no single call updates them all. A *promotion* to primary computes the deadlines of the leases in
 //! steps. A lease that is used before its step gets its deadlines at once. The deadlines of one lease are its *clock*. After an *outage*,
@@ -176,7 +176,7 @@ impl Lease {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Renewal {
     /// The lease expires `ttl` seconds from now. If `clear_checkpoint` is set, the response must wait until `set_checkpoint(id, 0)` has
-    /// been proposed and applied, because until then a new leader would count from the checkpoint and expire the lease too early.
+    /// been proposed and applied. Until then, a new leader would count from the old checkpoint, and expire the lease too early.
     Renewed { ttl: i64, clear_checkpoint: bool },
     /// The lease is past its expiry and about to be revoked. The response must wait until the revocation is applied or leadership is lost.
     /// In the first case, the response is "not found". In the second case, the lease may survive, and the request goes to the new leader.
@@ -213,8 +213,8 @@ struct Entry {
     clock: Option<Clock>,
     /// The [`Lessor::epoch`] in which `clock` was set.
     epoch: u32,
-    /// Whether a checkpoint may be in the log but not yet applied: `checkpoints_due` has returned a checkpoint for this lease since the
-    /// promotion, and no checkpoint has been applied since then.
+    /// Whether a checkpoint may be in the log but not yet applied. Set when `checkpoints_due` returns a checkpoint for this lease. Covers
+    /// only the time since the promotion, and is cleared when a checkpoint is applied.
     checkpoint_offered: bool,
     keys: BTreeSet<Bytes>,
     key_bytes: usize,
@@ -666,7 +666,8 @@ impl Lessor {
         Some(round_up(*at, CHECKPOINT_BATCH_SECONDS).saturating_add(self.postponed))
     }
 
-    /// The TTL of a lease, and its keys if `want_keys`; `None` if it does not exist, which etcd's API reports as TTL -1 and no error.
+    /// The TTL of a lease, and its keys if `want_keys` is set. Returns `None` if the lease does not exist; etcd's API reports that case as
+    /// TTL -1, not as an error.
     pub fn time_to_live(&self, id: i64, now: Duration, want_keys: bool) -> Option<TimeToLive> {
         let entry = self.leases.get(&id)?;
         let clock = match self.promotion {
@@ -698,8 +699,11 @@ impl Lessor {
 
     // Invariants, for tests. Each check scans all leases and keys.
 
-    /// Checks that on the primary each lease is in exactly one of the queues `waiting` and `revoking`, under the deadline recorded in its
-    /// entry, and is in the checkpoint queue if it has a checkpoint time. On other members all queues must be empty.
+    /// Checks the queues. On the primary:
+    /// - Each lease is in exactly one of the queues `waiting` and `revoking`, under the deadline recorded in its entry.
+    /// - A lease that has a checkpoint time is also in the checkpoint queue.
+    ///
+    /// On other members all queues must be empty.
     ///
     /// # Errors
     /// A description of the first violation.

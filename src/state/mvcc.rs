@@ -11,11 +11,11 @@
 //! them on to leases and watches.
 //!
 //! # Concurrency
-//! One thread at a time writes, through [`Store::begin`]; the writer holds the state lock for one request and publishes the new revision at
-//! the end, so that no reader ever sees half a transaction. A [long write](long_write), which visits or changes many keys, is the
-//! exception: it releases the lock between its steps. Readers still see none of its writes, because they read at an earlier revision. Any
-//! thread may read. Reads of more than a few keys work in steps and release the lock in between; a [`Pin`] prevents compaction from
-//! removing the revision that they read.
+//! One thread at a time writes, through [`Store::begin`]. The writer holds the state lock for one request, and publishes the new revision
+//! at the end. So no reader ever sees half a transaction. A [long write](long_write), which visits or changes many keys, is the exception:
+//! it releases the lock between its steps. Readers still see none of its writes, because they read at an earlier revision. Any thread may
+//! read. Reads of more than a few keys work in steps and release the lock in between; a [`Pin`] prevents compaction from removing the
+//! revision that they read.
 //!
 //! Every put passes through the writer's thread, so its cost matters most. That is why the index is behind a plain lock: with a million
 //! keys on two cores, it takes 0.5 us of CPU for a put, and 69 MiB. The alternatives cost more. Two alternating copies (`left-right`) take
@@ -616,8 +616,8 @@ impl Store {
                 }
 
                 // Hash up to the requested revision even if a pin stops the pass earlier, because pins are local and other members compare
-                // this hash with their own. A compaction that was requested before the last start (`restored`) is not hashed, because it
-                // may already have removed some of the records that its hash covers.
+                // this hash with their own. Do not hash a compaction that was requested before the last start (`restored`). That compaction
+                // may already have removed some of the records that the hash would cover.
                 let needs_hash = wanted > compaction.hashed.max(self.restored).max(0);
                 let hash = needs_hash.then(|| HashScan::of_compaction(wanted, compaction.done.max(self.restored)));
                 compaction.hashed = wanted;

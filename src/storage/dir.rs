@@ -113,9 +113,12 @@ impl DataDir {
     /// Creates the directory if it is missing, and locks it.
     ///
     /// # Errors
-    /// `Locked` when another server uses the directory; `Format` when it was written by another program or a newer release; `Corrupt` when
-    /// `identity` is damaged; `Removed` when the member was removed from its cluster; `Config` when the member's log is not in `wal_dir`;
-    /// `Io`.
+    /// - `Locked` when another server uses the directory.
+    /// - `Format` when the directory was written by another program or a newer release.
+    /// - `Corrupt` when `identity` is damaged.
+    /// - `Removed` when the member was removed from its cluster.
+    /// - `Config` when the member's log is not in `wal_dir`.
+    /// - `Io`.
     pub fn open(dir: &Path, wal_dir: Option<&Path>) -> Result<DataDir> {
         super::kind::refuse_node(dir, "start it with `quorate embed`, with KV_DATA_DIR and the node's other variables")?;
         // The host may change its working directory later.

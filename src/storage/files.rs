@@ -99,8 +99,8 @@ pub(super) fn share_dir(dir: &Path) -> Result<DirLock> {
     lock(File::open(dir).map_err(|err| Error::io("lock", dir, err))?, FlockOperation::NonBlockingLockShared, dir, dir)
 }
 
-/// Takes a shared lock on a directory's `LOCK` file, which excludes [`lock_dir`]. Needs no write access, so it works on a read-only disk
-/// and on NFS, which grants an exclusive lock only to a writer. Returns `None` if the directory has never been locked.
+/// Takes a shared lock on a directory's `LOCK` file, which excludes [`lock_dir`]. A shared lock needs no write access, so it works on a
+/// read-only disk. An exclusive lock would need write access on NFS. Returns `None` if the directory has never been locked.
 ///
 /// # Errors
 /// `Locked`, `Io`.

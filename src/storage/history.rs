@@ -12,18 +12,19 @@
 //! - *Meta values* are small named values stored alongside the records: callers keep leases, alarms and the membership in them
 //!   ([`put_meta`](History::put_meta)).
 //! - [`write_out`](History::write_out), on the background writer's thread, packs all committed records into blocks. It then builds *one
-//!   atomic batch* that holds these blocks, the bitmaps of dead records, the meta values, the manifest and the argument of `commit`, which
-//!   identifies the last applied log entry. The stored state is therefore always the state after a whole number of log entries.
+//!   atomic batch* that holds these blocks, the bitmaps of dead records, the meta values and the manifest. The batch also holds the
+//!   argument of `commit`, which identifies the last applied log entry. The stored state is therefore always the state after a whole number
+//!   of log entries.
 //! - The *manifest* is the stored value that describes all others: the batch's sequence number, counts, and a digest of their checksums.
 //! - The batch is **published first and applied second**: the batch joins the list of unsynced batches, its blocks are added to the block
 //!   map, and its records leave the tail. Only then is the batch applied to the backend. Memory is therefore always ahead of the backend by
 //!   the unsynced batches. If the backend fails, or has lost its last batches after a `reopen`, the unsynced batches are reapplied in
 //!   order, starting after the sequence number in the backend's manifest. Readers are not affected.
 //! - A record that a compaction removes is dead ([`mark_dead`](History::mark_dead)). If it is in the tail, it is never written; if it is in
-//!   a block, the block's bitmap is updated. Marking needs no log entry, so a compaction completes even on an idle store: marks made
-//!   between two entries are written with the next batch, which repeats the argument of the last `commit`. A crash may undo the marks; the
-//!   caller marks the records again after a restart. A block without live records is deleted immediately. A block that is less than half
-//!   live is rewritten, together with small neighbours, by [`collect`](History::collect).
+//!   a block, the block's bitmap is updated. Marking needs no log entry, so a compaction completes even on an idle store. Marks made
+//!   between two entries are written with the next batch. That batch repeats the argument of the last `commit`. A crash may undo the marks;
+//!   the caller marks the records again after a restart. A block without live records is deleted immediately. A block that is less than
+//!   half live is rewritten, together with small neighbours, by [`collect`](History::collect).
 //!
 //! # Block fill and write amplification
 //! A batch of a few records creates a small block; the last block is not rewritten for each batch. The trailing small blocks are repacked
@@ -34,10 +35,14 @@
 //!
 //! # Measurements
 //! 1M records of 300 bytes; CPU time of the calling thread on a busy 2-core machine (`tests/measure.rs`). Where two figures are given, the
-//! first is for the in-memory backend and the second for sled. Append and commit: 0.04 us. `write_out`: 0.5 and 1.3 us per record, at 4000
-//! records per call. A cached `get`: 0.1 us if its block is in the CPU cache, otherwise about 1 us. A cache miss: 4 and 75 us (sled reads a
-//! whole page on each miss, so neighbours are prefetched when they are likely to be needed: in sequential reads, or while the cache has
-//! room). `open`: 0.3 and 0.6 s. Write amplification at 1, 16, 100 and 4000 records per `write_out`: 2.5, 2.1, 1.25, 1.07.
+//! first is for the in-memory backend and the second for sled.
+//! - Append and commit: 0.04 us.
+//! - `write_out`: 0.5 and 1.3 us per record, at 4000 records per call.
+//! - A cached `get`: 0.1 us if its block is in the CPU cache, otherwise about 1 us.
+//! - A cache miss: 4 and 75 us. sled reads a whole page on each miss. So neighbours are prefetched when they are likely to be needed: in
+//!   sequential reads, or while the cache has room.
+//! - `open`: 0.3 and 0.6 s.
+//! - Write amplification at 1, 16, 100 and 4000 records per `write_out`: 2.5, 2.1, 1.25, 1.07.
 //!
 //! # Example
 //! ```text

@@ -12,9 +12,9 @@
 //! ```
 //!
 //! sled holds every key, and makes batches atomic. For each key, its *entry* is either the value itself or a *pointer* into a value file.
-//! The *ledger* tracks which parts of the value files are live; the rest is *waste*. `sled/generation.rs` has the workarounds that make it
-//! reliable, and `sled/commit.rs` writes batches and frees the space of dead values. sled cannot shrink, so a *rewrite* (`sled/rewrite.rs`)
-//! copies the live entries to a new database, the next *generation*.
+//! The *ledger* tracks which parts of the value files are live; the rest is *waste*. `sled/generation.rs` has the workarounds that make
+//! sled reliable, and `sled/commit.rs` writes batches and frees the space of dead values. sled cannot shrink, so a *rewrite*
+//! (`sled/rewrite.rs`) copies the live entries to a new database, the next *generation*.
 //!
 //! # Replacements
 //! A member that receives a snapshot builds the new state in a separate store, a [replacement](Backend::create_replacement) in the same
@@ -31,11 +31,11 @@
 //! milliseconds at most. Reopening and removing old files happen outside the `RwLock`. Background work may pause to yield the CPU while it
 //! holds `changing` and the read lock. Reads continue meanwhile, because only the holder of `changing` ever waits for the write lock.
 //!
-//! A reader holds the read lock from finding a pointer until it has read the value, so a value's space can be freed as soon as the batch
-//! that removes its pointer has been applied.
+//! A reader holds the read lock from finding a pointer until it has read the value. So once a batch has removed a pointer, no reader still
+//! uses that pointer, and the value's space can be freed.
 //!
 //! # Measurements
-//! sled's segments of 2 MiB were faster than those of 512 KiB, which also caused blob files, and those of 8 MiB. sled's `mode` has no
+//! sled was faster with segments of 2 MiB than with 512 KiB or 8 MiB. Segments of 512 KiB also caused blob files. sled's `mode` has no
 //! effect, as 0.34.7 never reads it. `sled/tests/measure.rs` prints the speed and size of this backend.
 //!
 //! # Caveats

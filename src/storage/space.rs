@@ -43,8 +43,8 @@ impl Space {
     };
 }
 
-/// The waste to tolerate before reclaiming it. The limit is half of the free space, but at least a sixteenth of the live bytes and at most
-/// half of them, each plus a fixed allowance. (`scaled` shrinks the allowances in simulations only.)
+/// The waste to tolerate before reclaiming it. The limit is half of the free space, clamped to between a sixteenth and a half of the live
+/// bytes. A fixed allowance is added to each of the two bounds. (`scaled` shrinks the allowances in simulations only.)
 pub(super) fn waste_max(live_bytes: u64, free_bytes: u64) -> u64 {
     (free_bytes / 2).clamp(live_bytes / 16 + scaled(WASTE_BYTES_MIN), live_bytes / 2 + scaled(WASTE_BYTES))
 }

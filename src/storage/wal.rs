@@ -14,13 +14,14 @@
 //! A segment is 64 MiB. A new log begins with segments of 1, 4 and 16 MiB, so that a small store stays small. Segments are also smaller
 //! on a disk without space for two full ones. Without `fsync`, no space is reserved.
 //!
-//! After a short idle period, a *mark* is written after the last frame, without a sync of its own: it records that the frame is durable,
-//! and holds the newest committed log id. The next frame overwrites the mark. The mark distinguishes a damaged last frame, which was
-//! acknowledged, from a torn write. Frames and records are described in `wal/frame.rs`.
+//! After a short idle period, a *mark* is written after the last frame, without a sync of its own. The mark records that the frame is
+//! durable, and holds the newest committed log id. The next frame overwrites the mark. The mark distinguishes a damaged last frame, which
+//! was acknowledged, from a torn write. Frames and records are described in `wal/frame.rs`.
 //!
 //! There are two threads. `quorate-log` writes, syncs and runs the callbacks. `quorate-log-space` recycles or removes purged segments, and
-//! prepares the next segment: it reserves the space and fills it with zeros, so that a sync need not update the file system's metadata.
-//! Appending waits neither for the disk nor for the threads. A purged segment that is kept for reuse is called a *spare*.
+//! prepares the next segment. Preparing reserves the segment's space and fills it with zeros, so that a sync need not update the file
+//! system's metadata. Appending waits neither for the disk nor for the threads. A purged segment that is kept for reuse is called a
+//! *spare*.
 //!
 //! # Invariants
 //! - A callback gets `Ok` only after the sync of the frame that holds its records, and of all earlier frames.
@@ -34,7 +35,7 @@
 //!   checksum. So neither the former content of a recycled file, nor a value chosen by a client, nor the rest of a torn write can be
 //!   mistaken for a frame.
 //! - A full disk is not fatal. It is first detected while the *next* segment is prepared ([`Wal::space_low`]), at least three quarters of a
-//!   segment in advance. If the current segment fills up too, calls fail with the error from that preparation, and change nothing; the last
+//!   segment in advance. If the current segment fills up too, calls fail with the error from that preparation, and change nothing. The last
 //!   few KiB of each segment are reserved for votes, truncations and purges. The log recovers automatically when space becomes available or
 //!   a purge frees a segment. On a copy-on-write file system, where zeros reserve nothing, a frame that finds the disk full is written
 //!   again until it fits.
@@ -61,9 +62,9 @@
 //! ```
 //!
 //! # Caveats
-//! - A double fault can lose an acknowledged frame. If a crash happens before the frame's mark is durable *and* exactly that frame is
-//!   damaged, the frame looks like a torn write. (Under steady load, the next frame serves as the mark.) The frame is then removed, unless
-//!   the caller detects the loss ([`Wal::read`]). One fault alone never loses an acknowledged entry.
+//! - A double fault can lose an acknowledged frame. The first fault is a crash before the frame's mark is durable. (Under steady load, the
+//!   next frame serves as the mark.) The second fault is damage to exactly that frame. Together they make the frame look like a torn write.
+//!   The frame is then removed, unless the caller detects the loss ([`Wal::read`]). One fault alone never loses an acknowledged entry.
 //! - The disk must write sectors of 512 bytes atomically, and keep them once a sync has returned.
 //! - Missing files at the end of the log are not detected. The log has no lock of its own; the caller's lock excludes other servers.
 //! - [`Wal::entries`] reads older entries from files, and may block on disk I/O.
@@ -326,8 +327,10 @@ impl Wal {
     /// on the data directory.
     ///
     /// # Errors
-    /// [`Error::Config`] for a segment size out of range, [`Error::Io`], [`Error::Format`] for another release's files, and
-    /// [`Error::Corrupt`] if a file is damaged, except for a torn write; then nothing has been changed.
+    /// - [`Error::Config`] for a segment size out of range.
+    /// - [`Error::Io`].
+    /// - [`Error::Format`] for another release's files.
+    /// - [`Error::Corrupt`] if a file is damaged. Nothing has been changed in that case. A torn write does not count as damage.
     pub fn open(dir: impl AsRef<Path>, options: WalOptions) -> Result<(Wal, Recovered)> {
         let (wal, recovered) = Self::read(dir, options)?;
         wal.accept()?;
@@ -335,8 +338,8 @@ impl Wal {
     }
 
     /// Reads the log in `dir` like [`open`](Self::open), but does not modify it. Until [`accept`](Self::accept) is called, writes fail with
-    /// [`Error::Failed`]. This lets the caller check the log against other data first: an apparent torn write, which opening removes, may
-    /// really be a damaged frame, with entries that other members still hold.
+    /// [`Error::Failed`]. This lets the caller check the log against other data first. Opening removes what looks like a torn write. But
+    /// those bytes may really be a damaged frame, with entries that other members still hold.
     ///
     /// # Errors
     /// As [`open`](Self::open).
@@ -427,9 +430,12 @@ impl Wal {
     /// durable.
     ///
     /// # Errors
-    /// The log's fatal error; [`Error::Stopped`] after `close`; [`Error::Failed`] for entries that do not follow the last entry;
-    /// [`ApplyError::RequestTooLarge`] beyond [`MAX_ENTRY_BYTES`], [`ApplyError::TooManyRequests`] beyond [`MAX_QUEUED_BYTES`], and an
-    /// [`Error::Io`] with `is_disk_full()` if both the disk and the current segment are full.
+    /// - The log's fatal error.
+    /// - [`Error::Stopped`] after `close`.
+    /// - [`Error::Failed`] for entries that do not follow the last entry.
+    /// - [`ApplyError::RequestTooLarge`] beyond [`MAX_ENTRY_BYTES`].
+    /// - [`ApplyError::TooManyRequests`] beyond [`MAX_QUEUED_BYTES`].
+    /// - An [`Error::Io`] with `is_disk_full()` if both the disk and the current segment are full.
     pub fn append(&self, entries: Vec<LogEntry>, done: WriteCallback) -> Result<()> {
         #[cfg(feature = "simulation")]
         if crate::runtime::environment::has_fault(crate::runtime::environment::Fault::EarlyAcknowledgement) {

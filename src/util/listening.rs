@@ -1,7 +1,7 @@
 //! A listening socket that releases its port as soon as it is dropped, if the system allows that.
 //!
-//! Closing the descriptor is not enough. While the host process spawns a child, the child briefly holds a copy of every descriptor, so the
-//! socket would keep listening, and a restart on the same port would fail.
+//! Closing the descriptor is not enough. While the host process spawns a child, the child briefly holds a copy of every descriptor. The
+//! child's copy would keep the socket listening, and a restart on the same port would fail.
 
 use std::ops::Deref;
 use std::os::fd::AsFd;

@@ -1,5 +1,11 @@
-//! Decides whether commands that need space, such as puts, may enter a log. A member with a full disk has a *reserve* of space left, which
-//! it must keep for the commands that free space: deletes and compactions.
+//! Decides whether commands that need space may enter a log. *Puts* stands for all such commands here: see [`needs_space`].
+//!
+//! A member with a full disk still has a *reserve* of space. It needs the reserve for the commands that free space: deletes and
+//! compactions. Puts would use the reserve up, so a full follower refuses them when it can.
+//!
+//! But a follower cannot skip an entry. Once it refuses a put, it cannot store any later entry either, not even a delete. If the cluster
+//! needed that follower for a quorum, the delete would never commit, and the disk would stay full. So a full follower may refuse puts only
+//! if the other voters can commit without it:
 //!
 //! ```text
 //! a quorum has room      the leader proposes puts; a full follower refuses them, and falls behind
@@ -7,8 +13,11 @@
 //! ```
 //!
 //! # Invariants
-//! - A follower never refuses entries for the sake of its reserve while the cluster needs it to commit. A delete that frees space may
-//!   follow them in the log.
+//! - While the cluster needs a follower to commit, that follower never refuses entries to save its reserve.
+//!
+//! # Caveats
+//! - A follower that may refuse puts still accepts the first 1 MiB of them after its disk has filled up. When all disks fill up at once, a
+//!   compaction follows the last few puts in the log, and must reach the follower. See `RaftService::protect_reserve`.
 
 use openraft::async_runtime::watch::WatchReceiver;
 
@@ -48,8 +57,10 @@ fn takes_puts(condition: &Condition) -> bool {
 }
 
 impl Fitness {
-    /// Whether full disks prevent puts: the connected voters are a quorum, but those that can take puts are not, and some voter's disk is
-    /// full.
+    /// Whether full disks prevent puts. That is so if all of these hold:
+    /// - The connected voters are a quorum.
+    /// - The voters that can take puts are not a quorum.
+    /// - Some voter's disk is full.
     pub fn is_quorum_full(&self) -> bool {
         let is_quorum_connected = || self.is_quorum_with(true, |_| true);
         let has_quorum_with_room = self.is_quorum_with(!self.is_disk_full(), takes_puts);
@@ -62,13 +73,15 @@ impl Fitness {
         self.is_disk_full() || stored.voter_ids().any(|id| self.condition_of(id).as_ref().is_some_and(is_full))
     }
 
-    /// Whether this member may refuse entries that need space, because the other voters can commit without it. `are_committed` says that
-    /// those entries are already committed.
+    /// Whether this member, a follower with a full disk, may refuse an entry with puts. It may if the other voters form a quorum without
+    /// it. `are_committed` says that the puts are already committed, and decides which voters count:
+    /// - If the puts are not committed, a quorum still has to store them. Only voters that can take puts count.
+    /// - If the puts are committed, a quorum is needed only for the deletes and compactions that follow. A full voter can store those in
+    ///   its reserve, so it counts too.
     pub(in crate::member) fn may_refuse_puts(&self, are_committed: bool) -> bool {
         let counts_self = false;
         self.is_quorum_with(counts_self, |condition| match condition.problem() {
-            // If the puts are already committed, only the deletes and compactions that follow them need a quorum. Another full voter can
-            // help with those, unless it lags because it has refused the puts too.
+            // A full voter that lags does not count. It may have refused the same puts, and then cannot store the later entries.
             Problem::DiskFull => are_committed && !condition.is_lagging,
             _ => takes_puts(condition),
         })

@@ -85,9 +85,9 @@ impl ClusterMembership {
 
         let known = lock(&self.ctx.machine.members);
         let members = members.into_iter().map(|(id, MemberInfo { member, votes, published })| {
-            // A process without data refuses to join as a member that is listed as voting, because that member may have run before and lost
-            // its data. But a member that was added as a voter (`voter_to_be`) may be a Raft voter even before its first start. So that it
-            // can join, it is listed as voting only once it has published itself.
+            // A member that is listed as voting may have run before and lost its data. So a process without data refuses to join as that
+            // member. But a member that was added as a voter (`voter_to_be`) may be a Raft voter even before its first start, and must be
+            // able to join. Such a member is therefore listed as voting only once it has published itself.
             let votes = votes && (published || !member.voter_to_be);
             let name = known.attributes(id).map_or(member.name, |attributes| attributes.name.clone());
             ListedMember { id, name, peer_urls: member.peer_urls, published, votes }

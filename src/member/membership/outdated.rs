@@ -1,7 +1,9 @@
-//! Detects a member whose machine was rolled back to a time when it was the only voter, although the cluster has gained other voters since.
+//! Detects a member that wrongly believes that it is the only voter. This happens if the cluster grows from one voter to several, and the
+//! first member's machine is then rolled back to a time before the growth.
 //!
-//! A rolled-back member that has other voters in its log cannot be elected without them, and catches up from them. A sole voter would elect
-//! itself, and start a second history. So it must be stopped before Raft runs, on evidence from outside its log: see [`OtherVotersAt`].
+//! If a rolled-back member's log lists other voters, the member cannot be elected without them, and catches up from them. A sole voter
+//! would elect itself, and start a second history. So it must be stopped before Raft runs, on evidence from outside its log: see
+//! [`OtherVotersAt`].
 //!
 //! If no such evidence arrives in time, the member must at least never follow the real cluster's leader: see [`check_leader`]. By electing
 //! itself, it may have reused a term of the history that it has lost, so that different entries in the two logs have the same term and

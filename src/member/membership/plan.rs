@@ -14,8 +14,8 @@ use crate::raft::voters::{is_only_voter, quorum};
 use crate::raft::{LogId, Membership};
 use crate::runtime::environment::{Fault, has_fault};
 
-/// The maximum number of entries that a learner may lack at its promotion, because commits may have to wait until it has them. etcd's limit
-/// of a tenth of the log applies too.
+/// The maximum number of entries that a learner may lack at its promotion. After the promotion, commits may have to wait until the new
+/// voter has those entries. As in etcd, the learner may also lack no more than a tenth of the log.
 const LAG_MAX: u64 = 1000;
 
 /// One member, as the leader sees it.

@@ -15,8 +15,8 @@
 //!
 //! There are two exceptions to waiting for the log: the replacement of a dead server, and a single server that fills a vacancy. Such a
 //! server is promoted as soon as it runs, provided that the other voters can commit without it. If the leader is lost while that server
-//! catches up, its vote can then help to elect another. If it stalls after its promotion, it is not removed, because its place would be
-//! empty: [`stalled_voters`](ClusterMembership::stalled_voters) reports it, so that it can be replaced in turn.
+//! catches up, its vote can then help to elect another. A server that stalls after its promotion is not removed, because that would leave
+//! its place empty. Instead, [`stalled_voters`](ClusterMembership::stalled_voters) reports the server, so that it can be replaced in turn.
 //!
 //! The intent is stored in the membership. A learner that was added as a voter has `voter_to_be`. A learner that was added as a server
 //! records its group in `enlisted` (0 for none), and the members it `replaces`. This record is written by the entry that adds the learners,
@@ -40,10 +40,10 @@
 //! its log does not                the old voters and the learners remain, and it starts the change again
 //! ```
 //!
-//! While the joint entry is in a member's log, that member needs a majority of both sets to be elected or to commit. So the cluster has to
-//! wait for the failed leader to return if that was its only server, or if another of its three servers is already dead. The same holds
-//! during any other change. No acknowledged write is lost. A joint membership only ever moves to its second set: added servers can be
-//! removed again only before the joint entry.
+//! While the joint entry is in a member's log, that member needs a majority of both sets to be elected or to commit. In two cases the
+//! cluster therefore has to wait for the failed leader to return: the leader was the only server, or it was one of three and a second one
+//! is already dead. The same holds during any other change. No acknowledged write is lost. A joint membership only ever moves to its second
+//! set: added servers can be removed again only before the joint entry.
 //!
 //! # Invariants
 //! - A change is validated before anything is modified. By then the leader has led for an election timeout, and has heard from all live
@@ -242,8 +242,8 @@ impl MembershipView {
             return Some(Step::Remove(format!("with {} others there would be {} voters", goal.len() - added.len(), goal.len())));
         }
 
-        // A server may vote before it has the log only if it takes no working server's place, and no commit depends on it. `has_fault` is
-        // true only in a simulation that injects this bug on purpose.
+        // A server may vote before it has the log (`may_lag`) on two conditions. It must not replace a working server. And the voters that
+        // stay must be able to commit without it. `has_fault` is true only in a simulation that injects a bug here on purpose.
         let staying: BTreeSet<u64> = voters.difference(&replaced).copied().collect();
         let replaces_dead_voters = goal.len() == voters.len() && self.count_active(&replaced) == 0;
         let fills_vacancy = replaced.is_empty() && added.len() == 1;
@@ -290,8 +290,10 @@ pub(super) struct StallTimers {
 }
 
 impl StallTimers {
-    /// Returns the servers that have made no progress for `limit`. Each item of `all` is a server's id, its progress, and whether it
-    /// counts as progressing anyway, because it is up and has the whole log.
+    /// Updates the timers, and returns the servers whose timer has reached `limit`.
+    ///
+    /// Each item of `all` is `(id, progress, is_in_sync)`. A server's timer restarts if `progress` has grown since the last call, or if
+    /// `is_in_sync` is set. Otherwise the timer keeps running. A server that is missing from `all` loses its timer.
     fn find_stalled(&mut self, now: Instant, limit: Duration, all: impl IntoIterator<Item = (u64, u64, bool)>) -> Vec<u64> {
         let gap = self.stopwatch.lap(now);
         let timers = all.into_iter().map(|(id, progress, is_in_sync)| match self.servers.get(&id) {
@@ -397,19 +399,21 @@ impl ClusterMembership {
         }
     }
 
+    /// Measures the progress of `servers`, and returns those that have made none for the promotion timeout. `servers` are either the
+    /// learners of a group, or the lagging voters that were passed to `stalled_voters`.
     fn find_stalled(&self, timers: &mut StallTimers, view: &MembershipView, servers: &[u64]) -> Vec<u64> {
         let progress = servers.iter().map(|&id| {
-            // Count the completed steps of a snapshot, not the fact that one is in flight: a transfer that has stalled is just started
-            // again.
+            // Progress is the sum of two numbers: the last log index that the server has, and the completed steps of its snapshots. A
+            // snapshot that is merely in flight is no sign of progress, because a stalled transfer is started again and again.
             let snapshot_steps = self.ctx.counters().peers.get(id).map_or(0, |peer| peer.snapshot_steps());
             let matched = view.members.get(&id).map_or(0, |member| member.matched);
             let has_log = view.is_in_sync(id) && view.is_active(id);
             if has_log && view.voters().contains(&id) {
-                // This voter has the log, so the caller has listed it as lagging because it has not applied that log. Receiving further
-                // entries is no progress then, so report a constant value, which lets its timer run.
+                // This voter has received the log, yet the caller of `stalled_voters` says that it lags. So the voter has not applied the
+                // log, and receiving more entries does not help. Report a constant progress of 0, so that its timer keeps running.
                 return (id, 0, false);
             }
-            // A learner that has the log only waits for its group, so it never counts as stalled.
+            // Here `has_log` is true only for a learner. That learner is just waiting for the rest of its group, so its timer restarts.
             (id, matched + snapshot_steps, has_log)
         });
         timers.find_stalled(Instant::now(), self.promotion_timeout(), progress)

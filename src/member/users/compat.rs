@@ -20,9 +20,12 @@ use crate::util::sync::{lock, read};
 const MEMBER_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl Users {
-    /// Before the first change, checks that all other members support users, and has every member mark its data directory so that earlier
-    /// releases reject the directory. Members that have declared support in the log need not be up. Members that have never started need
-    /// not be up either, because they would fail soon after starting if they ran an earlier release.
+    /// Runs before the first change of users. Checks that all other members support users. Also has every member mark its data directory,
+    /// so that earlier releases reject the directory.
+    ///
+    /// Two kinds of member need not be up:
+    /// - A member that has declared its support in the log.
+    /// - A member that has never started. If it starts with an earlier release, it fails soon afterwards.
     pub(super) async fn check_members(&self) -> Result<()> {
         if !read(&self.ctx.machine.auth).is_unused() {
             return Ok(());

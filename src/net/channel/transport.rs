@@ -1,5 +1,5 @@
-//! The transport for calls to a peer port: a gRPC channel or, with the feature `simulation`, a simulated connection that receives each call
-//! as the bytes and headers that would have gone over the network.
+//! The transport for calls to a peer port. It is normally a gRPC channel. With the feature `simulation`, it can be a simulated connection,
+//! which receives each call as the bytes and headers that would have gone over the network.
 
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;

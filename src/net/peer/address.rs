@@ -1,8 +1,8 @@
 //! The URLs at which a member is dialed.
 //!
 //! The URLs come from the newest membership, and each failed dial moves on to the next URL. A member may have moved while there was no
-//! leader to record its new URL, so the caller may add a *hint*: a URL that it has learnt in another way, which is tried as well. A wrong
-//! hint only wastes an occasional connection, because the handshake checks the member's id.
+//! leader to record its new URL. So the caller may add a *hint*: a URL that the caller has learnt in another way. The hint is tried along
+//! with the other URLs. A wrong hint only wastes an occasional connection, because the handshake checks the member's id.
 
 #[derive(Default)]
 pub(super) struct Addresses {

@@ -25,8 +25,8 @@ use crate::proto::stream::Failure;
 
 const HEADER_BYTES: usize = 14;
 
-/// Buffer space reserved for a read. Messages shorter than this are copied out of the buffer, so that a slice that is kept for long, such
-/// as a stored key, does not keep the whole buffer alive.
+/// Buffer space reserved for a read. Messages shorter than this are copied out of the buffer. Otherwise a long-lived slice of a message,
+/// such as a stored key, would keep the whole buffer alive.
 const READ_BYTES: usize = 32 << 10;
 
 pub(crate) mod kind {

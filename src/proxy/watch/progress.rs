@@ -14,8 +14,8 @@
 //!
 //! # Invariants
 //! - Every watch has sent all its events up to the revision of an answer.
-//! - An answer for the whole stream is at least as high as every event and progress that the stream has sent, and as the revision just
-//!   before each watch's start.
+//! - An answer for the whole stream is never below an event or a progress report that the stream has already sent. Nor is it below any
+//!   watch's start revision minus one.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -4,8 +4,8 @@
 //! the replies are yielded in the order of the requests. That needs a peer stream, which keeps the order. To a member without streams, each
 //! append is a gRPC call of its own; such calls may overtake each other, so they are sent one at a time.
 //!
-//! The second append is not sent until the first has been answered. openraft starts a new pipeline after each failure, and a member that
-//! keeps refusing, as with a full disk, would otherwise be sent a whole window each time.
+//! A pipeline sends its second append only after the first has been answered. The reason is that openraft starts a new pipeline after each
+//! failure. A member that keeps refusing, as with a full disk, would otherwise be sent a whole window each time.
 
 use std::collections::VecDeque;
 use std::task::{Poll, ready};

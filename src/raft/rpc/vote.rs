@@ -46,8 +46,9 @@ impl MemberClient {
         let mut backoff = Backoff::new(PRE_VOTE_RETRY, self.network.election_timeout / 4);
         loop {
             match self.request_vote(&rpc, true).await {
-                // The voter has already reached the proposed term, so this candidate must adopt the voter's term. openraft does that only
-                // after a refusal, but releases up to 0.1.2 grant the pre-vote even then. So always report a refusal.
+                // The voter has already reached the proposed term, so this candidate must adopt the voter's term. openraft adopts a term
+                // only from a refusal. But a voter of release 0.1.2 or earlier grants the pre-vote despite its term. So always report a
+                // refusal.
                 Ok(response) if response.vote.leader_id.term >= rpc.vote.leader_id.term => {
                     return VoteResponse { vote_granted: false, ..response };
                 }

@@ -23,9 +23,9 @@
 //! - If a server of B restarts from its old disk with writes up to entry 55, it keeps its data, and does not join C. No operator has agreed
 //!   to lose them.
 //! - D contains the data of A, B and C, but claims none of them. Their servers ignore D.
-//! - A staging cluster that restored itself from a copy of B's backup store would have the same forks as C. So C's claims are not in its
-//!   [stated family](stated_family), and the [recovery rule](crate::recovery::rule) asks for more evidence: the two clusters list each
-//!   other's servers, or the returning server's own backup store shows C.
+//! - A staging cluster that restored itself from a copy of B's backup store would have the same forks as C. So the clusters that C claims
+//!   are not in C's [stated family](stated_family). Before a returning server accepts C's claim, the [recovery rule](crate::recovery::rule)
+//!   asks for more evidence. Either the two clusters list each other's servers, or the returning server's own backup store shows C.
 //!
 //! # Invariants
 //! - The fork from an ancestor never moves. It marks the ancestor's last entry that the timeline is known to contain.
@@ -41,8 +41,9 @@ use super::PREDECESSORS_MAX;
 use crate::proto::internal::fork::Consent;
 use crate::proto::internal::{Fork, Timeline, TimelinePoint};
 
-/// The intent behind a fork. It is not stored, but derived from two fields: `consent` says which later writes of the earlier timeline an
-/// operator has agreed to lose, and `decision` is not 0 if a recovery has made the fork.
+/// The intent behind a fork. It is not stored, but derived from two fields of the fork:
+/// - `consent` says which later writes of the earlier timeline an operator has agreed to lose.
+/// - `decision` is nonzero if a recovery has made the fork.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ForkKind {
     /// The later timeline claims nothing.

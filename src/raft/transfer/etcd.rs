@@ -13,7 +13,7 @@
 //! ```
 //!
 //! Leases are written without their checkpoints (recorded remaining times). An etcd without the feature `LeaseCheckpoint` never clears a
-//! checkpoint, so each renewal would grant only that remaining time instead of the TTL.
+//! checkpoint. If a lease had one, each renewal would grant only the recorded time instead of the TTL.
 //!
 //! # Invariants
 //! - The snapshot has the same history as a snapshot [for a member](super::write): the records that the last compaction keeps.

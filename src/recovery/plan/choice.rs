@@ -1,11 +1,13 @@
-//! Works out the consequences of keeping one *side*, which is one version of the data: the action, the forks that record the decision, and
-//! the timelines that must have stopped writing to the backup store.
+//! Works out the consequences of keeping one *side*, which is one version of the data. They are:
+//! - the action to take;
+//! - the forks that record the decision;
+//! - the timelines that must have stopped writing to the backup store.
 //!
 //! A *candidate* is one copy of data that the survey of all nodes or members has found. It *covers* another if it may take that copy's
 //! place without an operator's choice. A side's *head* is the candidate that has all its writes.
 //!
-//! The kept side gets a fork from every other timeline that the survey has found or heard of, so that servers on those timelines join the
-//! kept side when they return. The fork's consent says which writes such a server may lose by joining.
+//! The kept side gets a fork from every other timeline that the survey has found or heard of. When a server on one of those timelines
+//! returns, the fork makes it join the kept side. The fork's consent says which writes such a server may lose by joining.
 //!
 //! | the other timeline | consent |
 //! |---|---|

@@ -606,8 +606,8 @@ impl AuthStore {
         }
     }
 
-    /// Checks that the caller may put a key. If the put names a lease, the caller must also be allowed to write the lease's keys, because a
-    /// user who may not revoke a lease may not attach keys to it.
+    /// Checks that the caller may put a key. If the put names a lease, the caller must also be allowed to write the lease's keys. Revoking
+    /// the lease needs that permission, and only a user who may revoke a lease may attach keys to it.
     ///
     /// # Errors
     /// As [`check_range`](Self::check_range).

@@ -1,9 +1,9 @@
 //! Responses that a member computes when it applies a command, kept for the commands that it has forwarded to the leader.
 //!
-//! Every member computes the same response, so a large one need not cross the network. Before it proposes a command whose response may be
-//! large, a member *claims* that response: it registers the command's id here, and its own apply then stores the response under that id.
-//! The other members, including the leader, discard such a response if it is large. The leader then tells the proposing member that the
-//! outcome is unknown, and that member takes the response from its claim instead.
+//! Every member computes the same response, so a large one need not cross the network. Before a member proposes a command whose response
+//! may be large, it *claims* the response by registering the command's id here. When the member later applies the command, it stores the
+//! response under that id. The other members, including the leader, discard such a response if it is large. The leader then tells the
+//! proposing member that the outcome is unknown, and that member takes the response from its claim instead.
 //!
 //! # Invariants
 //! - A response is kept only while its [`Claim`] exists, so memory use is bounded by the number of requests in flight.

@@ -3,9 +3,9 @@
 //! # What is hashed
 //! The hash is a CRC-32C over the literal string `"key"`, and then over each record up to the hashed revision, in order. Each record
 //! contributes its revision in etcd's storage encoding (main and sub as 8 bytes each, separated by `_`, and followed by `t` for a
-//! tombstone), followed by its bytes. A record at or below the last compaction is included only if a compaction at the hashed revision
-//! would also keep it, so the hash does not depend on how far the last compaction has progressed. There is one exception, as in etcd: if no
-//! key is live at the hashed revision, the hash includes all records that the last compaction keeps.
+//! tombstone), followed by its bytes. A record at or below the last compaction's revision may or may not have been removed yet. The hash
+//! must not depend on that. So such a record is included only if a compaction at the hashed revision would also keep it. There is one
+//! exception, as in etcd: if no key is live at the hashed revision, the hash includes all records that the last compaction keeps.
 //!
 //! In this example, `2 {a}` is a put of `a` at revision 2, and `+` marks a deletion:
 //!

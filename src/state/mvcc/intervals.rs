@@ -7,9 +7,9 @@
 //! ([`IntervalNode::reach`]), and to the range with the greatest end if the right subtree is left out ([`IntervalNode::lower`]).
 //!
 //! A search for a key descends along one path, to the position where the key would sort among the range starts. All ranges to the left of
-//! the path start at or before the key, so only their ends matter: the search enters a subtree only if the subtree's `reach` ends after the
-//! key, which means that the subtree contains a hit. This visits O(log n) nodes on the path and at most O(log n) more per hit; neighbouring
-//! hits share nodes.
+//! the path start at or before the key, so only their ends matter. A subtree on that side contains a hit if its `reach` ends after the key.
+//! The search enters only those subtrees. This visits O(log n) nodes on the path and at most O(log n) more per hit; neighbouring hits share
+//! nodes.
 //!
 //! The nodes are in one vector and refer to each other by index. A removal moves the last node into the gap, so there is no free list, and
 //! each element of the vector is a node of the tree.

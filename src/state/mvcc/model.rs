@@ -13,11 +13,14 @@
 //! ```
 //!
 //! # What is compared
-//! - after each step: revisions, number of keys, the whole newest state, an older state, and [`Store::check`]; that leases and keys refer
-//!   to each other; that the history holds all records that reads and watches may still need, and no unknown records;
+//! - after each step:
+//!   - revisions, number of keys, the whole newest state, an older state, and [`Store::check`];
+//!   - that leases and keys refer to each other;
+//!   - that the history holds all records that reads and watches may still need, and no unknown records;
 //! - for each request: every field of the response, or the error;
-//! - for each watch: that it receives every event once, in order, complete, with the correct previous key-value pair; and that a progress
-//!   response follows all events up to its revision.
+//! - for each watch:
+//!   - that it receives every event once, in order, complete, with the correct previous key-value pair;
+//!   - that a progress response follows all events up to its revision.
 //!
 //! # Caveats
 //! - The store and the model share the message types of requests and responses, but no code that executes a request, and the model
@@ -216,8 +219,8 @@ fn check_request(request: &Request, budget: usize) -> Result<(), ApplyError> {
     }
 }
 
-/// Returns the keys that a list of operations puts and the ranges that it deletes, or an error if two operations write the same key in a
-/// way that etcd detects. On each nesting level, etcd checks all deletes first, then the nested Txns in order, then the puts.
+/// Returns the keys that `ops` put and the ranges that they delete. Fails if two operations write the same key in a way that etcd detects.
+/// On each nesting level, etcd checks all deletes first, then the nested Txns in order, then the puts.
 #[allow(clippy::type_complexity)]
 fn written(ops: &[RequestOp]) -> Result<(BTreeSet<Bytes>, Vec<(Bytes, Bytes)>), ApplyError> {
     let mut puts = BTreeSet::new();

@@ -1,8 +1,8 @@
 //! Pins, which protect a revision from compaction while a read uses it in several steps.
 //!
-//! A read that proceeds only as fast as a client or a peer receives its data makes its pin [revocable](Pin::revocable), because it could
-//! otherwise block compactions until the disk is full. Revocation takes effect at once, without waiting for the read, and the pin then
-//! protects nothing. Such a read must therefore [validate](Pin::validate) its pin after each step.
+//! Some reads proceed only as fast as a client or a peer receives the data. A slow receiver could then block compactions until the disk is
+//! full. So these reads make their pins [revocable](Pin::revocable). Revocation takes effect at once, without waiting for the read, and the
+//! pin then protects nothing. Such a read must therefore [validate](Pin::validate) its pin after each step.
 //!
 //! A pin keeps only the records that are visible at its revision or later. A scan of the history also visits older records, and so needs
 //! [`Store::pin_history`].

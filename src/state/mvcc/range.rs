@@ -584,7 +584,8 @@ impl RangeScan {
     }
 
     /// Takes the first step on the calling thread. The outer `Ok` holds the final outcome of the Range. The outer `Err` is not a failure:
-    /// it returns the scan if more steps are needed, so that the caller can [continue](Self::resume) it on a thread that may block.
+    /// it means that more steps are needed, and hands the scan back. The caller then [continues](Self::resume) the scan on a thread that
+    /// may block.
     #[allow(clippy::result_large_err, reason = "the direct caller resumes the scan; it is never propagated")]
     pub fn start(mut self, store: &Store) -> Result<Result<RangeResult>, Self> {
         self.walking = {

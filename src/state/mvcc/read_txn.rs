@@ -1,8 +1,8 @@
 //! Read-only Txns. A short Txn runs on the calling thread, and a long Txn runs in steps on a thread that may block.
 //!
-//! [`start`] estimates the cost of a Txn under the store's shared lock. If the cost is within the *inline limits* (the work that a Range
-//! may do on the calling thread), `start` evaluates the Txn under that same lock, with the code that applies Txns from the log. Otherwise
-//! it pins the revision against compaction, and returns a [`LongTxn`].
+//! [`start`] estimates the cost of a Txn under the store's shared lock. The *inline limits* are the work that a Range may do on the calling
+//! thread. If the cost is within these limits, `start` evaluates the Txn without releasing the lock. It uses the same code that applies
+//! Txns from the log. If the cost is higher, `start` pins the revision against compaction, and returns a [`LongTxn`].
 //!
 //! # Invariants
 //! - A long Txn holds the lock for one step of [`STEP_KEYS`] keys at a time, and reads records without the lock. Moving the Txn to another

@@ -7,11 +7,12 @@
 //! is a deletion stays in the index but is not live. Inner nodes (`inner`) store the number of live entries below each child. So the number
 //! of live entries before a key is a sum along one path, and the count of a range is the difference of two such sums.
 //!
-//! Nodes are in two pools and refer to each other by index; leaves also link to their neighbours, so that an iterator steps from leaf to
-//! leaf without the inner nodes.
+//! Nodes are in two pools and refer to each other by index. Leaves also link to their neighbours, so an iterator steps from leaf to leaf
+//! without visiting the inner nodes.
 //!
-//! The overhead per entry, on top of the key's bytes and a 48-byte value, is about 15 bytes if keys are inserted in random order and 9
-//! bytes if they are inserted in ascending order. The overhead is negative where neighbours share a prefix, which is stored once per leaf.
+//! Each entry takes the key's bytes, a 48-byte value, and some overhead. The overhead is about 15 bytes if keys are inserted in random
+//! order, and 9 bytes if they are inserted in ascending order. The overhead is negative where neighbours share a prefix, which is stored
+//! once per leaf.
 //!
 //! # Example
 //!
@@ -52,7 +53,7 @@
 //!   corrupts the counts.
 //! - Keys are not contiguous in memory, so an iterator yields [`TreeKey`], which can be copied to a byte string.
 //! - The pool reuses the memory of removed nodes for new nodes, and shrinks only when the tree becomes empty.
-//! - Leaves with few entries are merged with a neighbour only if the result is at most three quarters full, so a tree that has shrunk can
+//! - A leaf with few entries is merged with a neighbour only if the result is at most three quarters full. So a tree that has shrunk can
 //!   stay at a quarter of its capacity. In that case only the fixed part of a leaf (about 8 bytes per possible entry) is wasted; the memory
 //!   of values and keys is released.
 

@@ -1,13 +1,16 @@
 //! Put, DeleteRange and Txn: their checks, in etcd's order, and their execution.
 //!
-//! A request is checked in two stages. First it is checked *on its own*, before it is proposed ([`check_put`] and its siblings), so that a
-//! request that can never succeed costs no log entry. Then it is checked *against the state*, when it is applied and before it changes
-//! anything ([`txn`] walks the branches that it will take), so that a Txn is executed completely or not at all. After these checks the
-//! writes can no longer be refused.
+//! A request is checked in two stages.
+//! 1. Before it is proposed, it is checked *on its own*, by [`check_put`] and its siblings. So a request that can never succeed costs no
+//!    log entry.
+//! 2. When it is applied, it is checked *against the state* before it changes anything: [`txn`] walks the branches that the Txn will take.
+//!    So a Txn is executed completely or not at all.
 //!
-//! The second stage also enforces two limits that etcd does not have, through a [`Budget`]: one on the *work* of a Txn (the keys that it
-//! visits and the records that it reads), and one on the size of the key-value pairs in a response. Every member must reach the same
-//! result, so these limits depend only on the request and on the replicated state.
+//! After these checks the writes can no longer be refused.
+//!
+//! The second stage also enforces two limits that etcd does not have, through a [`Budget`]. One limits the *work* of a Txn: the keys that
+//! it visits and the records that it reads. The other limits the size of the key-value pairs in a response. Every member must reach the
+//! same result, so these limits depend only on the request and on the replicated state.
 //!
 //! All writes of a Txn share one revision, and are numbered within it. In this example, `3.1` means revision 3, write number 1:
 //!
@@ -20,8 +23,9 @@
 //! ```
 //!
 //! # Caveats
-//! - etcd's overlap check lets a put and a delete write the same key in two cases, so both are part of the API: the delete has no upper
-//!   bound (`range_end` is one zero byte), or the put is in a nested Txn and the delete is in a later nested Txn.
+//! - etcd's overlap check lets a put and a delete write the same key in two cases, which are therefore part of the API:
+//!   - The delete has no upper bound (`range_end` is one zero byte).
+//!   - The put is in a nested Txn, and the delete is in a later nested Txn.
 //! - A put that follows such a delete sees the key as deleted. If the put sets `ignore_value` or `ignore_lease`, there is no old value or
 //!   lease to keep, so it fails with `key not found`.
 //! - As in etcd, the header of each operation's response holds only the revision. The header of a nested Txn's response is empty.
@@ -69,8 +73,8 @@ pub(crate) struct Tally {
 }
 
 impl Tally {
-    /// Ends a transaction of the storage layer. etcd runs every request in such a transaction, not only Txns, and counts it in `txns` only
-    /// if it had more than one operation: a Put that returns the previous pair counts, but a Txn of one Put does not.
+    /// Ends a transaction of the storage layer. etcd runs every request in such a transaction, not only Txns. A transaction is counted in
+    /// `txns` only if it had more than one operation. So a Put that returns the previous pair counts, but a Txn of one Put does not.
     pub fn end_txn(&mut self) {
         let done = self.puts + self.deletes + self.ranges;
         self.txns += u64::from(done - self.before > 1);
@@ -545,8 +549,9 @@ fn compare_one(writer: &Writer<'_>, compare: &Compare, budget: &mut Budget) -> R
     Ok(if visited == 0 { holds_for_missing_key(compare) } else { all_hold })
 }
 
-/// Whether a compare holds for one key. The key's record is read in two cases: if the compare is on the value, or if `found` is not the
-/// key's current state, so that the index lacks its metadata.
+/// Whether a compare holds for one key. The key's record is read in two cases:
+/// - The compare is on the value.
+/// - `found` is not the key's current state. The index holds the metadata of the current state only.
 pub(super) fn holds_for_key(store: &Store, compare: &Compare, found: KeyState, budget: &mut Budget) -> Result<bool> {
     let target = CompareTarget::try_from(compare.target);
     if target != Ok(CompareTarget::Value) {
@@ -649,8 +654,8 @@ fn count(writer: &Writer<'_>, ops: &[&Request], budget: &mut Budget) -> Result<u
     Ok(pairs)
 }
 
-/// Counts the keys of a range that existed at a revision, up to `limit`. Only these keys are charged as work, because the number of other
-/// keys in the index depends on the progress of this member's compaction, and the outcome must be the same on all members.
+/// Counts the keys of a range that existed at a revision, up to `limit`. Only these keys are charged as work, because the outcome must be
+/// the same on all members. The index holds other keys too, but their number depends on how far this member's compaction has got.
 fn count_range(writer: &Writer<'_>, range: &KeyRange, limit: usize, at: i64, budget: &mut Budget) -> Result<usize> {
     // A single key is not charged, because the limit on the number of operations already bounds that cost.
     let Some((start, end)) = range.span() else { return Ok(1) };

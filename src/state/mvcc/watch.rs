@@ -1,9 +1,9 @@
 //! Watches: event delivery, and catch-up for watchers that fall behind.
 //!
-//! The [`WatchHub`] knows which ranges are watched. Apply [publishes](WatchHub::publish) each commit once; the hub finds the groups of
-//! watchers whose range the commit matches and hands each watcher a pointer to one shared [`Batch`], which is encoded once and then copied
-//! into each stream. A [`Session`] is the receiving side: the watches of one client stream, polled by the task that sends to the client. A
-//! watch may ask for each event's *previous pair*: the key-value pair that the event has replaced.
+//! The [`WatchHub`] knows which ranges are watched. Apply [publishes](WatchHub::publish) each commit once. The hub finds the groups of
+//! watchers whose range the commit matches, and hands each watcher a pointer to one shared [`Batch`]. The batch is encoded once, and then
+//! copied into each stream. A [`Session`] is the receiving side: the watches of one client stream, polled by the task that sends to the
+//! client. A watch may ask for each event's *previous pair*: the key-value pair that the event has replaced.
 //!
 //! | file | purpose |
 //! |---|---|
@@ -17,11 +17,11 @@
 //! | `lookup` | finding a step's records through the index |
 //!
 //! # Two states
-//! A watch is either *synced*, and receives published events, or *behind*, and reads the history from its own `next` revision. It starts
-//! behind if its start revision is in the past, and falls behind when the session's queue is full; its queued events are then dropped,
-//! since the history has them. A slow client therefore costs the writer only the check for a full queue. The watch becomes synced again
-//! once it has read up to the last published revision, which is checked *under the hub's lock*. At that point all earlier events have been
-//! read and all later events will be queued, so there are no gaps or duplicates.
+//! A watch is either *synced*, and receives published events, or *behind*, and reads the history from its own `next` revision. A watch
+//! starts behind if its start revision is in the past. It falls behind when the session's queue is full. Its queued events are then
+//! dropped, since the history has them. A slow client therefore costs the writer only the check for a full queue. The watch becomes synced
+//! again once it has read up to the last published revision, which is checked *under the hub's lock*. At that point all earlier events have
+//! been read and all later events will be queued, so there are no gaps or duplicates.
 //!
 //! ```text
 //! publish 7 8 9 10 11        the queue holds 7 8 and is full at 9: the watch is behind, from 7 on
@@ -30,9 +30,9 @@
 //!
 //! # Snapshots
 //! When an installed snapshot replaces the store ([`WatchHub::replace`]), every watch falls behind at its current position and continues in
-//! the new history. A watch receives the same events as it otherwise would, unless the new history starts after its position, in which case
-//! the watch is canceled as after a compaction. The result of a catch-up step that read the old store stays valid, since the new history
-//! continues the old one.
+//! the new history. If the new history starts after a watch's position, the watch is canceled as after a compaction. Every other watch
+//! receives the same events as it would have without the snapshot. The result of a catch-up step that read the old store stays valid, since
+//! the new history continues the old one.
 //!
 //! # The cost of catching up
 //! Catch-up proceeds in steps. One step serves the stream's watches that are behind. The step visits each record once, matches its key
@@ -104,9 +104,9 @@ pub(crate) struct WatchLimits {
     /// a step takes 1 or 2 ms from a cold disk. A single revision that exceeds these limits gets a step of its own.
     pub catch_up_records: usize,
     pub catch_up_bytes: usize,
-    /// Maximum number of events that one step collects for all groups of watches together. Beyond this limit, or beyond `queue_bytes` of
-    /// events, only some of the matching groups finish the current revision; the other groups defer that revision, and all later
-    /// revisions, to the next step.
+    /// Maximum number of events that one step collects for all groups of watches together. Once a step exceeds this limit or `queue_bytes`
+    /// of events, only some of the matching groups finish the current revision. The other groups leave that revision and all later ones to
+    /// the next step.
     pub catch_up_events: usize,
     /// Maximum number of index entries that one step visits to find its records. A step whose ranges have more keys scans the history.
     pub lookup_entries: usize,

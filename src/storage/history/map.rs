@@ -2,9 +2,9 @@
 //! has removed it, but stays in its block until the block is rewritten.
 //!
 //! One ordered map serves both purposes: under one short read lock, a lookup finds the block's slot, which holds the block itself if it is
-//! cached. Eviction uses the second-chance algorithm. Cached blocks queue in a ring, and the block at the front is evicted unless it was
-//! used since it was last at the front, in which case it moves to the back. Recording a use costs one relaxed store and does not reorder
-//! the ring.
+//! cached. Eviction uses the second-chance algorithm. Cached blocks queue in a ring, and eviction looks at the block at the front. If that
+//! block has been used since its last turn at the front, it moves to the back. Otherwise it is evicted. Recording a use costs one relaxed
+//! store and does not reorder the ring.
 //!
 //! The cache grows on demand. Blocks that are written, or loaded at startup, fill it only up to its current limit, and each block that a
 //! reader had to fetch raises that limit. Data that is never read is thus left to the kernel's page cache.

@@ -20,7 +20,7 @@
 //!
 //! # Invariants
 //! - Revisions ascend through the whole tail.
-//! - A change set leaves the queue only after its records are in the block map, so that a reader that checks the tail and then the map
+//! - A change set leaves the queue only after its records are in the block map. A reader checks the tail first and then the map, so it
 //!   always finds the records.
 //! - `dead` holds exactly the revisions in the `dead` lists of the change sets.
 

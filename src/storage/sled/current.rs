@@ -5,7 +5,7 @@
 //! quorate-state v1 gen-0000005 crc32c=...                      sled holds all values
 //! ```
 //!
-//! A file of version 1 is upgraded to version 2 before the first value file is created, so that a release that does not know value files
+//! `CURRENT` is upgraded from version 1 to version 2 before the first value file is created. A release that does not know value files then
 //! refuses the state.
 
 use std::path::{Path, PathBuf};

@@ -5,10 +5,10 @@
 //! - **`flush()` is not an fsync**: it writes and waits with `sync_file_range`, which covers neither the device cache nor the new extents
 //!   of a grown file. [`Generation::sync`] follows it with fdatasync on `db`, through a descriptor of our own.
 //! - **sled recycles segments that it believes durable.** After a page moves to another segment, its old location may be overwritten while
-//!   the new copy is still in a cache, and a power cut then loses data from an *earlier* sync. Within a batch, sled recycles nothing that
-//!   predates the batch. The caller therefore syncs, through [`Generation::recycling_barrier`], after every batch, and again right before
-//!   the next batch, because reads also merge and write pages. sled's own flusher thread, which moves pages at any time, is disabled.
-//!   Likewise, `db` is synced before it is opened, since recovery clears the segments that it finds unused.
+//!   the new copy is still in a cache. A power cut then loses data from an *earlier* sync. Within a batch, sled recycles nothing that
+//!   predates the batch. The caller therefore syncs after every batch, through [`Generation::recycling_barrier`]. It syncs again right
+//!   before the next batch, because reads also merge and write pages. sled's own flusher thread, which moves pages at any time, is
+//!   disabled. Likewise, `db` is synced before it is opened, since recovery clears the segments that it finds unused.
 //! - **A full disk wedges sled** until it is reopened, and leaves a partial batch in memory. Space is therefore reserved (fallocate past
 //!   the end of `db`) before sled gets a batch: a batch that does not fit is refused without any change. Part of the reserve is kept for
 //!   very small batches, so that deletes still work on a full disk and free space inside the file. If sled runs out of space anyway, the
@@ -23,8 +23,9 @@
 //!   line still appears on stderr: silencing it would need a process-wide panic hook, which only the host program may set.
 //!   Catching the panic needs `panic = "unwind"`; with `panic = "abort"` a damaged store aborts the process. If one of sled's I/O threads
 //!   panics, `flush` waits forever, so flushes run on a [watched thread](super::watched).
-//! - **sled commits a batch that fails halfway as if it were complete, unless the cause is a failed write.** The generation is then marked
-//!   with a file `DAMAGED`, and never opened again.
+//! - **sled may commit half a batch.** If a batch fails halfway because a write has failed, sled drops the batch. After any other failure,
+//!   sled commits the partial batch as if it were complete. In that case the generation is marked with a file `DAMAGED`, and never opened
+//!   again.
 //! - **sled rewrites a page on every tenth change, and writes both halves on a split**, so that a value of 16 KiB is written 3.5 to 4
 //!   times. Large values are therefore kept in [value files](super::values). Releases without those wrote *placeholders*, which are empty
 //!   values, to split pages early. Placeholders are invisible to readers, and a rewrite does not copy them.
@@ -400,8 +401,8 @@ impl Generation {
         })
     }
 
-    /// Syncs all writes, including the page merges that reads cause, so that sled never reuses a page's old space while a power cut could
-    /// still lose the new copy. Without fsync this call does not wait, because sled's own ordering suffices for a process crash.
+    /// Syncs all writes, including the page merges that reads cause. Otherwise sled could reuse a page's old space while a power cut could
+    /// still lose the page's new copy. Without fsync this call does not wait, because sled's own ordering suffices for a process crash.
     pub(super) fn recycling_barrier(&self) -> Result<()> {
         self.applied.fetch_add(1, Ordering::SeqCst);
         if self.fsync { self.sync() } else { self.check() }

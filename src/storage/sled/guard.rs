@@ -8,9 +8,10 @@ use crate::error::{Error, Result};
 
 /// Runs a call into sled. Errors name the `operation` and the database's `path`.
 ///
-/// `AssertUnwindSafe` holds because none of our state is left half modified: captured values are either moved into sled or discarded on
-/// error. sled's own state may be half modified, but the handle is not used again after a failed write, and a failed read changes nothing.
-/// sled's locks (parking_lot) are released by unwinding and are not poisoned.
+/// `AssertUnwindSafe` holds for these reasons:
+/// - None of our state is left half modified. Captured values are either moved into sled or discarded on error.
+/// - sled's own state may be half modified. But the handle is not used again after a failed write, and a failed read changes nothing.
+/// - sled's locks (parking_lot) are released by unwinding, and are not poisoned.
 pub(super) fn guarded<T>(path: &Path, operation: &'static str, call: impl FnOnce() -> ::sled::Result<T>) -> Result<T> {
     match catch_unwind(AssertUnwindSafe(call)) {
         Ok(result) => result.map_err(|error| translate(path, operation, error)),

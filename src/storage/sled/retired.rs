@@ -1,8 +1,8 @@
 //! Incremental removal of a *generation*, the directory of one sled database, that is no longer used.
 //!
-//! Deleting a large file at once delays every sync of the Raft log. A file system that is mounted with `discard` keeps the disk busy, for a
-//! measured 9 ms per 16 MiB, and others block on their journal. sled's file `db` is therefore truncated in steps before the directory is
-//! removed.
+//! Deleting a large file at once delays every sync of the Raft log. On a file system that is mounted with `discard`, the deletion keeps the
+//! disk busy, for a measured 9 ms per 16 MiB. Other file systems block on their journal. sled's file `db` is therefore truncated in steps
+//! before the directory is removed.
 //!
 //! ```text
 //! db: 400 MB --shrink--> 399.5 MB --shrink--> ... --remove--> no directory

@@ -22,8 +22,8 @@ impl Sled {
             let (bytes, next) = self.confirmed(|| self.verify_values(&cursor.key, cursor.reads_cache))?;
             cursor.bytes += bytes;
             let Some(next) = next else {
-                // All values are intact. But they were read by path, which would not reveal that an open file was replaced, or that a file
-                // without live values was removed.
+                // All values are intact. But reading them by path misses two faults: an open file that was replaced, and a removed file
+                // that had no live values. So check the files too.
                 return self.confirmed(|| self.check_files()).map(|()| false);
             };
             cursor.key = next;

@@ -15,8 +15,8 @@
 //!
 //! # Invariants
 //! - A value is durable before its pointer is passed to sled, and its space is freed only when the pointer's removal is durable.
-//! - Only sled's pointers determine which values are live. The [`Ledger`], which tracks the live values of each file, is rebuilt from the
-//!   pointers when the store is opened, so bytes that a crash has left in a file are simply waste.
+//! - Only sled's pointers determine which values are live. The [`Ledger`] tracks the live values of each file, and is rebuilt from the
+//!   pointers when the store is opened. So any bytes that a crash has left without a pointer are simply waste.
 //! - One thread at a time appends or frees. Any thread may read.
 
 use std::collections::BTreeMap;

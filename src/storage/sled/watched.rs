@@ -9,8 +9,9 @@
 //! | a thread of the pool has panicked | gives up after a timeout |
 //! | the pool has no thread, because the process was at its thread limit when sled was first used | makes sled start one |
 //!
-//! The thread lives as long as its database, so that a flush never needs a new one. When the data is rewritten into a new database, that
-//! one takes the thread over: opening a database allocates 8 MB, which glibc would keep in the arena of each new thread.
+//! The thread lives as long as its database, so that a flush never needs a new one. When the data is rewritten into a new database, the new
+//! database takes the thread over. This saves memory: opening a database allocates 8 MB, which glibc would keep in the arena of each new
+//! thread.
 
 use std::io;
 use std::sync::mpsc::{Receiver, RecvTimeoutError};

@@ -14,10 +14,10 @@
 //! log id    term u64 | node u64 | index u64
 //! ```
 //!
-//! A frame's *digest* is a checksum over the checksums of its records: each payload byte is checksummed only once, and a single record can
-//! still be verified when it is read back. A *mark* is a frame with a different magic number. It repeats the sequence number of the
-//! preceding frame and states that the preceding frame is durable, so that later damage to that frame is not mistaken for a torn write. The
-//! next frame overwrites the mark.
+//! A frame's *digest* is a checksum over the checksums of its records. So each payload byte is checksummed only once, and a single record
+//! can still be verified when it is read back. A *mark* is a frame with a different magic number. It states that the preceding frame is
+//! durable, and repeats that frame's sequence number. Later damage to the marked frame is then not mistaken for a torn write. The next
+//! frame overwrites the mark.
 //!
 //! The *salt* is a random number, new for each use of a file. It invalidates the former content of a recycled file, and because
 //! no client can know the salt, no stored value can be mistaken for a frame.

@@ -3,8 +3,8 @@
 //! random *salt*, which invalidates any old content of the file.
 //!
 //! These operations are slow, but nothing waits for this thread unless a segment fills up before the next one is ready. A crash after any
-//! step leaves a valid directory, because a file gets its segment's name only when it is complete and durable, and a purged segment is
-//! durably renamed before its content changes.
+//! step leaves a valid directory, for two reasons. A file gets its segment's name only when it is complete and durable. And a purged
+//! segment is durably renamed before its content changes.
 //!
 //! A purged segment is recycled as a *spare*: its file is kept and becomes a later segment, which saves filling a new file with zeros.
 //!
@@ -44,8 +44,8 @@ const OVERSIZE_STEP: u64 = 4096;
 const SYNC: &str = "sync";
 const RESERVE: &str = "reserve space for the log in";
 
-/// The file name of a spare. It is made from the old salt, because sequence numbers are not unique: a segment that was prepared but never
-/// used becomes a spare too, and its number is used again.
+/// The file name of a spare. The name is made from the segment's old salt, because sequence numbers are not unique. A segment that was
+/// prepared but never used becomes a spare too, and a later segment gets the same number.
 pub(super) fn spare_name(salt: u64) -> String {
     format!("{salt:016x}.spare")
 }
@@ -151,7 +151,7 @@ fn next_task(state: &mut WalState, paused: &Paused, usual: u64) -> Option<SpaceT
 }
 
 /// Whether to delay preparing the next segment until an older segment is purged and can be reused without zeroing. The delay covers at most
-/// the first quarter of the current segment: if the disk then turns out to be full, the rest of the segment still has room for everything
+/// the first quarter of the current segment. If the disk then turns out to be full, the rest of the segment still has room for everything
 /// that a member has in flight.
 pub(super) fn expects_spare(state: &WalState, usual: u64) -> bool {
     // Only an older segment of the full size would be kept as a spare.

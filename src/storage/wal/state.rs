@@ -287,8 +287,9 @@ impl WalState {
     /// Checks whether a request of `bytes` can be accepted while leaving `floor` bytes of the segment free.
     ///
     /// # Errors
-    /// Those of [`check_writable`](Self::check_writable); `TooManyRequests` if the queue is full; the error from preparing the next segment
-    /// if the disk is full and the request does not fit in the current one.
+    /// - Those of [`check_writable`](Self::check_writable).
+    /// - `TooManyRequests` if the queue is full.
+    /// - The error from preparing the next segment, if the disk is full and the request does not fit in the current segment.
     pub(super) fn admit(&self, bytes: u64, floor: u64, limit: QueueLimit) -> Result<()> {
         self.check_writable()?;
 

@@ -1,8 +1,8 @@
 //! The log without threads, for simulations: a [`Stepper`] does the threads' work step by step on a [simulated disk](super::sim).
 //!
-//! It runs the same code as the threads, but waits differently: it takes the requests for one *frame* (one durable write) from the queue,
-//! lets the simulated time of a disk write pass, and only then writes and syncs the frame. If the power fails in between, the frame may be
-//! lost, partly written or complete; see [`Stepper::lose_power`].
+//! It runs the same code as the threads, but waits differently. It takes the requests for one *frame* (one durable write) from the queue,
+//! and lets the simulated time of a disk write pass. Only then does it write and sync the frame. If the power fails in between, the frame
+//! may be lost, partly written or complete; see [`Stepper::lose_power`].
 
 use super::sim::SimDisk;
 use super::state::WalShared;

@@ -527,8 +527,8 @@ fn measured(
 
 /// Moves purges to the front if they affect none of the requests that they overtake. Returns `false` if that changes nothing.
 ///
-/// Such a purge may be written before the entries that it overtakes, because no matter which of those entries survive a crash, recovery
-/// finds a state that the log has been in.
+/// It is safe to write such a purge before the entries that it overtakes. Whichever of those entries survive a crash, recovery finds a
+/// state that the log has been in.
 fn promote_purges(taken: &mut VecDeque<QueuedWrite>) -> bool {
     // The lowest index that a waiting entry or truncation refers to. A purge below it affects none of them.
     let lowest = taken.iter().filter_map(|queued| match &queued.request {

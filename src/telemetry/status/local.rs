@@ -126,8 +126,8 @@ impl Obstacle<'_> {
         let failed: &[Check] = match self {
             // `Health` is not listed: `/health` also performs a read, and reports that read's error, as etcd does.
             Obstacle::Stopped | Obstacle::Shedding => &[Ready, Serving, Writes],
-            // `Ready` is not listed: the CORRUPT alarm is disarmed only after the member has been restarted, so the restart must be able to
-            // complete while the alarm is raised. The alarm itself fails `Health`.
+            // `Ready` is not listed, because a restart must be able to complete while the CORRUPT alarm is raised. The alarm is disarmed
+            // only after the member has been restarted. The alarm itself fails `Health`.
             Obstacle::Quarantined => &[Serving, Writes],
             Obstacle::Inconsistent | Obstacle::QuorumFull => &[Writes],
             Obstacle::Alarm(alarm) if alarm == AlarmType::Nospace as i32 => &[Health, Writes],

@@ -10,9 +10,12 @@
 //! A search compares the prefix once, and then searches the numeric heads, which are in an array in the node itself. Only keys whose head
 //! equals that of the search key are compared byte by byte, and there is nearly always at most one such key.
 //!
-//! Invariants: the keys ascend strictly; every key starts with the prefix, which may be shorter than the longest common prefix (removing a
-//! key does not lengthen the prefix); the rests together are at most [`RESTS_BYTES_MAX`] bytes. A key of any length fits an empty leaf,
-//! because the prefix of a single key is the whole key.
+//! # Invariants
+//! - The keys ascend strictly.
+//! - Every key starts with the prefix. The prefix may be shorter than the longest common prefix, because removing a key does not lengthen
+//!   it.
+//! - The rests together are at most [`RESTS_BYTES_MAX`] bytes. A key of any length still fits an empty leaf, because the prefix of a single
+//!   key is the whole key.
 
 use std::cmp::Ordering;
 use std::fmt;

@@ -348,8 +348,8 @@ pub(super) type PendingResult = Arc<Mutex<Option<(Result<CatchUpResult>, Ticket)
 
 /// A step that a session hands to another thread.
 ///
-/// Dropping the step wakes the session. If the step never ran, as when the server stops, or if the step panicked, the result is an error,
-/// so that the session never waits forever.
+/// Dropping the step wakes the session, so the session never waits forever. The result is an error if the step panicked or never ran, as
+/// when the server stops.
 pub(crate) struct PendingStep {
     pub(super) step: Option<CatchUpStep>,
     pub(super) ticket: Ticket,

@@ -2,9 +2,9 @@
 //! the watches of a stream that have fallen behind.
 //!
 //! The index lists the revisions of each key. The cost of a lookup thus grows with the number of watched keys, whereas the cost of a scan
-//! grows with the number of written records. Which is cheaper cannot be known in advance, so each stream decides by its [`Credit`]: a
-//! lookup may cost as much as the stream has spent on scanning records that it did not need. For example, for a watch that is 20,000 writes
-//! behind:
+//! grows with the number of written records. Which is cheaper cannot be known in advance, so each stream decides by its [`Credit`]. A
+//! stream earns credit by scanning records that it does not need. A lookup may cost as much as the stream has earned. For example, for a
+//! watch that is 20,000 writes behind:
 //!
 //! | watch, 20,000 writes behind | steps |
 //! |---|---|

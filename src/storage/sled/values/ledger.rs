@@ -1,8 +1,8 @@
 //! Tracks the live values of each value file, and plans the steps that free space. *Waste* is the space of deleted values, and the *active*
 //! file is the one to which new values are appended. This module does no I/O.
 //!
-//! A file without live values is freed at once. Otherwise, while there is too much waste, the file with the smallest live share is the
-//! *victim*: its values are moved to the active file, starting from its end, and it is truncated after each step. A step therefore needs
+//! A file without live values is freed at once. If there is still too much waste, the file with the smallest live share becomes the
+//! *victim*. Each step moves values from the end of the victim to the active file, and then truncates the victim. A step therefore needs
 //! only as much free space as it moves, however large the file is.
 //!
 //! ```text
