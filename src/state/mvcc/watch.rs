@@ -39,8 +39,8 @@
 //! against the watches as publishing does, and reads the rest of a large value only if a watch matches. It stops after 512 records or 256
 //! KiB, which takes 1 to 2 ms when everything comes from disk. Only indivisible work takes longer: one large value (5 ms per MiB), one
 //! revision with many records, and one extra read for each requested previous pair, up to one response for each watch. A member's
-//! sessions run their steps on threads that may block ([`Session::reading_elsewhere`]); the runtime only delivers the results. Sessions take
-//! turns, so that requests are served in between: see `member/catch_up_queue.rs`.
+//! sessions run their steps on threads that may block ([`Session::reading_elsewhere`]); the runtime only delivers the results. Sessions
+//! take turns, so that requests are served in between: see `member/catch_up_queue.rs`.
 //!
 //! A stream that watches few of the written keys does not visit the other records at all: it [looks up](lookup) its own in the index. A
 //! thousand streams that resume together therefore cost about as much as their events, not a thousand scans.
