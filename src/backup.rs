@@ -362,9 +362,10 @@ impl Backups {
     /// Creates a backup, after waiting for any backup in progress. The backup continues if the future is dropped.
     ///
     /// # Errors
-    /// The errors of a linearizable read; `Io` if the backup cannot be stored, of the kind [`NoSpace`](crate::ErrorKind::NoSpace) if the
-    /// disk is full; `Corrupt` if the backup does not read back as it was written; `Stopped` after [`shutdown`](Self::shutdown). A failed
-    /// backup leaves no files.
+    /// A failed backup leaves no files. Besides the errors of a linearizable read:
+    /// - `Io` if the backup cannot be stored. Its kind is [`NoSpace`](crate::ErrorKind::NoSpace) if the disk is full.
+    /// - `Corrupt` if the backup does not read back as it was written.
+    /// - `Stopped` after [`shutdown`](Self::shutdown).
     pub async fn back_up(&self) -> Result<BackupInfo> {
         self.spawn_backup().await.map_err(Error::of_task)?
     }

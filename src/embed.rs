@@ -74,8 +74,8 @@
 //! # Caveats
 //! - A running cluster can move from plain text to its own CA, but not to or from certificate files.
 //! - With certificates, a request for `/health` or `/metrics` at a server's port also needs a client certificate.
-//! - A node finds servers that have moved only if its `JOIN` contains one of their new addresses, or if it knows another node whose `JOIN`
-//!   does.
+//! - If the servers have moved, a node finds them only through a `JOIN` list that contains one of their new addresses. The list may be the
+//!   node's own, or that of another node that it knows.
 
 pub mod admin;
 pub mod availability;

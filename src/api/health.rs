@@ -1,7 +1,9 @@
 //! `grpc.health.v1`: reports whether the server is serving. The only known service is the one with the empty name.
 //!
-//! A member is not serving while it rejects most requests. That is the case while it is a learner, while it has fallen behind and *sheds*
-//! its clients so that they move to other members, and while it is quarantined because its state is corrupt.
+//! A member is not serving while it rejects most requests. That happens in three cases:
+//! - The member is a learner.
+//! - It has fallen behind, and *sheds* its clients so that they move to other members.
+//! - It is quarantined because its state is corrupt.
 
 use std::sync::Arc;
 use std::time::Duration;

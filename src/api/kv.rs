@@ -1,6 +1,6 @@
 //! The methods of the KV service whose responses may be large. The others go directly to the member.
 //!
-//! A range that is too large to hold in memory is read chunk by chunk, as the client consumes it; from the first chunk to the last, its
+//! A range that is too large to hold in memory is read chunk by chunk, as the client consumes it. From the first chunk to the last, its
 //! revision is *pinned*, that is, protected from compaction. A large range that is in memory is also sent in chunks, so that other
 //! responses on the connection can interleave. Range sends the chunks as one message, whose length is known in advance. RangeStream sends
 //! each chunk as a separate message, the last one with the header, `more` and the count. Its chunks start with a few keys and grow towards
@@ -74,7 +74,7 @@ pub(crate) async fn collect(member: &Member, mut answer: RangeAnswer) -> Result<
     Ok(RangeResponse { kvs: fetching.await?, ..answer.collect()? })
 }
 
-/// Identifies the caller again, after its read failed with `refused`. The credentials may be valid despite that error: the users may have
+/// Identifies the caller again, after its read failed with `refused`. The credentials may be valid despite that error. The users may have
 /// changed while the read waited, or this member may not have applied the latest changes yet. etcd retries such reads too.
 ///
 /// # Errors

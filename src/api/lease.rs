@@ -42,7 +42,7 @@ impl Api {
             self.check_known(caller)?;
             self.member.auth().check_lease_write(caller, id, &lock(&self.member.machine.lessor))?;
         }
-        // Take the revision before the renewal, so that a client that sees the lease alive in the response can rely on the lease from that
+        // Take the revision before the renewal. If the response shows the lease alive, the client can then rely on the lease from that
         // revision on.
         let header = Some(self.member.header_now());
         let ttl = self.member.leases.renew(id).await?;

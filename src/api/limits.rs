@@ -346,8 +346,8 @@ impl ConnectionUsage {
         bytes
     }
 
-    /// Records that the socket accepted bytes. That is a sign of life only if the socket was full before, because the kernel accepts bytes
-    /// for a dead peer too.
+    /// Records that the socket accepted bytes. The kernel accepts bytes for a dead peer too, until the socket is full. So a write is a sign
+    /// of life only if the socket was full before.
     pub fn note_written(&self) {
         if self.is_blocked() {
             self.is_blocked.store(false, Ordering::Relaxed);

@@ -39,8 +39,8 @@ pub(crate) const BACKUP: &str = "quorate-backup";
 /// a revision from being compacted, and keeps the output of one step in memory.
 pub(crate) const SNAPSHOTS_MAX: usize = 8;
 
-/// While clients are writing, a backup pauses after each step for this multiple of the step's duration, so that it does not delay their
-/// writes. A backup runs at full speed if the member is idle, or if the backup has blocked a compaction for long.
+/// While clients are writing, a backup pauses after each step, so that it does not delay their writes. The pause is this multiple of the
+/// step's duration. A backup runs at full speed if the member is idle, or if the backup has blocked a compaction for long.
 const PAUSE_FACTOR: u32 = 2;
 
 impl Api {

@@ -27,11 +27,15 @@
 //! - *Accountable*: whenever a limit closes a connection, that is counted and logged with its [`CloseReason`].
 //!
 //! # Memory bounds
-//! Each connection may hold its [window](windows) of unread data, [`SMALL_FRAMES_BYTES_MAX`](http2) for its frames,
-//! [`HELD_BYTES_MAX`](super::limits) of responses (plus the response that exceeded it), 64 KiB of buffered writes, one frame,
-//! [`HEADER_BYTES_MAX`](crate::budget::memory) of large headers, and h2's state and small headers for each open stream (up to
-//! [`STREAMS_MAX`](http2)). h2 also keeps state for up to the same number of streams that were reset in the last few seconds. A WebSocket
-//! of the [gateway](super::gateway) adds one message and its read buffer.
+//! Each connection may hold:
+//! - its [window](windows) of unread data;
+//! - [`SMALL_FRAMES_BYTES_MAX`](http2) for its frames;
+//! - [`HELD_BYTES_MAX`](super::limits) of responses, plus the response that exceeded that limit;
+//! - 64 KiB of buffered writes, and one frame;
+//! - [`HEADER_BYTES_MAX`](crate::budget::memory) of large headers;
+//! - h2's state and small headers for each open stream, for up to [`STREAMS_MAX`](http2) streams;
+//! - h2's state for up to as many streams again that were reset in the last few seconds;
+//! - one message and a read buffer, if it is a WebSocket of the [gateway](super::gateway).
 //!
 //! All connections that share one [`Limits`] draw on one [pool](crate::budget::memory) for connections, streams, headers, requests and
 //! responses. Beyond the pool, each connection may hold one more response and one message.
@@ -42,7 +46,7 @@
 //! # Caveats
 //! - The response to a write is counted only once the write is applied. Reads, and writes with a large result,
 //!   [wait](crate::budget::memory) for their memory beforehand.
-//! - A payload of a few KiB is counted only if the socket is already full, so each stream may have one that is not counted.
+//! - A payload of a few KiB is counted only if the socket is already full. So each stream may hold one uncounted payload.
 //! - Idle streams stay open, because an idle Watch is normal. Dead peers are detected by pings, or by TCP keepalive on HTTP/1.
 //! - A panic in a handler closes only the connection that the request came from.
 

@@ -1,8 +1,8 @@
 //! The Watch service: one bidirectional stream that carries any number of watches.
 //!
-//! The stream is a state machine without a task of its own. It is polled when the connection can accept a message: it handles the client's
-//! requests, then returns the next response of its [`Session`], which holds the stream's watches and their queued events. The stream of a
-//! client that does not read is not polled, and only its own session falls behind.
+//! The stream is a state machine without a task of its own. It is polled when the connection can accept a message. Each poll handles the
+//! client's requests, then returns the next response of the stream's [`Session`]. The session holds the watches and their queued events.
+//! The stream of a client that does not read is not polled, and only its own session falls behind.
 //!
 //! Responses are encoded by hand: a per-watch head, followed by the encoded events, which all watchers share.
 
@@ -133,8 +133,8 @@ async fn until_leaderless(election_timeout: Duration, has_leader: impl Fn() -> b
 }
 
 /// A test server's `compact` *rewinds* every watch to before the compaction, so that the watch is canceled even if it has missed no event.
-/// This crate's clients would silently resume such a watch. They therefore send this header, which adds a `cancel_reason` to the
-/// cancellation, and that makes them end the watch.
+/// This crate's clients would silently resume such a watch. They therefore send this header, which makes the server add a `cancel_reason`
+/// to the cancellation. A client that sees the reason ends the watch.
 pub(crate) const REPORT_REWINDS: &str = "quorate-rewinds";
 
 /// A response that is ready to be written.

@@ -30,8 +30,9 @@
 //!   later backup is kept. One backup overwrites the other only if both start in the same millisecond at the same revision, and both check
 //!   the name before either has written.
 //! - Between upload and verification, listings show an unverified backup. A crash at that point leaves that backup in place;
-//!   `quorate backup list` verifies it. An earlier crash, or a shutdown while the store is unresponsive, leaves uploaded parts that do not
-//!   appear in listings, so configure the bucket to remove incomplete uploads after a day.
+//!   `quorate backup list` verifies it.
+//! - A crash during the upload leaves uploaded parts behind, and so does a shutdown while the store is unresponsive. Listings do not show
+//!   those parts. Configure the bucket to remove incomplete uploads after a day.
 
 use std::io::{self, Read};
 use std::ops::Range;

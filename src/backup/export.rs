@@ -257,8 +257,8 @@ impl ExportedMember<'_> {
         let effective = commands.iter().zip(outcomes).filter_map(|(command, outcome)| effective_command(command, &outcome.ok()?));
         let effective: Vec<Command> = effective.collect();
 
-        // The translation clears alarms first and raises them last, so only an alarm that is active both before and after the entry can
-        // make etcd reject a request.
+        // The translation clears alarms first and raises them last. So etcd can reject a request only for an alarm that is active both
+        // before and after the entry.
         let lasting = Alarms(before.iter().filter(|alarm| after.contains(alarm)).copied().collect());
         if effective.iter().filter_map(|command| command.op.as_ref()).any(|op| lasting.may_reject(op)) {
             return Err(cannot("writes during an alarm"));

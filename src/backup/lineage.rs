@@ -75,8 +75,8 @@ pub(super) fn is_claimed(cluster_id: u64, backups: &[BackupInfo]) -> bool {
 pub(super) enum RivalBackup<'a> {
     /// The backup belongs to a successor, or to a predecessor that kept running. A recovery can compare the two clusters.
     Claimed(&'a BackupInfo),
-    /// The backup belongs to a copy, to the original of a copy, or to an unrelated cluster on the same machines, as when they started empty
-    /// because their disks were mounted late.
+    /// The backup belongs to a copy, to the original of a copy, or to an unrelated cluster on the same machines. An unrelated cluster can
+    /// arise when the machines start empty because their disks were mounted late.
     Unclaimed(&'a BackupInfo),
 }
 
@@ -112,8 +112,9 @@ pub(super) enum Doubt<'a> {
     Diverged(Vec<&'a BackupInfo>),
 }
 
-/// The backup that supersedes all readable ones or, if there is none, the candidates between which an operator has to choose. The end of a
-/// cluster that is superseded only by its own copies is included too, because that cluster's servers have no use for the copies.
+/// The backup that supersedes all readable ones. If there is none, the candidates between which an operator has to choose.
+///
+/// If only a cluster's own copies supersede it, the result also has that cluster's end, because its servers have no use for the copies.
 pub(super) fn open_ends(backups: &[BackupInfo]) -> Vec<&BackupInfo> {
     let mut open = superseding(backups).map_or_else(|candidates| candidates, Vec::from_iter);
     let ends = ends(readable(backups));

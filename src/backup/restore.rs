@@ -114,10 +114,14 @@ pub struct Restored {
 /// remaining WAL entries once it has a leader, so the result does not include those writes.
 ///
 /// # Errors
-/// `Config` for invalid options, or if one of several members needs a larger [bump](RestoreOptions::bump_revision); `Format` or
-/// `Corrupt` if the file is not a backup or is damaged; `Locked` if the directory is in use; `Io` if a file operation fails. These errors
-/// leave the directory unchanged. `Failed` means that swapping the previous member for the new one was interrupted, or may not survive a
-/// power failure; the message gives the location of the previous member.
+/// These errors leave the directory unchanged:
+/// - `Config` for invalid options, or if one of several members needs a larger [bump](RestoreOptions::bump_revision).
+/// - `Format` or `Corrupt` if the file is not a backup or is damaged.
+/// - `Locked` if the directory is in use.
+/// - `Io` if a file operation fails.
+///
+/// `Failed` means that swapping the previous member for the new one was interrupted, or may not survive a power failure. The message gives
+/// the location of the previous member.
 pub fn restore(file: impl AsRef<Path>, options: &RestoreOptions) -> Result<Restored> {
     let destination = Destination { data_dir: &options.data_dir, is_embedded: false };
     restore_as(file.as_ref(), options, destination, &Takeover::of_member(&options.data_dir.join(MEMBER), options)?)

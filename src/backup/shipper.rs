@@ -159,8 +159,9 @@ impl Shipper {
         }
     }
 
-    /// Prepares for the server's stop. Returns a task that ships the writes which the server acknowledges until its ports are closed, or
-    /// `None` if this member does not ship. The task has its own cursor, because the member hands over its leadership first.
+    /// Prepares for the server's stop. The server still acknowledges writes until its ports are closed. Returns a task that ships those
+    /// last writes, or `None` if this member does not ship. The task has its own cursor, because the member hands over its leadership
+    /// first.
     pub async fn last_upload(self: Arc<Self>) -> Option<impl Future<Output = ()>> {
         let position = || self.cursor().filter(|cursor| cursor.index > 0 && self.is_resumed());
         let deadline = Instant::now() + RESUME_TIMEOUT;

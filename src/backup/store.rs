@@ -76,7 +76,7 @@ pub(super) trait BackupStore: Send + Sync + 'static {
     /// The keys for the store's content.
     fn keys(&self) -> &Keys;
 
-    /// Declares that the store has existed before, so that it is not created again if it is missing.
+    /// Declares that the store has existed before. If the store is missing, it is then not created again.
     fn expect_present(&self) {}
 
     /// A counter that rises whenever the store responds, also during a long listing. It tells a slow store from a hung one.

@@ -9,8 +9,8 @@
 //! | no answer, or no directory, which may be a missing mount | wait |
 //!
 //! # Invariants
-//! - A cluster counts as gone only after its store was [seen unchanged](super::watch) for the *quiet time*: more than two periods of the
-//!   heartbeat, an object that the leader keeps rewriting in the store.
+//! - A running leader keeps rewriting an object in the store, the *heartbeat*. A cluster counts as gone only after its store was
+//!   [seen unchanged](super::watch) for the *quiet time*, which is more than two periods of the heartbeat.
 //!
 //! # Caveats
 //! - A cluster without continuous backups has no heartbeat, and neither has a cluster that cannot reach its store. Both look stopped.

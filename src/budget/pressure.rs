@@ -51,7 +51,8 @@ impl Pressure {
     pub fn refuse(&self, reason: Refusal) -> Error {
         self.count(reason);
         *lock(&self.last_shortage) = Some(Instant::now());
-        // These three kinds are unary calls that were not executed, so they get the text after which the Go client retries any call.
+        // These three kinds are unary calls that were not executed, so a retry is safe. `NOT_RECEIVED` makes etcd's Go client retry any
+        // call, even a write.
         let text = if matches!(reason, Refusal::Locks | Refusal::Requests | Refusal::Reads) { NOT_RECEIVED } else { SHORT_OF_MEMORY };
         Error::Refused { code: tonic::Code::Unavailable as i32, message: text.into() }
     }

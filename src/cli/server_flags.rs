@@ -1,10 +1,11 @@
 //! The flags of a server. These tables drive `--help` and the parsing of the command line, the environment variables and the configuration
 //! file.
 //!
-//! An etcd flag that quorate does not support is [rejected](FlagEffect::Unsupported) if ignoring it would weaken security, lose data or
-//! build a different cluster than requested. It is [ignored](FlagEffect::Ignored), with a warning, if the operator loses an etcd feature.
-//! It is silently [accepted](FlagEffect::Accepted) if nothing is lost, because the flag tunes a part of etcd that quorate does not have, or
-//! requests behaviour that is always on.
+//! An etcd flag that quorate does not support is treated in one of three ways:
+//! - It is [rejected](FlagEffect::Unsupported) if ignoring it would weaken security, lose data or build a different cluster than requested.
+//! - It is [ignored](FlagEffect::Ignored), with a warning, if the operator loses an etcd feature.
+//! - It is silently [accepted](FlagEffect::Accepted) if nothing is lost. Such a flag tunes a part of etcd that quorate does not have, or
+//!   requests behaviour that is always on.
 
 use std::path::PathBuf;
 use std::str::FromStr;

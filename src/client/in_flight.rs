@@ -41,7 +41,7 @@ impl<T> Default for InFlight<T> {
     }
 }
 
-/// Delays the call after a failed one, so that a loop that only logs errors does not spin.
+/// After a call has failed, delays the next one. A caller's loop that only logs errors would otherwise spin.
 pub(super) struct ErrorPause {
     backoff: Backoff,
     /// The length of the pause that precedes the next call.

@@ -223,7 +223,7 @@ impl InProcess {
         let backup = self.in_task(|local| async move { local.api().backup(&local.caller(), is_linearizable).await }).await?;
         let chunks = stream::try_unfold(backup, |mut backup| async move { Ok(backup.next().await?.map(|chunk| (chunk, backup))) });
 
-        // The member owns the stream, so that a backup which the host keeps does not hold the member's files open after a shutdown.
+        // The host may keep the backup after a shutdown, and that must not hold the member's files open. So the member owns the stream.
         let chunks: Kept<BoxStream<'static, Result<Bytes>>> = Kept::new(&self.anchored, chunks.boxed());
         Ok(stream::poll_fn(move |cx| chunks.with(|_, chunks| chunks.poll_next_unpin(cx))?).boxed())
     }

@@ -1,5 +1,5 @@
-//! The state of in-process watches and backups. The member owns that state, and the host's handle has only a weak reference, so that a
-//! handle which outlives the member does not keep its files open. See [`local`](super::local).
+//! The state of in-process watches and backups. The member owns that state, and the host's handle has only a weak reference. A handle that
+//! outlives the member therefore does not keep the member's files open. See [`local`](super::local).
 
 use std::any::Any;
 use std::collections::BTreeMap;

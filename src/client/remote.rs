@@ -9,8 +9,8 @@
 //! ```
 //!
 //! # Rules
-//! - A write is retried only if the first attempt certainly was not executed: it was never sent, or the member rejected it up front because
-//!   it has no leader or is a learner (see `failure.rs`). So the client never executes a write twice.
+//! - A write is retried only if the first attempt certainly was not executed, so the client never executes a write twice. That is certain
+//!   if the attempt was never sent, or if a learner or a member without a leader rejected it up front (see `failure.rs`).
 //! - Another cluster or another service may have taken over the address of a lost member. The endpoint of such a *stranger* counts as
 //!   failed (`strangers.rs`).
 //! - A read is retried until it succeeds or times out. A single member gets at most half of the request timeout.

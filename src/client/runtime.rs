@@ -1,8 +1,9 @@
 //! The tasks and timers of a client. A client's calls may be polled on any executor, and may outlive its tokio runtime.
 //!
 //! # Invariants
-//! - A caller may stop polling a future at any point, for any time. So work that holds something shared, such as a lock, a pinned revision
-//!   or a connection's flow-control window, runs in a [`Task`], and the caller's future only waits for its result.
+//! - A caller may stop polling a future at any point, for any time. A stalled future must not hold anything shared, such as a lock, a
+//!   pinned revision or a connection's flow-control window. So such work runs in a [`Task`], and the caller's future only waits for the
+//!   result.
 
 use std::future::poll_fn;
 use std::pin::{Pin, pin};

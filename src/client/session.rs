@@ -8,9 +8,9 @@
 //!
 //! # Failures of the cluster
 //! The next renewal is sent a third of the TTL after the last one, and retried until it succeeds, on all members at once if necessary (see
-//! [`renew`](super::remote)). So a session survives the election of a new Raft leader, or any other failure, if a member responds again at
-//! least 100 ms plus a round trip before the margin begins. With a TTL of 15 s, that is any failure of up to 6 s, and of up to 11 s if the
-//! failure begins right at a renewal. A longer TTL survives longer failures.
+//! [`renew`](super::remote)). So a session can survive the election of a new Raft leader, or any other failure. A member only has to
+//! respond again in time: at least 100 ms plus a round trip before the margin begins. With a TTL of 15 s, that is any failure of up to 6 s,
+//! and of up to 11 s if the failure begins right at a renewal. A longer TTL survives longer failures.
 //!
 //! # Restores
 //! A restored store may still have the lease, but with the keys of an earlier time. So a session is lost at the end of its
@@ -199,8 +199,8 @@ impl Session {
         &self.0.client
     }
 
-    /// Returns when the lease can no longer be relied on: a margin before it can expire (a quarter of the TTL, from 0.5 s to 5 s), or as
-    /// soon as it is known that the lease was revoked, that the store was restored, or that the client has stopped.
+    /// Returns when the lease can no longer be relied on. That is a margin before the lease can expire: a quarter of the TTL, from 0.5 s to
+    /// 5 s. Returns earlier on learning that the lease was revoked, the store was restored, or the client has stopped.
     pub async fn lost(&self) {
         self.0.validity.lost.cancelled().await;
     }

@@ -1,7 +1,7 @@
 //! Optimistic transactions that are retried on conflict, and applied at most once.
 //!
-//! The caller's code reads at one revision, and its writes are buffered. The commit is a single Txn that succeeds only if none of the keys
-//! that were read has changed, and no key was added under a prefix that was listed.
+//! The caller's code reads at one revision, and its writes are buffered. The commit is a single Txn. It fails if a key that was read has
+//! changed, or if a key was added under a listed prefix.
 //!
 //! # Unknown outcomes
 //! If the response to a commit is lost, the written keys cannot reveal the outcome: another client may have written the same values, and
@@ -104,9 +104,14 @@ impl Client {
     /// ```
     ///
     /// # Errors
-    /// The error of `body`; `ConditionFailed`; otherwise as [`txn`](Self::txn). The outcome is unknown only if the store stays unreachable
-    /// for 20 s after the commit, if history is compacted or restored meanwhile, if the store is full, or if the user may not read and write that
-    /// prefix. A read that gets no response fails with `Unavailable`, because nothing was written.
+    /// The error of `body`; `ConditionFailed`; otherwise as [`txn`](Self::txn). A read that gets no response fails with `Unavailable`,
+    /// because nothing was written.
+    ///
+    /// The outcome is unknown only in these cases:
+    /// - The store stays unreachable for 20 s after the commit.
+    /// - History is compacted or restored meanwhile.
+    /// - The store is full.
+    /// - The user may not read and write the prefix `quorate-transaction/`.
     pub async fn transact<T, F>(&self, body: impl FnMut(Transaction) -> F) -> Result<Committed<T>>
     where
         F: Future<Output = Result<T>>,

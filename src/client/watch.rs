@@ -383,9 +383,11 @@ impl Watcher {
     /// Cancel-safe: no message is lost if the future is dropped.
     ///
     /// # Errors
-    /// Every error terminates the watch. `Config` if the request is invalid; `Refused`, or one of etcd's errors as
-    /// [`Error::Apply`](crate::Error::Apply), if the server cancelled it; `ResponseTooLarge` if the events of one revision exceed the limit
-    /// of a remote client (1 GiB); `Stopped`, from every call, if the in-process member, or the node that owns the client, has stopped.
+    /// Every error terminates the watch:
+    /// - `Config` if the request is invalid.
+    /// - `Refused`, or one of etcd's errors as [`Error::Apply`](crate::Error::Apply), if the server cancelled the watch.
+    /// - `ResponseTooLarge` if the events of one revision exceed the limit of a remote client (1 GiB).
+    /// - `Stopped` if the in-process member, or the node that owns the client, has stopped. Every further call returns this error too.
     pub async fn next(&mut self) -> Result<Option<WatchMessage>> {
         self.0.next().await
     }

@@ -195,8 +195,9 @@ impl Tracker {
     }
 
     /// Whether no write can succeed, so that clients need not try. This is stricter than `ReadOnly`, which also holds in two cases where a
-    /// write may succeed: a full store still accepts deletes, and a store that answers again accepts writes before it counts as
-    /// [recovered](RECOVERED).
+    /// write may succeed:
+    /// - The store is full, but still accepts deletes.
+    /// - The store answers again, but does not count as [recovered](RECOVERED) yet.
     pub fn is_lost(&self) -> bool {
         self.access == Access::ReadOnly && self.since_certain >= OUTAGE_TIMEOUT
     }

@@ -16,17 +16,17 @@
 //!
 //! # Guarantees
 //! *One JOIN list never produces two clusters.* This holds despite lost, delayed or duplicated messages, partitions, crashes at any point,
-//! and any start order, as long as no more listed nodes lose their disk during the bootstrap than the table allows:
+//! and any start order. The one condition is a limit on how many listed nodes lose their disk during the bootstrap:
 //!
 //! | entries in the list | 1 | 2 | 3 | 4 | 5 | 6 | 7 |
 //! |---|---|---|---|---|---|---|---|
 //! | must be up to bootstrap | 1 | 2 | 3 | 3 | 4 | 4 | 5 |
 //! | may lose their disk | 0 | 1 | 2 | 1 | 2 | 1 | 2 |
 //!
-//! Why this holds, for `n` entries and a quorum of `q`: a decision must have been accepted by a quorum, and a node may propose a different
-//! decision only after a quorum has reported that no decision was made. The two quorums share at least `2q - n` nodes. Even after the
-//! allowed disk losses, one of the shared nodes still has its state. That node has either accepted the first decision and reports it, or
-//! has promised not to accept it. Plain majorities may share only one node, so a single wiped disk could bootstrap a second cluster; the
+//! To see why, take `n` entries and a quorum of `q`. A decision must have been accepted by a quorum. A node may propose a different
+//! decision only after a second quorum has reported that no decision was made. The two quorums share at least `2q - n` nodes. Even after
+//! the allowed disk losses, one of the shared nodes still has its state. That node has either accepted the first decision and reports it,
+//! or has promised not to accept it. Plain majorities may share only one node, so a single wiped disk could bootstrap a second cluster; the
 //! model in `tests/embed/bootstrap.rs` finds that execution.
 //!
 //! *A DNS name with several address records* stands for all of those addresses. Nodes may see different records, so the table does not
@@ -61,8 +61,8 @@
 //!
 //! # When JOIN changes
 //! A bound node (a node that belongs to a cluster) ignores the change. An unbound node uses the new list and keeps its promises, which only
-//! makes it more conservative. The exception is a node that has accepted a decision under the old list. That decision may have been chosen,
-//! so the node keeps the old list until it is bound, and logs that it does so.
+//! makes it more conservative. The exception is a node that has accepted a decision under the old list. A quorum may have accepted that
+//! decision too. So the node keeps the old list until it is bound, and says so in the log.
 
 pub(crate) mod admin;
 pub(crate) mod aside;

@@ -209,7 +209,7 @@ pub struct EmbedConfig {
     /// [`Node::start`](super::Node::start) refuses it.
     pub auto_restore: bool,
     /// Limits and timeouts of this node's server, if it runs one. The node itself sets names, addresses, directories (including `wal_dir`),
-    /// members and certificate files, so these fields have no effect here: `name`, `data_dir`, `wal_dir`, `listen_client_urls`,
+    /// members and certificate files. So these fields have no effect here: `name`, `data_dir`, `wal_dir`, `listen_client_urls`,
     /// `listen_peer_urls`, `advertise_client_urls`, and those that begin with `initial_cluster` or `initial_advertise`.
     ///
     /// The default differs from [`Config::default`] in that history is compacted: a thousand revisions are kept, or fewer if they

@@ -142,7 +142,7 @@ pub(super) async fn observe(
     report: Option<&Report>,
 ) -> Sender {
     let Some(ours) = node.known() else {
-        // Do not join a cluster that is read-only because it has discovered an older cluster, or that will never serve.
+        // Do not join a cluster that will never serve. Do not join one that has discovered an older cluster either: it is read-only.
         let is_abandoned = report.and_then(|report| report.profile.as_ref()).is_some_and(|profile| !profile.abandoned.is_empty());
         let is_writable = report.is_none_or(|report| report.older_clusters.is_empty() && report.claims.is_empty());
         if is_writable

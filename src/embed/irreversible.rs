@@ -59,7 +59,7 @@
 //! # Caveats
 //! - Silence counts as consent where a first start or a restart must work without the others: at a bootstrap, at the first start of a
 //!   standalone member (as in etcd), at the restart of a sole server, and at the first start of a recovered cluster.
-//! - A self-restore assumes that the old cluster is lost if that cluster reaches no listed node, and sends no heartbeat to the store. If
-//!   the old cluster returns with further writes, the two clusters have diverged.
+//! - If the old cluster reaches no listed node and sends no heartbeat to the store, a self-restore assumes that it is lost. If the old
+//!   cluster returns with further writes, the two clusters have diverged.
 //! - A majority of the servers that is rolled back together is a quorum, and its word counts.
 //! - Clocks decide which of two clusters is the older. That stops writes, and deletes nothing.

@@ -13,8 +13,10 @@
 //! first step only during startup; after that it reports a failure instead.
 //!
 //! A task that finds that the node cannot keep its role records a [`Departure`]. The supervisor then ends the role, and stores the
-//! departure, which takes effect when the directory is opened again. For example, a node is *superseded* if another cluster has replaced
-//! its own, *outdated* if its server's data was rolled back or lost, and *displaced* if the path of its directory now leads elsewhere.
+//! departure, which takes effect when the directory is opened again. For example, a node is:
+//! - *superseded* if another cluster has replaced its own;
+//! - *outdated* if its server's data was rolled back or lost;
+//! - *displaced* if the path of its directory now leads elsewhere.
 //!
 //! # Invariants
 //! - Everything that was opened is closed, even if startup fails halfway.

@@ -21,9 +21,10 @@
 //! ```
 //!
 //! A [supervised](super::Node::supervise) node changes its role by itself. With [`Node::start`](super::Node::start) *the host restarts a
-//! promoted node*: [`Node::promoted`](super::Node::promoted) signals when, as do the health report and a warning in the log. A node that
-//! does not start as a server, or makes no progress, within [`EmbedConfig::promote_timeout`](super::EmbedConfig::promote_timeout) is
-//! removed again, along with any nodes promoted in the same change, and remains a client.
+//! promoted node*: [`Node::promoted`](super::Node::promoted) signals when, as do the health report and a warning in the log. The promotion
+//! is undone if the node does not start as a server, or makes no progress, within
+//! [`EmbedConfig::promote_timeout`](super::EmbedConfig::promote_timeout). The node then remains a client, as do any nodes that were
+//! promoted in the same change.
 //!
 //! # Automatic changes
 //! With [`EmbedConfig::replace_after`](super::EmbedConfig::replace_after) the leader makes such a change itself, once a server has been

@@ -95,9 +95,12 @@ impl Node {
     /// and discards any partially received state.
     ///
     /// # Errors
-    /// `Config`; `Founding`, which names the missing nodes, if no cluster was found in time; `Unavailable` if no other server has sent its
-    /// state (both can be retried); `Removed` for a node that an operator has removed; `Locked`, `Format` or `Corrupt` for the data
-    /// directory; `Io`. After an error nothing is left running or open.
+    /// After an error nothing is left running or open.
+    /// - `Founding` if no cluster was found in time. The error names the missing nodes. The call can be retried.
+    /// - `Unavailable` if no other server has sent its state. The call can be retried.
+    /// - `Removed` if an operator has removed the node.
+    /// - `Locked`, `Format` or `Corrupt` for the data directory.
+    /// - `Config` or `Io`.
     pub async fn start(config: EmbedConfig) -> Result<Node> {
         let is_supervised = false;
         Node::start_boxed(config, is_supervised).await

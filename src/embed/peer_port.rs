@@ -5,8 +5,8 @@
 //! other facts that each node stores outside the Raft log.
 //!
 //! # Invariants
-//! - Nothing is acted on before the seal is verified. With the cluster's own CA, the sealed message must also carry the key and the id
-//!   that the TLS handshake has proved, so it cannot be relayed or sent in another node's name.
+//! - Nothing is acted on before the seal is verified. With the cluster's own CA, the sealed message must also carry the key and the id that
+//!   the TLS handshake has proved. A message therefore cannot be relayed or sent in another node's name.
 //! - The CA's key is sent only to a server, over TLS.
 //! - A removed node is told of its removal. Beyond that, it learns only what an anonymous request would reveal.
 
@@ -191,8 +191,8 @@ async fn serve_poll(
 }
 
 /// Whether the key in `identity` is entitled to the node id in it. An id that is derived from the key needs no further proof. A node that
-/// was created without TLS has a random id, so the first key that it presents in a sealed message is *pinned*: stored in the record as the
-/// only key for that id.
+/// was created without TLS has a random id instead. The first key that such a node presents in a sealed message is *pinned*: the record
+/// stores it as the only key for that id.
 async fn owns_id(node: &NodeContext, identity: &NodeIdentity) -> bool {
     let is_pinned = || node.record.get(|record| record.is_pinned(NodeId(identity.node), &identity.key));
     if tls::is_derived(identity.node) || is_pinned() {

@@ -1,8 +1,8 @@
 //! Translates between the requests in etcd's log and quorate's commands, in both directions.
 //!
-//! The two check alarms, such as NOSPACE, at different times: etcd when it applies an entry, and quorate before it proposes one. etcd's log
-//! therefore holds requests that etcd rejected, and that quorate would apply. The translation tracks the [`Alarms`] along the log, and
-//! drops those requests.
+//! etcd checks alarms, such as NOSPACE, when it applies an entry, whereas quorate checks them before it proposes one. So etcd's log holds
+//! requests that etcd rejected, but that quorate would apply. The translation tracks the [`Alarms`] along the log, and drops those
+//! requests.
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;

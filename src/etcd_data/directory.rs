@@ -141,8 +141,8 @@ impl EtcdDirectory {
         let v2_store = etcd.read_members(&configured)?;
         etcd.read_tail(v2_store)?;
 
-        // The directory is from etcd 3.4 or earlier if either of those versions says so, or if the database has applied entries but records
-        // no term.
+        // The directory is from etcd 3.4 or earlier if either version is that old. A database that has applied entries but records no term
+        // is that old too.
         let is_old = [stored_version, etcd.version].iter().flatten().any(|version| *version < OLDEST) || (applied > 0 && term == 0);
         // Term 1 is exempt: a restored directory that has never had a leader holds only the snapshot, whichever release restored it.
         if is_old && etcd.log.term() > 1 {

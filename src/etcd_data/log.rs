@@ -1,5 +1,5 @@
-//! Reads an etcd WAL: the member's ids and term, the entries that have not reached its database, and the earlier entries that are needed to
-//! rebuild its *v2 store*, the legacy tree in which etcd 3.5 keeps its member list.
+//! Reads an etcd WAL: the member's ids and term, and the entries that have not reached its database. Also reads the earlier entries that
+//! are needed to rebuild the *v2 store*, the legacy tree in which etcd 3.5 keeps its member list.
 //!
 //! etcd acknowledges a command once it is in the WAL, but commits its database only ten times a second. After a kill, the last commands
 //! exist only in the WAL.

@@ -362,8 +362,8 @@ impl MemberContext {
     }
 
     /// Starts or stops *shedding*, by which a member that has fallen behind sends its clients to other members. Watches and keep-alive
-    /// streams end, and writes, renewals and linearizable reads are rejected. Renewals are included because a client could otherwise keep
-    /// its place in a lock's queue, while its lagging watch never tells it that it has the lock.
+    /// streams end, and writes, renewals and linearizable reads are rejected. Renewals are rejected for the sake of locks. A waiting client
+    /// could otherwise keep its place in a lock's queue, while its lagging watch never tells it that its turn has come.
     pub fn set_shedding(&self, is_shedding: bool) {
         if self.is_shedding.swap(is_shedding, Ordering::Relaxed) == is_shedding {
             return;

@@ -1,8 +1,8 @@
 //! Elections: decides when this member stands as a candidate, and which candidates it votes for.
 //!
 //! A voter stands after one to 1.25 election timeouts without a leader, or immediately if the transport reports the leader as lost. It
-//! first collects pre-votes, which start no new term, so a member that wrongly believes the leader is gone does not disturb the cluster.
-//! openraft runs both rounds; `raft::config` explains why it does not decide their timing.
+//! first collects pre-votes, which start no new term. A member that wrongly believes the leader is gone therefore does not disturb the
+//! cluster. openraft runs both rounds; `raft::config` explains why it does not decide their timing.
 //!
 //! ```text
 //! leader silent or lost -> openraft: pre-votes of a quorum, new term, votes -> leader
@@ -69,8 +69,8 @@ pub(crate) struct Election {
 struct State {
     /// When this member last cast a vote (for any candidate, including itself) or stopped leading.
     voted: Option<Instant>,
-    /// This member does not stand until this time, so that another can go first: a candidate to which it has granted a pre-vote, or any
-    /// member after this one has failed as the leader.
+    /// This member does not stand until this time, so that another can go first. It is set when this member grants a pre-vote to a
+    /// candidate, and when this member has failed as the leader.
     yields_until: Option<Instant>,
     /// When this process resumed after the first pause since it heard a leader.
     resumed: Option<Instant>,

@@ -1,7 +1,7 @@
 //! Confirms with a quorum that this member still leads, for linearizable reads. No clock is trusted.
 //!
-//! If a quorum is still in this leader's term after a read has begun, then no newer leader was elected before the read, because the members
-//! that voted for it would have moved to a later term. Any message that shows a member's term counts as confirmation:
+//! The members that vote for a newer leader move to a later term. Suppose that a quorum is still in this leader's term after a read has
+//! begun. Then no newer leader was elected before the read. Any message that shows a member's term counts as confirmation:
 //!
 //! ```text
 //! read at the leader a:    a --heartbeat--> b                 a and b are a quorum of three

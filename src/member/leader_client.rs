@@ -146,8 +146,8 @@ impl LeaderClient {
         }
     }
 
-    /// Waits for the response to an idempotent request. Returns `None` if the request fails or the leader changes first, so a leader that
-    /// has silently died delays a request only until the election is over.
+    /// Waits for the response to an idempotent request. Returns `None` if the request fails or the leader changes first. A leader that has
+    /// silently died therefore delays a request only until the election is over.
     pub async fn response<T>(&self, sending: impl Future<Output = Sent<T>>) -> Option<T> {
         let leader = self.ctx.leadership.leader();
         tokio::select! {

@@ -385,8 +385,8 @@ impl LeaseKeeper {
                 tracing::warn!(error = %err, "failed to checkpoint the remaining time of leases");
             }
 
-            // The expiries are proposed together, so that they share one entry and one sync. They apply only in this term: a leader of
-            // another term may have renewed the leases, and a queued command may end up in a later term in which this member leads again.
+            // The expiries are proposed together, so that they share one entry and one sync. They apply only in this term. A queued command
+            // could otherwise take effect when this member leads again in a later term, after another leader has renewed the lease.
             let revoked = expired.into_iter().map(|id| {
                 let op = Op::LeaseExpiry(LeaseExpiry { id, term });
                 self.queue.propose(Command::of(op), self.ctx.deadline())

@@ -6,7 +6,7 @@
 //! retained.
 //!
 //! A member without peers keeps `snapshot-catchup-entries` too. An operator who copies the files of a running member may get the state
-//! first and the log later, and that copy can start only if its log still reaches back to its state.
+//! first and the log later. Such a copy can start only if its log still reaches back to its state.
 //!
 //! ```text
 //! state durable up to 900, a follower at 700, the newest segments within the limit begin at 600  ->  purged up to 700

@@ -114,8 +114,8 @@ pub(super) fn serve(mut call: ServerCall, in_flight: InFlight, stats: Arc<CallSt
         if stats.wants(&in_flight) {
             stats.report_unary(&call, &in_flight, outcome.as_ref().map(|response| response.stats()));
         }
-        // The largest response to encode on this thread. The limit is lower after a large request: that may be a Txn of many operations,
-        // whose response is slow to encode even if it is not very large.
+        // The largest response to encode on this thread. The limit is lower after a large request, which may be a Txn of many operations.
+        // The response to such a Txn is slow to encode even if it is not very large.
         let inline_max = if call.message.len() > DIRECT_MAX { DIRECT_MAX } else { ENCODE_INLINE_MAX };
         // Free the request, because the client may be slow to read the response.
         call.message = Bytes::new();

@@ -25,7 +25,7 @@ const GROWTH_DIVISOR: usize = 64;
 pub(in crate::api) struct ArrivalTimeout {
     /// The size of the message at its last progress.
     bytes: usize,
-    /// Started by the first wait after that progress, so that a message that is already there costs no timer.
+    /// Started at the first wait since the last progress. A message that has already arrived needs no wait, and so no timer.
     timer: Option<BoxFuture<'static, ()>>,
 }
 

@@ -1,8 +1,8 @@
 //! Protects the calls in flight while an HTTP/2 connection *drains*, that is, closes gracefully.
 //!
-//! A stopping server sends GOAWAY and a ping. After the pong, h2 sends the final GOAWAY and ignores new streams. A client may still open
-//! some, because it may answer the ping before it sends requests that it has already queued. h2 treats a WINDOW_UPDATE for such a stream
-//! as a protocol error, and closes the connection with all its unanswered calls. [`DrainFilter`] hides those frames from h2.
+//! A stopping server sends GOAWAY and a ping. After the pong, h2 sends the final GOAWAY and ignores new streams. But a client may answer
+//! the ping before it sends requests that it has already queued, so new streams can still arrive. h2 treats a WINDOW_UPDATE for such a
+//! stream as a protocol error, and closes the connection with all its unanswered calls. [`DrainFilter`] hides those frames from h2.
 //!
 //! # Invariants
 //! - The output has the length of the input. At most one incomplete frame header, or one incomplete ping, is held back.

@@ -345,9 +345,9 @@ impl Http2Connection {
     /// Alternates between accepting requests and responding to them.
     fn take_turns(&mut self, cx: &mut Context<'_>) -> Poll<Ended> {
         let is_told_to_stop = !self.is_draining && self.stop.as_mut().poll(cx).is_ready();
-        // Start one waiting request before h2 is polled. h2 may fill the socket again at once, and no request is started while it is full,
-        // so small requests would otherwise wait until the last large response is sent. Start only one per poll, so that a slow reader
-        // cannot make the server hold ever more memory.
+        // Start one waiting request before h2 is polled. No request is started while the socket is full, and polling h2 may fill it again
+        // at once. In the opposite order, small requests would wait until the last large response is sent. Start only one per poll, so that
+        // a slow reader cannot make the server hold ever more memory.
         if self.usage.may_accept()
             && let Some(request) = self.incoming.pop_front()
         {
@@ -459,8 +459,8 @@ impl Http2Connection {
             respond.send_reset(Reason::REFUSED_STREAM);
             return done();
         };
-        // Charge the headers: not at all if this client sends only small ones, like a message if they are modest, and otherwise to their
-        // own limit.
+        // Headers are not charged as long as this client has sent only small ones. After that, headers of up to `SMALL_HEADERS_MAX` are
+        // charged like a message. Larger headers have a limit of their own.
         if !self.has_large_headers {
             return self.serve(request, respond, open);
         }

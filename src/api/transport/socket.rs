@@ -140,8 +140,8 @@ impl WriteBuffer {
         }
 
         while let Some(left) = self.gathered.get(self.sent..).filter(|left| !left.is_empty()) {
-            // Call `try_write` first, because `poll_write` may also be pending when the task has used up tokio's cooperative budget, which
-            // does not mean that the socket is full.
+            // Call `try_write` first, to learn whether the socket is full. `poll_write` cannot tell: it is also pending when the task has
+            // used up tokio's cooperative budget.
             let write = match &mut self.half {
                 WriteHalf::Tcp(half) => half.try_write(left),
                 WriteHalf::Unix(half) => half.try_write(left),

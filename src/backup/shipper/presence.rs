@@ -22,8 +22,8 @@ use crate::storage::files::write_whole;
 use crate::telemetry::metrics::backups::StoreProblem;
 use crate::util::shortage::if_usable;
 
-/// The file in a member's directory that records the backup directory in which the member has seen the shipped log. If that directory is
-/// missing after a restart, its share is probably not mounted, and the directory must not be created on the local disk.
+/// The file in a member's directory that records the backup directory in which the member has seen the shipped log. If the backup directory
+/// is missing after a restart, its share is probably not mounted. The member must then not create the directory on the local disk.
 const STORE_FILE: &str = "backup-store";
 
 /// The names of the objects that are checked to tell whether the chain still exists.

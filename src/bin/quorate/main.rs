@@ -4,9 +4,11 @@
 //! in `nodes.rs`, `quorate grpc-proxy` in `proxy.rs`, `quorate status` in `status.rs`, `quorate test-server` in `test_server.rs`,
 //! `quorate cluster` in `cluster.rs`, `quorate usage` and `top` in `diagnostics.rs`.
 //!
-//! Exit codes: 0 after `--help`, `--version`, a shutdown requested by SIGTERM or SIGINT, or the removal of the member from its cluster; 1
-//! if the server failed to start or failed later; 2 if the configuration is invalid, in which case nothing was changed. On a second signal,
-//! the process exits immediately with 128 plus the signal number; all acknowledged writes are already on disk.
+//! Exit codes:
+//! - 0 after `--help`, `--version`, a shutdown requested by SIGTERM or SIGINT, or the removal of the member from its cluster.
+//! - 1 if the server failed to start or failed later.
+//! - 2 if the configuration is invalid. Nothing was changed.
+//! - 128 plus the signal number on a second signal. The process exits immediately; all acknowledged writes are already on disk.
 #![forbid(unsafe_code)]
 
 mod backups;

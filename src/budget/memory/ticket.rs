@@ -106,8 +106,8 @@ impl Account {
         if bytes <= SMALL_BYTES {
             return Ok(None);
         }
-        // Boxed, to keep the future of a small call small. The charge is `unattributed`: it does not count against the caller's connection,
-        // which must not be closed for memory that is held while the server waits for a quorum.
+        // Boxed, to keep the future of a small call small. The charge is `unattributed`, so it does not count against the caller's
+        // connection. The memory is held while the server waits for a quorum, and the connection must not be closed for that wait.
         Ok(Some(Box::pin(self.admit_call(Queued::Results, bytes, Refusal::Requests)).await?.unattributed()))
     }
 }
@@ -149,7 +149,7 @@ impl Ticket {
             return true;
         }
 
-        // Ask for an eighth more, so that the read can grow a little without asking again, even if its data grows while it waits.
+        // Ask for an eighth more. The read can then grow a little without asking again, for example if its data grows while it waits.
         let wanted = bytes + bytes / 8 + account.read_overhead;
         let part = Queued::of_read(wanted);
         let memory = &account.memory;

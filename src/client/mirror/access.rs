@@ -107,7 +107,8 @@ async fn read_anonymously(shared: &Shared, revision: i64) -> Result<i64> {
     Ok(revision_of(&shared.client.on_behalf_of(None).range(request).await?.header))
 }
 
-/// Checks access to the current copy when a call requests it, and after changes, so that the result is recent if an outage begins.
+/// Checks access to the current copy whenever a call requests a check. Also checks after changes, so that the last result is recent when an
+/// outage begins.
 pub(super) async fn keep_checked(shared: &Shared) -> Result<Infallible> {
     if !shared.checks_access {
         return std::future::pending().await;

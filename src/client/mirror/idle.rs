@@ -6,9 +6,9 @@
 //! since, and it still has as many keys.
 //!
 //! # Caveats
-//! - A read cannot see a key that was created and deleted again. So a result is used only after [`QUIET_PERIOD`], in which such events can
-//!   arrive, and only for a watch that has been open at the same server for that long. If the events come even later, some revisions of the
-//!   mirror have lacked that key. The watches that a proxy serves from the mirror then end, as after a restore.
+//! - A read cannot see a key that was created and deleted again. The events of such a key need time to arrive, so a result is used only
+//!   after [`QUIET_PERIOD`]. The watch must also have been open at the same server for that long. If the events come even later, some
+//!   revisions of the mirror have lacked that key. The watches that a proxy serves from the mirror then end, as after a restore.
 //! - etcd's proxy may drop events. After [`MISMATCHES_MAX`] checks have found a change that no event reports, the keys are fetched again.
 //! - etcd loads all keys of the prefix for such a read, so the checks are [paced](PAUSE_FACTOR).
 

@@ -1,8 +1,9 @@
 //! Saves a mirror's copy to a [file](super::file), and loads it at startup.
 //!
-//! The *copy* is the mirror's replica of the keys in memory. Each save ends with a *stamp*, which has three values: the revision; the
-//! *confirmation*, a time before which the mirror has all acknowledged writes; and the *public* revision, up to which a proxy may show the
-//! keys to any caller.
+//! The *copy* is the mirror's replica of the keys in memory. Each save ends with a *stamp*, which has three values:
+//! - the revision;
+//! - the *confirmation*: the mirror has all writes that were acknowledged before this time;
+//! - the *public* revision, up to which a proxy may show the keys to any caller.
 //!
 //! Saving lags behind the mirror and never delays it. The changes are read from the replica's own history, so nothing is queued. If that
 //! history is gone, the file is rewritten.

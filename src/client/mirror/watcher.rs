@@ -3,8 +3,10 @@
 //! The watch reads the mirror's *copy*, a replica of the keys in memory. The copy is *retired* when it stops receiving changes, and
 //! *invalidated* when a restore has made its history wrong. Callers may see it only up to its [*public* revision](super::access).
 //!
-//! The watch moves to the store in three cases: the copy's history no longer has the next revision or its previous values; the copy is
-//! retired; or an event is not public. The mirror itself ends a watch as compacted only after a restore.
+//! The mirror itself ends a watch as compacted only after a restore. The watch moves to the store in three cases:
+//! - The copy's history no longer has the next revision, or that revision's previous values.
+//! - The copy is retired.
+//! - An event is not public.
 
 use std::future::poll_fn;
 use std::sync::Arc;

@@ -1,8 +1,8 @@
 //! Decides whether an update leaves a record equal, for a type that need not implement `PartialEq`.
 //!
 //! Equal values can have different encodings, because hash maps and hash sets are written in an arbitrary order. serde does not tell them
-//! from ordered maps and lists. So the order of an object or an array is ignored only if the type is seen to change that order when it
-//! reads and writes the value: such an order cannot mean anything to a reader.
+//! from ordered maps and lists. But a type may be seen to change the order of an object or an array when it reads and writes the value.
+//! Such an order cannot mean anything to a reader, so it is ignored. Any other order counts.
 //!
 //! # Invariants
 //! - In any doubt the values differ. That costs one write, whereas the opposite mistake would lose one.

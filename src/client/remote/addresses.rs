@@ -1,13 +1,14 @@
 //! The addresses behind the names of endpoints.
 //!
-//! One name may stand for all members, as a headless service does. A member that hangs or has no leader still accepts connections, so the
-//! client treats each address of such a name as a [`Destination`] of its own, and fails over between them as between endpoints.
+//! One name may stand for all members, as a headless service does. A member that hangs or has no leader still accepts connections. So the
+//! client treats each address of such a name as a [`Destination`] of its own. It fails over between destinations as it does between
+//! endpoints.
 //!
 //! # Invariants
 //! - Each new connection resolves its name. There is no other lookup, so a name's addresses are unknown until the first connection to it.
-//! - A connection goes to its destination's address or, if the name no longer has that address, to the name's first one. If that fails, it
-//!   tries the addresses of the other IP version, so that a server without IPv6 is reached without waiting for a failover. It also tries
-//!   the addresses beyond `ADDRESSES_MAX`, which are not destinations themselves.
+//! - A connection goes to its destination's address. If the name no longer has that address, it goes to the name's first address.
+//! - If connecting fails, the client tries the name's addresses of the other IP version. A server without IPv6 is thus reached without
+//!   waiting for a failover. The client also tries the addresses beyond `ADDRESSES_MAX`, which are not destinations themselves.
 
 use std::collections::BTreeMap;
 use std::fmt;

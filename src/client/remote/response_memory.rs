@@ -133,7 +133,7 @@ impl ResponseMemory {
                     }
                 };
                 // `admit` fails only if the queue discards this waiter. The call has already been executed, so its response then passes
-                // without a charge. `unattributed` counts the memory in the pool, but not against the caller's connection: that connection
+                // without a charge. `unattributed` counts the memory in the pool, but not against the caller's connection. That connection
                 // must not be closed as stalled while the proxy is still receiving.
                 *lock(charge) = admitted.ok().map(Charge::unattributed);
             }

@@ -1,6 +1,7 @@
-//! Remembers two facts about the server of a channel: that it is a member of the client's cluster rather than a
-//! [stranger](super::strangers), and that it has answered a call with the client's [login token](super::auth). A restored etcd lets calls
-//! with an older token hang.
+//! Remembers two facts about the server of a channel:
+//! - It is a member of the client's cluster, rather than a [stranger](super::strangers).
+//! - It has answered a call with the client's [login token](super::auth). This matters because a restored etcd lets calls with an older
+//!   token hang.
 //!
 //! A channel reconnects by itself, perhaps to another server. So its sockets are numbered, and each fact holds for only one socket.
 

@@ -12,8 +12,8 @@
 //!                     └────── inbox read ────── Paused <── inbox full
 //! ```
 //!
-//! Besides the progress that callers ask for, the driver requests a *refresh* every few seconds: a progress response that advances all
-//! watches, so that idle ones do not fall behind compaction.
+//! Besides the progress that callers ask for, the driver requests a *refresh* every few seconds. A refresh is a progress response that
+//! advances all watches, so that idle ones do not fall behind compaction.
 //!
 //! # Invariants
 //! - Each event is delivered once, and none is skipped. Fragments are joined first, so a failure between two of them loses nothing.

@@ -12,17 +12,20 @@
 //! | a *replay*: the watch starts right after its last event, instead of at its position | new events at revisions that had none |
 //!
 //! If the store lacks a change that a watch has seen, it was restored, and the client's epoch ends. If the store has a change that the
-//! watch has *not* seen, only the watches of that check end. That is no proof of a restore, because etcd's proxy can drop events when it
-//! merges a watch that is catching up with another.
+//! watch has *not* seen, only the watches of that check end. An unseen change is no proof of a restore, because etcd's proxy can drop
+//! events. That happens when the proxy merges a watch that is catching up with another watch.
 //!
 //! Watches that come from the same source, such as one stream, have seen the same history, so they share all checks but the last: one
 //! [`HistoryCheck`] of a few reads. A watch that follows a read of one key, or of an empty range, replays nothing before that read. Its
 //! check repeats the read instead, and is not shared.
 //!
 //! # Caveat
-//! The last two checks need history. They miss a restore if two things happen before the watch reconnects: the store passes the old
-//! revision again, and the differing revisions are compacted or become more than [`REPLAY_REVISIONS_MAX`] revisions old. A listing hides
-//! deletions, so differences between its newest put and its revision go unnoticed too, once the store has passed that revision.
+//! The last two checks need history. They miss a restore if both of these happen before the watch reconnects:
+//! - The store passes the old revision again.
+//! - The differing revisions are compacted, or become more than [`REPLAY_REVISIONS_MAX`] revisions old.
+//!
+//! A listing hides deletions. So once the store has passed a listing's revision, the checks also miss differences between the listing's
+//! newest put and that revision.
 
 use bytes::Bytes;
 

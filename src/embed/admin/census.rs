@@ -204,8 +204,8 @@ impl Admin {
         match scope {
             Scope::States => ask(&mut client, SurveyRequest::default(), client::REQUEST_TIMEOUT).await.unwrap_or_else(Surveyed::Silent),
             Scope::Sources { damaged } => {
-                // Reading the sources needs a long timeout. First check with the usual timeout that the node answers at all, so that a hung
-                // node does not delay the survey for that long.
+                // Reading the sources needs a long timeout. A hung node would delay the survey for that long, so first check with the usual
+                // timeout that the node answers at all.
                 if let Err(status) = client.request(None, &NodeRequest::Present { from: None }).await {
                     return Surveyed::Silent(status.message().to_owned());
                 }

@@ -173,8 +173,8 @@ pub struct Recovered {
 
 impl Admin {
     /// Finds out how a cluster that has lost its quorum, or has diverged, can be recovered, and changes nothing. It asks every node that is
-    /// known to `JOIN` or to another node, and compares the data of their servers, the data that they have kept from former servers, and
-    /// their backups.
+    /// in `JOIN` or known to another node. It then compares what the nodes have: their servers' data, the data kept from former servers,
+    /// and their backups.
     ///
     /// # Errors
     /// `Unavailable` if no node answers. `Ineligible` with one of these reasons:
@@ -237,9 +237,11 @@ impl Admin {
     /// ```
     ///
     /// # Errors
-    /// As [`plan_recovery`](Self::plan_recovery), with the reason `Ambiguous` if the plan needs a choice, `HasQuorum` if the backup store
-    /// shows that the cluster runs, and `Changed` if the plan is no longer the best one. `Failed` if the
-    /// chosen node fails, and `OutcomeUnknown` if it stops answering.
+    /// As [`plan_recovery`](Self::plan_recovery), and:
+    /// - `Ineligible` with the reason `Ambiguous` if the plan needs a choice.
+    /// - `Ineligible` with the reason `HasQuorum` if the backup store shows that the cluster runs.
+    /// - `Ineligible` with the reason `Changed` if the plan is no longer the best one.
+    /// - `Failed` if the chosen node fails, and `OutcomeUnknown` if it stops answering.
     pub async fn recover(&self, plan: &RecoveryPlan) -> Result<Recovered> {
         with_runtime(self.carry_out(plan)).await
     }
@@ -280,7 +282,8 @@ struct Nodes<'a> {
 
 impl Nodes<'_> {
     /// Waits for the plan's unbound nodes, and adds those that join the new cluster to the subject. A command that resumes a recovery may
-    /// find nodes that have left the old cluster but not yet joined the new one, and would otherwise report that there are too few nodes.
+    /// find nodes that have left the old cluster but not yet joined the new one. Without this wait, the command would report that there are
+    /// too few nodes.
     async fn add_rejoining(&mut self) {
         // A node closes its port for a moment when it changes its role, so the silent ones are asked once more.
         let mut awaited: Vec<String> = self.plan.unbound.iter().chain(&self.plan.silent).cloned().collect();

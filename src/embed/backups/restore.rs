@@ -15,8 +15,8 @@
 //! it starts, and serves as the only server; then the others start, find it by JOIN, and are its clients
 //! ```
 //!
-//! The order matters: without their directories the other nodes remember nothing, and if JOIN has four or more entries, they are enough to
-//! bootstrap another cluster while the restored node is not up yet.
+//! The restored node must start first. Without their directories, the other nodes remember nothing. If JOIN has four or more entries, those
+//! nodes are enough to bootstrap another cluster while the restored node is down.
 //!
 //! The new cluster and this node both have new ids, so nodes that remember the old cluster are not part of the new cluster. Their requests
 //! carry the old cluster's id, and are refused. Each such node reports a foreign cluster and is read-only until its directory is moved
@@ -76,9 +76,13 @@ pub struct RestoredNode {
 /// client has ever watched the store.
 ///
 /// # Errors
-/// `Config`, also when the node's address is not known; `Format` or `Corrupt` for a file that is not a backup, or a damaged one; `Locked`
-/// while a node runs there; `Io`. The directory is unchanged in these cases. Otherwise the error is `Failed`, and its text says where the
-/// old content is.
+/// These errors leave the directory unchanged:
+/// - `Config`, also when the node's address is not known.
+/// - `Format` or `Corrupt` if the file is not a backup or is damaged.
+/// - `Locked` while a node runs in the directory.
+/// - `Io`.
+///
+/// Otherwise the error is `Failed`, and its text says where the old content is.
 pub fn restore(file: impl AsRef<Path>, config: &EmbedConfig, bump_revision: u64) -> Result<RestoredNode> {
     restore_with(file, config, &RestoreOptions { bump_revision, ..RestoreOptions::new("") })
 }

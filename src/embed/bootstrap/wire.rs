@@ -1,7 +1,7 @@
 //! The requests and responses of nodes as protobuf messages, and their authentication.
 //!
 //! Each message travels in an envelope. If there is a shared token, the envelope is [sealed](super::token). A node with a token accepts
-//! only messages sealed with that token, and accepts a response only if its nonce matches the request that was just sent. A node without a
+//! only messages sealed with that token. A response must also have a nonce that matches the request that was just sent. A node without a
 //! token accepts every message.
 //!
 //! A message for a specific node carries that node's id. A wiped node has a new id, so a recorded message cannot be replayed against it.

@@ -40,7 +40,8 @@ impl Record {
         issued.filter(move |(id, entry)| !entry.is_revoked && !self.removed_nodes.contains_key(*id) && entry.generation >= oldest)
     }
 
-    /// Describes the earliest credentials that expire soon or have recently expired, and have not been renewed under the same name.
+    /// A warning about credentials that expire soon or have recently expired. Temporary and renewed credentials are skipped. If several
+    /// credentials remain, the warning names those that expire first.
     pub(super) fn credentials_warning(&self, now: SystemTime) -> Option<String> {
         let mut issued: Vec<_> = self.unrevoked_credentials(now).collect();
         issued.retain(|(_, entry)| Duration::from_millis(entry.expires_ms.saturating_sub(entry.created_ms)) > TEMPORARY_LIFETIME);
@@ -98,7 +99,10 @@ impl Ledger {
         self.entries.retain(|_, entry| entry.expires_ms >= self.pruned_before_ms);
     }
 
-    /// Drops the expired entries, on all nodes. The caller must have reason to trust `now`.
+    /// Drops the entries that expired more than [`EXPIRY_MARGIN`] ago, once the ledger has [`PRUNE_THRESHOLD`] entries. The other nodes
+    /// drop the same entries when they merge this copy.
+    ///
+    /// Call this only if the clock behind `now` is trusted. A time in the future would drop revocations that are still needed.
     pub(in crate::embed) fn drop_expired(&mut self, now: SystemTime) {
         if self.entries.len() >= PRUNE_THRESHOLD {
             self.prune(unix_ms(now).saturating_sub(EXPIRY_MARGIN.as_millis() as u64));

@@ -92,9 +92,9 @@ impl LocalServer {
         lock(&self.0).desired_servers = Some(servers);
     }
 
-    /// Whether the member has just failed because the node's directory is too old for it. Unlike [`Failure::Outdated`], this is set only
-    /// while a supervised node waits to hear that the other servers have a leader, which allows it to move its data out of use and become a
-    /// client.
+    /// Whether the member has just failed because the node's directory is too old for it. Unlike [`Failure::Outdated`], this is set only on
+    /// a supervised node, and only while that node waits to hear from the other servers. If they have a leader, the node may move its data
+    /// out of use and become a client.
     pub fn is_outdated(&self) -> bool {
         lock(&self.0).is_outdated
     }

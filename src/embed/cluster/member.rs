@@ -103,8 +103,8 @@ pub(in crate::embed) fn server_config(
     let names = names(&known.decision);
     let wrong = |what| Err(Error::Format { path: dir.server(), what });
     let others: Vec<&NodeInfo> = known.servers.iter().filter(|server| server.node != me.node).collect();
-    // A sole founder needs no other vote to start empty. If the cluster has grown since, that would create a second cluster, so such a
-    // founder must not start without its data.
+    // A sole founder needs no other vote to start empty. If the cluster has grown since the bootstrap, an empty start would create a second
+    // cluster. The founder must then not start without its data.
     let needs_data = known.decision.founders.len() == 1 && !others.is_empty() && promotion.is_none();
 
     // `stored` is `Ok(None)` if the server has no data. `joined_as` is the member's name, if the data shows that it joined a running

@@ -1,5 +1,7 @@
-//! The results of polling other nodes that the rest of a node needs: whether `JOIN` is *vacant* (leads to no node of this cluster), whether
-//! the servers refuse this node's token, and by how much to slow the polls in a large cluster.
+//! What the rest of a node needs to know from its polls of other nodes:
+//! - whether `JOIN` is *vacant*, that is, leads to no node of this cluster;
+//! - whether the servers refuse this node's token;
+//! - by how much to slow the polls in a large cluster.
 
 use std::sync::Mutex;
 use std::time::Duration;

@@ -6,8 +6,8 @@
 //! Every node stores a copy in `cluster-record`, and [merges](Record::merge) a server's copy into its own when their digests
 //! differ.
 //!
-//! A node's id is usually derived from its key. For a node that was created without TLS, the record instead has a *pin*: the first key that
-//! the node has presented, which is the only key accepted for its id from then on.
+//! A node's id is usually derived from its key. A node that was created without TLS has a random id instead. The record stores the first
+//! key that such a node presents, as its *pin*. From then on, no other key is accepted for the node's id.
 //!
 //! # Invariants
 //! - Among servers, merging is commutative and idempotent, so their copies converge whatever the order of messages.

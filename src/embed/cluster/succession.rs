@@ -22,8 +22,10 @@ pub(in crate::embed) struct Succession {
 }
 
 impl Succession {
-    /// The succession that is due for a supervised node which has just joined its cluster. `None` if the node may not become a server, if
-    /// it is a server whose promotion is complete, or if no server has its id or its name.
+    /// The succession that is due for a supervised node which has just joined its cluster. `None` in these cases:
+    /// - The node may not become a server.
+    /// - It is already a server, and its promotion is complete.
+    /// - No server has the node's id or name.
     pub fn due(node: &NodeContext, config: &EmbedConfig) -> Option<Succession> {
         let is_full_server = node.role() == Role::Server && node.driver.promotion.is_none();
         if !config.eligible || is_full_server {

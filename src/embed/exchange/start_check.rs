@@ -83,8 +83,8 @@ pub(in crate::embed) async fn run(node: &NodeContext, config: &EmbedConfig, is_r
         Peers { is_removed: node.departure.borrow().is_some() && !node.is_superseded(), ..Peers::default() }
     };
 
-    // `confirm_successor` has already checked the predecessor. The arbiter's result is dropped, because it takes effect in other ways:
-    // either a departure is recorded, or the cluster is marked as abandoned, so that its server fails to start.
+    // `confirm_successor` has already checked the predecessor. The arbiter's result is dropped, because it takes effect in other ways. The
+    // arbiter either records a departure, or marks the cluster as abandoned. The server of an abandoned cluster fails to start.
     match node.recovery.arbiter().filter(|_| is_restart && is_server) {
         Some(arbiter) => drop(arbiter.decide(Facts { predecessor: Some(Activity::Stopped), ..Facts::new(Subject::Node) }, peers).await),
         None => drop(peers.await),

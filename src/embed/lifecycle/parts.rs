@@ -7,8 +7,8 @@
 //! # Invariants
 //! - The parts are closed in order: first the backups and the server, then the port, then the driver. The directory is unlocked last. The
 //!   backups close concurrently with the server, or after it if they have to ship its last writes.
-//! - The peer port is never shared. While the node runs no server, the port serves only other nodes' messages, and that listener is closed
-//!   before the server opens the port.
+//! - The peer port is never shared. While the node runs no server, a listener on the port serves only other nodes' messages. That listener
+//!   is closed before a server opens the port.
 
 use std::convert::Infallible;
 use std::future::pending;
@@ -143,7 +143,8 @@ impl NodeParts {
             node.recovery.open_arbiter(verdicts);
         }
         node.apply_record();
-        // Before the ports open, look for writes that exist only in the data of this node's former servers, so that its reports name them.
+        // Look for writes that exist only in the data of this node's former servers. Do so before the ports open, so that the node's
+        // reports name those writes from the start.
         node.recovery.rebuilder.sources.open().await;
 
         #[cfg(feature = "simulation")]

@@ -1,7 +1,8 @@
 //! A supervised node in a [simulation](crate::test_support::sim).
 //!
-//! It runs the real [supervisor](super::run). A [`Machine`] takes the place of its peer port, and of its server's threads and disks. It has
-//! no TLS and no client port, so it does not probe the servers, and the status of a node without a server does not list them.
+//! It runs the real [supervisor](super::run). A [`Machine`] takes the place of its peer port, and of its server's threads and disks. The
+//! node has no TLS and no client port, so it does not probe the servers. As a result, a node without a server lists no servers in its
+//! status.
 
 use std::future::pending;
 use std::sync::Arc;

@@ -2,6 +2,10 @@
 //!
 //! *Credentials* are a client certificate from the cluster's CA. The *ledger* lists them, and their revocations. It is a part of the
 //! cluster *record*, which each node stores outside the Raft log.
+//!
+//! The *sender* is the process that has sent the request to this server. Its `identity` is the public key and the id that it presented in
+//! the TLS handshake. A *derived* id is computed from a hash of the public key, so only the key's owner can use it. Credentials always have
+//! a derived id. A node that was created without TLS has a random id instead.
 
 use std::time::{Duration, SystemTime};
 
@@ -25,12 +29,15 @@ const CLOCK_OFFSET_MAX: Duration = Duration::from_secs(1800);
 /// Maximum size of the name of credentials, in bytes.
 const NAME_BYTES_MAX: usize = 128;
 
-/// The lifetime of the certificate with which a command of the binary reads from the servers. Connections end with their certificates, so
-/// it must outlast a slow backup.
+/// The lifetime of a [reader's](issue_to_reader) certificate. A connection ends when its certificate expires, so the lifetime must outlast
+/// a slow backup.
 const READER_LIFETIME: Duration = Duration::from_secs(12 * 3600);
 
-/// Issues a read-only certificate for the key of the sender's connection. The sender keeps the private key only in memory, so the
-/// certificate is useless once its process exits. It therefore needs no entry in the ledger, and no quorum.
+/// Issues a read-only certificate for the sender's key. The sender is a *reader*: a command of the binary that reads from the servers'
+/// client ports, for example to make a backup.
+///
+/// A reader keeps its private key only in memory, so the certificate is useless once the command exits. The certificate therefore needs no
+/// entry in the ledger, and no quorum.
 pub(super) fn issue_to_reader(node: &NodeContext, identity: Option<&NodeIdentity>) -> Result<Outcome> {
     let identity = identity.filter(|identity| tls::is_derived(identity.node) && node.certificates.is_some()).ok_or_else(no_own_ca)?;
     let subject = Subject { node: identity.node, key: identity.key.clone(), server: None, is_read_only: true };
@@ -38,9 +45,9 @@ pub(super) fn issue_to_reader(node: &NodeContext, identity: Option<&NodeIdentity
     Ok(Outcome { certificate, authorities: node.trust().authorities.into_iter().map(Into::into).collect(), ..Outcome::default() })
 }
 
-/// Issues unnamed credentials for the key of the sender's connection.
+/// Issues unnamed credentials for the sender's key.
 pub(super) async fn issue_to_sender(node: &NodeContext, identity: Option<&NodeIdentity>) -> Result<Outcome> {
-    // An id that is not derived from its key could be another node's.
+    // Require a derived id. Any other id is not tied to the sender's key, so it could be another node's.
     let key = identity.filter(|identity| tls::is_derived(identity.node)).ok_or_else(no_own_ca)?.key.clone().into();
     issue(node, &CredentialsRequest { key, lifetime_ms: LIFETIME.as_millis() as u64, ..CredentialsRequest::default() }).await
 }
@@ -142,7 +149,8 @@ fn check_room(node: &NodeContext, limit: usize) -> Result<()> {
     node.record.get(|record| record.ledger.iter().try_for_each(|ledger| ledger.check_room(limit, SystemTime::now())))
 }
 
-/// Refuses these nodes or credentials from now on, and ends their connections.
+/// *Bans* the nodes or credentials with these ids: records them as removed, and revokes their certificates in the ledger. From then on the
+/// cluster refuses them, and their open connections end.
 pub(super) async fn ban(node: &NodeContext, ids: &[NodeId]) -> Result<()> {
     // Only an id without an entry makes the ledger grow.
     if node.record.get(|record| ids.iter().any(|id| record.ledger_entry(*id).is_none())) {

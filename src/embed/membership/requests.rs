@@ -214,8 +214,8 @@ async fn promote_nodes(
             Ok(()) | Err(Error::Apply(ApplyError::MemberNotFound)) => {}
             Err(err) => return Err(err),
         }
-        // If this change was to replace the stalled member, which is gone now, the new node takes over that member's task: it replaces the
-        // server that the stalled member was meant to replace.
+        // This change may have been meant to replace the stalled member, which is gone now. The new node then replaces the server that the
+        // stalled member should have replaced.
         if replaces == [id] {
             replaces = stalled.member.replaces;
             even_alive = true;

@@ -6,9 +6,9 @@
 //!
 //! # Schedule
 //! The addresses are the entries of JOIN and their DNS records, the servers, and every address that a node of the cluster has reported.
-//! Each is polled every ten seconds. A server polls the entries of JOIN and the other servers every second, so that an empty node at one of
-//! those addresses learns of the cluster before it bootstraps another. A client *follows* one server: it polls that server more often, for
-//! as long as the server answers. A client that reaches no server, and a server that knows no leader, poll all addresses every second:
+//! Each is polled every ten seconds. A server polls the entries of JOIN and the other servers every second. An empty node at one of those
+//! addresses thus learns of the cluster before it can bootstrap another. A client *follows* one server: it polls that server more often,
+//! for as long as the server answers. A client that reaches no server, and a server that knows no leader, poll all addresses every second:
 //!
 //! ```text
 //! servers s1 s2 s3, JOIN s1 s2 s3 d e      asked: s1 every 2 s, the others every 10 s
@@ -52,8 +52,8 @@ const FOLLOW_INTERVAL: Duration = Duration::from_secs(2);
 /// The poll interval for all addresses, while a client reaches no server or has no certificate, or a server knows no leader.
 const SEARCH_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A client that may replace a server announces itself at least three times within [`EmbedConfig::replace_after`], so that a restarted
-/// leader has heard of it in time, even if a message is lost. This constant is the lower bound on the announcement interval.
+/// A client that may replace a server announces itself at least three times within [`EmbedConfig::replace_after`]. A restarted leader thus
+/// hears of the client in time, even if a message is lost. This constant is the lower bound on the announcement interval.
 const ANNOUNCE_INTERVAL_MIN: Duration = Duration::from_secs(2);
 
 /// Maximum addresses polled; any more are ignored. This allows for a full JOIN list, the same number of DNS records, and servers at old and

@@ -232,8 +232,8 @@ impl StoreProber {
                     continue;
                 }
                 answer = &mut probe => {
-                    // A successful read of the local server confirms that the mirror is current. Record that before publishing, so that a
-                    // host which waits until the node is read-write finds its mirror confirmed.
+                    // A successful read of the local server confirms that the mirror is current. Record the confirmation before publishing
+                    // the availability. A host that waits until the node is read-write then finds its mirror confirmed.
                     if let ((Some(ProbeOutcome { found: Ok(_), .. }), _), Some(mirror)) = (&answer, publisher.gate.mirror()) {
                         mirror.confirm_member(SystemTime::now() - probed_at.elapsed());
                     }

@@ -351,8 +351,8 @@ impl<'a> Planner<'a> {
         let replacement = self.replacement_on_machine(silent);
         let cause = if replacement.is_some() { "has lost its data" } else { "does not answer" };
 
-        // Prefer the node on the server's machine. But if its promotion has failed before, and the server is due for replacement anyway, a
-        // client that has not been tried comes first.
+        // Prefer the node on the server's machine. An untried client comes first only if that node's promotion has failed before, and the
+        // server is due for replacement anyway.
         let has_failed = |client: &ObservedClient| self.reconciler.failures.get(self.now, client.who.node).times > 0;
         let is_overdue = self.desired.replace_after.is_some_and(|after| self.silence(silent) >= after);
         let has_untried = is_overdue && self.best_clients(1).iter().any(|client| !has_failed(client));

@@ -1,5 +1,5 @@
-//! A node's answer to the survey with which a recovery begins: the state of its server, the nodes that it knows, and its *sources*, the
-//! data from which it could rebuild the cluster.
+//! A node's answer to the survey that begins a recovery. The answer has the state of the node's server, the other nodes that it knows, and
+//! its *sources*. A source is data from which the node could rebuild the cluster.
 
 use crate::embed::bootstrap::paxos::Role;
 use crate::embed::cluster::context::NodeContext;

@@ -26,9 +26,9 @@
 //! write is retried.
 //!
 //! Meanwhile, compaction continues in memory, up to [`DEAD_RECORDS_HIGH`] dead records, because records marked dead in the tail need never
-//! be written. The batch of changes whose write has failed cannot be shrunk in that way: its sequence number and its digest of the stored
-//! values are fixed, and a part of it may already be in the storage. So a compaction that finds dead records completes only when that batch
-//! and the new marks fit on the disk.
+//! be written. But compaction cannot shrink the batch of changes whose write has failed. That batch's sequence number and its digest of the
+//! stored values are fixed, and a part of it may already be in the storage. So a compaction that finds dead records completes only when
+//! that batch and the new marks fit on the disk.
 //!
 //! # When the storage is damaged
 //! The damage is [recorded](crate::storage::damage), so that the member replaces the store. Until then the tasks that do not need the
@@ -215,8 +215,8 @@ impl Worker {
         (self.shared.clock)()
     }
 
-    /// The part of its time for which the thread may run. The thread pauses a little even while no client writes: compaction takes a lock
-    /// that requests need too, and that lock is unfair, so they could starve.
+    /// The part of its time for which the thread may run. The thread pauses a little even while no client writes. Compaction takes an
+    /// unfair lock that requests need too, so without pauses requests could starve.
     fn share(&mut self) -> f64 {
         if self.activity.is_recent(self.now(), self.store.revision()) { self.shared.controller().share() } else { SHARE_MAX }
     }

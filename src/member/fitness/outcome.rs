@@ -1,7 +1,8 @@
 //! Judges a leader by the outcome of requests, whatever the cause of their failure. This module performs no I/O and reads no clock.
 //!
-//! Requests count as failing when none is answered for a while although some are waiting. A member remembers the leaders under which that
-//! happened, so that leadership does not go back and forth when the fault lies with the member itself, or with all members alike.
+//! Requests count as failing when none is answered for a while although some are waiting. The fault may lie not with the leader, but with
+//! the member itself or with all members alike. Leadership must not go back and forth in that case, so a member remembers the leaders under
+//! which its requests have failed.
 //!
 //! A remembered leader is assumed to fail that member again. So if a handover does not help, the next follows after 10 s, at the default
 //! election timeout. The delay then doubles each time, up to 11 minutes.

@@ -27,7 +27,7 @@ impl Fitness {
         // An entry is overdue if the cluster committed it long ago, and this member has yet to apply it. That is this member's own backlog
         // only if it has received the commit. Otherwise the leader may be at fault.
         let has_entry = |index: u64| self.ctx.raft.metrics().borrow_watched().local_committed.is_some_and(|id| id.index >= index);
-        // Tolerate a longer stall of the state disk while few changes are unwritten, because clients do not wait for that disk until then.
+        // Clients wait for the state disk only once many changes are unwritten. Until then, tolerate a longer stall of that disk.
         let state_limit = if self.ctx.store().history().is_behind() { timeout } else { STALL_TIMEOUTS * timeout };
 
         let problem = first_that_holds([

@@ -25,8 +25,8 @@ use crate::proto::stream::Condition;
 use crate::runtime::environment::{Fault, has_fault};
 use crate::util::sync::lock;
 
-/// Requests count as failing after this many election timeouts in which there was neither an answer nor progress on a large transfer, but
-/// not before [`STALL_MIN`].
+/// Requests count as failing after a stall of this many election timeouts, and of at least [`STALL_MIN`]. A stall is a time with neither an
+/// answer nor progress on a large transfer.
 const STALL_TIMEOUTS: u32 = 2;
 const STALL_MIN: Duration = Duration::from_secs(2);
 

@@ -2,9 +2,9 @@
 //!
 //! Each member reports its *condition*: its most serious problem, and the voters that it reaches. A member without a problem is *fit*.
 //!
-//! A leader hands over only to a follower (the *transferee*) that is fit and reaches a quorum of fit voters, so leadership does not flap
-//! when all members are equally slow or full. The exception is a leader that must not lead at all, such as a corrupt or stopping one: it
-//! hands over to any follower that may lead.
+//! A leader hands over only to a follower (the *transferee*) that is fit and reaches a quorum of fit voters. Leadership therefore does not
+//! flap when all members are equally slow or full. The exception is a leader that must not lead at all, such as a corrupt or stopping one:
+//! it hands over to any follower that may lead.
 //!
 //! If requests fail for no known cause, the leader hands over to see whether that helps. Such attempts [repeat](super::outcome) ever more
 //! rarely.

@@ -11,9 +11,9 @@ use crate::util::backoff::Backoff;
 
 const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(25), Duration::from_secs(1));
 
-/// The confirmation of a new watch can arrive before progress responses that the server has produced earlier. This is the most that it is
-/// assumed to overtake. etcd queues the two kinds of response separately, and picks a queue at random, so the chance halves with each
-/// response.
+/// The confirmation of a new watch can arrive before progress responses that the server has produced earlier. It is assumed to overtake at
+/// most this many responses. etcd has separate queues for confirmations and for progress, and picks a queue at random. So the chance of
+/// overtaking halves with each further response.
 const OVERTAKEN_MAX: u64 = 32;
 
 pub(super) struct ProgressRequests {

@@ -195,8 +195,8 @@ impl Engine {
                 // A caller that is waiting in `poll_next` will free the memory at once. Any other caller may have stalled.
                 let is_caller_waiting = watch.waker.is_some();
                 let is_hoarding = exceeds_share && !is_caller_waiting;
-                // Small events within the share need no reservation of memory. But if the watch has waited for a reservation and has got it
-                // (`has_turn`), they use it, so that it is freed when they are read.
+                // Small events within the share need no reservation of memory. But the watch may have waited for a reservation and got one
+                // (`has_turn`). The events then use that reservation, so that reading them frees it.
                 let needs_reservation = exceeds_share || bytes > SMALL_BYTES || watch.memory.has_turn();
 
                 // `cover` makes the reservation. It can fail only for a proxy's watch.

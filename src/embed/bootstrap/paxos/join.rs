@@ -13,12 +13,12 @@
 //! - Joining takes precedence over bootstrapping: a node that knows of a cluster does not propose, promise or accept. To proposers this is
 //!   indistinguishable from lost messages, so it does not affect safety.
 //! - The node never chooses between two clusters, even if one of them stops responding, because the choice would be arbitrary. Only the
-//!   last response of each entry counts, so the conflict is resolved when the conflicting node is wiped or joins the other cluster, or when
-//!   its entry is removed from JOIN.
+//!   last response of each entry counts. So the conflict ends when the conflicting node is wiped, joins the other cluster, or is removed
+//!   from JOIN.
 //! - A conflict between clusters is persisted, so that the next start does not choose arbitrarily either. A single discovered cluster is
 //!   not persisted, because it will either respond again or cannot be joined anyway.
-//! - A cluster that has announced itself is joined only if no listed node belongs to a cluster, because after a restore the clients of the
-//!   lost cluster still announce that cluster.
+//! - After a restore, the clients of the lost cluster still announce it. So the node joins an announced cluster only if no listed node
+//!   belongs to a cluster.
 //! - A node that has accepted a decision, and learns that it was chosen, joins that cluster immediately.
 
 use std::collections::BTreeMap;
