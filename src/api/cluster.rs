@@ -1,4 +1,6 @@
 //! The Cluster service: lists and changes the members. Any member accepts changes; see [`members`](crate::member::membership).
+//!
+//! This module also decides which methods of the client port a learner serves.
 
 use tonic::Status;
 

@@ -2,6 +2,9 @@
 //!
 //! Decoding takes time and memory for each field, and hardly any for the bytes of a key or a value, which are not copied. A request of two
 //! megabytes is cheap to decode if it is one value, but takes 130 MB if it is a Txn of a million empty operations.
+//!
+//! The same scan serves two shortcuts for a large Txn: [`decode_txn`] detects too many operations without holding them all in memory, and
+//! [`first_operation`] finds the operation under which the Txn is reported.
 
 use std::sync::LazyLock;
 

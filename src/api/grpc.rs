@@ -429,7 +429,7 @@ impl Router {
     /// The interceptor that applies to a call. A caller with read-only credentials gets the one that refuses writes. Other callers get the
     /// router's, which only a test server sets, to inject faults.
     fn interceptor_of(&self, head: &Parts, open: &OpenStream) -> Option<Arc<dyn Interceptor>> {
-        let is_read_only = open.usage.certificate().is_some_and(|it| it.is_read_only()) || head.headers.contains_key(READ_ONLY_CALLER);
+        let is_read_only = open.usage.certificate().is_some_and(|cert| cert.is_read_only()) || head.headers.contains_key(READ_ONLY_CALLER);
         if is_read_only { Some(Arc::new(OnlyReads)) } else { self.interceptor.clone() }
     }
 

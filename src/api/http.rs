@@ -1,5 +1,6 @@
 //! Plain HTTP: `/health`, `/livez`, `/readyz`, `/version`, `/metrics`, `/debug/vars`, the [status page](status), and on a client
-//! port the [gateway](super::gateway).
+//! port the [gateway](super::gateway). [`Http::serve`] receives every request that is not gRPC. It also checks the request's host and
+//! origin, and on the peer port upgrades connections to streams between members.
 //!
 //! Bodies, status codes and headers match etcd's byte for byte, since load balancers and kubelets compare them; responses recorded from a
 //! real etcd are in `tests/compat/http.txt`. Except for the gateway, responses depend only on the path, the query and the member's state
@@ -132,7 +133,7 @@ impl Check {
             Check::Redundant => return member.redundancy(),
             Check::SerializableRead => member.read(true).await,
             Check::LinearizableRead if let Some(why) = &health.startup_delay => return Err(why.clone()),
-            // This cluster has stopped its writes, because it has diverged from another cluster that may have later ones.
+            // This cluster refuses writes, because it has diverged from another cluster that may have newer data.
             Check::LinearizableRead if let Some(why) = health.divergence.as_ref().and_then(Divergence::refusal) => return Err(why.into()),
             Check::LinearizableRead => member.read(false).await,
         };
@@ -309,7 +310,8 @@ impl Http {
             return respond(StatusCode::OK, kind, text);
         }
 
-        // Split the path at its second slash: `/readyz` selects all its checks, and `/readyz/NAME` selects one. Other paths have none.
+        // Find the checks that the path selects: all of a list for `/livez` and `/readyz`, one for `/livez/NAME` and `/readyz/NAME`, and
+        // none for any other path.
         let second_slash = path.match_indices('/').nth(1).map_or(path.len(), |(at, _)| at);
         let checks: &[Check] = match path.split_at(second_slash) {
             ("/health", "") | ("/version", "") | ("/debug", "/vars") => &[],
@@ -352,8 +354,8 @@ impl Http {
         let render = || {
             *lock(&self.next_page) = Weak::new();
             // The extra paths may supply the whole page.
-            let of_node = self.extra.as_ref().and_then(|extra| extra("/metrics"));
-            Bytes::from(of_node.map_or_else(|| self.metrics.text(), |(_, text)| text))
+            let supplied = self.extra.as_ref().and_then(|extra| extra("/metrics"));
+            Bytes::from(supplied.map_or_else(|| self.metrics.text(), |(_, text)| text))
         };
         let text = page.get_or_init(render).clone();
 

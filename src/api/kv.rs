@@ -133,6 +133,7 @@ async fn read_for_walk(member: &Arc<Member>, call: &mut CallInfo, request: &Rang
     answer.charge = None;
     let account = call.account();
     let charge = account.admit_read(2 * RANGE_CHUNK_BYTES + member.options.max_request_bytes + account.read_overhead).await?;
+    // The read above only counted the keys, so derive `more` from the count.
     answer.result.more = request.limit > 0 && answer.result.count > request.limit;
     Ok(RangeAnswer { charge, chunk_bytes: RANGE_CHUNK_BYTES, ..answer })
 }
@@ -165,8 +166,8 @@ async fn walked_range(member: Arc<Member>, mut call: CallInfo, request: RangeReq
     let mut measured = walk_of(&answer, &request)?;
     let sent = walk_of(&answer, &request)?;
 
-    // The measurement runs in steps on a blocking thread, so the closure owns the pin, and hands it back at the end. A compaction may
-    // revoke the pin of a slow read, and `validate` then fails.
+    // The measurement runs in steps on a blocking thread, so the closure owns the pin, and hands it back at the end. `pin` is `Some` until
+    // then; `walk_of` has checked that. A compaction may revoke the pin of a slow read, and `validate` then fails.
     let mut pin = answer.pin.take();
     let mut pair_bytes = 0;
     let measure = move |allowance: &Allowance| {
@@ -230,7 +231,7 @@ fn chunks<T: Send + 'static>(
         // `left` is `None` once the last chunk has been read.
         let Some((mut hits, pin_and_charge)) = left else { return Ok(None) };
         let on_disk = is_walk || hits.peek().is_some_and(|hit| hit.kv.is_none());
-        let read = move || {
+        let read_chunk = move || {
             let mut kvs = Vec::new();
             let mut read_bytes = 0;
             while kvs.len() < keys
@@ -254,7 +255,7 @@ fn chunks<T: Send + 'static>(
             };
             Ok::<_, Error>((convert(chunk), left))
         };
-        let (chunk, left) = if on_disk { member.blocking(read).await?? } else { read()? };
+        let (chunk, left) = if on_disk { member.blocking(read_chunk).await?? } else { read_chunk()? };
         Ok(Some((chunk, (member, left, keys.saturating_mul(2)))))
     })
 }

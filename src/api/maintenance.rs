@@ -183,6 +183,7 @@ impl Writer {
 /// It pins the data it has yet to read: compaction retains that data until the backup is dropped.
 pub(crate) struct Backup {
     member: Arc<Member>,
+    /// When the backup started, for the metric of its duration.
     began: Duration,
     /// `None` while a step is running, and after a step was cancelled.
     writer: Option<Writer>,
@@ -201,8 +202,8 @@ impl Backup {
     /// `Corrupt` if the state is known to be corrupt; `Stopped`; with `newest`, the errors of a linearizable read.
     pub async fn start(member: Arc<Member>, newest: bool) -> Result<Backup> {
         let began = member.machine.now();
-        // A backup names its timeline, so first commit an id for the timeline if it has none yet. If that is not possible, the backup goes
-        // ahead without one.
+        // A backup records the id of the cluster's *timeline*, its unbroken sequence of revisions. Commit an id first if there is none yet.
+        // If that is not possible, the backup goes ahead without one.
         member.name_timeline().await;
         let start = member.start_backup(newest).await?;
         let created = unix_time::since_epoch(environment::now());
@@ -256,14 +257,14 @@ impl Backup {
                 return Ok(None);
             }
 
-            let began = self.member.machine.now();
-            let has_recent_writes = self.activity.is_recent(began, self.member.store().revision());
+            let step_began = self.member.machine.now();
+            let has_recent_writes = self.activity.is_recent(step_began, self.member.store().revision());
             let step = self.member.blocking(move || writer.step().map(|chunks| (writer, chunks))).await?;
             let (writer, chunks) = step?;
 
             // Give way to writing clients; see `PAUSE_FACTOR`.
             if !writer.is_finished() && has_recent_writes && !self.member.background().must_hurry_reads() {
-                self.member.pause(PAUSE_FACTOR * self.member.machine.now().saturating_sub(began)).await?;
+                self.member.pause(PAUSE_FACTOR * self.member.machine.now().saturating_sub(step_began)).await?;
             }
             if writer.is_finished() {
                 self.member.counters().snapshot.observe(self.member.machine.now().saturating_sub(self.began));

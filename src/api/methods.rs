@@ -1,5 +1,5 @@
 //! Every method of etcd's API, with its kind. The kind says whether a client or a proxy may repeat a call, and whether read-only
-//! credentials may make it.
+//! credentials may make it. [`OnlyReads`] enforces the latter on the server.
 
 use http::HeaderName;
 use prost::Message;
@@ -20,7 +20,7 @@ pub(crate) struct CallKind {
     pub is_idempotent: bool,
     /// The call has no timeout.
     pub is_unlimited: bool,
-    /// A member without a leader rejects the call.
+    /// The call needs a leader. A remote client says so in the `hasleader` header, and a member without a leader then rejects the call.
     pub needs_leader: bool,
     /// Only the leader accepts the call.
     pub is_for_leader: bool,

@@ -1,5 +1,8 @@
 //! The peer port: the methods that members call on each other, on [streams](crate::net::peer) or as unary calls. See
 //! `proto/quorate/peer.proto`.
+//!
+//! The port also serves the calls with which embedded nodes and standalone members find their cluster. This module only routes those calls,
+//! to a [`BootstrapHandler`] or a [`StandaloneHandler`].
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -35,7 +38,7 @@ pub(crate) type BootstrapHandler =
 pub(crate) type StandaloneHandler =
     Arc<dyn Fn(standalone::Request) -> BoxFuture<'static, Result<standalone::Response, Status>> + Send + Sync>;
 
-/// The path of those calls.
+/// The path of the calls that a [`StandaloneHandler`] handles.
 pub(crate) const STANDALONE_CALL: &str = "/quorate.standalone.Standalone/Call";
 
 /// Maximum size of a bootstrap message. Larger ones are refused.
@@ -122,8 +125,8 @@ fn received(member: &Member, headers: &HeaderMap, request: &impl Message) -> Opt
     Some(peer)
 }
 
-/// Records on the link to the sender of a unary call that the sender can reach this member. Returns the sender's id, if the headers have
-/// one.
+/// Records the arrival of a unary call on this member's link to the sender. The link uses the time of the last call to detect that the
+/// sender can no longer reach this member. Returns the sender's id, if the headers have one.
 fn record_call(member: &Member, headers: &HeaderMap) -> Option<u64> {
     let from = unary::from_headers(headers).ok()??.from;
     member.transport().get(from).inspect(|link| link.record_call());

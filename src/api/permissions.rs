@@ -50,6 +50,8 @@ pub(super) fn admit(
     // first, return a future instead.
     let can_wait = false;
     match credentials.identify(member, can_wait) {
+        // Without `is_enabled`, the result is always the anonymous caller. It cannot be trusted then, because the check above has found a
+        // sign that this member lags.
         Ok(caller) if is_enabled => Ok(Admission::Admitted(caller)),
         Err(Unidentified::InvalidToken) => Ok(Admission::Admitted(Caller::invalid())),
         _ => {

@@ -1,4 +1,4 @@
-//! The client port's methods: every RPC, in one list.
+//! The client port's methods: every RPC, in one list. Also the checks that precede each call, and gRPC's server reflection.
 
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
@@ -83,6 +83,7 @@ pub(crate) fn router(api: &Api, slow: Duration, metrics: &Arc<Metrics>) -> Resul
         .guard(move |path, headers, certificate| {
             check_cluster(member.identity.cluster_id, headers)?;
             check_learner(member.leadership.is_learner(), path)?;
+            // The client wants an error if there is no leader. Only a member that has just started waits for one instead.
             if requires_leader(headers) && !member.leadership.has_leader() {
                 return admit_with_first_leader(&member, path, headers, certificate);
             }
@@ -118,6 +119,7 @@ pub(crate) fn router(api: &Api, slow: Duration, metrics: &Arc<Metrics>) -> Resul
             |api, call, _: LeaseLeasesRequest| async move { api.leases(&call.caller, Some(call.account())).await },
         )
         .bidi_stream(LEASE, "LeaseKeepAlive", api, |api, credentials, request| async move {
+            // Without authentication, skip identifying the caller of each renewal. `Caller::host()` has all permissions.
             let caller = if api.member.machine.is_auth_enabled() { credentials.caller(&api.member)? } else { Caller::host() };
             api.keep_alive(&caller, request).await.map_err(|err| api.leaderless(err))
         })

@@ -5,8 +5,8 @@
 //! ones are disconnected. Equal pieces are therefore stored only once.
 //!
 //! # Invariants
-//! - The memory pool is charged once for a piece. Each connection that holds the piece is also held responsible for its full size, because
-//!   only closing all of them frees it.
+//! - The memory pool is charged once for a piece. When a shortage of memory closes stalled connections, the piece counts in full against
+//!   each connection that holds it, because only closing all of them frees it.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, Weak};

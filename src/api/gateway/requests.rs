@@ -34,7 +34,8 @@ impl Requests {
     /// before the value's first byte.
     ///
     /// # Errors
-    /// InvalidArgument for invalid JSON, ResourceExhausted for an oversized value, DeadlineExceeded on timeout.
+    /// InvalidArgument for invalid JSON, ResourceExhausted for an oversized value, DeadlineExceeded on timeout, Unavailable if there is no
+    /// memory for the value.
     pub async fn next(&mut self, may_idle: bool) -> Result<Option<Bytes>, Status> {
         // A value is charged by its current size while it is small. Once it outgrows `SMALL_BYTES`, it is an *upload*: it waits to be
         // admitted, which reserves memory for the rest. A connection may receive only a few uploads at once, and `_arriving` then holds the

@@ -41,7 +41,7 @@ pub(crate) const STREAM_STALL: Duration = Duration::from_secs(60);
 /// the message.
 const SERVICES_WITH_STRINGS: [&str; 2] = ["etcdserverpb.Auth", "etcdserverpb.Cluster"];
 
-/// The methods with a single request that may idle for days. `Watch` is that of the health service.
+/// The methods with a single request that may idle for days. `Watch` is the health service's method, not etcd's Watch.
 const IDLE_METHODS: [&str; 4] = ["Lock", "Campaign", "Observe", "Watch"];
 
 /// The memory charged for a call to one of those methods. It was measured for a waiting lock, with its watches.
@@ -195,7 +195,8 @@ impl ServerCall {
         accept(message, in_flight)
     }
 
-    /// Receives a message that is compressed or spans several frames. `first` is the data received so far.
+    /// Receives a message that is compressed or spans several frames. `first` is the data received so far. The message is charged at
+    /// `copies` times its size.
     async fn gather(&mut self, first: Bytes, copies: usize) -> Result<Bytes, Failure> {
         self.is_late = true;
         let mut buf = BytesMut::from(first);

@@ -115,8 +115,8 @@ pub(super) fn serve<M: prost::Message + Default + 'static, R: Replies>(
     })
 }
 
-/// Whether this is a stream of lease renewals. A shortage of memory neither refuses renewals nor holds them back: their responses are tiny,
-/// and their leases would expire.
+/// Whether this is a stream of lease renewals, which only a proxy serves as a duplex stream. A shortage of memory neither refuses renewals
+/// nor holds them back: their responses are tiny, and their leases would expire.
 fn is_renewal(in_flight: &InFlight) -> bool {
     in_flight.method() == LEASE_KEEP_ALIVE.name
 }

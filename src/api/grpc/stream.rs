@@ -71,12 +71,12 @@ pub(super) fn serve_responses<Resp: prost::Message + 'static>(
             loop {
                 // Produce a response only if the connection has room for it, that is, if the memory limits allow another unread message.
                 let next = match stall {
-                    // A finite read holds up compaction, so its wait for room has a timeout. After that wait it is polled until it has
-                    // produced a response, whereas `with_room` stops polling whenever the room is gone.
+                    // A finite read holds up compaction, so its wait for room has a timeout, and it waits only once per response.
                     Some(stall) => {
                         wait_for_room(&mut send, Payload::Message, stall, usage).await?;
                         Either::Left(responses.next())
                     }
+                    // Any other stream may idle for long before its next response, so `with_room` checks for room at each poll.
                     None => Either::Right(usage.with_room(responses.next())),
                 };
                 let next = unless_ended(unless_reset(pin!(next), |cx| send.poll_reset(cx)), &mut end).await?;

@@ -40,7 +40,8 @@ impl StatusPage {
     }
 
     pub(super) fn takes(request: &Parts) -> bool {
-        let is_browser = || request.headers.get(ACCEPT).and_then(|types| types.to_str().ok()).is_some_and(|it| it.starts_with("text/html"));
+        let is_browser =
+            || request.headers.get(ACCEPT).and_then(|types| types.to_str().ok()).is_some_and(|types| types.starts_with("text/html"));
         match request.uri.path() {
             "/status" | "/status.json" => request.method != Method::OPTIONS,
             "/" => request.method == Method::GET && is_browser(),

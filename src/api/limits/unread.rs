@@ -253,16 +253,18 @@ impl Limits {
             if checks > STALL_CHECKS {
                 // Log the shortage, and show it in the member's health.
                 memory.pressure.record_wait();
+                // The stalled connections may together keep less than `tolerated` bytes. Besides its own memory, a connection may hold two
+                // kinds of memory jointly with others, which only closing all the holders frees:
+                // - Watch events. They count only once their own memory has been full for `SHORTAGE_TIMEOUT`.
+                // - JSON that the gateway has not sent yet, which the pool calls `shared`. It counts only if it alone reaches `tolerated`.
                 let event_bytes = if event_checks > STALL_CHECKS { memory.used(Buffer::Events) } else { 0 };
                 let tolerated = limit / 2;
-                // Connections also share JSON that the gateway has not sent yet. Only closing all of them frees it, so count it only if
-                // there is enough to matter.
-                let counts_shared = memory.shared() >= tolerated;
+                let counts_json = memory.shared() >= tolerated;
                 let held = |connection: &ConnectionUsage| {
-                    let shared = if counts_shared { connection.account.held_shared() } else { 0 };
-                    // Any connection that sends shared events may hold all of them.
+                    let json = if counts_json { connection.account.held_shared() } else { 0 };
+                    // A connection that is sending from a buffer of events may hold any of them, so all count against it.
                     let events = if connection.unread.shared_sends.load(Ordering::Relaxed) > 0 { event_bytes } else { 0 };
-                    connection.account.held() + shared + events
+                    connection.account.held() + json + events
                 };
                 close_largest(&stalled, held, tolerated);
             }

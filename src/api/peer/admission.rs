@@ -13,9 +13,9 @@
 //! directory is handled by `member::lost_entries`, and `member::refusals` decides whether a refused member stops.
 //!
 //! A loss goes undetected if it happens before the other members have applied the entry with the incarnation. That window is short, because
-//! a member proposes the entry as soon as it has caught up. However, a member that joins as the third or fifth voter may vote before then.
-//! After an undetected loss, the member can rejoin only once the others have elected a leader without its vote. That leader's messages then
-//! reveal whether the member has lost entries that it had acknowledged.
+//! a member proposes the entry as soon as it has caught up. However, a member that joins as the third or fifth voter is not a learner
+//! first, and so may vote before it has caught up. After an undetected loss, the member can rejoin only once the others have elected a
+//! leader without its vote. That leader's messages then reveal whether the member has lost entries that it had acknowledged.
 
 use http::HeaderMap;
 use tonic::Status;
@@ -31,8 +31,8 @@ use crate::storage::dir::Identity;
 const SAY: &str = "/quorate.founding.Founding/Say";
 const MEMBERS: &str = "/quorate.peer.Peer/Members";
 
-/// Checks that the caller's certificate permits a unary call. Sealed (HMAC-authenticated) bootstrap messages are allowed with any
-/// certificate.
+/// Checks that the caller's certificate permits a unary call. Bootstrap messages are allowed with any certificate, because they are signed
+/// with an HMAC.
 pub(super) fn check_certificate(path: &str, headers: &HeaderMap, certificate: Option<&ClientCertificate>) -> Result<(), Status> {
     if path == SAY {
         return Ok(());

@@ -127,7 +127,7 @@ struct Http2Connection {
     is_draining: bool,
     /// When the connection last made progress.
     idle_since: Instant,
-    /// Whether the last request arrived within [`LINGER`] of the progress before it. Only such a connection is busy-polled.
+    /// Whether the last request arrived within [`LINGER`] of the connection's previous progress. Only such a connection is busy-polled.
     is_eager: bool,
 }
 
@@ -208,7 +208,7 @@ pub(super) async fn serve(mut io: ConnectionIo, usage: Arc<ConnectionUsage>, app
     }
 }
 
-/// The reason for a connection's error, if it was h2 on this side that gave up.
+/// The reason to record if h2 itself has closed the connection; `None` if the error came from the peer or the socket.
 fn close_reason(err: &h2::Error) -> Option<CloseReason> {
     tracing::debug!(error = %err, "an HTTP/2 connection failed");
     let code = err.reason().filter(|_| err.is_library())?;
@@ -345,9 +345,9 @@ impl Http2Connection {
     /// Alternates between accepting requests and responding to them.
     fn take_turns(&mut self, cx: &mut Context<'_>) -> Poll<Ended> {
         let is_told_to_stop = !self.is_draining && self.stop.as_mut().poll(cx).is_ready();
-        // Start one waiting request before h2 is polled. No request is started while the socket is full, and polling h2 may fill it again
-        // at once. In the opposite order, small requests would wait until the last large response is sent. Start only one per poll, so that
-        // a slow reader cannot make the server hold ever more memory.
+        // Start one waiting request now, while the socket has room. The turns below poll h2, which may refill the socket at once with large
+        // responses, and no request starts while it is full. A small request could then wait until the last large response is sent. Start
+        // only one per poll, so that a slow reader cannot make the server hold ever more memory.
         if self.usage.may_accept()
             && let Some(request) = self.incoming.pop_front()
         {
