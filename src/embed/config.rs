@@ -221,7 +221,7 @@ pub struct EmbedConfig {
     pub thread_hook: Option<crate::config::ThreadHook>,
     /// The settings that are still parsed as an earlier release parsed them, each with a warning. See [`compat`].
     pub(crate) misread: Vec<(&'static str, String)>,
-    /// A warning for each unknown `KV_*` variable, and for each variable that asks in vain for encryption, backups or a login.
+    /// A warning for each unknown `KV_*` variable, and for each variable that asks for encryption, backups or a login but has no effect.
     pub(crate) unknown: Vec<String>,
     /// Set only in tests.
     pub(crate) interceptor: Option<std::sync::Arc<dyn crate::api::intercept::TestHooks>>,

@@ -95,13 +95,14 @@ pub(in crate::embed) async fn absorb(node: &NodeContext, Reply { response, exten
         node.apply_record();
     }
 
-    // A restore over this directory must know which clusters this one has replaced. A server has those forks in its own files, so only a
-    // client stores them in its record.
+    // A restore over this directory must know which clusters this one has replaced. The *forks*, which describe a cluster's ancestry, say
+    // that. A server has them in its own files, so only a client stores them with its record.
     if node.role() == Role::Client
         && let Some(log_summary) = extension.report.as_ref().and_then(|report| report.profile.as_ref()?.log_summary.as_ref())
         && !log_summary.forks.is_empty()
     {
-        // For the sake of release 0.1.5, a sender lists the clusters that it does not claim in `separate`. Fold that list into the forks.
+        // For release 0.1.5, a sender also lists in `separate` the earlier clusters that its own cluster does not replace. Move that
+        // information into the forks.
         let received = log_summary.clone().without_separate().forks;
         let merge = |file: &mut RecordFile| file.forks = forks::merged(&[&file.forks, &received]);
         node.log_failure("store the cluster record", node.record.update_file(merge).await);
@@ -187,7 +188,8 @@ pub(super) async fn observe(
     Sender::Peer
 }
 
-/// Whether this node adopts a newer view. A server with a leader takes its view from the Raft membership, unless that is outdated.
+/// Whether this node adopts `view`, which is newer than `ours`. A server with a leader does not, because it takes its view from the Raft
+/// membership, unless `view` shows that this membership is outdated.
 async fn should_learn(node: &NodeContext, ours: &ClusterView, view: &ClusterView) -> bool {
     let own = Run { who: node.me(), session: node.driver.session };
     let is_sole = node.role() == Role::Server && ours.servers.iter().all(|server| server.node == own.who.node);

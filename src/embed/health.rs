@@ -171,7 +171,8 @@ impl Report {
         metrics.counters.node.set_expiries(move || report.upgrade().map(|report| report.facts().expiries).unwrap_or_default());
     }
 
-    /// Returns a handle that counts in `metrics`, and whose scrapes show the metrics of the node's current role.
+    /// Returns a handle that shares the counters of `metrics`. A scrape of the handle instead shows the metrics of the node's current role,
+    /// for as long as the node exists.
     pub fn with_current_metrics(self: &Arc<Self>, metrics: &Metrics) -> Arc<Metrics> {
         // The host's registry may outlive the node, and must not keep its server open.
         let report = Arc::downgrade(self);

@@ -1,8 +1,8 @@
 //! The steps that cannot be undone, of nodes and of standalone members, and the evidence that each needs. This module has no code.
 //!
-//! An empty, old or unreadable directory proves nothing, because its disk may be late, rolled back or copied. So a step needs the word of a
-//! quorum, of the listed nodes, or of an operator. On less than that a node only waits or refuses, and says why. A new step gets a row
-//! here.
+//! An empty, old or unreadable directory proves nothing, because its disk may be mounted late, rolled back or copied. So a step needs
+//! confirmation from a quorum, from the listed nodes, or from an operator. Without it a node only waits or refuses, and says why. A new
+//! step gets a row here.
 //!
 //! To *set data aside* is to move it out of use without deleting it. *The list* is `JOIN`, or the initial members of a standalone cluster.
 //! *The store* is the backup store, in which a running cluster renews a heartbeat. A successor's *predecessor* is the cluster that it
@@ -15,13 +15,13 @@
 //! | bootstrap a cluster of nodes | a quorum of the list, or all records of a name; none of them knows of a cluster, or has left one | `bootstrap` |
 //! | bootstrap an empty cluster with `KV_RESTORE=auto` | also, the store of each listed node that answers is readable and empty | `bootstrap::restoration` |
 //! | restore a cluster without an operator | as for a bootstrap; the stores have one history, and its cluster was never seen running | `recovery::self_restore` |
-//! | delete a cluster that was staged for that | the node has never proposed it, or belongs to another; the store still has the data | `backups::restore` |
+//! | delete a cluster that was prepared for a restore without an operator | the node has never proposed it, or belongs to another cluster; the store still has the data | `backups::restore` |
 //! | start a node's server empty | the decision or a promotion names it, and neither its node nor a peer knows that it has run | `cluster::member` |
 //! | start a standalone member empty | the operator's flags, and no peer knows that it has run | `server::bootstrap` |
 //! | accept writes as the only server | no node has shown a newer membership | `exchange::start_check`, `member::membership::outdated` |
 //! | remove a voter | a quorum commits it; and an operator has asked, or the server was silent for `KV_REPLACE_AFTER` under one leader, has a replacement on its machine, has stalled, is drained, or is being moved | `reconcile` |
 //! | stop as removed | a peer of the same history has applied the removal | `member::refusals` |
-//! | set data aside as replaced | the same | `exchange` |
+//! | set data aside as replaced | a peer of the same history has applied the removal | `exchange` |
 //! | set data aside as outdated | the member cannot run from it, and another server has a leader | `exchange` |
 //! | set data aside as a copy, and take a new id | another run of the node has just answered, to this node or to a server with a leader | `cluster::identity` |
 //! | set a damaged state aside | the log or a peer can replace it | `server::damaged_state` |
@@ -46,8 +46,8 @@
 //! | step | evidence | module |
 //! |---|---|---|
 //! | serve a successor for the first time | its predecessor shows no quorum, and is quiet in the store; or an operator has chosen against it | `arbiter`, `confirm` |
-//! | abandon a successor | it has never served, and its predecessor has a quorum or moves in the store; the data is kept | `rule`, `confirm` |
-//! | set data aside for a successor | that claims the cluster's place, has served, and has every write in the stopped server's log, except those that an operator has given up | `rule`, `arbiter` |
+//! | abandon a successor | it has never served, and its predecessor has a quorum or still writes to the store; the data is kept | `rule`, `confirm` |
+//! | set data aside for a successor | the successor replaces this cluster (it is not a mere copy), has served, and has every write in the stopped server's log, except those that an operator has given up | `rule`, `arbiter` |
 //! | stop the writes until an operator has chosen | a successor with a quorum or writes lacks some of this cluster's writes; or another quorum of the deployment runs | `rule` |
 //! | replace a cluster without a quorum | an operator; the source has all writes that were found; the former data is kept | `plan`, `rebuild` |
 //! | give up a side | an operator names another, or restores an earlier state over one of its directories; its servers save backups | `plan`, `backup::takeover` |
@@ -61,5 +61,5 @@
 //!   standalone member (as in etcd), at the restart of a sole server, and at the first start of a recovered cluster.
 //! - If the old cluster reaches no listed node and sends no heartbeat to the store, a self-restore assumes that it is lost. If the old
 //!   cluster returns with further writes, the two clusters have diverged.
-//! - A majority of the servers that is rolled back together is a quorum, and its word counts.
+//! - A majority of the servers that is rolled back together is a quorum, and its confirmation counts.
 //! - Clocks decide which of two clusters is the older. That stops writes, and deletes nothing.

@@ -318,7 +318,7 @@ impl Supervisor<'_> {
         };
         self.needs_succession_check |= self.is_host_waiting() || *parts.node.departure.borrow() == Some(Departure::Outdated);
 
-        // If the path leads to another directory now, discard `end`: the failures and verdicts of this role do not apply there.
+        // If the path leads to another directory now, discard `end`: it concerns the old directory, and does not apply to the new one.
         if !self.control.stop.is_cancelled() && parts.leave_if_displaced(&mut self.config) {
             self.needs_succession_check = true;
             let can_start_over = is_supervised || self.is_host_waiting();
@@ -381,7 +381,8 @@ impl Supervisor<'_> {
             }
             () = self.control.stop.cancelled() => return Err(Error::Stopped),
         }
-        // Meeting another cluster during that wait may have recorded a departure. It counts only if the server's log confirms it.
+        // During that wait the node may have met a cluster that supersedes its own. The departure counts only if the server's whole log
+        // confirms it.
         let is_superseded = node.is_superseded() && node.confirm_superseded().await;
         if is_superseded || *node.departure.borrow() == Some(Departure::Displaced) {
             return self.depart(&node).await;
@@ -537,8 +538,8 @@ impl Supervisor<'_> {
             self.wait_for_verdict(node).await;
         }
 
-        // A server leaves for a successor only if the verdict also holds for its final log, so it is closed first. Only a server has an
-        // arbiter, which makes that verdict.
+        // The server's arbiter has decided that another cluster supersedes this one; a client has no arbiter. The server may have accepted
+        // writes since, so close it, and check the decision against its final log.
         if node.is_superseded() && node.recovery.arbiter().is_some() {
             outputs.withdraw_server();
             parts.close_server(&self.config).await?;
@@ -583,7 +584,8 @@ impl Supervisor<'_> {
         Ok(None)
     }
 
-    /// Waits to hear whether the cluster has a quorum without this node's outdated server. If so, a departure is recorded.
+    /// Waits to hear whether the cluster has a quorum without this node's outdated server. If so, the task that polls the other nodes
+    /// records a departure.
     ///
     /// An answer after the wait does not count, because an operator may have put the data back by then. An unsupervised node departs only
     /// if its server was replaced.

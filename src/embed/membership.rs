@@ -43,7 +43,7 @@
 //! | `Unreachable` | the node to be promoted does not respond to the server that checks it |
 //! | `NoCluster`, `OtherCluster` | the node belongs to no cluster yet, or to another cluster |
 //! | `NotAClient` | the node is a server, or was removed |
-//! | `NotEligible` | the node has `KV_ELIGIBLE=false`, or was drained |
+//! | `NotEligible` | the node has `KV_ELIGIBLE=false` or a full disk, or was drained |
 //! | `NoClient` | no eligible client is up to take a drained server's place |
 //! | `NotANode` | no node and no credentials have this name or id |
 //! | `NoOwnCa` | the request concerns certificates from `KV_TOKEN`, and the cluster has none |

@@ -33,7 +33,7 @@ pub(in crate::embed) struct RecoveryState {
     /// The node's settings, which say where its data and its backups are.
     pub config: EmbedConfig,
     pub rebuilder: Rebuilder,
-    /// The number of servers in the last order.
+    /// The number of servers that the recovered cluster should have, according to the last order.
     pub ordered_servers: AtomicU32,
     node: NodeId,
     /// The node whose recovery this node supports, and when that promise expires.

@@ -25,7 +25,7 @@ pub(in crate::embed) fn not_embedded() -> Error {
     ineligible(NOT_EMBEDDED, "the store is an external etcd, which manages its own members")
 }
 
-/// Converts an error into the form that is sent to another node.
+/// Converts an error into the form that is sent to another node. An empty reason tells the receiver that the outcome is unknown.
 pub(in crate::embed) fn refusal(err: Error) -> Refusal {
     match err {
         Error::Ineligible { reason, what } => Refusal { reason, what },

@@ -64,7 +64,8 @@ impl Succession {
             return !own.votes || !own.published || own.member.replaces.iter().any(|replaced| members.contains_key(replaced));
         }
 
-        // Until then the node must have been promoted, or its predecessor must still be a dead server.
+        // No member runs yet. Keep waiting if this node has been promoted, or may still be promoted because its predecessor is a listed
+        // server that is down.
         let predecessor = self.predecessor.node;
         let is_listed = node.known().is_none_or(|known| known.servers.iter().any(|server| server.node == predecessor));
         let is_alive = node.roster.get(predecessor).is_some_and(|contact| contact.is_recent());

@@ -36,7 +36,7 @@ impl ServerSetting {
     }
 
     /// The target to store if the voters have reached the desired number, or have grown beyond it; otherwise `None`. `founders` is the
-    /// number of servers that the cluster began with. `as_of` is the log index of that membership.
+    /// number of servers that the cluster began with. `voters` is the number in the current membership, whose log index is `as_of`.
     pub fn after_change(
         self,
         stored: Option<ServerTarget>,
@@ -56,7 +56,8 @@ impl ServerSetting {
         (has_grown || has_reached_desired).then(|| self.target(voters, as_of))
     }
 
-    /// The first target of a recovered cluster, which any later target replaces.
+    /// The first target of a recovered cluster, which any later target replaces. Its `is_recovering` flag makes the leader promote clients
+    /// until the cluster has this many servers, even without `KV_REPLACE_AFTER`.
     pub fn after_recovery(self, servers: u32) -> ServerTarget {
         ServerTarget { is_recovering: true, ..self.target(servers as usize, 0) }
     }

@@ -1,7 +1,7 @@
 //! Derives a node's warnings about its cluster: missing redundancy, duplicates, clocks, tokens, plain text, and a `JOIN` that leads
-//! nowhere.
+//! nowhere. Also provides the redundancy check of `/readyz?redundant`, and the summary of the clients for the status page.
 //!
-//! Most of them come from the *roster*, which holds the last report of each other node. A `member` id of 0 in a report marks a client.
+//! Most findings come from the *roster*, which holds the last report of each other node. A `member` id of 0 in a report marks a client.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
@@ -80,6 +80,7 @@ fn credentials_warning(node: &NodeContext) -> Option<String> {
     if node.role() == Role::Server { node.record.get(|record| record.credentials_warning(now)) } else { None }
 }
 
+/// Names the nodes that still accept plain text during the move to TLS. If this node knows of none, a server's report is used.
 fn tls_warning(node: &NodeContext) -> Option<String> {
     let reported = || node.roster.recent_servers().into_iter().rfind(|server| !server.report.tls_pending.is_empty());
     let names = node.plain_text_nodes().or_else(|| Some(reported()?.report.tls_pending))?;
@@ -120,10 +121,11 @@ pub(super) fn summarize(mut known: Vec<Contact>) -> Clients {
     Clients { known: known.len(), answering: known.iter().filter(|client| client.is_recent()).count(), troubled: troubled.collect() }
 }
 
-/// Describes writes that the cluster lacks, and that a client still has in the data of its former server. Servers repeat this warning,
-/// because `quorate status` does not ask every client.
+/// Describes writes that the cluster lacks, and that a client still has in the data of its former server. Servers show the client's warning
+/// too, because `quorate status` does not ask every client.
 fn set_aside_by_client(node: &NodeContext) -> Option<String> {
-    let mut holders = node.roster.select(|it| it.is_recent() && it.report.member == 0 && !it.report.writes_set_aside.is_empty());
+    let mut holders =
+        node.roster.select(|contact| contact.is_recent() && contact.report.member == 0 && !contact.report.writes_set_aside.is_empty());
     holders.pop().map(|contact| contact.report.writes_set_aside)
 }
 

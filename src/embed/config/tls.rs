@@ -1,4 +1,5 @@
-//! The settings for certificates, plain text and users, checked against each other; `security.rs` reads the files.
+//! Checks the settings for certificates, plain text and users against each other; `security.rs` reads the files. Also derives the older
+//! tokens that a node accepts, and the TLS settings of its server's ports.
 
 use std::path::PathBuf;
 

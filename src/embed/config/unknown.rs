@@ -1,4 +1,5 @@
-//! Warnings about unknown `KV_*` variables. They are not errors, because the host program may have variables of its own.
+//! Warnings about variables that have no effect: unknown `KV_*` variables, and ignored settings for encryption, backups or a login. An
+//! unknown variable is not an error, because the host program may have variables of its own.
 
 /// Maximum length of a name for which a setting is suggested. All settings are much shorter.
 const NAME_BYTES_MAX: usize = 64;

@@ -28,10 +28,11 @@ pub(super) fn has_quorum(server: &Report) -> bool {
     server.assessment.as_ref().is_some_and(|assessment| assessment.pending != RELEASED_NO_QUORUM)
 }
 
-/// The profile in a report. Releases up to 0.1.4 send no profile, only the ids of the clusters that their cluster replaces, so a stand-in
-/// is built from those ids.
+/// The profile in a report: the facts about the sender's cluster that the recovery rule compares. Releases up to 0.1.4 send no profile,
+/// only the ids of the clusters that their cluster replaces, so a stand-in is built from those ids.
 pub(super) fn profile(who: &NodeInfo, view: Option<&ClusterView>, report: &Report) -> ServerProfile {
-    // For the sake of release 0.1.5, a sender lists the clusters that it does not claim in `separate`. Fold that list into the forks.
+    // For release 0.1.5, a sender also lists in `separate` the earlier clusters that its own cluster does not replace. Move that
+    // information into the forks, which describe the cluster's ancestry.
     let received = |profile: ServerProfile| ServerProfile { log_summary: profile.log_summary.map(LogSummary::without_separate), ..profile };
     report.profile.clone().map(received).unwrap_or_else(|| {
         let cluster_id = view.and_then(|view| raft_cluster_id(&view.decision)).unwrap_or(0);

@@ -1,7 +1,8 @@
 //! Handles the messages of other clusters' nodes.
 //!
-//! Two clusters of one family are handled by the [rule](crate::recovery::rule), which compares their log summaries and yields a verdict. A
-//! server's *arbiter* applies the rule, and stores the verdicts. The verdict `Apart` means that neither cluster affects the other.
+//! A restored cluster may replace earlier clusters. It is then their *successor*, and together they are a *family*. Two clusters of one
+//! family are handled by the [rule](crate::recovery::rule), which compares summaries of their logs and yields a verdict. A server's
+//! *arbiter* applies the rule, and stores the verdicts. The verdict `Apart` means that neither cluster affects the other.
 //!
 //! Otherwise, an older cluster with the same `JOIN` list stops this cluster's writes. If the older cluster has no quorum, that block is a
 //! *claim*, which expires when its servers fall silent.
@@ -21,18 +22,19 @@ use crate::proto::node::Report;
 use crate::proto::recovery::{LogSummary, ServerProfile};
 use crate::recovery::rule::{self, Meeting, Verdict};
 
-/// Applies the [rule](crate::recovery::rule) to a node of the cluster `cluster`, and records a departure if this node is to join that
-/// cluster.
+/// Applies the [rule](crate::recovery::rule) to a node of the cluster `cluster`, which has sent `theirs` and `report`. If this node is to
+/// join that cluster, records a departure, which ends the node's role.
 pub(super) async fn apply_rule(node: &NodeContext, ours: &ClusterView, cluster: u128, theirs: &ServerProfile, report: &Report) -> Verdict {
-    // A client only relays its server's log summary, which may be outdated. So a client counts only if its cluster replaces this one.
+    // A client only relays its server's log summary, which may be outdated. So a client's message counts only if its cluster replaces this
+    // one, that is, has this one in its family.
     let own = node.profile();
     let is_successor = theirs.log_summary.iter().flat_map(LogSummary::family).any(|id| id == own.cluster_id);
     if report.member == 0 && !is_successor {
         return Verdict::Apart;
     }
 
-    // A cluster that has restored itself from a copy of the other's backups, such as a staging cluster, only looks like a successor. Unless
-    // the two list each other, they are strangers if the restored one has no backups in the original's store.
+    // A cluster that has restored itself from a copy of the other's backups, such as a staging cluster, only looks like a successor. The
+    // two are unrelated if they do not list each other, and the original's backup store has no backup of the restored cluster.
     let are_listed = are_listed_together(&node.report(), report);
     if !are_listed && node.recovery.rebuilder.sources.is_foreign_self_restore(&own, theirs).await {
         return Verdict::Apart;

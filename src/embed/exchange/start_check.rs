@@ -1,14 +1,17 @@
-//! Asks the other nodes before a server starts from a directory that may be a copy, or outdated.
+//! Asks the other nodes before a server starts from a directory that may be a copy, or outdated ([`run`]). Also holds back a restored
+//! cluster while the cluster that it replaces may still run ([`confirm_successor`]), and finds another cluster for a node that cannot reach
+//! the one that it was told to join ([`other_successor`]).
 //!
-//! Two kinds of server get the full check. A server may be a copy if it has moved, or if another process with its id answers at its own
-//! URL; such a server reports `is_checking`. A sole server may have been rolled back, and needs no vote to accept writes.
+//! Two kinds of server get the full check, which polls the other servers and `JOIN`. The first may be a copy, because it has moved, or
+//! another process with its id answers at its own URL; it reports `is_checking`. The second is a sole server, which may have been rolled
+//! back, and needs no vote to accept writes.
 //!
 //! Any other server only asks whether a recovery has replaced its cluster, because a majority that returns together would accept writes
 //! too. The wait is short, and silence lets the server start: a restart needs no network.
 //!
 //! The [lifecycle](crate::recovery::lifecycle) orders these checks, and adds those of the backup store. The server's *arbiter* runs them,
-//! and decides by the recovery *rule* what to do about other clusters. A node that has to leave its role records a *departure*. A cluster's
-//! *predecessor* is the cluster that it was restored to replace.
+//! and decides by the recovery *rule* what to do about other clusters. A node that has to leave its role records a *departure*. A cluster
+//! that was restored to replace another is the *successor*, and the other is its *predecessor*.
 
 use std::collections::BTreeSet;
 use std::future::{pending, ready};
@@ -40,7 +43,7 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// How long a server that restarts waits to hear of a successor of its cluster. Only nodes that hang make it wait that long.
 const SUCCESSOR_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How long a node that has left its cluster waits for the successor alone, before it considers other clusters.
+/// How long a node that has left its cluster waits only for the successor, before it considers other clusters.
 const SUCCESSOR_WAIT: Duration = Duration::from_secs(15);
 
 /// Records a departure if this node is a copy, and stores any newer view of the servers. `is_restart` says that the node already belonged
@@ -152,7 +155,7 @@ async fn meet_others(node: &NodeContext, known: &ClusterView) -> Peers {
 pub(in crate::embed) async fn confirm_successor(node: &NodeContext, show: impl Fn(String)) {
     let (Some(arbiter), Some(known)) = (node.recovery.arbiter(), node.known()) else { return };
     while node.departure.borrow().is_none() && arbiter.is_unconfirmed().await {
-        // Skip the search for a successor in the store, which `run` does after the join.
+        // Skip the search for a successor in the backup store, because `run` does that search once the node has joined.
         let facts = Facts { has_read_store: true, ..Facts::new(Subject::Node) };
         let peers = async {
             // A rollback is a restore over a directory of the cluster that it replaces. It is abandoned if that cluster still serves.
@@ -176,11 +179,11 @@ async fn former_servers(node: &NodeContext, known: &ClusterView) -> Vec<ServerPr
     urls.extend(node.recovery.rebuilder.sources.former_voter_urls().await);
     let mut found: Vec<Identified> = ask_around(node, urls.clone()).collect().await;
 
-    let named = found.iter().flat_map(|it| &it.view.servers).map(|server| server.peer_url.clone());
+    let named = found.iter().flat_map(|answer| &answer.view.servers).map(|server| server.peer_url.clone());
     let further = named.filter(|url| !urls.contains(url)).collect();
     found.extend(ask_around(node, further).collect::<Vec<_>>().await);
 
-    found.retain(|it| it.report.as_ref().is_some_and(|report| report.member != 0));
+    found.retain(|answer| answer.report.as_ref().is_some_and(|report| report.member != 0));
     found.iter().filter_map(Identified::profile).collect()
 }
 
@@ -196,12 +199,13 @@ pub(in crate::embed) async fn other_successor(node: &NodeContext) -> u128 {
         // Ignore a cluster that has another `JOIN` list and replaces no cluster: it is a stranger at a reused address.
         let join_digest = node.report().join_digest;
         let replaces_another = |report: &Report| report.origin.as_ref().is_some_and(|origin| !origin.adopts.is_empty());
-        found.retain(|it| it.report.as_ref().is_none_or(|report| report.join_digest == join_digest || replaces_another(report)));
+        found.retain(|answer| answer.report.as_ref().is_none_or(|report| report.join_digest == join_digest || replaces_another(report)));
 
         // Keep waiting if the awaited successor answers. Otherwise prefer a cluster with a quorum.
-        let best =
-            found.iter().max_by_key(|it| (it.view.decision.cluster == awaited, it.report.as_ref().and_then(|report| report.has_quorum)));
-        if let Some(other) = best.map(|it| it.view.decision.cluster).filter(|cluster| *cluster != awaited) {
+        let best = found
+            .iter()
+            .max_by_key(|answer| (answer.view.decision.cluster == awaited, answer.report.as_ref().and_then(|report| report.has_quorum)));
+        if let Some(other) = best.map(|answer| answer.view.decision.cluster).filter(|cluster| *cluster != awaited) {
             return other;
         }
     }

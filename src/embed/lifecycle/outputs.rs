@@ -1,5 +1,5 @@
-//! The state that a node shares with its host (the program that embeds it): one client, and the watch channels. This state outlives every
-//! change of role.
+//! The state that a node shares with its host (the program that embeds it): one client, the mirror, and the watch channels. This state
+//! outlives every change of role. This file also runs the probes that keep the published availability current.
 //!
 //! The client's *router* sends each call to this node's server or to the other servers. Its *gate* fails calls at once while the probes
 //! show that they cannot succeed.
@@ -57,7 +57,7 @@ pub(in crate::embed) struct RunningNode {
 pub(super) struct Outputs {
     pub report: Arc<Report>,
     pub foreign_clusters: watch::Sender<Vec<ForeignCluster>>,
-    /// The Lock and Campaign calls at the local endpoint and at the channels.
+    /// The Lock and Campaign calls at the local endpoint, and at the gRPC channels from `Node::channel`.
     pub queue_calls: QueueCalls,
     is_supervised: bool,
     namespace: String,

@@ -173,7 +173,8 @@ impl NodeParts {
         }
     }
 
-    /// Returns whether the path now leads to a different directory, and prepares `config` for the next start.
+    /// Returns whether the directory's path now leads to a different directory. If the directory of a node that has joined a cluster is no
+    /// longer at its path, also forbids a bootstrap and a restore in `config`.
     pub fn leave_if_displaced(&self, config: &mut EmbedConfig) -> bool {
         // If the disk was unmounted, the next start finds an empty or missing directory. It must not bootstrap a new cluster from there.
         if self.has_joined && self.dir.locked.check_in_place().is_err() {
@@ -308,7 +309,8 @@ impl NodeParts {
             return Err(Error::Removed);
         }
 
-        // `started` is 0 if no member has run here. A new promotion has a new member id, so an earlier member's run does not count.
+        // `started` is the id of the member that last ran in this directory, or 0. A new promotion has a new member id, so an earlier
+        // member's run does not count.
         let started = node.record.started_member();
         let has_run = started != 0 && grant.is_none_or(|grant| grant.member == started);
         let member =
@@ -338,9 +340,9 @@ impl NodeParts {
         abort: CancellationToken,
     ) -> Result<()> {
         let (member, origin) = self.server_settings(config)?;
-        let late = |missing: &str| Error::Unavailable(format!("no other server has sent {missing} within {:?}", config.start_timeout));
+        let timed_out = |missing: &str| Error::Unavailable(format!("no other server has sent {missing} within {:?}", config.start_timeout));
         if !self.wait_for_certificate(config, cancel).await {
-            return Err(late("the cluster's CA"));
+            return Err(timed_out("the cluster's CA"));
         }
 
         let report = Arc::downgrade(report);
@@ -363,7 +365,7 @@ impl NodeParts {
         // Check again, because the directory may have been displaced during the waits above.
         self.dir.locked.check_in_place()?;
         match launch(member, hooks, cancel, origin).await {
-            Err(Error::Stopped) if cancel.is_cancelled() => Err(late("its state")),
+            Err(Error::Stopped) if cancel.is_cancelled() => Err(timed_out("its state")),
             Err(Error::Config(what)) => Err(Error::Config(what.replace("--wal-dir", "KV_WAL_DIR"))),
             started => started.map(|server| self.set_server(config, server)),
         }
@@ -375,7 +377,8 @@ impl NodeParts {
         if config.leader_priority == 0 {
             server.member().controls().avoid_leading();
         }
-        // An older cluster that has blocked this cluster's writes before may still run, so block them until it has had time to poll.
+        // An older cluster with the same `JOIN` list that has blocked this cluster's writes before may still run. Block the writes again
+        // until that cluster has had time to poll this node.
         self.node.claims.presume(tokio::time::Instant::now(), &self.node.record.claimants());
         self.node.server.set_member(server.member());
         if let Some(arbiter) = self.node.recovery.arbiter() {

@@ -7,8 +7,8 @@ use crate::member::MemberInfo;
 use crate::runtime::tasks::join_few;
 use crate::server::Server;
 
-/// Tells nodes that they were promoted. This covers each selected member that is being promoted and has not published itself yet, which it
-/// does once it has run. Returns the members whose node has stored its promotion.
+/// Tells the nodes of the selected members that they were promoted. Skips a member that has published itself, which shows that it has
+/// already run. Returns the members whose node has stored its promotion.
 pub(in crate::embed) async fn inform(server: &Server, node: &NodeContext, is_selected: impl Fn(u64) -> bool) -> Vec<u64> {
     let (since, members) = server.member().membership.members();
     let mut informed = Vec::new();

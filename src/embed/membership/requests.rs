@@ -112,7 +112,7 @@ async fn remove(server: &Server, node: &NodeContext, port: u16, name: &str) -> R
         return Err(ineligible(reason::NOT_READY, "a server cannot remove itself; send the request to another server"));
     }
 
-    // The removal of a learner only cancels its promotion, and leaves its node in the cluster.
+    // `removed` is the node to ban afterwards. The removal of a learner only cancels its promotion, and leaves its node in the cluster.
     let votes = members.get(&id).is_some_and(|listed| listed.votes);
     let removed = if votes { node.member_nodes().get(&id).copied() } else { None };
     let was_alive = id == server.member_id() || server.member().transport().get(id).is_some_and(|link| link.is_connected());
@@ -233,7 +233,8 @@ async fn promote_nodes(
 async fn stalled_promotions(server: &Server, node: &NodeContext) -> BTreeMap<u64, MemberInfo> {
     let member = server.member();
     let is_stalled = |id: &u64| {
-        let waits_for_host = node.member_nodes().get(id).and_then(|who| node.roster.get(*who)).is_none_or(|it| !it.report.is_supervised);
+        let waits_for_host =
+            node.member_nodes().get(id).and_then(|who| node.roster.get(*who)).is_none_or(|contact| !contact.report.is_supervised);
         let is_down = !member.transport().get(*id).is_some_and(|link| link.is_connected());
         (is_down && !waits_for_host) || member.fitness.problem_of(*id).is_some()
     };

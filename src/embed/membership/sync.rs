@@ -35,7 +35,8 @@ pub(in crate::embed) async fn run(server: &Server, driver: &Driver) -> Error {
             return err;
         }
 
-        // Read the applied index first, so that the view's index is never newer than its member list.
+        // Read the applied index first, so that the view's index is never newer than its member list. `members` is the membership in the
+        // form of etcd's API. `listed` is the internal form, which also leads to each member's node.
         let applied = server.applied();
         let members = client.last_members();
         let listed = server.member().membership.members().1;

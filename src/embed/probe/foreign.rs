@@ -1,4 +1,4 @@
-//! Detects nodes of another cluster at addresses where this node expects nodes of its own cluster.
+//! Reports nodes of another cluster at addresses where this node expects nodes of its own cluster. The [prober](super::nodes) finds them.
 //!
 //! Two clusters with one JOIN list are a mistake. Either one cluster was restored while the other still runs, or the lists differed once.
 //! This module only reports the other cluster; `exchange::foreign` decides whether one cluster joins the other or stops its writes. Each

@@ -77,7 +77,8 @@ impl Peer {
 pub(super) struct ServerTable(BTreeMap<String, (Peer, Samples)>);
 
 impl ServerTable {
-    /// Records the responses of one round, and forgets servers that are no longer probed.
+    /// Records the responses of one round, and forgets servers that are no longer probed. `elapsed` is the current time on the caller's
+    /// clock, which serves only to space out the warnings.
     pub fn update(&mut self, elapsed: Duration, answers: Vec<(String, Result<Duration, String>)>) -> Vec<Peer> {
         let mut known = std::mem::take(&mut self.0);
         for (endpoint, answer) in answers {

@@ -68,7 +68,8 @@ pub(in crate::embed) type PeerAnswer = Result<NodeResponse, String>;
 struct ProbeSchedule {
     /// The server that this node follows, if it is a client.
     followed: Option<String>,
-    /// Whether this node knows no leader. Always true for a client, which therefore polls all addresses often unless it follows a server.
+    /// Whether to poll all addresses at the search interval while `followed` is `None`. A server sets this if it knows no leader. A client
+    /// always sets it, even if the cluster has a leader, so that a client searches whenever it follows no server.
     is_leaderless: bool,
     /// On a server: the entries of JOIN, and the other servers. On a client that has just started: the servers that it has not reached.
     frequent: BTreeSet<String>,
@@ -158,15 +159,17 @@ impl PeerTable {
         foreign.map(|(address, cluster)| ForeignCluster { address: address.to_owned(), cluster }).collect()
     }
 
-    /// Whether `urls` are vacant: each has been polled, and has either failed or answered without this cluster. This node may merely be cut
-    /// off, so the cluster must also answer at some other address, unless there is no other address to poll.
+    /// Whether none of `urls`, the entries of JOIN, leads to a node of this cluster. New nodes cannot join then, so the node warns of it.
     fn is_vacant(&self, urls: &[String], cluster: u128, own: &NodeInfo) -> bool {
-        let is_vacant = |url: &String| match self.0.get(url).and_then(|entry| entry.answer.as_ref()) {
+        // An address is vacant if its poll has failed, or the node there is not in this cluster. An address without a result, such as this
+        // node's own, is not vacant.
+        let is_url_vacant = |url: &String| match self.0.get(url).and_then(|entry| entry.answer.as_ref()) {
             Some(Ok(NodeResponse::Present { known, .. })) => known.decision.cluster != cluster,
             answer => answer.is_some(),
         };
+        // The polls also fail if this node is cut off. So the cluster must answer at another address, unless there is no other to poll.
         let is_reachable = self.of_cluster(cluster, own.node).next().is_some() || self.0.keys().all(|url| urls.contains(url));
-        is_reachable && urls.iter().all(is_vacant)
+        is_reachable && urls.iter().all(is_url_vacant)
     }
 
     /// The server that a client follows: the one that has answered for the longest. In a large cluster the clients instead spread over all
@@ -205,10 +208,11 @@ impl PeerTable {
         addresses
     }
 
-    /// Returns the addresses that the caller must poll now, and forgets those that are no longer in `addresses`.
+    /// Returns the addresses that the caller must poll now, and marks their polls as in flight. Forgets the entries that are no longer in
+    /// `addresses`.
     fn due(&mut self, addresses: BTreeSet<String>, now: Instant, schedule: &ProbeSchedule) -> Vec<String> {
         self.0.retain(|url, _| addresses.contains(url));
-        let is_due = |url: &String| {
+        let start_if_due = |url: &String| {
             let entry = self.0.entry(url.clone()).or_default();
             let is_due =
                 !entry.is_pending && entry.asked.is_none_or(|asked| now.duration_since(asked) >= schedule.interval(url, entry.announced));
@@ -222,7 +226,7 @@ impl PeerTable {
             }
             is_due
         };
-        addresses.into_iter().filter(is_due).collect()
+        addresses.into_iter().filter(start_if_due).collect()
     }
 
     /// The servers that refuse this node's token. Empty unless they outnumber those that accept it, because a server may be the one that
@@ -265,7 +269,7 @@ impl NodeProber {
     pub async fn run(&self, node: &NodeContext, config: &EmbedConfig, foreign_clusters: &watch::Sender<Vec<ForeignCluster>>) {
         let me = node.me();
         // The idle connections to other nodes, by URL. A request takes its connection out of the map, and returns it with the reply.
-        let mut clients: BTreeMap<String, NodeClient> = BTreeMap::new();
+        let mut connections: BTreeMap<String, NodeClient> = BTreeMap::new();
         let mut requests = FuturesUnordered::new();
         let mut log = ForeignClusterLog::default();
         let began = Instant::now();
@@ -273,8 +277,8 @@ impl NodeProber {
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
 
         loop {
-            // Each tick applies the cluster record even if it is unchanged, because CAs, certificates and blocks on writes expire with
-            // time.
+            // The cluster record holds the facts that a node stores outside the Raft log, such as the CAs. Each tick applies it even if it
+            // is unchanged, because CAs, certificates and blocks on writes expire with time.
             tokio::select! {
                 _ = ticks.tick() => {
                     node.slowdown().align(&mut ticks);
@@ -286,7 +290,7 @@ impl NodeProber {
                         exchange::absorb(node, reply).await;
                     }
                     lock(&self.table).note(client.url(), reply, Instant::now());
-                    clients.insert(client.url().to_owned(), client);
+                    connections.insert(client.url().to_owned(), client);
                 }
             }
 
@@ -304,12 +308,12 @@ impl NodeProber {
                 let addresses = table.addresses(&join, &known, me, &schedule.frequent);
                 // A client of a large cluster stays connected only to the server that it follows.
                 let kept = if schedule.slowdown.is_sparse() { schedule.followed.as_ref() } else { None };
-                clients.retain(|url, _| addresses.contains(url) && kept.is_none_or(|kept| kept == url));
+                connections.retain(|url, _| addresses.contains(url) && kept.is_none_or(|kept| kept == url));
                 (table.foreign_clusters(cluster, me.node), table.due(addresses, now, &schedule))
             };
 
             for url in due {
-                let mut client = clients.remove(&url).unwrap_or_else(|| node.client(url));
+                let mut client = connections.remove(&url).unwrap_or_else(|| node.client(url));
                 let (request, extension) = exchange::announcement(node, &known);
                 requests.push(async move {
                     let reply = client.exchange(REQUEST_TIMEOUT, None, &request, extension).await;
@@ -342,6 +346,7 @@ impl NodeProber {
             let is_admitted = node.has_fresh_certificate() && table.0.values().any(|entry| entry.nodes > 0);
             let search_backoff =
                 if is_admitted { Duration::ZERO } else { search_backoff(node.driver.records.borrow().of_pools(&node.join).len(), uptime) };
+            // For a client, `followed` alone decides whether it searches, so `is_leaderless` is always set.
             return ProbeSchedule { followed, is_leaderless: true, frequent, interval_max, search_backoff, slowdown };
         }
 
