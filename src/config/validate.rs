@@ -35,7 +35,8 @@ impl Config {
         self.auto_compaction().map(drop)
     }
 
-    /// The part of [`validate`](Self::validate) that a restore needs, which writes a member's data directory but does not start the member.
+    /// The part of [`validate`](Self::validate) that a restore needs. A restore writes a member's data directory, but does not start the
+    /// member.
     pub(super) fn validate_names_and_urls(&self) -> Result<()> {
         self.validate_member()?;
         self.validate_urls()

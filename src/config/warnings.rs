@@ -20,7 +20,8 @@ impl Config {
             warnings.push(format!("host-whitelist has {name:?}, which matches no request; list host names or addresses, without scheme"));
         }
 
-        // The client settings, whose flags have no prefix, and the peer settings each get at most one warning.
+        // At most one warning about TLS for clients, and one about TLS for peers. `prefix` is the prefix of their flags, and `is_used` says
+        // whether they have an https URL.
         let clients = &self.client_transport_security;
         let peers = &self.peer_transport_security;
         for (prefix, files, is_used) in [("", clients, self.client_listeners().any(Url::is_tls)), ("peer-", peers, self.has_tls_peers())] {

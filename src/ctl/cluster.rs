@@ -106,6 +106,8 @@ impl Cluster {
         Ok((urls.clone(), Client::remote(urls, options)?))
     }
 
+    /// The URLs to connect to, and the options for them. Embedded nodes supply the options, and also the URLs unless the operator has named
+    /// some.
     async fn client_ports(&self) -> Result<(Vec<Url>, RemoteOptions)> {
         let Some(admin) = &self.admin else { return Ok((self.endpoints.clone(), self.options.clone())) };
         let (servers, options) = admin.client_ports().await?;
@@ -133,6 +135,7 @@ impl Cluster {
     }
 
     async fn status_pages(&self, deadline: Instant) -> Result<Vec<(String, Result<Value, String>)>> {
+        // Without endpoints, `status` asks the nodes at their peer ports instead. So this case is reached only with an external etcd.
         if self.endpoints.is_empty() {
             return Err(Error::Config("KV_BACKEND is etcd, so a node reports its status only at KV_HEALTH_PORT, which is not set".into()));
         }

@@ -1,4 +1,7 @@
 //! Connects to each member of a cluster: first to the known endpoints, and then to the advertised client URLs of the remaining members.
+//!
+//! Endpoints that belong to another cluster (*strangers*) are left out. A [`Connected`] member serves the diagnostics calls of a report,
+//! and [`MissingMembers`] explains why the other members are not in the report.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -207,6 +210,7 @@ fn client_urls(member: &Member) -> impl Iterator<Item = Url> {
     member.client_urls.iter().filter_map(|url| url.parse().ok())
 }
 
+/// The outcomes of the URLs that [`connect`] has tried so far.
 #[derive(Default)]
 struct Search {
     /// The members by their ids, because several URLs may lead to the same one.
@@ -218,6 +222,7 @@ struct Search {
 impl Search {
     async fn try_urls(&mut self, client: &Client, urls: &[Url]) -> Result<()> {
         let (urls, outcomes) = Connected::to_all(client, urls).await;
+        // The first URLs that answer determine the cluster.
         let cluster_id = match self.found.values().next() {
             Some(member) => Some(member.header.cluster_id),
             None => largest_cluster(&outcomes)?,

@@ -2,6 +2,8 @@
 //!
 //! A row ranks by its share of the *volume* or by its share of the time, whichever is larger, so a client that dominates either has a row.
 //! The volume (`Load::weight`) is the bytes transferred, plus a fixed amount for each request, watch, event and deleted key.
+//!
+//! A client's *name* is its user, or else the name in its certificate.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -79,8 +81,8 @@ impl TopReport {
             *brief.entry(source).or_default() += 1;
         }
         for client in &sample.clients {
-            let shared = brief_source(client).filter(|source| brief.get(source).is_some_and(|count| *count >= BRIEF_CONNECTIONS_MIN));
-            let address = shared.map_or_else(|| client.address.clone(), |(ip, _)| format!("{ip}:*"));
+            let merged = brief_source(client).filter(|source| brief.get(source).is_some_and(|count| *count >= BRIEF_CONNECTIONS_MIN));
+            let address = merged.map_or_else(|| client.address.clone(), |(ip, _)| format!("{ip}:*"));
             self.clients.include([address, client.name.clone(), member.clone()], client.load);
         }
 
@@ -108,9 +110,9 @@ impl TopReport {
         }
 
         for (source, connections) in sources {
-            let is_shared = connections.len() > 1;
+            let is_merged = connections.len() > 1;
             for (labels, load) in connections {
-                self.clients.include(if is_shared { source.clone() } else { labels }, Some(load));
+                self.clients.include(if is_merged { source.clone() } else { labels }, Some(load));
             }
         }
     }

@@ -14,7 +14,8 @@ use crate::error::Result;
 use crate::proto::diagnostics::{Space, SpaceRow, UsageRequest, UsageResponse};
 use crate::telemetry::key_names::{escaped, parse_prefix, shown};
 
-/// How long a member may scan before the next is asked. It is far above the time for a full quota, and ends the wait for a stalled disk.
+/// How long a member may scan before the next is asked. Even a store that fills its quota is scanned far sooner; the timeout is for a
+/// member whose disk has stalled.
 const SCAN_TIMEOUT: Duration = Duration::from_secs(1800);
 
 /// The space that the keys under a prefix take.
@@ -26,8 +27,8 @@ pub struct UsageReport {
 }
 
 impl UsageReport {
-    /// Asks the members in turn until one answers, beginning with the one that has the newest revision. `prefix` is escaped as
-    /// in a report.
+    /// Asks the members in turn until one answers, beginning with the one that has the newest revision. `prefix` is in the escaped form
+    /// in which a report prints keys.
     ///
     /// # Errors
     /// `Refused`, with the reason for each member, if none has answered; the errors of [`Cluster::client`].
@@ -121,10 +122,12 @@ impl UsageReport {
     }
 }
 
+/// The rows for a table, in which long names are cut.
 fn named(rows: &[SpaceRow]) -> impl Iterator<Item = (String, Space)> {
     rows.iter().map(|row| (shown(&row.name), row.space.unwrap_or_default()))
 }
 
+/// The rows for JSON, with whole names if the member has sent them.
 fn fully_named(rows: &[SpaceRow]) -> impl Iterator<Item = (String, Space)> {
     rows.iter().map(|row| (escaped(&row.whole_name, &row.name), row.space.unwrap_or_default()))
 }

@@ -409,8 +409,8 @@ impl Admin {
         records.iter().map(|record| self.dialer.url(record)).chain(self.addresses.clone()).collect()
     }
 
-    /// The peer URL of the node on this machine, unless it is already `known`. A node with another `JOIN` does not count, because it may
-    /// belong to another cluster.
+    /// The peer URL of the node on this machine, unless it is already `known`. `None` also if that node does not answer, or has another
+    /// `JOIN` and so may belong to another cluster.
     async fn local_url(&self, known: &BTreeSet<String>) -> Option<String> {
         let url = self.local.as_ref().filter(|url| !known.contains(*url))?;
         let reply = self.dialer.client(url.clone()).request(None, &NodeRequest::Hello).await.ok()?;

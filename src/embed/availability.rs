@@ -198,6 +198,8 @@ impl Tracker {
     /// write may succeed:
     /// - The store is full, but still accepts deletes.
     /// - The store answers again, but does not count as [recovered](RECOVERED) yet.
+    ///
+    /// In both cases the probes get definite answers, which reset `since_certain`.
     pub fn is_lost(&self) -> bool {
         self.access == Access::ReadOnly && self.since_certain >= OUTAGE_TIMEOUT
     }

@@ -18,7 +18,7 @@
 //!   [`THREADS`] threads of the node's pool, and delays shutdown by no more than [`CANCEL_TIMEOUT`].
 //! - In the health report, `newestAt` and `ageSeconds` cover only the node's own cluster; backups of a former cluster in the same store do
 //!   not count.
-//! - A node reports a backup as missed only if it should be in the node's own store.
+//! - A node reports a backup as missed only if that backup should be in the node's own store.
 //! - If a cluster starts empty while the store has another cluster's backups, it warns of those backups, and never removes them.
 //!
 //! # Caveats

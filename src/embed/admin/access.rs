@@ -36,8 +36,8 @@ impl Admin {
         not_embedded()
     }
 
-    /// The servers' client URLs, and the options for reading from them. In a cluster with its own CA, a server issues a certificate for
-    /// this handle's key.
+    /// The servers' client URLs, and the options for reading from them. In a cluster with its own CA, this also asks a server for a
+    /// read-only certificate for this `Admin`'s key, and installs the certificate.
     ///
     /// # Errors
     /// See [`Admin`].

@@ -43,9 +43,9 @@ pub(super) struct Census {
     pub failures: BTreeMap<String, String>,
     /// Warnings about the failed addresses at which a node answered, but did not complete its survey.
     incomplete: Vec<String>,
-    /// When the last answer arrived. A survey that has aged since then is repeated, which is quick because the silent nodes are skipped.
-    /// Measuring the age from the start would also repeat a survey that has waited for a slow backup store, and the repetition would be
-    /// just as slow.
+    /// When the last answer arrived. If the survey then waits for silent nodes for longer than [`ANSWER_AGE_MAX`], it is repeated without
+    /// them, which is quick. The age is not measured from the survey's start, because a slow backup store would then cause a repetition
+    /// that is just as slow.
     last_answer: Option<Instant>,
 }
 
@@ -78,22 +78,23 @@ impl Census {
     /// Treats the nodes of other deployments as unreachable. The nodes whose `JOIN` list has this digest define the operator's deployment.
     /// If no such node has answered, all answers are kept.
     fn dismiss_strangers(&mut self, join_digest: &[u8], scope: &Scope) {
-        // `listed` yields the answers of the nodes with this `JOIN` list. `familiar` has the ids of their clusters, and of the clusters
-        // that those have replaced.
+        // A node's family is its cluster, and the clusters that this cluster has replaced. `listed` yields the answers of the nodes with
+        // the operator's `JOIN` list, and `familiar` is the union of their families. A node whose family has no familiar cluster is a
+        // stranger.
         let family = |answer: &Answer| [answer.replaced_clusters(), &[answer.cluster()]].concat();
         let listed = || self.answers().filter(|answer| !join_digest.is_empty() && answer.report.join_digest == join_digest);
         let familiar: Vec<u64> = listed().flat_map(family).collect();
 
-        // A cluster that has restored itself from a copy of this deployment's backups, such as a staging cluster, claims to be a successor
-        // too. As on the nodes, that claim counts only if the listed nodes have data of that cluster. `stored` has the ids of the clusters
-        // in their sources.
+        // A staging cluster that has restored itself from a copy of this deployment's backups also claims to have replaced a familiar
+        // cluster. So a cluster that is related only through a self-restore is a stranger too, unless the listed nodes have data of it.
+        // `stored` has the ids of the clusters in the listed nodes' sources.
         let stored: Vec<u64> =
             listed().flat_map(Answer::sources).filter_map(|source| Some(source.log_summary.as_ref()?.cluster_id)).collect();
         let is_foreign_self_restore = |answer: &Answer| {
             // Only a survey of the sources reads the backup store.
             let Scope::Sources { .. } = scope else { return false };
             let log_summary = answer.report.profile.as_ref().and_then(|profile| profile.log_summary.as_ref());
-            !stored.contains(&answer.cluster()) && log_summary.is_some_and(|it| rests_on_self_restore(&familiar, it))
+            !stored.contains(&answer.cluster()) && log_summary.is_some_and(|summary| rests_on_self_restore(&familiar, summary))
         };
         let is_stranger = |answer: &Answer| {
             !familiar.is_empty() && (!are_related(family(answer), familiar.iter().copied()) || is_foreign_self_restore(answer))

@@ -70,7 +70,7 @@ pub struct RecoveryPlan {
 /// The recovery whose progress a command tracks. It may have been started by this command, or by another operator.
 #[derive(Clone, Debug)]
 struct Subject {
-    /// The Raft ids of the clusters that have answered.
+    /// The Raft ids of the clusters that the nodes belonged to when the recovery was planned or ordered.
     former: BTreeSet<u64>,
     /// The Raft id of the cluster that is kept; `None` if a new cluster is expected.
     kept: Option<u64>,
@@ -81,7 +81,8 @@ struct Subject {
 }
 
 impl Subject {
-    /// Whether a node belongs to the cluster that results from the recovery.
+    /// Whether a node belongs to the cluster that results from the recovery. The id of a new cluster is not known in advance, so any
+    /// cluster counts that is not a `former` one and has replaced one.
     fn has_joined(&self, node: &Answer) -> bool {
         match self.kept {
             Some(kept) => node.cluster() == kept,
@@ -344,7 +345,7 @@ impl Transport for Nodes<'_> {
         let (chosen_url, _) = &census.answers[&chosen];
         self.subject.former.extend(census.answers().map(Answer::cluster));
 
-        // A side with a quorum needs no rebuild. It only commits the `resolution`, which lists the timelines that it replaces.
+        // A side with a quorum needs no rebuild. It only commits the `resolution`: the list of the histories that this side replaces.
         if choice.action == Action::Keep {
             self.admin.command_at(chosen_url, chosen, Kind::Keep(choice.resolution.clone())).await?;
             self.subject.kept = Some(head.log_summary.cluster_id);

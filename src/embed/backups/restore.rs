@@ -6,7 +6,8 @@
 //! already belongs to a cluster, and can start without any other node.
 //!
 //! The node's *record* (`cluster-record`) holds the facts that are kept outside the Raft log, such as the cluster's origin and its CA. To
-//! *stage* content is to write it to a subdirectory, from which it is later moved into place.
+//! *stage* content is to write it to a subdirectory, from which it is later moved into place. A *fork* records that a cluster's history
+//! continues or replaces an earlier history; see [`forks`](crate::raft::timeline::forks).
 //!
 //! ```text
 //! the cluster is lost; all nodes are stopped
@@ -119,7 +120,7 @@ pub fn restore_with(file: impl AsRef<Path>, config: &EmbedConfig, options: &Rest
 
     let build_and_swap = || -> Result<RestoredNode> {
         let working = begin_staging(data_dir)?;
-        // Do this before staging too, because the server's files and its log take their owner from this directory.
+        // Hand the directory over before staging as well as after it, because the server's files and its log take their owner from it.
         owner.give(&working);
         // A client has no server files, so it keeps its cluster's forks in its record.
         let recorded_forks = if_usable(record_file::read(data_dir))?.flatten().unwrap_or_default().forks;
@@ -153,7 +154,8 @@ pub(in crate::embed) fn begin_staging(data_dir: &Path) -> Result<PathBuf> {
     PARTS.begin(data_dir)
 }
 
-/// Stages a new node, whose server has the content of a backup. Its cluster takes over the `inherited` record.
+/// Stages a new node, whose server has the content of a backup. The node's record starts as `inherited`. `takeover` says
+/// whether the new cluster replaces earlier clusters, or is only a copy.
 ///
 /// # Errors
 /// As [`restore()`].

@@ -53,7 +53,7 @@ impl AdminRequests {
         *lock(&self.ticket)
     }
 
-    /// Consumes the current ticket.
+    /// Consumes the current ticket. The node has only one at a time, so of two operators who have fetched it, only the first succeeds.
     ///
     /// # Errors
     /// `Busy` for any other ticket.

@@ -253,7 +253,8 @@ impl Driver {
     /// # Errors
     /// As [`demote`](Self::demote).
     pub async fn evict(&self) -> Result<()> {
-        // `removed` is called twice: on a promoted node the first call only turns it back into a client. Otherwise the second does nothing.
+        // `removed` is called twice, because the first call only turns a promoted node back into a client. On any other node the second
+        // call does nothing.
         self.change(|paxos| [paxos.removed(), paxos.removed()].concat()).await
     }
 
@@ -512,7 +513,8 @@ impl Core {
         }
     }
 
-    /// Sends a request to an entry. All requests except `Hello` are addressed to a specific node, whose ID `Hello` discovers.
+    /// Sends a request to an entry. All requests except `Hello` are addressed to a specific node, whose ID `Hello` discovers. A request
+    /// that cannot be sent now is dropped, which to Paxos is a lost message.
     fn send(&mut self, at: usize, request: NodeRequest) {
         let Some(entry) = self.entries.get_mut(at) else { return };
         let is_hello = request == NodeRequest::Hello;

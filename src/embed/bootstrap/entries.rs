@@ -53,7 +53,9 @@ impl JoinEntries {
                 // Only a node with an open list reports records.
                 self.is_open |= !seen.addresses.is_empty();
 
-                // The first answer of most nodes only confirms the current entries, which then need not be computed again.
+                // The first answer of most nodes only confirms the current entries, which then need not be computed again. An answer is
+                // news if it replaces an earlier one, lists other records, or names further addresses of its machine. An answer from an
+                // alias matters too, because an entry that has answered is no longer optional.
                 let is_news =
                     self.answered.contains_key(entry) || seen.addresses != self.entries || seen.own.iter().any(|own| own != entry);
                 self.has_changed |= is_news || self.aliases.contains(entry);

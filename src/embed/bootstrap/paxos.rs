@@ -375,7 +375,8 @@ impl PaxosNode {
         vec![Effect::Save(self.state.clone())]
     }
 
-    /// Handles the removal of this node from the cluster's servers. A promoted node that has never voted becomes a client again.
+    /// Handles an operator's removal of this node, whether it is a server or a client. A promoted node that has never voted only becomes a
+    /// client again.
     pub fn removed(&mut self) -> Vec<Effect> {
         self.serves = false;
         self.state = match &self.state {

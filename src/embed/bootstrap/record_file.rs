@@ -1,4 +1,5 @@
-//! The file in a node's directory that holds its copy of the [cluster record](crate::embed::cluster::record).
+//! The file in a node's directory that holds its copy of the [cluster record](crate::embed::cluster::record): the facts that are kept
+//! outside the Raft log, such as the cluster's origin and its CA.
 //!
 //! ```text
 //! cluster-record = RecordFile of proto/quorate/node.proto | CRC-32C of these bytes, big-endian

@@ -3,7 +3,7 @@
 //! A server signs its own certificate. A client requests a certificate in its next poll of a server; that poll is authenticated by the
 //! shared token, and needs neither a valid certificate nor a quorum. Servers and clients renew their certificates halfway through the
 //! lifetime, and as soon as another CA has become active. The CAs are kept in the cluster *record*, which each node stores outside the Raft
-//! log.
+//! log. In the code a CA is an *authority*, and the *authority time* is the clock by which all nodes activate and retire CAs.
 //!
 //! A client stores its certificate, so that its local etcd endpoint can be reached after a restart while all servers are down.
 
@@ -21,7 +21,8 @@ pub(in crate::embed) struct Certificates {
     pub tls: NodeTls,
     /// The lifetime of the certificates that this node issues to nodes.
     pub lifetime: Duration,
-    /// When the current certificate was installed; `None` if it is from the node's previous role.
+    /// When the current certificate was installed. `None` if there is none yet, or if it is from the disk or from the node's previous role;
+    /// a renewal is then due.
     installed: Mutex<Option<SystemTime>>,
 }
 

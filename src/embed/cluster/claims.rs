@@ -34,8 +34,9 @@ impl Claims {
         self.extend(now, cluster, LIFETIME);
     }
 
-    /// Called when this node's server starts. Assumes that the clusters which made claims earlier are still running, until their next poll
-    /// is due. Such a claim does not spread, because [`merge`](Self::merge) subtracts its whole duration.
+    /// Called when this node's server starts. Assumes that the clusters which made claims earlier are still running, until they have had
+    /// time to poll this node. A presumed claim does not spread to other nodes: it lasts for [`REQUEST_TIMEOUT`], and
+    /// [`merge`](Self::merge) subtracts that much.
     pub fn presume(&self, now: Instant, claimants: &[bytes::Bytes]) {
         for cluster in claimants.iter().filter_map(|cluster| wire::from_id(cluster)) {
             self.extend(now, cluster, REQUEST_TIMEOUT);

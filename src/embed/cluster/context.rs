@@ -1,10 +1,12 @@
-//! The state that a node's tasks share, created anew each time the node starts in a role.
+//! The state that a node's tasks share, created anew each time the node starts in a role. Its methods answer questions about the other
+//! nodes, build this node's report, record why the node must leave its role, and apply the cluster's record to its server and to TLS.
 //!
 //! A node describes itself in a [`Report`], which it sends with each poll and response. In a report, a `member` id of 0 means that the node
 //! is a client. The *roster* holds the last report of each other node, and the *record* holds the facts about the cluster that are stored
 //! outside the Raft log, such as its CA.
 //!
 //! Only a server has an *arbiter*, which decides what the server does when it meets another cluster; see [`recovery`](crate::recovery).
+//! A server's *profile* is the part of its report that describes its cluster and its log for such a meeting.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::pending;
@@ -364,7 +366,7 @@ impl NodeContext {
         // again, and never awaits the `pending()` that stands for their answers.
         let leaves = matches!(arbiter.decide(Facts::after_meeting(lifecycle::Subject::Node), pending()).await, Step::SetAside(_));
         if !leaves {
-            self.departure.send_if_modified(|current| current.take_if(|it| matches!(it, Departure::Superseded(_))).is_some());
+            self.departure.send_if_modified(|current| current.take_if(|reason| matches!(reason, Departure::Superseded(_))).is_some());
         }
         leaves
     }

@@ -33,6 +33,7 @@ const TEMPORARY_LIFETIME: Duration = Duration::from_secs(7 * 24 * 3600);
 
 impl Record {
     /// The credentials that are not revoked and whose CA is still trusted, with their ids. Some of them may have expired.
+    /// `authority_time` is the current time on the clock by which the nodes activate and retire CAs.
     pub(in crate::embed) fn unrevoked_credentials(&self, authority_time: SystemTime) -> impl Iterator<Item = (&String, &Credentials)> {
         let oldest = self.trusted_authorities(authority_time).first().map_or(0, |authority| authority.generation);
         // Check the removed nodes too, because an earlier release records a revocation only there.

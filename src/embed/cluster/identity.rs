@@ -35,7 +35,8 @@ use crate::proto::node::Report;
 use crate::runtime::environment::{Fault, has_fault};
 use crate::util::sync::lock;
 
-/// How long a duplicate must persist before it is a warning. Most copies find out sooner, and need no operator.
+/// How long a *duplicate* (a pair of twins, of this node or of another) must persist before it causes a warning. Most copies find out
+/// sooner, and need no operator.
 const WARNING_DELAY: Duration = Duration::from_secs(5);
 
 /// How long a duplicate is remembered after its last message: longer than the interval of any poll by a server.
@@ -91,9 +92,11 @@ pub(in crate::embed) struct Accused<'a> {
 impl Accused<'_> {
     /// Whether the node believes the accusation. The accuser is `server`, which must have a leader.
     ///
-    /// A client always does, because it has nothing to lose. A server that has a leader never does. Any other server believes an accuser at
-    /// a known address. An unknown address may belong to a clone of the whole cluster, so it counts only if this server was replaced, which
-    /// makes its data obsolete anyway.
+    /// - A client always believes it, because a client has nothing to lose.
+    /// - A server that has a leader never does.
+    /// - A server without a leader believes an accuser at a known address. An accuser at an unknown address may belong to a clone of the
+    ///   whole cluster. It is believed only if `their_view` shows that the accused was replaced, which makes the accused's data obsolete
+    ///   anyway.
     pub fn believes(&self, server: &NodeInfo, their_view: &ClusterView) -> bool {
         let is_known = self.view.servers.iter().any(|known| known.node == server.node && known.peer_url == server.peer_url);
         let was_replaced = their_view.as_of > self.view.as_of && their_view.servers.iter().all(|server| server.node != self.who.node);

@@ -79,6 +79,7 @@ impl LocalServer {
         state.has_quorum = has_quorum;
     }
 
+    /// Whether, at the last assessment, the member had a leader and was in contact with a majority of the voters.
     pub fn has_quorum(&self) -> bool {
         lock(&self.0).has_quorum
     }

@@ -25,7 +25,8 @@ pub enum NodeRequest {
 /// The response to a [`NodeRequest`].
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum NodeResponse {
-    /// The node belongs to no cluster. Sent in response to `Hello`, and to a proposer with a different list.
+    /// The node belongs to no cluster. Sent in response to `Hello`, and to decline any other request. `list` is the id of the node's JOIN
+    /// list, which has `listed` entries for `servers` servers.
     Unbound { who: NodeInfo, list: u128, listed: usize, servers: usize },
     /// Response to `Prepare`: the node will take part in no lower ballot. `accepted` is the proposal that it last accepted.
     Promise { who: NodeInfo, ballot: Ballot, accepted: Option<(Ballot, Decision)> },
@@ -35,7 +36,7 @@ pub enum NodeResponse {
     Refused { who: NodeId, ballot: Ballot, promised: Ballot },
     /// The node belongs to a cluster. Sent in response to any request to bootstrap another cluster.
     Bound { who: NodeId, known: ClusterView },
-    /// The node was a server and has been removed. Sent in response to every request.
+    /// An operator has removed the node. Sent in response to every request.
     Removed { who: NodeId },
     /// Response to `Present`, from a node that belongs to a cluster. The ticket is valid for the next `Order`.
     Present { who: NodeInfo, standing: NodeStanding, known: ClusterView, ticket: u128 },

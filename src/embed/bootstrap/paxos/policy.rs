@@ -66,11 +66,13 @@ impl PaxosNode {
         self.now < self.policy.listens_until
     }
 
+    /// Whether this node may take part in a bootstrap now. The [`Mandate`] may still restrict it.
     pub(super) fn may_bootstrap(&self) -> bool {
         self.clusters.is_empty() && !self.is_forbidden() && !self.is_listening() && self.read_only_cluster().is_none()
     }
 
-    /// Whether this node may bootstrap a cluster, and has not heard of one.
+    /// Whether this node is allowed to bootstrap, and knows of no cluster to join. Unlike `may_bootstrap`, this also holds while the node
+    /// is still listening, or waits because a cluster is read-only.
     pub(crate) fn expects_bootstrap(&self) -> bool {
         self.clusters.is_empty() && !self.is_forbidden()
     }

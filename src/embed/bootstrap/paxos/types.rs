@@ -89,7 +89,7 @@ impl fmt::Display for Role {
 pub struct PromotionGrant {
     /// The node's member id.
     pub member: u64,
-    /// The servers' cluster id.
+    /// The cluster's id in Raft, which is not [`Decision::cluster`].
     pub cluster: u64,
     /// The index of a Raft log entry at which the node is a member. The promotion with the higher index is newer.
     pub since: u64,
@@ -124,9 +124,9 @@ pub enum MembershipChange {
         /// Replace the server even if it is alive.
         even_alive: bool,
     },
-    /// Removes a server.
+    /// Removes a server or a client.
     Remove {
-        /// The server to remove.
+        /// The node to remove.
         server: String,
     },
 }
