@@ -63,7 +63,7 @@
 //! | `owner` | who owns the files that root creates |
 //! | `format`, `segment`, `heartbeat` | the contents of a backup, and of the objects of the shipped log |
 //! | `catalog`, `listing` | the backups and logs that a store has; their verification |
-//! | `heads`, `parallel` | caches the origin that each backup records at its beginning; overlaps requests to a store |
+//! | `heads`, `parallel` | caches the cluster and timeline that each backup records at its beginning; overlaps requests to a store |
 //! | `choice`, `replay` | chooses a backup and its log for a restore; applies that log |
 //! | `reader`, `ends` | reads a store that may hang; finds the states that the store offers to a recovery |
 //! | `watch` | tells whether the clusters that write to a store have stopped |
@@ -388,6 +388,7 @@ impl Backups {
             maker.stop.run_until_cancelled(list).await.unwrap_or(Err(Error::Stopped))
         };
         let (backups, stored) = self.executor.handle.spawn(environment::owned(run)).await.map_err(Error::of_task)??;
+        // Use this listing to refresh the age of the newest backup in the metrics too.
         if let Some(supervisor) = &self.supervisor {
             supervisor.see(&backups, stored.as_ref());
         }

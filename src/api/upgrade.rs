@@ -13,7 +13,8 @@ use super::limits::ConnectionUsage;
 use crate::net::peer::{Transport, UPGRADE_PATH, UPGRADE_PROTOCOL};
 use crate::util::sync::lock;
 
-/// The future that serves a connection after its upgrade. The response's extensions carry it to the connection's task.
+/// The future that serves a connection after its upgrade. The response's extensions carry it to the connection's task. An
+/// extension must be `Clone` and `Sync`, hence the `Arc` and the `Mutex`.
 #[derive(Clone)]
 pub(super) struct Session(Arc<Mutex<Option<BoxFuture<'static, ()>>>>);
 

@@ -5,6 +5,9 @@
 //! The stream of a client that does not read is not polled, and only its own session falls behind.
 //!
 //! Responses are encoded by hand: a per-watch head, followed by the encoded events, which all watchers share.
+//!
+//! Other services use two parts of this file too: [`admit_with_first_leader`] handles a call that requires a leader while there is none,
+//! and [`Api::stream_end`] decides when a long-lived stream is closed.
 
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
@@ -143,7 +146,7 @@ struct Frame {
     head: WatchResponse,
     /// The encoded events.
     bodies: Vec<Bytes>,
-    /// The bytes of events that follow as [continuations](Output::Continuation).
+    /// The size of the events that belong to this response, but follow later as [continuations](Output::Continuation).
     later_bytes: usize,
 }
 
@@ -214,7 +217,8 @@ impl WatchStream {
     /// Turns the session's answer into a response. If the answer is one revision that is too large to encode at once, starts `self.large`
     /// instead, and returns `None`.
     fn encode(&mut self, mut answer: WatchAnswer) -> Result<Option<Frame>, Error> {
-        // A compacted watch has a reason only if a test server has rewound it. Other clients get none, as from etcd.
+        // A compacted watch has a reason only if a test server has rewound it. etcd gives no reason, so send it only to a client that has
+        // asked for it with `REPORT_REWINDS`.
         if answer.compact_revision > 0 && !self.reports_rewinds {
             answer.cancel_reason.clear();
         }

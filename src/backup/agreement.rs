@@ -143,8 +143,8 @@ impl<'a> Agreement<'a> {
                 }
             };
 
-            // Note the store's path in the data directory, so that after a restart an unmounted share is not created again on the local
-            // disk. A follower does that too, because it may be the leader by then.
+            // Record in the data directory that the store exists. Otherwise, if its share is unmounted after a restart, the store would be
+            // created again on the local disk. A follower needs this record too, because it may be the leader by then.
             if matches!(found, Ok(true))
                 && !std::mem::replace(&mut has_found, true)
                 && let Some(shipper) = self.shipper

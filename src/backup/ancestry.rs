@@ -3,6 +3,10 @@
 //! A *point* is one state of a timeline: a revision and a log index. A *rollback* is an operator's restore over a cluster's data directory,
 //! which gives up all later writes of that cluster.
 //!
+//! A timeline has a [fork](crate::raft::timeline::forks) for each timeline that it continues or replaces. The fork says whether the later
+//! cluster *claims* the earlier one, that is, declares itself its replacement. A mere copy claims nothing. A cluster and the clusters that
+//! it claims are its *family*.
+//!
 //! # Invariants
 //! - Removing a backup needs proof that it is an [ancestor](Lineage::descends_from) of a newer one. Choosing a backup to restore destroys
 //!   nothing, so the weaker relation [`supersedes`](Lineage::supersedes) is enough for that.
@@ -79,6 +83,7 @@ impl Lineage {
         self.shares_past(other) || self.supersedes(other) || other.supersedes(self)
     }
 
+    /// Whether both backups have a timeline in common, as their own or as a predecessor. Timelines without an id do not count.
     fn shares_past(&self, other: &Lineage) -> bool {
         self.points().any(|point| point.timeline != 0 && other.points().any(|theirs| theirs.key() == point.key()))
     }

@@ -169,8 +169,8 @@ impl Bucket {
             stop: stop.clone(),
         };
 
-        // The cache of heads is shared with earlier clients of this URL. A restore would begin at the newest backups, so evict those, to
-        // find out whether they are still readable.
+        // The cache of heads is shared with earlier clients of this URL. A restore would begin at the newest backups, so evict their
+        // heads: the next listing then shows whether these backups are still readable.
         let heads = config.cache.get::<Heads>(url, &keys.ids);
         heads.evict_newest();
         Ok(Bucket { client: Arc::new(client), keys, heads })
@@ -190,6 +190,7 @@ impl BucketClient {
         PathBuf::from(format!("{}/{name}", self.url))
     }
 
+    /// The client for the next request: the one that sends checksums, once the store has asked for them.
     fn store(&self) -> Arc<dyn ObjectStore> {
         match &self.stores.with_checksums {
             Some(store) if self.needs_checksums.load(Ordering::Relaxed) => store.clone(),

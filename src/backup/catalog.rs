@@ -190,8 +190,8 @@ impl Catalog {
             let (index, revision) = log.end();
             end.index = end.index.max(index);
             end.revision = end.revision.max(revision);
-            // The heartbeat advances the end's time even if the cluster is idle. That keeps a trial restore, made while the cluster still
-            // runs, from superseding that cluster: the cluster's end moves past the point that the restore has replaced.
+            // A restore replaces a timeline only up to the end that it saw, and points of the same state are ordered by time. So the
+            // heartbeat moves the end of a running cluster on, even if it is idle, and a trial restore does not supersede that cluster.
             end.created_ms = end.created_ms.max(log.heartbeat.unwrap_or_default().at_ms);
         }
         end
@@ -230,6 +230,7 @@ impl Catalog {
         Watermark { cluster_id: key.0, timeline: key.1, index: self.end(key).index, beat_ms, quiet_ms: quiet.as_millis() as u64 }
     }
 
+    /// The watermark of each timeline that has a readable backup or a log.
     pub fn watermarks(&self) -> Vec<Watermark> {
         let backed_up = readable(&self.backups).map(|(_, lineage)| lineage.point.key());
         let timelines: BTreeSet<TimelineKey> = backed_up.chain(self.logs.keys().copied()).collect();

@@ -1,4 +1,5 @@
 //! Chooses the backup and the segments to restore from a [`Catalog`]. The choice is pure; only warnings and explanations read the store.
+//! The warnings, from [`review`] and [`rival_warning`], tell a running cluster that a restore from its store would be in doubt.
 //!
 //! A *segment* is one object of the shipped log. A [`Chain`] is a backup, called its *base*, and the segments that follow it without a gap.
 //! A *deployment* is one set of machines, and is identified by their peer URLs. A *bystander* is a copy of the deployment's cluster that
@@ -78,8 +79,8 @@ pub(super) fn latest_for(catalog: &Catalog, own_urls: &[String], has_key: bool) 
 
 /// Refuses `base` if it belongs to a copy of this deployment's cluster that has run at none of `own_urls`.
 ///
-/// The caller has already dropped the [bystanders](lineage::bystanders). But a copy does not count as one if its machine was still a voter
-/// in the deployment's last backup. It may then be a trial or a real restore, so the operator has to choose.
+/// The caller has already dropped the [bystanders](lineage::bystanders). But a copy is no bystander if its machine was still a voter in
+/// the deployment's last backup. Such a copy may be a trial or a real restore, so the operator has to choose.
 pub(super) fn refuse_copy(base: &BackupInfo, catalog: &Catalog, own_urls: &[String]) -> Result<(), Refusal> {
     match lineage::own_original(base, &catalog.backups, own_urls) {
         Some(original) => Err(Refusal::Diverged(vec![original.clone(), base.clone()])),
@@ -105,7 +106,7 @@ fn latest_end(catalog: &Catalog) -> Result<Option<TimelinePoint>, Refusal> {
     }
 }
 
-/// The chain from a backup to the end of its timeline.
+/// The chain from a backup to the end of its timeline. Refuses a chain that ends earlier.
 pub(super) fn continued(catalog: &Catalog, base: &BackupInfo) -> Result<Chain, Refusal> {
     let chain = catalog.chain(base);
     // Backups without a timeline id have no log, and may stem from different bootstraps.
@@ -121,6 +122,7 @@ pub(super) fn continued(catalog: &Catalog, base: &BackupInfo) -> Result<Chain, R
     }
 }
 
+/// The refusal for a chain that ends before its timeline does.
 pub(super) fn gap_after(catalog: &Catalog, chain: Chain) -> Refusal {
     let next = catalog.segments(chain.end.key()).iter().find(|segment| segment.span.last > chain.end.index);
     Refusal::Gap(chain.into(), next.copied())

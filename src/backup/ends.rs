@@ -3,6 +3,8 @@
 //!
 //! `restore --latest` and a self-restore, in which servers without data restore their cluster by themselves, [choose](super::choice) among
 //! the same ends, and refuse if there are several. A recovery compares the ends with the data of the surviving servers.
+//!
+//! [`StoreContent`] holds the ends. The [`StoreReader`] methods in this file read it, and smaller facts about the store, on another thread.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -47,10 +49,12 @@ impl StoreContent {
         Catalog::read_ends(store)?.conclude(store, |catalog| StoreContent::of(catalog, store, damaged), is_fault)
     }
 
-    /// The peer URLs of the open timelines that claim the place of this cluster.
+    /// The peer URLs of the *successors* of `cluster_id`: the other clusters that have an open timeline, and were restored or recovered to
+    /// replace it. A node that has missed a recovery finds the new cluster through these URLs.
     pub fn successor_urls(&self, cluster_id: u64) -> Vec<String> {
         let bases = lineage::readable(&self.catalog.backups).filter(|(base, _)| self.ends.iter().any(|(_, end)| end.name == base.name));
-        let successors = bases.filter(|(_, it)| it.point.cluster_id != cluster_id && it.family().any(|id| id == cluster_id));
+        // `family` yields a cluster's own id, and the ids of the clusters that it claims to replace.
+        let successors = bases.filter(|(_, other)| other.point.cluster_id != cluster_id && other.family().any(|id| id == cluster_id));
         successors.flat_map(|(_, successor)| successor.peer_urls.clone()).collect()
     }
 
@@ -67,6 +71,7 @@ impl StoreContent {
         let mut usable = catalog.clone();
         usable.backups.retain(|backup| !damaged.contains(&backup.name) && super::store::is_trusted(backup, has_key));
         usable.list_open_chains(store)?;
+        // The state at the end of a log has the name of its timeline's last backup, so the name leads from an open end to its base.
         let states = usable.states();
         let bases = lineage::open_ends(&states).into_iter().filter_map(|end| usable.backups.iter().find(|base| base.name == end.name));
         let ends = bases.map(|base| describe(usable.chain(base), &usable, &catalog, store)).collect::<Result<_>>()?;
@@ -79,13 +84,17 @@ impl StoreContent {
 fn describe(chain: Chain, usable: &Catalog, all: &Catalog, store: &dyn BackupStore) -> Result<(Source, RestorePoint)> {
     let base = &chain.base;
     let (header, timeline) = format::timeline(store.open(&base.name)?, &base.path).map_err(as_damage)?;
+    // `applied` and `of_base` describe the backup alone, before any log is replayed.
     let applied = LogEnd { term: header.applied.term, index: header.applied.index };
     let of_base = LogSummary::of_state(header.cluster_id, &timeline, Some(applied), header.revision);
 
+    // `point` and `end` describe the last entry that can be restored: the end of the chain.
     let point = RestorePoint::of(chain.clone(), usable, &header);
     let end = Some(LogEnd { term: point.term, index: point.index });
     let last_write = [last_write(&chain, store), of_base.last_write].into_iter().flatten().max_by_key(|entry| entry.rank());
 
+    // `known` is the last entry that the store knows of. If it lies beyond the chain, segments are missing. Backups without a timeline id
+    // are exempt: they have no log, and may stem from different bootstraps.
     let known = usable.end(chain.end.key());
     let gap = (base.timeline.is_some() && known.index > point.index).then(|| {
         format!(
@@ -122,7 +131,8 @@ fn last_write(chain: &Chain, store: &dyn BackupStore) -> Option<LogEnd> {
     })
 }
 
-/// The log summaries at the ends of the open timelines. Returns an empty list, without reading the logs, if no backup claims this cluster.
+/// The log summaries at the ends of the open timelines. Returns an empty list, without reading the logs, unless a backup belongs to a
+/// cluster that claims to replace `cluster_id`.
 fn read_successors(store: &dyn BackupStore, cluster_id: u64) -> Result<Vec<LogSummary>> {
     if !lineage::is_claimed(cluster_id, &store.list()?) {
         return Ok(Vec::new());
@@ -146,7 +156,7 @@ impl StoreReader<BTreeSet<u64>> {
 }
 
 impl StoreReader<Vec<Watermark>> {
-    /// [Polls](Self::poll) for the watermark of each timeline.
+    /// [Polls](Self::poll) for each timeline's *watermark*: its last entry and heartbeat, which advance while its cluster runs.
     pub async fn watermarks(&mut self, config: &BackupConfig) -> Result<Option<Vec<Watermark>>> {
         self.poll(&Handle::current(), || OpenStore::new(config), |store| Ok(Catalog::read_ends(store)?.watermarks())).await
     }

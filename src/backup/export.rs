@@ -111,16 +111,16 @@ pub fn export(data_dir: impl AsRef<Path>) -> Result<Option<Exported>> {
     let linked = if is_default { linked_log(data_dir)? } else { None };
     // A log directory outside the member is not replaced with it, so for a moment it holds both the log and etcd's new WAL. Each program
     // ignores the other's files.
-    let shared = if is_default { linked.clone() } else { Some(wal_dir.clone()) };
+    let outside = if is_default { linked.clone() } else { Some(wal_dir.clone()) };
     // Lock the log too: this data directory may be a copy, whose original is running on the same log.
-    let _log_lock = shared.as_deref().map(|wal| log_dir::lock(&member, wal)).transpose()?;
+    let _log_lock = outside.as_deref().map(|wal| log_dir::lock(&member, wal)).transpose()?;
 
     let source = ExportedMember { data_dir, identity: &identity, wal_dir: &wal_dir };
     let (revision, aside) = replace_member(data_dir, None, |dir| {
         if let Some(target) = &linked {
             symlink(target, dir.wal()).map_err(|err| Error::io("create the link", dir.wal(), err))?;
         }
-        let (revision, segment) = source.write(dir.member(), shared.as_deref().unwrap_or(dir.wal()))?;
+        let (revision, segment) = source.write(dir.member(), outside.as_deref().unwrap_or(dir.wal()))?;
         owner.give(dir.member());
         owner.give(&segment);
         files::sync_dir(dir.member()).map(|()| revision)
@@ -129,7 +129,7 @@ pub fn export(data_dir: impl AsRef<Path>) -> Result<Option<Exported>> {
     if let Some(aside) = &aside {
         owner.give(aside);
     }
-    if let Some(wal) = &shared {
+    if let Some(wal) = &outside {
         let log_aside = free_names(wal).1;
         log_dir::set_log_aside(wal, &log_aside)?;
         owner.give(&log_aside);
@@ -172,6 +172,7 @@ impl ExportedMember<'_> {
             files::move_into(segments(target_wal)?, &free_names(target_wal).1)?;
         }
         let mut wal = EtcdLogWriter::create(target_wal, self.identity.cluster_id, self.identity.member_id, &position)?;
+        // The WAL ends with the highest term that the member has seen, in its vote or in any entry.
         let mut term = log::vote(&log).map_err(Error::failed)?.map_or(0, |vote| vote_to_proto(&vote).term).max(position.term);
         for entry in uncommitted.into_iter().flat_map(|first| entries_from(&log, first)) {
             let entry = entry?;
@@ -204,6 +205,7 @@ impl ExportedMember<'_> {
         mapped.filter(|mapped| *mapped < 1 << 63).ok_or_else(|| refused(self.data_dir, "its Raft index is too large: move by snapshot"))
     }
 
+    /// The term, index and members at which etcd's database starts. Refuses a membership that cannot be exported.
     fn position(&self, machine: &StateMachine) -> Result<EtcdPosition> {
         let applied = machine.applied();
         let membership = applied.membership.membership();
@@ -285,6 +287,7 @@ fn write_database(machine: &StateMachine, position: &EtcdPosition, snap_dir: &Pa
         storage_version: None,
     };
     let mut writer = EtcdSnapshotWriter::new(machine.begin_snapshot()?, &raft)?;
+    // The closure can return only an I/O error, so keep the writer's own error here.
     let mut failure = None;
     let written = files::write_whole_with(snap_dir, "db", |file| {
         while !writer.is_finished() {

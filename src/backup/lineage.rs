@@ -1,5 +1,5 @@
-//! Uses the [ancestry](super::ancestry) of backups to find the latest backup of a store, and the backups that a restore replaces. This
-//! module does no I/O.
+//! Uses the [ancestry](super::ancestry) of backups to find the latest backup of a store, the backups that a restore replaces or ignores,
+//! and the backups of other clusters that rival a running one. This module does no I/O.
 //!
 //! A backup *supersedes* another if it contains all of that backup's writes, or if an operator has chosen it instead. The *end* of a
 //! timeline is its last backup, and an end is *open* if no other timeline has replaced it. Below, A, B and C are clusters, and `r10` is a
@@ -61,6 +61,7 @@ pub(super) fn own_original<'a>(latest: &BackupInfo, backups: &'a [BackupInfo], o
     ends(readable(backups)).into_iter().find(|(_, end)| is_foreign_copy(copy, end, own_urls)).map(|(backup, _)| backup)
 }
 
+/// Whether `copy` is a copy of `original`, and only the original has run at `own_urls`. A copy whose URLs are unknown does not count.
 fn is_foreign_copy(copy: &Lineage, original: &Lineage, own_urls: &[String]) -> bool {
     copy.is_copy_of(original) && original.has_run_at(own_urls) && !copy.peer_urls.is_empty() && !copy.has_run_at(own_urls)
 }
@@ -98,6 +99,7 @@ pub(super) fn rival_of<'a>(live: &Lineage, backups: &'a [BackupInfo]) -> Option<
     let is_related =
         |other: &Lineage| other.forks.iter().any(|fork| fork.cluster_id == id) || own.iter().any(|(_, end)| end.is_related(other));
     let is_near = |other: &Lineage| is_related(other) || other.has_run_at(&live.peer_urls);
+    // The two are of one family if either claims to replace the other, or both claim to replace a third cluster.
     let claimed = last_of(&|other| is_near(other) && live.is_of_family(other)).map(RivalBackup::Claimed);
     claimed.or_else(|| last_of(&is_near).map(RivalBackup::Unclaimed))
 }
@@ -114,7 +116,8 @@ pub(super) enum Doubt<'a> {
 
 /// The backup that supersedes all readable ones. If there is none, the candidates between which an operator has to choose.
 ///
-/// If only a cluster's own copies supersede it, the result also has that cluster's end, because its servers have no use for the copies.
+/// If a cluster is superseded only by copies of itself, such as trial restores, the result also has that cluster's end, because its servers
+/// have no use for the copies.
 pub(super) fn open_ends(backups: &[BackupInfo]) -> Vec<&BackupInfo> {
     let mut open = superseding(backups).map_or_else(|candidates| candidates, Vec::from_iter);
     let ends = ends(readable(backups));
@@ -132,10 +135,11 @@ pub(super) fn open_ends(backups: &[BackupInfo]) -> Vec<&BackupInfo> {
 fn superseding(backups: &[BackupInfo]) -> Result<Option<&BackupInfo>, Vec<&BackupInfo>> {
     let ends = ends(readable(backups));
     let is_latest = |end: &Lineage| {
-        // A recovery that rejects a timeline also rejects the states that this timeline had replaced, although it does not list them.
+        // A recovery that rejects a timeline also rejects the states that this timeline had replaced, although it does not list them. So
+        // each backup must be superseded either by `end`, or by a timeline that was rejected in favour of `end`.
         let rejected = ends.iter().map(|(_, other)| *other).filter(|other| is_decided_over(&end.forks, &other.point));
-        let later: Vec<&Lineage> = rejected.chain([end]).collect();
-        readable(backups).all(|(_, other)| later.iter().any(|it| it.supersedes(other)))
+        let covering: Vec<&Lineage> = rejected.chain([end]).collect();
+        readable(backups).all(|(_, other)| covering.iter().any(|cover| cover.supersedes(other)))
     };
     match ends.iter().find(|(_, end)| is_latest(end)) {
         None if !ends.is_empty() => Err(candidates(backups, &ends)),
@@ -159,7 +163,7 @@ pub(super) fn latest(backups: &[BackupInfo]) -> Result<&BackupInfo, Doubt<'_>> {
 fn candidates<'a>(backups: &'a [BackupInfo], all_ends: &[(&'a BackupInfo, &'a Lineage)]) -> Vec<&'a BackupInfo> {
     let is_open = |lineage: &Lineage| !all_ends.iter().any(|(_, end)| *end != lineage && end.supersedes(lineage));
     // A backup is open if no end supersedes it. Backups without a timeline id may come from several bootstraps of one cluster id, so an
-    // open backup need not be among `all_ends`. The last of those is a candidate too.
+    // open backup need not be among `all_ends`. Of the open backups that are not, the last one of each timeline is a candidate too.
     let is_end = |lineage: &Lineage| all_ends.iter().any(|(_, end)| *end == lineage);
     let open = readable(backups).filter(|(_, lineage)| is_open(lineage));
     let (open_ends, others): (Vec<_>, Vec<_>) = open.partition(|(_, lineage)| is_end(lineage));

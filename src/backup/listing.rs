@@ -84,6 +84,7 @@ impl Listing {
 
     /// Reads each backup and log in full. Backups that have been pruned since the listing are left out.
     fn verify(&mut self, catalog: &Catalog, store: &dyn BackupStore) {
+        // The chain that a restore of the latest state would read. Only a defect in it makes the store unrestorable.
         let needed = choice::latest(catalog, store.keys().encrypts()).ok();
 
         self.backups.retain_mut(|backup| {
@@ -105,6 +106,7 @@ impl Listing {
             !is_pruned
         });
 
+        // At this point `WhenWritten` means that the listing alone has shown no defect in the log.
         for log in self.logs.iter_mut().filter(|log| log.soundness == Soundness::WhenWritten) {
             let timeline = (log.cluster_id, log.timeline);
             log.soundness = match verify_log(store, catalog.segments(timeline)) {

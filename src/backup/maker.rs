@@ -1,8 +1,8 @@
 //! Makes backups, one at a time: on request and when they are due. Removes the expired ones, and reports the results.
 //!
 //! If several processes share a store, only the one that is [*on duty*](BackupMaker::is_on_duty), normally the leader, makes the scheduled
-//! backups. Before each, it looks in the store for a successor of its cluster, because a cluster that has been replaced must not write
-//! there.
+//! backups. Before each, it looks in the store for a *successor*: a cluster that a restore or a recovery has created to replace its own. A
+//! cluster that has been replaced must not write there.
 //!
 //! A *regular* backup is a scheduled or on-demand one. The other kind is a *base*, which continuous backups make as the start of their log.
 
@@ -35,11 +35,11 @@ const WRITE_BYTES: usize = 1 << 20;
 /// request, so the client then tries its next endpoint.
 const RESTARTS_MAX: usize = 3;
 
-/// How long the responsible process waits while another process, such as the previous leader, holds the lock of a shared directory.
+/// How long the process on duty waits while another process, such as the previous leader, holds the lock of a shared directory.
 const LOCKED_TIMEOUT: Duration = Duration::from_secs(300);
 const LOCKED_POLL: Duration = Duration::from_secs(1);
 
-/// The delays between checks that this process is responsible for the schedule, and that its cluster answers.
+/// The delays between checks that this process is on duty, and that its cluster answers.
 const DUTY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(5));
 
 /// How long a backup or an upload waits for the check for a successor, and how often it polls.
@@ -100,7 +100,7 @@ impl BackupMaker {
         let stop = CancellationToken::new();
         let is_shared = !matches!(scope, BackupScope::Member { .. });
         let store = location::store(&config, is_shared, &stop)?;
-        // Other stores may be slow to respond, and must not block this thread.
+        // A shared directory or an object store may be slow to respond, and must not block this thread.
         let last_try = if is_shared || BackupLocation::is_object_store(&config.dir) { None } else { store.read_last_try() };
         Ok(BackupMaker {
             client,
@@ -116,7 +116,7 @@ impl BackupMaker {
         })
     }
 
-    /// Whether the other members are meant to have the same settings.
+    /// Whether the store is shared with the other members, which are then meant to have the same backup settings.
     pub fn is_shared(&self) -> bool {
         !matches!(self.scope, BackupScope::Member { .. })
     }
@@ -145,7 +145,7 @@ impl BackupMaker {
         // The next attempt is the first one after this time.
         let mut after = environment::now();
         let mut has_failed = false;
-        // Whether the last scheduled time may have passed while this process was down, or while another process was responsible.
+        // Whether the last scheduled time may have passed while this process was down, or while another process was on duty.
         let mut may_have_missed = true;
         // The number of regular backups as of the previous attempt. Any further backup was made on demand.
         let mut known_backups = 0;
@@ -222,9 +222,9 @@ impl BackupMaker {
         matches!(tokio::time::timeout(STORE_CHECK_TIMEOUT, check).await, Ok(Ok(())))
     }
 
-    /// If one of the `stored` backups claims the member's cluster, waits for the verdict of the member's arbiter, the component that
-    /// compares its cluster with others. If that successor has writes, the arbiter fences this cluster. An upload before the verdict would
-    /// make the two timelines diverge in the store, which then has no latest state.
+    /// If one of the `stored` backups belongs to a successor of the member's cluster, waits for the verdict of the member's arbiter, the
+    /// component that compares its cluster with others. If the successor has writes, the arbiter fences this cluster. An upload before the
+    /// verdict would make the two timelines diverge in the store, which then has no latest state.
     pub async fn await_verdict(&self, member: &Member, stored: &[BackupInfo]) -> Result<()> {
         if !lineage::is_claimed(member.identity.cluster_id, stored) {
             return Ok(());
@@ -245,14 +245,14 @@ impl BackupMaker {
     /// Returns whether this process makes the backup that is due now. On a node, also tells the [`Expectation`], which decides whether this
     /// node reports a missing backup as overdue.
     fn accept_duty(&self) -> bool {
-        let is_responsible = self.is_on_duty();
+        let is_on_duty = self.is_on_duty();
         if let BackupScope::Node { expectation: Some(expectation), .. } = &self.scope {
-            expectation.on_due(is_responsible);
+            expectation.on_due(is_on_duty);
         }
-        is_responsible
+        is_on_duty
     }
 
-    /// Waits until this process is responsible, and then until it is time to make up for a missed backup. Never returns if none was missed.
+    /// Waits until this process is on duty, and then until it is time to make up for a missed backup. Never returns if none was missed.
     /// `scheduled` is the time of the next regular backup.
     async fn until_missed(&self, schedule: &Schedule, scheduled: SystemTime) {
         let mut backoff = DUTY_BACKOFF;

@@ -1,4 +1,5 @@
-//! Replays the shipped log onto a restored backup, with the code that applies entries in a running member.
+//! A restore from a store. [`RestorePlan`] chooses the backup and the part of the shipped log that the options ask for. It then replays the
+//! log onto the restored backup, with the code that applies entries in a running member.
 //!
 //! The log is stored in *segments*. A *chain* is a backup, called its *base*, and the segments that follow it without a gap.
 //!
@@ -295,7 +296,7 @@ pub(super) fn read_ahead(
         Ok((segment, entries))
     };
 
-    // Use as many readers as possible, given that each holds one segment in memory.
+    // Each reader holds one segment in memory. Use the most readers for which every round of segments fits into `READ_AHEAD_BYTES`.
     let fits = |readers: &usize| segments.chunks(*readers).all(|ahead| ahead.iter().map(|it| it.bytes).sum::<u64>() <= READ_AHEAD_BYTES);
     let readers = (READERS_MIN..=store.concurrency()).rfind(fits).unwrap_or(READERS_MIN);
 

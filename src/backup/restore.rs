@@ -24,7 +24,7 @@
 //! # Caveats
 //! - Members restored from different files cannot form a cluster, because their cluster IDs differ.
 //! - Restoring the same file with the same member list over an earlier restore is rejected, because it would reuse that restore's
-//!   revisions. A larger bump makes it possible. If the bump is 0, another token does.
+//!   revisions. To repeat such a restore, use a larger bump or, if the bump is 0, another token.
 //! - A backup may be old, so leases restart with their full TTL once the cluster has a leader, and alarms are not restored. Restoring etcd
 //!   files without a revision bump is treated as a migration: alarms are kept, and leases keep the remaining TTL of their last checkpoint.
 //! - Only the member is replaced. To restore the other state of an embedded node too, use [`embed::restore`](crate::embed::restore()).
@@ -215,8 +215,8 @@ pub(super) fn restore_planned(
     let source = Restorable::open(file, options)?;
 
     // The takeover may be a rollback: a restore over a cluster's data directory, which gives up all later writes of that cluster. With
-    // `--latest` the operator may not mean that. `of_latest` decides by whether the cluster has shipped its log, which only the store can
-    // tell.
+    // `--latest` the operator may not mean to give them up, so `of_latest` can cancel the rollback. It needs to know whether the cluster
+    // has shipped its log, which only the store can tell.
     let takeover = &match &plan {
         Some(RestorePlan { chain, catalog, .. }) if options.latest && options.to_revision.is_none() && options.to_time.is_none() => {
             takeover.of_latest(chain.end.cluster_id, catalog.logs.contains_key(&chain.end.key()))
@@ -240,12 +240,12 @@ pub(super) fn restore_planned(
     let known = catalogs.iter().map(Catalog::revision).chain(surveyed).fold(in_directory, i64::max);
 
     // Members that are restored separately must all arrive at the same revision. Only a member that is restored alone may choose a higher
-    // one by itself: either it is the only member, or the others get their data from it.
+    // revision by itself. That is the case if it is the only member, or if the others get their data from it.
     let others_get_data_from_it = !options.member_ids.is_empty();
     let is_restored_alone = config.initial_members()?.len() < 2 || others_get_data_from_it;
-    let first_revision = &|restored| first_revision(restored, known, options.bump_revision, is_restored_alone);
+    let start_revision = &|restored| first_revision(restored, known, options.bump_revision, is_restored_alone);
     // Refuse a bump that is too small before anything is written.
-    first_revision(options.to_revision.or(plan.as_ref().map(|plan| plan.chain.end.revision)).unwrap_or(source.revision()))?;
+    start_revision(options.to_revision.or(plan.as_ref().map(|plan| plan.chain.end.revision)).unwrap_or(source.revision()))?;
 
     let is_embedded = destination.is_embedded;
     let former = Members::default();
@@ -255,7 +255,7 @@ pub(super) fn restore_planned(
         config,
         source,
         etcd,
-        first_revision,
+        first_revision: start_revision,
         catalogs,
         takeover,
         owner,
@@ -294,6 +294,7 @@ fn known_stores(file: &Path, plan: Option<&RestorePlan>, options: &RestoreOption
         }
     }
 
+    // Warn if the operator restores a backup alone, although the store has later writes in its log.
     if plan.is_none()
         && let Some(catalog) = catalogs.first()
         && let Some(base) = catalog.backups.iter().find(|backup| file.ends_with(&backup.name))
@@ -321,6 +322,7 @@ fn keeps_membership(etcd: &EtcdDirectory, options: &RestoreOptions) -> Result<bo
     Ok(options.initial_cluster.is_empty() && !has_moved)
 }
 
+/// Converts etcd's data directory into a member of the same cluster.
 fn convert(file: &Path, etcd: EtcdDirectory, options: &RestoreOptions) -> Result<Restored> {
     let cluster_id = etcd.cluster_id;
     let member_id = etcd.member_id;
@@ -422,6 +424,7 @@ impl NewMember<'_> {
         let mut cluster = cluster.ok_or_else(|| Error::Failed("the restored state has no members".into()))?;
 
         let restored = &mut cluster.restored;
+        // `apply_rest` has work to do if there is an etcd WAL, or if authentication must be disabled.
         let has_more_to_apply = file.is_dir() || (self.is_embedded && self.has_auth);
         (restored.revision, restored.keys, restored.alarms) = match &mut self.source {
             // Do not open the state just to count its keys: that would lengthen the downtime of a migration by a fifth. The reader of
@@ -538,14 +541,16 @@ impl NewMember<'_> {
         // A restore to a revision may have applied only a part of its last entry, so the fork is placed one entry earlier.
         let mut parent = source.point;
         parent.index = parent.index.saturating_sub(u64::from(self.options.to_revision.is_some()));
-        // Build the forks, at first all as claims. They include the claims of the clusters that the operator gives up.
+        // Build the forks, one for each timeline that the new one continues or replaces. At first each of them claims to replace its
+        // cluster. The new cluster also inherits the claims of the clusters that the operator gives up.
         let mut takeover = self.takeover.clone();
         takeover.inherit(lineage::readable(&stored).map(|(_, other)| (other.point.cluster_id, &other.forks[..])));
         let forks = takeover.forks(parent, backup.header.applied.term, &replaced);
         let mut timeline =
             Timeline { first_revision, peer_urls, ..self.former.timeline().fork(source.point, &replaced) }.with_forks(&forks);
 
-        // Then withdraw the unintended claims, such as those on unrelated clusters that merely share the store.
+        // Then withdraw the unintended claims, such as those on `strangers`: clusters that share the store, but that no claim connects with
+        // the backup's cluster.
         let strangers = lineage::readable(&stored).filter(|(_, other)| !source.is_of_family(other));
         let strangers: Vec<u64> = strangers.map(|(_, other)| other.point.cluster_id).collect();
         takeover.limit_claims(&mut timeline.forks, source.point.cluster_id, &strangers);

@@ -18,7 +18,7 @@ use crate::storage::history::salvage::DamagedHistory;
 use crate::storage::sled::DamagedStore;
 use crate::util::shortage::if_usable;
 
-/// Maximum initial revision. The revisions above this limit cannot be exhausted in practice.
+/// Maximum initial revision. It leaves more revisions than a cluster can use up in practice.
 pub(super) const REVISION_MAX: i64 = i64::MAX / 2;
 
 /// The file in which a restored member keeps its first revision, for the case that its state becomes unreadable.
@@ -30,7 +30,7 @@ const RESTORED_AT: &str = "restored-at";
 /// not, a member that `is_restored_alone` uses `known + bump` instead.
 ///
 /// # Errors
-/// `Config` if the revision is too large, or if the margin is too small and the member is one of several. Each of those may know different
+/// `Config` if the revision is too large, or if the margin is too small and the member is one of several. Each member may know different
 /// revisions, so the operator has to give all of them a larger bump.
 pub(super) fn first_revision(backup: i64, known: i64, bump: u64, is_restored_alone: bool) -> Result<i64> {
     let above = |base: i64| {

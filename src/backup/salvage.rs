@@ -131,6 +131,7 @@ fn copy_intact(dir: &Path, copy: &Path, built: &Path) -> Result<Salvage> {
     history.sync()?;
     history.backend().close();
 
+    // Unless the versions have shown that all keys are current, any key without an intact put after the last loss may be stale.
     let last_loss = losses.revisions.last().map_or(newest, |lost| *lost.end());
     Ok(Salvage {
         lost_records: losses.records,
@@ -182,6 +183,7 @@ impl Versions {
         }
 
         let put = Put { revision: rev.main, created: kv.create_revision, version: kv.version };
+        // Find the key's last known version and its revision. If the key has been created since, count from version 0 at its creation.
         let (from, version) = match self.live.insert(Bytes::copy_from_slice(kv.key), put) {
             Some(before) if before.created == kv.create_revision => (before.revision, before.version),
             _ => (kv.create_revision, 0),

@@ -1,6 +1,9 @@
-//! A connection's socket. It batches writes, and passes HTTP/2 input through three stages before h2 reads it. The *authority filter*
-//! replaces `:authority` values that h2 would reject. The *meter* estimates the memory of request headers. During a graceful shutdown (a
-//! *drain*), the *drain filter* hides frames that would make h2 close the connection early.
+//! A connection's socket. [`SocketStream`] is the accepted socket, which can be moved to another thread. [`ConnectionIo`] wraps it: it
+//! detects the protocol, filters the input, and batches writes.
+//!
+//! HTTP/2 input passes through three stages before h2 reads it. The *authority filter* replaces `:authority` values that h2 would reject.
+//! The *meter* estimates the memory of request headers. During a graceful shutdown (a *drain*), the *drain filter* hides frames that would
+//! make h2 close the connection early.
 //!
 //! h2 writes each sizeable frame separately. [`WriteBuffer`] collects these writes, and sends them in one system call once the connection's
 //! task can make no more progress ([`WriteBuffer::poll_flush`]):
@@ -59,7 +62,7 @@ pub(super) enum SocketStream {
     Pipe(DuplexStream),
 }
 
-/// A socket that is not registered with any event loop.
+/// A socket on its way to another thread. It is not registered with any event loop.
 pub(super) enum DetachedSocket {
     Tcp(std::net::TcpStream),
     Unix(std::os::unix::net::UnixStream),
@@ -280,7 +283,7 @@ impl ConnectionIo {
         matches!(self.half, ReadHalf::Pipe(_))
     }
 
-    /// Starts filtering and measuring the HTTP/2 frames in all subsequent reads.
+    /// Starts filtering and measuring the HTTP/2 frames in all subsequent reads. The meter charges the headers' memory to `held`.
     pub fn meter(&mut self, held: Charge) -> SharedMeter {
         // The client on an in-process pipe is this crate's own, and always sends a valid authority.
         self.filter = (!self.is_pipe()).then(AuthorityFilter::new);

@@ -59,13 +59,14 @@ impl Windows {
                 }
                 timer.as_mut().poll(cx).is_pending()
             }
+            // A stream window of `STREAM_WINDOW_MAX`, as on the peer port or with a large pool, is not widened.
             None => has_uploaded && narrow < STREAM_WINDOW_MAX && memory.room_for_windows() >= WIDE_CONNECTION_WINDOW,
         };
         let is_wide = is_wanted && parked == 0 && memory.waiting(Queued::Uploads) == 0;
         let changes_width = is_wide != self.wide.is_some();
 
         if changes_width {
-            // This fails until the peer has acknowledged the previous settings, which wakes the task.
+            // This fails until the peer has acknowledged the previous settings. The acknowledgement wakes the task, which tries again.
             if conn.set_initial_window_size(if is_wide { WIDE_STREAM_WINDOW } else { narrow } as u32).is_err() {
                 return;
             }

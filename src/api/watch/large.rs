@@ -14,7 +14,7 @@ use crate::member::Member;
 use crate::proto::etcdserverpb::WatchResponse;
 use crate::state::mvcc::watch::{EventSizes, LargeRevision};
 
-/// The bytes of events that are read at a time. The last event of a chunk may exceed them.
+/// The size of a chunk, in bytes of encoded events. The chunk's last event may take it beyond this size.
 const CHUNK_BYTES: usize = 256 << 10;
 
 pub(super) enum Output {
@@ -43,8 +43,9 @@ impl Sending {
             let mut sizes = EventSizes::default();
             let sizes = member.long_reads.run(move |allowance| unmeasured.measure(&mut sizes, allowance).map(|()| sizes)).await?;
 
-            // Reserve memory once, and reuse it for all chunks, because waiting again could deadlock. After the first chunk, a call through
-            // the JSON gateway holds memory for conversions, and other calls wait for that memory while they hold memory for reads.
+            // Reserve memory once, and reuse it for all chunks, because waiting again could deadlock. After the first chunk, a watch
+            // through the JSON gateway holds memory for the conversion to JSON. It would wait for read memory, while the calls that hold
+            // read memory wait for conversion memory.
             let bytes = 2 * (CHUNK_BYTES + sizes.largest);
             let charge = if holds_read_memory { account.charge(Queued::Reads, bytes) } else { account.admit_step(bytes).await? };
             let begin = (member, head, revision, sizes.total, charge);

@@ -48,7 +48,7 @@ const LOOK_BACK_FACTOR: u64 = 8;
 /// [needs confirmation](needs_confirmation), the message says that the backups kept changing.
 const ATTEMPTS_MAX: usize = 3;
 
-/// Whether an absent or unfinished object could have caused an error.
+/// Whether an absent or unfinished object could have caused `error`, which may then be due only to a change during the listing.
 fn needs_confirmation(error: &Error) -> bool {
     is_missing(error) || matches!(error, Error::Config(_) | Error::Corrupt { .. } | Error::Format { .. })
 }
@@ -59,6 +59,7 @@ impl Catalog {
     /// # Errors
     /// `Io`, as for all methods that list.
     pub fn read_ends(store: &dyn BackupStore) -> Result<Catalog> {
+        // The top level of the log's folder has a subfolder for each timeline, and the reserved revisions. Sizes do not matter here.
         let entries: Vec<(String, u64)> = store.list_log()?.into_iter().map(|name| (name, 0)).collect();
         let mut catalog = Catalog::of_objects(&entries);
 
@@ -80,8 +81,8 @@ impl Catalog {
         for (timeline, refusal) in without_heartbeat {
             let predecessors = readable(&catalog.backups).flat_map(|(_, lineage)| &lineage.predecessors);
             let replaced_at = predecessors.filter(|point| point.key() == timeline).map(|point| point.index).max();
-            // An unreadable heartbeat is an error unless the cluster has been replaced: the cluster may still run, and only its heartbeat
-            // would show that.
+            // `refusal` is set if the store has denied access to the heartbeat. That is an error unless the cluster has been replaced: the
+            // cluster may still run, and only its heartbeat would show that.
             if let (Some(error), None) = (refusal, replaced_at) {
                 return Err(error);
             }

@@ -34,6 +34,7 @@ pub(super) struct Pacer {
 #[derive(Clone, Copy, Debug, Default)]
 struct Pace {
     interval: Duration,
+    /// How often the interval has been lengthened. A refused request compares it with the count from when it was sent.
     slowdowns: u64,
     last_success: Option<Instant>,
 }
@@ -54,7 +55,7 @@ impl Pacer {
                 return Ok(response);
             }
 
-            // The store is down rather than busy. Without pacing, `object_store` soon gives up.
+            // The store is down rather than busy. Stop pacing and return the refusal, so that `object_store` soon gives up.
             if pace.last_success.is_none_or(|at| at.elapsed() > PROGRESS_TIMEOUT) {
                 pace.interval = Duration::ZERO;
                 return Ok(response);
