@@ -2,8 +2,8 @@
 //!
 //! # Invariants
 //! - A caller may stop polling a future at any point, for any time. A stalled future must not hold anything shared, such as a lock, a
-//!   pinned revision or a connection's flow-control window. So such work runs in a [`Task`], and the caller's future only waits for the
-//!   result.
+//!   pinned revision or a connection's flow-control window. So work that needs a shared resource runs in a [`Task`], and the caller's
+//!   future only waits for the result.
 
 use std::future::poll_fn;
 use std::pin::{Pin, pin};

@@ -19,8 +19,8 @@
 //!
 //! # Foreign leases
 //! A member's Lock and Election services act for clients that renew their leases themselves. A [session for such a
-//! lease](Session::of_foreign_lease) renews nothing, is never lost, and sends each request once: the client sees every error, and decides
-//! what to do.
+//! lease](Session::of_foreign_lease) renews nothing, is never lost, and sends each request once: the service's caller sees every error, and
+//! decides what to do.
 //!
 //! # Caveat
 //! A process that does not run (suspended, swapped out, stopped) is not notified in time. To be certain, pass the
@@ -157,6 +157,7 @@ impl Client {
         self.start_session(lease, ttl, sent).await
     }
 
+    /// `sent` is the time at which the grant or the renewal of the lease was sent.
     async fn start_session(&self, lease: i64, ttl: i64, mut sent: Instant) -> Result<Session> {
         // A slow grant may have consumed much of the TTL, and the session would be lost at once. Renew the lease first.
         let now = now_on(self.backend.runtime());
@@ -180,8 +181,8 @@ impl Session {
     }
 
     /// A session for a foreign lease, which the caller of a service renews itself. A missing lease is detected only when a key is attached
-    /// to it. Several sessions may use the same lease; sessions that enter queues share `keys`. The session counts in `calls` until its
-    /// last clone is dropped.
+    /// to it. Several sessions may use the same lease, and so the same key in the queue of a lock or election. Sessions that enter queues
+    /// therefore share `keys`, the locks on those keys. The session counts in `calls` until its last clone is dropped.
     pub(super) fn of_foreign_lease(client: Client, lease: i64, keys: Arc<KeyLocks>, calls: &TaskTracker) -> Session {
         let (audit, _) = Audit::new(client.clone(), lease, keys);
         let validity = LeaseValidity::new(client.backend.runtime(), Instant::now(), u64::MAX, CancellationToken::new());
@@ -337,7 +338,7 @@ async fn maintain(client: Client, lease: i64, ttl: Duration, validity: Arc<Lease
 }
 
 /// Renews a lease until the session is lost, and cancels `validity.lost` on exit. `renew` takes the timeout after which to try other
-/// members, and whether the previous attempt failed.
+/// members, and whether the previous attempt failed. `confirmed` is the time at which the last successful grant or renewal was sent.
 async fn keep_alive<F: Future<Output = Result<i64>>>(
     renew: impl Fn(Duration, bool) -> F,
     lease: i64,

@@ -9,8 +9,8 @@
 //! ```
 //!
 //! # Invariants
-//! - The lease of a lost session is left to expire. A session counts as lost some time before its lease expires, so that the host can stop
-//!   its work. Revoking the lease would cut that time short.
+//! - The lease of a lost session is left to expire. A session counts as lost some time before its lease expires, so that the application
+//!   can stop its work. Revoking the lease would cut that time short.
 //! - The condition of an ended tenure never holds again. A registration's condition compares the key's lease, so each of its tenures needs
 //!   a new session.
 //! - If two registrations use the same key, the later one holds the key, and the earlier one waits until the key is released.
@@ -217,7 +217,7 @@ impl KeeperTask {
                 Err(Error::SessionLost) => self.session = None,
                 Err(err) if err.is_transient() => tracing::debug!(error = %err, "failed to register or campaign; retrying"),
                 Err(err) => {
-                    // Report the error to the host, and log only the first of a series.
+                    // Report the error to the application, and log only the first of a series.
                     if !matches!(self.state.send_replace(Some(Err(err.clone()))), Some(Err(_))) {
                         tracing::warn!(error = %err, "failed to register or campaign; retrying");
                     }
@@ -241,6 +241,7 @@ impl KeeperTask {
         };
         self.session = Some(session.clone());
 
+        // `_leadership` is kept until the tenure ends, because dropping it resigns.
         let (_leadership, revision, began_at, held_condition) = match &mut claim {
             Claim::Key { key, value } => {
                 if let Some(held_with) = self.held_with {

@@ -133,7 +133,7 @@ impl Client {
             let attempt = Arc::new(Attempt { client: self.clone(), revision: Default::default(), changes: Mutex::default() });
             // An error is dropped or returned before the next await, so `E` need not be `Send`.
             let value = match body(Transaction(attempt.clone())).await {
-                // A read has failed only because its revision was compacted, so run the body again, whatever it has made of that.
+                // A read has failed only because its revision was compacted, so run the body again, whatever it has returned.
                 _ if lock(&attempt.changes).is_compacted => None,
                 outcome => Some(outcome?),
             };
@@ -261,6 +261,7 @@ impl Client {
 
     /// Fences off the commit with this id, and returns its revision if it was applied.
     async fn settle(&self, id: &str, read_at: i64) -> Result<Option<i64>> {
+        // The marker is written too, so that the watch in `find_marker` gets an event at which to stop.
         let fence = TxnRequest::new().then(PutRequest::new(FENCE, "")).then(PutRequest::new(MARKER, ""));
         let mut backoff = RETRY_BACKOFF;
         let fenced_at = loop {
@@ -331,7 +332,8 @@ impl Attempt {
             lock(&self.changes).is_compacted |= outcome.as_ref().is_err_and(|err| err.kind() == ErrorKind::Compacted);
             let (found, read_at) = outcome.map_err(before_any_write)?;
 
-            // Concurrent first reads do not wait for each other. One that has seen another revision than the fastest is repeated.
+            // Concurrent first reads do not wait for each other. The first to complete sets the attempt's revision, and a read that has
+            // seen another revision is repeated.
             if revision.is_some() || *self.revision.get_or_init(|| read_at) == read_at {
                 return Ok(found);
             }

@@ -403,7 +403,8 @@ impl Watcher {
         if let WatchSource::Remote(watch) = &self.0.source().source { watch.opening_without_progress() } else { None }
     }
 
-    /// Advances such a watch to `revision`, up to which the caller knows the keys to be unchanged. Returns whether it has advanced.
+    /// Advances a watch whose server ignores progress requests. The caller knows the keys to be unchanged up to `revision`. Returns whether
+    /// the watch has advanced.
     pub(super) fn assume_progress(&mut self, opening: Opening, revision: i64) -> bool {
         matches!(&self.0.source().source, WatchSource::Remote(watch) if watch.assume_progress(opening, revision))
     }

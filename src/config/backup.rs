@@ -1,4 +1,4 @@
-//! The configuration of backups and restores, and the syntax of a [`BackupLocation`].
+//! The configuration of backups, restores and inspections of a data directory, and the syntax of a [`BackupLocation`].
 //!
 //! ```text
 //! /mnt/backups              a directory
@@ -57,8 +57,8 @@ pub struct BackupConfig {
     pub schedule: Option<String>,
     /// Maximum random delay of a scheduled backup, so that not all members read their disks at once; at most [`JITTER_MAX`]. Default: 5 s.
     pub jitter: Duration,
-    /// The number of backups to keep; 0 keeps all. Older backups of the same timeline are removed once a new backup has been verified.
-    /// Default: 5.
+    /// The number of backups to keep; 0 keeps all. Older backups of the same [timeline](crate::backup#timelines) are removed once a new
+    /// backup has been verified. Default: 5.
     pub keep: usize,
     /// Maximum age of a backup. Older backups, except the newest, are removed once a new backup has been verified. Default: `None` (no
     /// limit).
@@ -379,7 +379,7 @@ pub struct RestoreOptions {
     /// The backup store that is configured for the restored member, which need not be the source of the restore. It may show later
     /// revisions than the source does.
     pub(crate) own_store: Option<PathBuf>,
-    /// The peer URLs in the `JOIN` of the node that is restored.
+    /// If an embedded node is restored, the peer URLs in its `JOIN` setting.
     pub(crate) join_urls: Vec<String>,
     /// Whether to accept an etcd database with a missing or wrong checksum, such as a copied `member/snap/db`. Default: false.
     pub skip_hash_check: bool,
@@ -435,7 +435,7 @@ impl RestoreOptions {
         self.latest || self.to_revision.is_some() || self.to_time.is_some()
     }
 
-    /// The peer URLs that these options name for the new cluster's deployment, sorted.
+    /// All peer URLs that these options name, sorted. They tell this cluster's backups from those of a copy that ran on other machines.
     pub(crate) fn peer_urls(&self) -> Vec<String> {
         let config = Config { initial_cluster: self.initial_cluster.clone(), ..Config::default() };
         let listed = config.initial_members().unwrap_or_default().into_iter().flat_map(|(_, urls)| urls);

@@ -5,10 +5,10 @@
 //!
 //! | use | share | of 256 MiB | without a limit |
 //! |---|---|---|---|
-//! | sled, threads, and buffers for peers and for background work | fixed | 32 | |
+//! | sled (the database), threads, and buffers for peers and for background work | fixed | 32 | |
 //! | the cache of values, and as much for fragmentation | an eighth | 32 | [`Config::value_cache`] |
 //! | the cache of the log | a 64th | 4 | 16 |
-//! | unwritten changes, twice at a follower | a 32nd | 16 | 64 |
+//! | applied changes that are not on disk yet, which a follower holds twice | twice a 32nd | 16 | 64 |
 //! | proposals that wait for the log | a 32nd | 8 | 32 |
 //! | the state and the clients | the rest | 164 | |
 

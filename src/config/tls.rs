@@ -1,4 +1,5 @@
-//! The TLS settings of a server: the certificates of its client and peer listeners, and the protocol.
+//! The TLS settings of a server: the certificates of its client and peer listeners, and the protocol. The TLS settings of a client are
+//! [`TlsFiles`].
 //!
 //! The client settings apply to `listen-client-urls`, `listen-client-http-urls` and `listen-metrics-urls`, the peer settings to
 //! `listen-peer-urls` and to connections to other members. A listener uses TLS if its URL is `https`.
@@ -230,7 +231,8 @@ impl Config {
         listed || own || files.auto_tls || files.cert_file.is_some() || files.trusted_ca_file.is_some()
     }
 
-    /// Whether `cipher_suites` allows at least one supported suite for the newest allowed TLS version.
+    /// Whether `cipher_suites` allows at least one supported suite for the newest allowed TLS version. The TLS 1.3 suites are always
+    /// enabled, so this can be false only if the maximum version is 1.2.
     pub(crate) fn has_usable_cipher_suite(&self) -> bool {
         let is_for_tls12 = |name: &String| cipher_suite(name).is_some_and(|name| name.starts_with("TLS_ECDHE_"));
         self.cipher_suites.is_empty() || self.tls_max_version != Some(TlsVersion::V1_2) || self.cipher_suites.iter().any(is_for_tls12)

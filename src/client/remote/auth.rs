@@ -72,7 +72,7 @@ struct CurrentToken {
     token: Option<UserToken>,
     /// The cluster ID and the log index of the login, if the token has an index.
     index: Option<(u64, u64)>,
-    /// The epoch of the login. After the store has been replaced, the token no longer counts.
+    /// The [epoch](crate::client::epoch) of the login. It ends when the store is replaced, and the client then has to log in again.
     epoch: Epoch,
     is_rejected: bool,
 }
@@ -189,8 +189,8 @@ impl AuthChannel {
         login.unwrap_or_else(|| Err(Status::unavailable("the client's runtime has shut down")))
     }
 
-    /// A clone for the login's task. It does not share `login`, which owns that task. Otherwise the task would keep itself alive, and
-    /// dropping the channel would not abort it.
+    /// A clone for the login's task, without `login`, which owns that task. If the clone shared `login`, the task would keep itself alive,
+    /// and dropping the channel would not abort it.
     fn detached(&self) -> AuthChannel {
         let mut detached = self.clone();
         detached.login = Arc::default();

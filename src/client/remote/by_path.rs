@@ -1,5 +1,7 @@
 //! Calls that are addressed by method path and carry encoded messages. A proxy forwards calls this way. The client's own
 //! unary calls, except ranges, use it too, so that tonic's client and the retries are compiled once for all methods.
+//!
+//! The client's typed calls for members, users and roles are here too, because they only encode a request and decode its response.
 
 use std::sync::Mutex;
 

@@ -34,7 +34,7 @@ pub(super) struct MemberConnection {
     pub channel: AuthChannel,
     /// Distinguishes this connection from earlier connections to the same endpoint.
     id: u64,
-    /// The last linearizable read on this connection. The member was up to date then.
+    /// The time of the last successful linearizable read on this connection. The member was up to date then.
     pub confirmed: Activity,
     /// Cancelled when the member is found silent.
     pub silent: CancellationToken,
@@ -57,7 +57,7 @@ pub(super) struct Connections {
     /// The endpoints that the caller configured.
     configured: Receiver<Vec<Url>>,
     addresses: AddressBook,
-    /// Set for a *pinned* client, which probes one member: its only endpoint, and perhaps its only address.
+    /// The only destination of a *pinned* client, which probes one member. If it has no address, any address of its endpoint may be used.
     pinned: Option<Destination>,
     state: Mutex<ConnectionState>,
     connector: AuthConnector,
@@ -75,7 +75,8 @@ struct ConnectionState {
     failed: Option<Destination>,
     /// A destination that is known to answer. If set, the next connection tries it first, regardless of `failed`.
     preferred: Option<Destination>,
-    /// The [`MemberConnection::silent`] token of each destination. Discarded connections share it, because calls may still use them.
+    /// The [`MemberConnection::silent`] token of each destination. All connections to a destination share its token, so that the signal
+    /// also reaches calls that still use a discarded connection.
     silence: BTreeMap<Destination, CancellationToken>,
     last_id: u64,
 }
@@ -232,8 +233,8 @@ impl Connections {
         Ok(connection)
     }
 
-    /// Takes the connection on which a lease renewal has just succeeded, and closes old spares. The connection becomes the current one,
-    /// unless its member is silent or another call has connected meanwhile. `earlier` was the current connection when the renewal began.
+    /// Makes `connection`, on which a lease renewal has just succeeded, the current one, unless its member is silent or another call has
+    /// connected meanwhile. `earlier` was the current connection when the renewal began. Also closes old spares.
     pub fn keep(&self, connection: MemberConnection, earlier: Option<&MemberConnection>) {
         let mut state = lock(&self.state);
         state.spares.retain(|_, (_, created)| created.elapsed() < SPARE_AGE_MAX);

@@ -86,7 +86,7 @@ pub(super) fn classify(status: &Status) -> CallFailure {
     if status.code() == Code::Unavailable && text == BEHIND {
         return CallFailure::NotExecuted(Error::behind());
     }
-    // The member is short of memory, and has refused the request up front. It uses both texts for that.
+    // The member is short of memory, and has refused the request up front. Either text means this refusal.
     if status.code() == Code::Unavailable && [NOT_RECEIVED, SHORT_OF_MEMORY].contains(&text) {
         return CallFailure::NotExecuted(Error::Unavailable(SHORT_OF_MEMORY.into()));
     }

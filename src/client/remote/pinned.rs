@@ -1,7 +1,8 @@
 //! Clients that are pinned to one member, for probing it.
 //!
-//! A pinned client has a connection of its own, and shares the certificates and the login of the client that it was made from. It makes
-//! one attempt at each call, keeps its connection unless that is broken, and lists the members without a quorum.
+//! A pinned client has a connection of its own, and shares the certificates and the login of the client that it was made from. It makes one
+//! attempt at each call, and keeps its connection unless the connection breaks. Its member list is that member's own view, which needs no
+//! quorum.
 
 use std::time::Duration;
 
@@ -16,10 +17,11 @@ const TCP_TIMEOUT: Duration = Duration::from_millis(900);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl RemoteBackend {
+    /// Returns a client that is pinned to `destination`, already connected and logged in.
     pub(in crate::client) async fn pinned(&self, destination: Destination) -> Result<RemoteBackend> {
         let SharedRemote { connections, options, .. } = &*self.shared;
-        // Give it epochs of its own. Otherwise a response from another cluster would count as a replacement of the store, and end the
-        // sessions of the original client.
+        // The pinned client tracks replacements of the store (epochs) on its own. Otherwise a response from another cluster would count as
+        // a replacement of the store, and end the sessions of the original client.
         let shared =
             SharedRemote::new(connections.to_one(destination, TCP_TIMEOUT, CONNECT_TIMEOUT), options.clone(), Epochs::default(), true);
         let pinned = RemoteBackend { shared, timers: self.timers.clone(), forwarded: None, is_relaying: false };

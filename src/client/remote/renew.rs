@@ -13,8 +13,8 @@
 //! would cost one timeout per unresponsive member. When they are tried concurrently, no member delays another, and the lease is renewed at
 //! most [`RETRY`] after any member is able to renew it. Renewing a lease twice is harmless. So a session survives an election if the
 //! cluster recovers at least [`RETRY`] plus a round trip before the session is lost. If another member answers before the current one, its
-//! answer is held back for up to one more [`RETRY`], to see whether the current member answers too. If not, that member is marked as
-//! *silent*, and the client's reads and watches leave it.
+//! answer is held back for up to one more [`RETRY`], to see whether the current member answers too. If the current member does not, it is
+//! marked as *silent*, and the client's reads and watches leave it.
 //!
 //! # Invariants
 //! - The request to the current member stays in flight while the others are tried, because that member may only be slow.
@@ -128,7 +128,7 @@ impl RemoteBackend {
         Ok(response)
     }
 
-    /// Renews a lease that expires soon, and returns its TTL.
+    /// Makes one urgent attempt to renew a lease, and returns its TTL. `is_retry` says that the previous attempt has failed.
     pub async fn lease_renew_urgently(&self, id: i64, timeout: Duration, is_retry: bool) -> Result<i64> {
         let before = self.epochs().baseline();
         let response = self.renew_anywhere(id, timeout, is_retry).await?;
@@ -140,7 +140,8 @@ impl RemoteBackend {
     async fn renew_anywhere(&self, id: i64, timeout: Duration, is_retry: bool) -> Result<LeaseKeepAliveResponse> {
         self.timers.check()?;
         let connections = &self.shared.connections;
-        // In a retry another call may have reconnected to an unresponsive member, so the current one gets no preference.
+        // `first` is tried alone, before the others. A retry has none, because another call may have reconnected to an unresponsive member
+        // since the failed attempt.
         let current = &connections.current();
         let first = current.clone().filter(|_| !is_retry);
         let all = || connections.destinations().into_iter().map(Target::Spare).collect();
@@ -207,7 +208,8 @@ impl RemoteBackend {
     }
 }
 
-/// Tries the first member, and then all members concurrently.
+/// Calls `ask` for the `first` member. If that fails or takes longer than `timeout`, calls it for `all` members concurrently, and retries
+/// each of them until one succeeds.
 ///
 /// # Errors
 /// `Timeout` if there is no response within twice `timeout`; `Unavailable` without members; `Stopped`.

@@ -6,8 +6,8 @@
 //! | a read, in `read_within` | the call is abandoned, waits for its turn without any memory, and is repeated |
 //! | any other call, in `write_within` | the response waits behind flow control, because a write must not be executed twice |
 //!
-//! `write_within` also carries idempotent calls, such as LeaseTimeToLive. Unlike a write, the client may repeat those after a broken
-//! response.
+//! `write_within` also carries idempotent calls, such as LeaseTimeToLive. The client may repeat such a call after a broken response, but
+//! never a write.
 //!
 //! The caller's [`ResponseMemory`] is a task-local value, so that it need not be passed through all layers of the client. The channel picks
 //! it up, and [gates](ResponseMemory::gate) the response with it.

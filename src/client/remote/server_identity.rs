@@ -51,7 +51,7 @@ impl ServerIdentity {
         self.closed_sockets.load(Ordering::Relaxed) + 1
     }
 
-    /// Notes that a call on this socket was answered.
+    /// Notes that the server on this socket has answered a call, and so counts as a member.
     pub fn note_member(&self, socket: u64) {
         self.member_socket.fetch_max(socket, Ordering::Relaxed);
     }

@@ -52,6 +52,7 @@ impl<T: Clone + Send + Sync + 'static, E: Clone + Send + Sync + 'static> SingleF
         F: Future<Output = Result<T, E>> + Send + 'static,
     {
         let mut latest = lock(&self.0);
+        // The stored receiver is never read, so it reports a change once the outcome is sent, and an error once the task is gone.
         if let Some((_, receiver)) = &*latest
             && receiver.has_changed().is_ok_and(|is_finished| !is_finished)
         {

@@ -7,8 +7,8 @@
 //!   knows its cluster asks for the server's status before the first call on each connection.
 //!
 //! # Caveats
-//! - The cluster itself may refuse a client's first call as another service would. If a member is down then, the client keeps trying that
-//!   member, and returns the error only at the request timeout.
+//! - The cluster itself may refuse a client's first call as another service would. The client returns that error once all members have
+//!   refused. So if one member is down, the client keeps trying it, and the call fails only at the request timeout.
 
 use std::time::Duration;
 
@@ -45,7 +45,7 @@ impl RemoteBackend {
             return Ok(Ok(()));
         }
 
-        // Like a read, it leaves half of the time for another member.
+        // `left` is the call's remaining time. Like a read, the check leaves half of the request timeout for another member.
         let limit = left.min(self.shared.options.request_timeout / 2);
         let check = Box::pin(async {
             let _checking = server.checking.lock().await;
@@ -74,7 +74,7 @@ impl RemoteBackend {
             Err(CallFailure::Unauthorized(Error::Apply(ApplyError::UserEmpty | ApplyError::InvalidAuthToken))) => {
                 Err(Error::Unavailable(format!("{OTHER_CLUSTER}: {} requires a login", connection.destination)))
             }
-            // Any other refusal proves nothing.
+            // Any other refusal does not reveal a stranger, so the server counts as a member.
             Err(CallFailure::Final(_) | CallFailure::Unauthorized(_)) => Ok(()),
             // Only the outcome of this status request is unknown. The caller's own request was certainly not sent, so report `Unavailable`.
             Err(CallFailure::Unknown(err)) => {

@@ -3,7 +3,7 @@
 //! The engine holds the state of all watches, and does no I/O. The task, `Driver`, sends the engine's requests and passes on the responses.
 //! It also runs the engine's *history checks*: reads that show whether the store was restored since a watch last heard from it.
 //!
-//! A proxy has one such stream for each token of its callers. The task runs while any watch exists, and opens the stream again:
+//! A proxy has one watch stream for each token of its callers. The task runs while any watch exists, and opens the stream again:
 //!
 //! | when | at |
 //! |---|---|
@@ -252,7 +252,8 @@ impl Driver {
         }
     }
 
-    /// Serves the watches with one stream. Returns whether to pause before the next.
+    /// Serves the watches with one stream. Returns whether to pause before the next. The two counters carry over from stream to stream, and
+    /// limit the retries after a rejected token and after a refused stream.
     async fn connect(&self, connection: &MemberConnection, token_retries: &mut u32, refusals: &mut u32) -> bool {
         let (token, end) = match self.remote.authenticate(connection, CREATE_TIMEOUT).await {
             Ok(Ok(token)) => (Some(token), self.follow(connection, token, token_retries).await),
@@ -306,7 +307,7 @@ impl Driver {
         let mut responses = pin!(stream::once(async move { client.watch(request).await.map(tonic::Response::into_inner) }).try_flatten());
 
         // The baseline is the cluster ID and the highest revision that are known now. Responses are compared with it, to tell whether they
-        // belong to the current epoch.
+        // belong to the current epoch, which ends when the store is replaced.
         let (_, replaced) = self.remote.epochs().subscribe();
         let baseline = self.remote.epochs().baseline();
         lock(&self.shared.engine).set_baseline(baseline);
@@ -414,8 +415,8 @@ impl Driver {
         (ids, divergence)
     }
 
-    /// Passes the result of a history check to the engine. If its error may be that of this member or connection, ends the stream instead,
-    /// so that the check is repeated on the next one.
+    /// Passes the result of a history check to the engine. If the check has failed, and this member or connection may be the cause, ends
+    /// the stream instead, so that the check is repeated on the next one.
     fn finish_check(&self, ids: Vec<WatchId>, divergence: Result<Option<i64>>) -> Option<StreamEnd> {
         match divergence {
             Err(err) if err.is_transient() || err.kind() == ErrorKind::FutureRevision => return Some(StreamEnd::Broken(err)),
@@ -431,7 +432,7 @@ impl Driver {
         lock(&self.remote.shared.header).revision = revision;
     }
 
-    /// Probes the stream's member, and keeps idle watches current. Returns if another member serves the read that this one cannot.
+    /// Probes the stream's member, and keeps idle watches current. Returns if the probe's read fails here, but another member answers it.
     async fn until_behind(&self, connection: &MemberConnection) -> StreamEnd {
         let remote = &self.remote;
         loop {

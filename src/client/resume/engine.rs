@@ -122,8 +122,8 @@ struct OpenWatch {
     first_sent: i64,
     /// The watch's position at the creation. Earlier events are only replayed for the detection of a restore, and are not delivered.
     first_delivered: i64,
-    /// Once the stream has had more progress responses than this, they answer requests that were sent after this watch's create request,
-    /// and so cover the watch.
+    /// The number of the stream's progress responses that may predate this watch. Any later response answers a request that was sent after
+    /// the watch's create request, and so covers the watch.
     progress_horizon: u64,
     /// The events of a revision that continues in the next response.
     fragments: Fragments,
@@ -168,6 +168,7 @@ struct Creation {
 /// The state that is lost with a stream. Its queues hold at most one entry per watch.
 #[derive(Default)]
 struct StreamState {
+    /// Incremented for each new stream.
     number: u64,
     /// The client's epoch, cluster ID and highest revision from before the stream was opened. It tells which epoch a response belongs to.
     baseline: Baseline,
@@ -564,8 +565,8 @@ impl Watch {
             return;
         }
 
-        // A watch that follows a listing expects unknown events in its first replay, because a listing shows no deletions. That replay is
-        // now over, so from here on an unknown event reveals a restore.
+        // A watch that continues from a listing of its keys expects unknown events in its first replay, because a listing shows no
+        // deletions. That replay is now over, so from here on an unknown event reveals a restore.
         if is_synced {
             self.cursor.seen.listed = 0;
         }

@@ -24,8 +24,8 @@
 //! - The store passes the old revision again.
 //! - The differing revisions are compacted, or become more than [`REPLAY_REVISIONS_MAX`] revisions old.
 //!
-//! A listing hides deletions. So once the store has passed a listing's revision, the checks also miss differences between the listing's
-//! newest put and that revision.
+//! A watch may continue from a *listing*: a read of all keys in its range at one revision. A listing hides deletions. So once the store has
+//! passed a listing's revision, the checks also miss differences between the listing's newest put and that revision.
 
 use bytes::Bytes;
 
@@ -73,6 +73,7 @@ pub(in crate::client) struct SeenHistory {
     last_deletion: Option<Write>,
 }
 
+/// A put or deletion that a watch has seen, and that a check looks for in the store.
 #[derive(Clone, Debug)]
 struct Write {
     key: Bytes,
@@ -112,7 +113,7 @@ impl Write {
 }
 
 impl SeenHistory {
-    /// The history as of a listing. The `newest` key must include the client's namespace.
+    /// The history as of a listing. `newest` is the listed pair that was written last; its key must include the client's namespace.
     pub fn of_listing(revision: i64, newest: Option<&KeyValue>) -> SeenHistory {
         let last_put = newest.map(|kv| Write::new(kv, EventKind::Put));
         let quiet_after = newest.map_or(0, |kv| kv.mod_revision);
@@ -161,7 +162,7 @@ impl SeenHistory {
                 let event = &events[at];
                 // One Txn may put a key, and then delete a range with that key. No read shows the put, so a check cannot look for it.
                 let is_hidden =
-                    events[at + 1..].iter().any(|it| (it.kv.mod_revision, &it.kv.key) == (event.kv.mod_revision, &event.kv.key));
+                    events[at + 1..].iter().any(|later| (later.kv.mod_revision, &later.kv.key) == (event.kv.mod_revision, &event.kv.key));
                 *last = (!is_hidden).then(|| Write::new(&event.kv, kind));
                 self.quiet_after = self.quiet_after.max(event.kv.mod_revision);
                 self.revision = self.revision.max(event.kv.mod_revision);
@@ -225,7 +226,8 @@ pub(in crate::client) struct HistoryCheck {
 #[derive(Clone, Debug)]
 struct ExpectedWrite {
     write: Write,
-    /// The revision to read: that of the write, or a later one that the watch does not replay.
+    /// The revision to read first: that of the write or, if the key is known to be unchanged since, `quiet_after`, where the replay takes
+    /// over.
     read_at: i64,
     /// The last revision that the watch knows, if `write` was still the key's last write at that revision. It is read if `read_at` was
     /// compacted.
@@ -267,7 +269,8 @@ impl HistoryCheck {
             return restored();
         }
 
-        // Look for each write at up to three revisions. `None` means that a revision was compacted, so the next one has to decide.
+        // Look for each write at up to three revisions: `read_at`, `unchanged_at`, and the current one. `None` means that a revision was
+        // compacted, so the next one has to decide.
         let mut has_missed_a_change = false;
         for ExpectedWrite { write, read_at, unchanged_at } in self.writes.iter().flatten() {
             match write.is_last_at(&read, *read_at).await? {
@@ -278,6 +281,7 @@ impl HistoryCheck {
             if let Some(revision) = unchanged_at {
                 match write.is_last_at(&read, *revision).await? {
                     Some(true) => continue,
+                    // The watch may only have missed a later write to the key. That ends the watches, but proves no restore.
                     Some(false) => has_missed_a_change = true,
                     None => {}
                 }

@@ -59,13 +59,14 @@ pub(in crate::client) struct Audit {
     lost: CancellationToken,
     pub key_locks: Arc<KeyLocks>,
     keys: Mutex<QueueKeys>,
+    /// Notified after each renewal of the lease, to start an audit.
     pub(super) renewed: Notify,
 }
 
 #[derive(Default)]
 struct QueueKeys {
     held: BTreeMap<Bytes, HeldKey>,
-    /// The revision at which an audit has last seen any held key.
+    /// The highest `seen_at` of any held key, as of the last audit. The store had not lost the session's keys at this revision.
     verified_at: i64,
     /// The create revisions of the keys whose deletion is confirmed.
     released: BTreeMap<Bytes, i64>,
@@ -76,6 +77,7 @@ struct QueueKeys {
 #[derive(Clone)]
 struct HeldKey {
     lost: CancellationToken,
+    /// The key's create revision, which tells it from earlier and later keys of the same name.
     created: i64,
     /// The revision at which an audit has last seen the key.
     seen_at: Option<i64>,
@@ -98,7 +100,8 @@ impl Audit {
         (Arc::new(Audit { client, lease, epoch, lost: lost.clone(), key_locks, keys: Mutex::default(), renewed: Notify::new() }), lost)
     }
 
-    /// Returns a token that is cancelled when the key is found deleted, or the session is lost.
+    /// Notes that the session has entered a queue with this key. Returns a token that is cancelled when the key is found deleted, or the
+    /// session is lost.
     pub fn note_entry(&self, key: &Bytes, created: i64) -> CancellationToken {
         let lost = self.lost.child_token();
         let mut keys = lock(&self.keys);
@@ -119,11 +122,12 @@ impl Audit {
         }
     }
 
-    /// Call this before the deletion is sent.
+    /// Notes that the session is leaving a queue. Call this before the deletion is sent, or an audit could take the key for lost.
     pub fn note_leaving(&self, key: &Bytes) {
         lock(&self.keys).held.remove(key);
     }
 
+    /// Notes that the deletion of a key is confirmed.
     pub fn note_release(&self, key: &Bytes, created: i64) {
         let released = &mut lock(&self.keys).released;
         released.insert(key.clone(), created);
@@ -201,7 +205,7 @@ impl Audit {
         Ok(())
     }
 
-    /// Audits a held key at once, because a read has missed it.
+    /// Audits a held key at once, because the caller has found it missing.
     pub async fn check_missing(&self, key: &Bytes) {
         let verified_at = lock(&self.keys).verified_at;
         let Some(held) = lock(&self.keys).held.get(key).cloned() else { return };
@@ -209,9 +213,9 @@ impl Audit {
         let _ = self.check_held(key, held, verified_at).await;
     }
 
-    /// Ends the epoch if the stored version of a key is older than `written`, the revision of a write that the session has seen. The
-    /// caller's read of that single key has suggested so, but its result may come from the leasing cache of etcd's proxy. A range request
-    /// bypasses that cache.
+    /// Ends the epoch if the stored version of a key is older than `written`, the revision of a write that the session has seen. The caller
+    /// has read an older version, but a read of a single key may come from the leasing cache of etcd's proxy. So the key is read again as a
+    /// range, which bypasses that cache.
     pub async fn check_rollback(&self, key: &Bytes, written: i64) {
         let only_key = RangeRequest { range_end: [key, &b"\0"[..]].concat().into(), ..RangeRequest::key(key) };
         let stored = self.client.range(only_key).await.and_then(|response| response.key_values());
@@ -235,14 +239,16 @@ impl Audit {
             }
         }
 
-        // The key is gone. Unlike a restore, a deletion leaves it in the history.
+        // The key is gone. Read it at the last revision at which it is known to have existed. After a deletion the history still has it
+        // there; after a restore it does not.
         match self.read_past(key, held.seen_at.unwrap_or(held.created)).await? {
             PastKey::Created(created) if created == held.created => self.note_deletion(key, held.created),
             PastKey::Created(_) | PastKey::Absent => self.note_restore(),
             PastKey::Compacted => {
-                // A restore that raises the revision compacts everything, whereas a routine compaction leaves the last seconds. So look for
-                // the deletion in recent history. A key that the session has left meanwhile is no reason to give up either.
+                // A restore with a bump compacts all history, whereas a routine compaction leaves the last seconds. So look for the
+                // deletion in recent history, up to the store's current `revision`.
                 let was_deleted = self.is_deletion(key, held.created, verified_at.max(held.created)..revision).await?;
+                // If the session has left the queue during these reads, it no longer relies on the key, and need not give up.
                 if was_deleted || !lock(&self.keys).held.get(key).is_some_and(is_same) {
                     self.note_deletion(key, held.created);
                 } else {
@@ -253,14 +259,16 @@ impl Audit {
         Ok(())
     }
 
-    /// Whether the history shows that a missing key was deleted, rather than lost in a restore. It does if the start of `revisions` is not
-    /// compacted, or if the key still existed at one of these revisions.
+    /// Whether the history shows that a missing key was deleted, rather than lost in a restore with a bump. `revisions` starts at a
+    /// revision from before any such restore, and ends at one at which the key is missing.
     async fn is_deletion(&self, key: &[u8], created: i64, mut revisions: Range<i64>) -> Result<bool> {
+        // A restore with a bump would have compacted the start. If the start is still readable, there was none, so the key was deleted.
         if self.read_past(key, revisions.start).await? != PastKey::Compacted {
             return Ok(true);
         }
 
-        // Search for a revision between the compaction and the deletion.
+        // Search for a revision after the compaction at which the key still existed. If there is one, the key was in this store's own
+        // history, and only a deletion can have removed it.
         while !revisions.is_empty() {
             let middle = revisions.start.midpoint(revisions.end);
             match self.read_past(key, middle).await? {
@@ -272,8 +280,8 @@ impl Audit {
         Ok(false)
     }
 
-    /// Checks a key that is attached to the lease, but should be gone. A key that was released reveals a restore, and a newer, unsettled
-    /// one is deleted. Keys that are in use, or were never in a queue of this session, are skipped.
+    /// Checks a key that is attached to the lease, but should be gone. If the store has the very key that was released, or an older one, it
+    /// was restored. Otherwise an unsettled key is deleted. Keys that are in use, or were never in a queue of this session, are skipped.
     async fn check_attached(&self, key: &Bytes) -> Result<()> {
         // The create revision with which the key was released, if it was, and whether the key is unsettled.
         let record = || {

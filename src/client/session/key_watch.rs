@@ -63,8 +63,8 @@ impl Session {
         }
     }
 
-    /// Reads a key while its watch has no stream, until it has changed. The watch is kept meanwhile, because it may reveal a restore when
-    /// it resumes.
+    /// Polls a key whenever the client's watches have no stream. Returns once the key is deleted or fails the condition. The caller keeps
+    /// its watch meanwhile, because the watch may reveal a restore when it resumes.
     async fn poll_while(&self, key: &Bytes, condition: impl Fn(&KeyValue) -> bool) {
         let client = self.client();
         while client.sleep(POLL_INTERVAL).await.is_ok() {

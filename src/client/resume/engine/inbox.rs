@@ -1,4 +1,5 @@
-//! The buffers of one watch: the fragments of an incomplete revision, and the messages that its caller has yet to read.
+//! The buffers of one watch: the fragments of an incomplete revision, and the messages that its caller has yet to read. [`Unread`] charges
+//! the unread events of all watches to the memory pool.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -53,8 +54,8 @@ impl Unread {
         }
     }
 
-    /// Whether the total is beyond its limit, and `bytes` are more than an equal share for one of these `watches`. Only a watch over its
-    /// share is paused, so that one stalled caller does not slow the others.
+    /// Whether the unread events of all watches are beyond their limit, and one watch's `bytes` exceed its share: the limit divided by the
+    /// number of `watches`. Only a watch over its share is paused, so that one stalled caller does not slow the others.
     pub fn exceeds_share(&self, bytes: usize, watches: usize) -> bool {
         let pool = self.0.pool();
         let bytes_max = pool.limit(Buffer::Events) / POOL_SHARE;

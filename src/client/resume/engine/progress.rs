@@ -19,6 +19,7 @@ const OVERTAKEN_MAX: u64 = 32;
 pub(super) struct ProgressRequests {
     /// The number of requests, which is also the serial number of the last one.
     pub sent: u64,
+    /// The number of responses for the whole stream.
     pub answered: u64,
     /// The time before which no further request is sent.
     pub retry_at: Option<Instant>,
@@ -47,8 +48,8 @@ impl ProgressRequests {
         self.backoff.reset();
     }
 
-    /// Once `answered` exceeds this value, a response belongs to a request that was sent after now. At most `OVERTAKEN_MAX` unanswered
-    /// requests are counted, because the server may have dropped any number of them.
+    /// The value that `answered` can reach through the requests that were sent so far. Any further response answers a later request. At
+    /// most `OVERTAKEN_MAX` unanswered requests are counted, because the server may have dropped any number of them.
     pub fn horizon(&self) -> u64 {
         self.answered + self.sent.saturating_sub(self.answered).min(OVERTAKEN_MAX)
     }

@@ -125,8 +125,9 @@ impl Engine {
         let may_resume = lacks_only_replay && response.cancel_reason.is_empty();
 
         if may_resume {
-            // Create the watch again. Its replay starts after `quiet_after`, and no replay on this stream starts before `compacted`, so
-            // raise both. A proxy reports a restore as a compaction too, so `admit` queues the watch for a history check first.
+            // Create the watch again, with a replay that skips the compacted revisions. Raising `quiet_after` does that for this watch, and
+            // `stream.compacted` for all watches of this stream. A proxy reports a restore as a compaction too, so `admit` queues the watch
+            // for a history check first.
             watch.cursor.seen.quiet_after = watch.cursor.seen.quiet_after.max(compacted - 1);
             self.stream.compacted = compacted;
             self.stream.admit(id, &watch.cursor);
