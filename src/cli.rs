@@ -305,12 +305,12 @@ fn read_settings(
             )));
 
             // The file replaces all flags and variables, except those for the root password: ignoring them would leave the store open.
-            let (passwords, variables): (BTreeMap<_, _>, _) =
+            let (password_variables, variables): (BTreeMap<_, _>, _) =
                 variables.into_iter().partition(|(name, _)| name.starts_with("ETCD_ROOT_PASSWORD"));
             let (password_flags, assignments): (Vec<_>, _) =
                 assignments.into_iter().partition(|given| given.flag.name.starts_with("root-password"));
-            // `passwords` turns from variables into assignments here. The flags come last, so that they take precedence.
-            let mut passwords = from_env(passwords, &password_flags, notes);
+            // The flags come last, so that they take precedence.
+            let mut passwords = from_env(password_variables, &password_flags, notes);
             passwords.extend(password_flags);
             apply(settings, notes, &passwords, refuse)?;
 

@@ -32,7 +32,7 @@ const FORMAT: u32 = 1;
 const HEADER_BYTES: usize = 56;
 const ENTRY_HEAD_BYTES: usize = 12;
 
-/// The ids of a cluster and of its timeline.
+/// The ids of a cluster and of its [timeline](super#timelines).
 pub(super) type TimelineKey = (u64, u64);
 
 /// A segment's place in its timeline.
@@ -85,7 +85,7 @@ impl Segment {
         Span { first: first.index, last: last.index, term: last.term, revision: self.revision }
     }
 
-    /// The fingerprint of the entry at `index`, if this segment knows it.
+    /// The fingerprint of the entry at `index`, if that is one of this segment's entries, or the known entry before the first.
     pub fn fingerprint_at(&self, index: u64) -> Option<u32> {
         match index.checked_add(1)?.checked_sub(self.span().first)? {
             0 => self.previous,

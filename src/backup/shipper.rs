@@ -84,7 +84,7 @@ struct Cursor {
 /// The state that the loops share.
 #[derive(Default)]
 struct State {
-    /// `None` while another member is responsible.
+    /// `None` while another member is on duty.
     cursor: Option<Cursor>,
     /// The names of the chain's base and last segment. `None` unless the store is believed to have a whole chain up to the cursor.
     chain: Option<presence::ChainEnds>,
@@ -95,8 +95,8 @@ struct State {
     is_disputed: bool,
     /// The listing from which the shipper has resumed. The first round of maintenance reuses it.
     resumed_from: Option<(Cursor, resume::Stored)>,
-    /// The last listing of the store, for the supervisor to take. The number counts the backups that this member had made before it, so
-    /// that the supervisor can tell an outdated listing.
+    /// The last listing of the store, from which the [supervisor](super::supervisor) updates the member's health. It comes with the number
+    /// of backups that this member had made by then, so that the supervisor can tell an outdated listing.
     listed: Option<(u64, Catalog)>,
     heartbeat_failure: Option<String>,
     growth: maintenance::Growth,
@@ -218,7 +218,7 @@ impl Shipper {
                 if is_missing(&error) && self.cursor().is_none() {
                     self.member.counters().backups.set_problem(StoreProblem::ChainLost, Some(failure.clone()));
                 }
-                if self.report(|state| state.failure.replace(failure).is_none()) == Some(true) {
+                if self.report(|shipping| shipping.failure.replace(failure).is_none()) == Some(true) {
                     tracing::warn!(%error, "failed to ship the log to the backup store; retrying");
                 }
                 sleep(backoff.next_delay()).await;
@@ -255,16 +255,16 @@ impl Shipper {
             }
 
             backoff.reset();
-            if self.report(|state| state.failure.take()).flatten().is_some() {
+            if self.report(|shipping| shipping.failure.take()).flatten().is_some() {
                 tracing::info!("the log is shipped to the backup store again");
             }
             if std::mem::take(&mut is_first_upload) {
                 self.maintenance_due.notify_one();
             }
 
-            // Wait for the next round. The interval may be much longer than the heartbeat period, so wake up early in two cases. If the
-            // shipper has to resume, heartbeats pause until it has, and servers that restore by themselves would take the cluster for lost.
-            // If the term has changed, heartbeats would report an outdated cursor.
+            // Wait for the next round. The interval may be much longer than the heartbeat period, so wake up early in two cases:
+            // - The shipper has to resume. Heartbeats pause until then, and servers without data could take the cluster for lost.
+            // - The term has changed. Heartbeats would report an outdated cursor.
             while Instant::now() < next_round && self.is_resumed() && self.member.leadership.term() == term {
                 sleep_until(next_round.min(Instant::now() + POLL_INTERVAL_MAX)).await;
             }
@@ -319,9 +319,10 @@ impl Shipper {
 
         // Update the revision even if nothing was uploaded: in the previous round, the last entry may have been only partly applied.
         self.advance(Cursor { revision: revision.max(cursor.revision), saved_before: None, ..cursor });
+        // All writes from before `began` are saved now, so any unsaved write is at most that old.
         let has_more = self.committed().0 > end;
         if self.state().is_restorable() {
-            self.report(|state| state.unsaved_since = has_more.then_some(began));
+            self.report(|shipping| shipping.unsaved_since = has_more.then_some(began));
         }
         Ok(true)
     }
@@ -333,6 +334,7 @@ impl Shipper {
         let Some(last) = entries.last() else { return Ok(None) };
         let previous = cursor.fingerprint.replace(fingerprint(last));
         cursor.index = last.id.index;
+        // The revision is known only at `end`. An earlier segment repeats the previous revision, which is still a lower bound.
         if cursor.index == end {
             cursor.revision = revision;
         }
@@ -381,18 +383,18 @@ impl Shipper {
         let mut at_ms = 0;
         loop {
             let _ = timeout(period, self.heartbeat_due.notified()).await;
-            // A leader that has lost its quorum must not keep the cluster from being restored.
+            // The read barrier fails without a quorum. Write no heartbeat then, because it would keep the cluster from being restored.
             if !self.maker.is_on_duty() || self.member.reads.barrier().await.is_err() {
                 continue;
             }
             let (Some(cursor), true) = (self.cursor(), self.is_resumed()) else { continue };
             let (index, revision) = cursor.shipped_before.max((cursor.index, cursor.revision));
 
+            // `at_ms`, the heartbeat's timestamp, must keep rising. So it is ahead of `now_ms` after the clock was set back.
             let now_ms = unix_ms(environment::now());
             at_ms = now_ms.max(at_ms + 1);
-            let unsaved_age = self.report(|state| state.unsaved_age()).unwrap_or_default().as_millis() as u64;
-            // `saved_ms` is when the store last had all writes. It is derived from `now_ms`, because it must not be in the future: `at_ms`
-            // has to keep rising, and so stays ahead of a clock that was set back.
+            let unsaved_age = self.report(|shipping| shipping.unsaved_age()).unwrap_or_default().as_millis() as u64;
+            // `saved_ms` is when the store last had all writes. It must not be in the future, so derive it from `now_ms`, not `at_ms`.
             let saved_ms = cursor.saved_before.map_or(now_ms.saturating_sub(unsaved_age), unix_ms).min(now_ms);
             let unsaved_ms = at_ms - saved_ms;
             let beat = Heartbeat { at_ms, period, index, revision, unsaved_ms };
@@ -413,8 +415,8 @@ impl Shipper {
     async fn monitor(&self) {
         let backups = &self.member.counters().backups;
         let mut last_poll = Instant::now();
-        // A follower does not know which entries the leader has shipped, but needs the others if it is elected. So it samples its committed
-        // index periodically, and retains the entries after the older of the last two samples.
+        // A follower needs the unshipped entries if it is elected, but does not know how far the leader has shipped. So it samples its
+        // committed index periodically, and retains the entries after the older of the last two samples, which are in `marks`.
         let mut marks = [0, self.committed().0];
         let mut next_mark = last_poll + self.interval + TAKEOVER_TIME;
         loop {
@@ -452,8 +454,8 @@ impl Shipper {
         (exposed, revision)
     }
 
-    /// Whether the log contains the entry that the state has reached. After a snapshot is installed, the state may be ahead of a log that
-    /// still ends with uncommitted entries.
+    /// Whether the Raft log contains the entry that the state machine has reached. After a snapshot is installed, the state machine may be
+    /// ahead of a log that still ends with uncommitted entries, which must not be shipped.
     fn is_log_current(&self) -> bool {
         let exposed = self.member.machine.exposed();
         exposed.is_some_and(|id| self.member.wal().log_id(id.index).is_some_and(|own| own.term == *id.leader_id))
@@ -492,7 +494,7 @@ impl Shipper {
         self.report_saved();
     }
 
-    /// Updates the state that health and metrics show, unless another member is responsible.
+    /// Updates the shipping status that health and metrics show. Returns `None`, and updates nothing, unless this member is on duty.
     fn report<T>(&self, update: impl FnOnce(&mut Shipping) -> T) -> Option<T> {
         let mut shipping = self.member.counters().backups.shipping();
         self.maker.is_on_duty().then(|| update(shipping.get_or_insert_with(|| Shipping::new(self.interval))))

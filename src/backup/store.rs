@@ -6,6 +6,9 @@
 //! continuous/…                                  the shipped log: see `catalog`
 //! last-try                                      when a backup was last attempted, and the result
 //! ```
+//!
+//! Besides the trait, this module has the parts that both kinds of store use: the names of backups, their [`BackupInfo`], the format of
+//! [`LastTry`], an encrypting writer, and the classification of a store's errors.
 
 use std::fs::File;
 use std::io::{self, Read, Write};
@@ -34,7 +37,7 @@ const BASE_SUFFIX: &str = ".base";
 /// The folder of the shipped log. It sorts before [`PREFIX`], so that a listing of the backups can skip it.
 pub(super) const LOG_FOLDER: &str = "continuous";
 
-/// Sorts after every name that begins with a digit.
+/// The upper bound for listing a range of names: it sorts after every name that begins with a digit.
 pub(super) const AFTER_DIGITS: &str = ":";
 
 /// Maximum objects in one listing of the log. That is two months of segments at an interval of 5 s, if none is ever removed. Beyond it,
@@ -113,7 +116,7 @@ pub(super) trait BackupStore: Send + Sync + 'static {
     /// The full names of the folders and the objects directly in [`LOG_FOLDER`].
     fn list_log(&self) -> Result<Vec<String>>;
 
-    /// The full names and the sizes of a folder's objects whose own names sort within `names`.
+    /// The full names and the sizes of a folder's objects whose names, without the folder, sort within `names`.
     fn list_folder(&self, folder: &str, names: Range<&str>) -> Result<Vec<(String, u64)>>;
 
     /// Prepares a folder for [`put`](Self::put). A bucket needs none.
@@ -121,7 +124,8 @@ pub(super) trait BackupStore: Send + Sync + 'static {
         Ok(())
     }
 
-    /// Creates or replaces a small object, atomically and durably. This neither encrypts the bytes nor takes the lock.
+    /// Creates or replaces a small object, atomically and durably. This does not encrypt the bytes. Unlike writing a backup, it does not
+    /// lock a directory.
     fn put(&self, name: &str, bytes: Bytes) -> Result<()>;
 
     /// Removes an object, if it exists.

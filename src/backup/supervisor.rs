@@ -1,7 +1,7 @@
 //! Supervises the backups of a member or a node, and keeps their part of its health up to date.
 //!
 //! With continuous backups it runs the *shipper*, which uploads the log. The [`ListingMode`] of a process says how it learns the content of
-//! the backup store. A member that shares the store also [compares](super::agreement) its settings with the leader's.
+//! the backup store. If all members are meant to have the same backup settings, they also [compare](super::agreement) them.
 //!
 //! Backups are *stranded* if they belong to an earlier cluster, and the present cluster has started empty instead of restoring them.
 
@@ -205,7 +205,8 @@ impl Supervisor {
             Ok((catalog, last_try, warning)) => {
                 self.see(&catalog.backups, last_try.as_ref());
                 self.report_stranded(&catalog);
-                // Report a rival only if no backups are stranded, because those get a warning with a more specific remedy.
+                // A rival is another cluster whose backups may have writes that this cluster lacks. Report it only if no backups are
+                // stranded, because stranded backups get a warning with a more specific remedy.
                 let rival = || choice::rival_warning(self.subject.member().filter(|_| self.stranded(&catalog).is_none())?, &catalog);
                 warning.or_else(rival).or_else(|| self.maker.activity().pruning_failure.clone())
             }
@@ -224,6 +225,7 @@ impl Supervisor {
             Subject::Node(node, _) => node.cluster.and_then(|cluster| newest(stored, cluster, None, now)),
         });
 
+        // A stored attempt that is later than this process's own last attempt was made by another process.
         let own = self.maker.activity().last_try.as_ref().map(|last| last.at);
         if let (Some(expectation), Some(last)) = (self.subject.expectation(), last_try)
             && Some(last.at) > own
@@ -255,6 +257,7 @@ impl Supervisor {
     /// If this cluster started empty, returns the last backup of an earlier cluster in the store: the best of the stranded backups.
     fn stranded<'a>(&self, catalog: &'a Catalog) -> Option<&'a BackupInfo> {
         let stored = &catalog.backups;
+        // The last revision that the store has of a backup's timeline, counting the shipped log.
         let end_of = |backup: &BackupInfo| catalog.logs.get(&backup.point().key()).map_or(0, |log| log.end().1).max(backup.revision);
         let readable = stored.iter().filter(|backup| backup.cluster_id.is_some());
         // The backups of other clusters, and the time at which this cluster started.
@@ -263,13 +266,15 @@ impl Supervisor {
                 let origin = (node.origin)().filter(|origin| !origin.is_restored)?;
                 (readable.filter(|backup| backup.cluster_id != node.cluster).collect(), origin.created_ms)
             }
+            // A timeline with a parent began with that parent's data, so the cluster did not start empty.
             Subject::Member(member) if member.timeline().parent.is_some() => return None,
             // Standalone members do not record when their cluster was created, and an empty start repeats the cluster id. So the first
             // backup of the current timeline stands in for the start.
             Subject::Member(member) => {
                 let timeline = Some(member.timeline().id);
                 let first = stored.iter().find(|backup| backup.timeline == timeline);
-                let (revision, since) = first.map_or((member.store().revision(), environment::now()), |it| (it.revision, it.created));
+                let (revision, since) =
+                    first.map_or((member.store().revision(), environment::now()), |first| (first.revision, first.created));
                 (readable.filter(|backup| backup.timeline != timeline && end_of(backup) > revision).collect(), unix_ms(since))
             }
         };

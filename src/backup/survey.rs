@@ -102,10 +102,10 @@ pub(crate) enum Finding {
 /// Observes a store. Dropping it cancels its requests.
 pub(crate) struct StoreSurvey {
     open: OpenStore,
-    /// The peer URLs in the caller's list.
+    /// The peer URLs in the caller's `JOIN` or `initial-cluster`. They tell its deployment from copies on other machines.
     own_urls: Vec<String>,
     reader: StoreReader<(Catalog, Finding)>,
-    /// The ends of the logs and their finding, if the last read has succeeded.
+    /// The result of the last read, if it has succeeded: the backups and the end of each log, and the finding that follows from them.
     last: Option<(Catalog, Finding)>,
     /// Measures how long the store has been unchanged.
     watch: Watch,
@@ -208,6 +208,7 @@ pub(super) fn examine(store: &dyn BackupStore, own_urls: &[String], last: Option
         };
         Ok((ends, finding))
     };
+    // Any finding other than `Restore` may be due to a concurrent write, so `conclude` reads again if the backups have changed meanwhile.
     Catalog::read_ends(store)?.conclude(store, read, |(_, finding)| !matches!(finding, Finding::Restore(_)))
 }
 

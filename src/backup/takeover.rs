@@ -3,8 +3,9 @@
 //! Both depend on the [`Kind`] of the restore. The result is stored in the new timeline's [forks](crate::raft::timeline::forks). When a
 //! server of an earlier cluster meets the new cluster, the [recovery rule](crate::recovery::rule) reads those forks.
 //!
-//! Each fork has a [`Consent`], which says what an operator has agreed to lose of the earlier timeline: nothing, the lost suffix, or all
-//! later writes. A fork can also be marked as unclaimed.
+//! Each fork has a [`Consent`], which says what an operator has agreed to lose of the earlier timeline: nothing, the *lost suffix* (its
+//! last writes before a disaster), or all later writes. A fork can also be marked as unclaimed. A cluster's *family* is the cluster itself
+//! and the clusters that it claims.
 //!
 //! # Example
 //! Cluster A runs on the `auto` members a, b and c, with continuous backups. Its last backup ends at entry 300, and its shipped log at
@@ -90,7 +91,8 @@ pub(crate) struct Takeover {
     /// The clusters whose writes the operator gives up by restoring over their directories, for example after an empty start. A standalone
     /// cluster that started empty may have the same id as the backup's cluster.
     pub(super) given_up: Vec<u64>,
-    /// The operator's decision: the forks from the timelines to replace and, in a recovery, the watermarks that must not advance.
+    /// The operator's decision: the forks from the timelines to replace and, in a recovery, the [watermarks](super::watch) that must not
+    /// advance.
     resolution: Resolution,
     /// The content of the backup store when a recovery was planned. It is not read again, because the store may hang.
     pub(super) store: Option<Arc<StoreContent>>,
@@ -230,16 +232,17 @@ impl Takeover {
     /// Withdraws unintended claims from the `forks` of a timeline that continues the cluster `source`:
     ///
     /// - A copy claims nothing.
-    /// - No restore claims one of the `strangers` merely because it supersedes that cluster's backups.
+    /// - No restore claims one of the `strangers` merely because it supersedes that cluster's backups. The strangers are the clusters in
+    ///   the backup store that are unrelated to `source`.
     /// - A rollback without `--rejoin` claims only the directory's own family, if `source` is outside that family.
     pub(crate) fn limit_claims(&self, forks: &mut [Fork], source: u64, strangers: &[u64]) {
         // Whether a cluster belongs to the directory's own family.
-        let is_previous = |id: u64| self.given_up.contains(&id) || self.resolution.forks.iter().any(|fork| fork.cluster_id == id);
+        let is_in_family = |id: u64| self.given_up.contains(&id) || self.resolution.forks.iter().any(|fork| fork.cluster_id == id);
         let is_rollback_without_rejoin =
             matches!(self.kind, Kind::Rollback(Directory::ListedMember) | Kind::Latest { directory: Directory::ListedMember, .. });
-        let is_source_foreign = is_rollback_without_rejoin && !is_previous(source);
+        let is_source_foreign = is_rollback_without_rejoin && !is_in_family(source);
         let is_on_stranger = |fork: &Fork| strangers.contains(&fork.cluster_id) && fork.kind() == ForkKind::Automatic;
-        let is_outside_family = |fork: &Fork| is_source_foreign && !is_previous(fork.cluster_id);
+        let is_outside_family = |fork: &Fork| is_source_foreign && !is_in_family(fork.cluster_id);
         forks::disclaim(forks, |fork| self.kind == Kind::Copy || is_on_stranger(fork) || is_outside_family(fork));
     }
 

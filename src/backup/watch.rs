@@ -3,7 +3,8 @@
 //!
 //! A cluster that is merely cut off from the reader still ships its log, and renews its heartbeat. So it counts as stopped only after its
 //! *quiet time*, a little over two heartbeat periods, has passed without a change. Servers that restore by themselves, the `recover`
-//! commands and a restored server all decide by this one rule:
+//! commands and a restored server all decide by the following rule. A timeline's *watermark* is its last index in the store, and the time
+//! in its heartbeat.
 //!
 //! | a timeline's [`Watermark`] | conclusion |
 //! |---|---|
@@ -116,7 +117,8 @@ impl Watermark {
         watermarks.iter().any(|other| self.is_of_timeline(other))
     }
 
-    /// Whether the timeline has passed its `earlier` watermark. A new leader's clock may be behind, but its first entry raises the index.
+    /// Whether the timeline has passed its `earlier` watermark. The index is compared before the heartbeat's time, because a new leader's
+    /// clock may be behind, whereas its first entry always raises the index.
     fn is_beyond(&self, earlier: &[Watermark]) -> bool {
         let last = earlier.iter().filter(|other| self.is_of_timeline(other)).map(|other| (other.index, other.beat_ms)).max();
         last.is_some_and(|last| (self.index, self.beat_ms) > last)

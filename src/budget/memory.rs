@@ -10,6 +10,9 @@
 //!   half of what remains after standing memory and an allowance for busy connections. They get only half because their data is copied on
 //!   its way, and because the allocator keeps each thread's peak.
 //!
+//! Buffers are limited by [*kind*](Buffer::kind), such as uploads or reads. A [`Charge`] counts memory in a part until it is dropped, and
+//! an [`Account`] sums the charges of one connection.
+//!
 //! ```text
 //! pool 164 MiB, state 14, watches 10: buffers get 70
 //! lists of 20 MiB    a b c d run, since each found less than 70 in use; e and f wait
@@ -19,7 +22,7 @@
 //! ```
 //!
 //! # Invariants
-//! - Each [kind](Buffer::kind) of buffer may use all buffer memory that the other kinds leave free, and at least a quarter of the total. So
+//! - Each kind of buffer may use all buffer memory that the other kinds leave free, and at least a quarter of the total. So
 //!   writes that wait for a quorum cannot starve reads, and the slow reader of a huge result cannot starve gets.
 //! - Work of any size is admitted while its kind is below that limit. So a kind exceeds its limit by at most one piece of work, plus a
 //!   [reserve](MODEST_BYTES) for work of modest size. Even work that is larger than the pool runs, unless it would exceed the [`ceiling`],
@@ -129,6 +132,7 @@ impl ClientMemory {
         self.for_clients() == self.bytes / 4 || self.ceiling.as_ref().is_some_and(|ceiling| ceiling.fill() >= LOW_FILL)
     }
 
+    /// The clients' share: the pool without the state, but at least a quarter of the pool.
     fn for_clients(&self) -> usize {
         self.bytes.saturating_sub(self.used(Part::State)).max(self.bytes / 4)
     }
@@ -180,7 +184,7 @@ impl ClientMemory {
         self.total(part.into().kind())
     }
 
-    /// The current limit of a kind of buffer.
+    /// The current limit of a kind of buffer: the buffer memory that the other kinds leave free, but at least a quarter of the total.
     pub fn limit(&self, part: impl Into<Buffer>) -> usize {
         let buffers = self.for_buffers();
         let left_by_others = (buffers + self.used_by_kind(part)).saturating_sub(self.total_of_buffers());
@@ -302,8 +306,8 @@ impl ClientMemory {
     }
 }
 
-/// Tracks the buffers of one connection. Fair queueing works per connection. So does eviction: in a lasting shortage, the server closes the
-/// stalled connections that hold the most.
+/// Tracks the buffers of one connection. The fair queues give each account an equal share. In a lasting shortage, the server *evicts*
+/// (closes) the stalled connections whose accounts hold the most.
 #[derive(Clone, Debug)]
 pub(crate) struct Account {
     pub memory: Arc<ClientMemory>,
@@ -315,6 +319,7 @@ pub(crate) struct Account {
 }
 
 impl Account {
+    /// The bytes that are charged to this connection alone.
     pub fn held(&self) -> usize {
         self.held.load(Relaxed)
     }

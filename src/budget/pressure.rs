@@ -57,7 +57,8 @@ impl Pressure {
         Error::Refused { code: tonic::Code::Unavailable as i32, message: text.into() }
     }
 
-    /// Counts a refusal, and logs it unless this reason was logged just before.
+    /// Counts a refusal, and logs it unless this reason was logged just before. Unlike [`refuse`](Self::refuse), this records no shortage
+    /// of memory, so it also suits refusals by other limits.
     pub fn count(&self, reason: Refusal) {
         let (counter, limiter) = &self.refusals[reason as usize];
         counter.fetch_add(1, Relaxed);
@@ -74,6 +75,7 @@ impl Pressure {
         *lock(&self.last_shortage) = Some(Instant::now());
     }
 
+    /// Whether work was refused for lack of memory, or kept waiting, within the last [`REPORT_PERIOD`]. The status then shows a shortage.
     pub fn is_recent(&self) -> bool {
         lock(&self.last_shortage).is_some_and(|last| last.elapsed() < REPORT_PERIOD)
     }

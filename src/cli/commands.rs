@@ -70,8 +70,8 @@ pub(super) fn short_help() -> String {
     }
 
     help += "\nCommon flags:\n";
-    for (flag, example) in COMMON_FLAGS {
-        help += &format!("  --{flag:<30}{example}\n");
+    for (flag, meaning) in COMMON_FLAGS {
+        help += &format!("  --{flag:<30}{meaning}\n");
     }
     help + "\n`quorate --help` describes all flags, and `quorate COMMAND --help` a command. Use etcdctl to read and write keys.\n"
 }

@@ -36,7 +36,8 @@ pub(super) fn correct(settings: &mut ServerSettings, notes: &mut Vec<Note>) {
         None => is_by_revision && parse_duration(text).is_ok_and(|duration| !duration.is_zero()),
     };
     replace(notes, "auto-compaction-retention", &mut config.auto_compaction_retention, is_unusable, "0".into());
-    // For a member with another name, etcd treats this value as unset, and derives the initial cluster from the member's name instead.
+    // If `initial-cluster` has etcd's default value but the member is not named `default`, etcd treats the flag as unset, and derives the
+    // initial cluster from the member's name.
     let is_default = |members: &String| members == "default=http://localhost:2380" && config.name != "default";
     replace(notes, "initial-cluster", &mut config.initial_cluster, is_default, String::new());
     if let Some(why) = settings.log.tracing.obstacle() {

@@ -47,9 +47,11 @@ pub(super) fn of_key(key: &str, value: &Value, scalar: Option<&str>, text: &str)
 
     let is_as_typed = match value {
         Value::Null => return Some(Note::warning(format!("{}; if it begins with # or !, put it in quotes", empty.text))),
-        Value::String(text) if text.is_empty() => return of_key(key, &Value::Null, None, ""),
+        // An empty string gets the same warning as a missing value.
+        Value::String(parsed) if parsed.is_empty() => return of_key(key, &Value::Null, None, ""),
         // YAML strips a leading tag (`!x`) or anchor (`&x`) from the value.
         Value::String(_) => !typed.starts_with(['!', '&']),
+        // YAML has read another type, such as a number, which may be spelled differently once it is text again.
         _ => scalar == Some(typed),
     };
     (!is_as_typed)

@@ -133,13 +133,13 @@ pub(super) fn parse(matches: &ArgMatches) -> Result<ProxyCommand> {
     let ProxySettings { mut config, endpoints, listen_addr, leasing_prefix, debug } = settings;
 
     // An address without a scheme uses TLS if there are TLS settings for it. The endpoints and the listener each have their own settings.
-    let parse = |flag, text: &str, is_tls| url(text, is_tls).map_err(|why| flag::invalid(flag, text, &why));
+    let url_of = |flag, text: &str, is_tls| url(text, is_tls).map_err(|why| flag::invalid(flag, text, &why));
     let dials_tls = !config.tls.is_empty() || config.insecure_skip_tls_verify;
     let endpoints = endpoints.unwrap_or_else(|| vec!["127.0.0.1:2379".into()]);
-    config.endpoints = endpoints.iter().map(|text| parse("--endpoints", text, dials_tls)).collect::<Result<_>>()?;
+    config.endpoints = endpoints.iter().map(|text| url_of("--endpoints", text, dials_tls)).collect::<Result<_>>()?;
     let security = &config.server.client_transport_security;
     let serves_tls = security.cert_file.is_some() || security.key_file.is_some() || security.trusted_ca_file.is_some() || security.auto_tls;
-    config.server.listen_client_urls = vec![parse("--listen-addr", listen_addr.as_deref().unwrap_or("127.0.0.1:23790"), serves_tls)?];
+    config.server.listen_client_urls = vec![url_of("--listen-addr", listen_addr.as_deref().unwrap_or("127.0.0.1:23790"), serves_tls)?];
     config.validate()?;
 
     let ignored = "ignored --experimental-leasing-prefix: linearizable reads are forwarded; --mirror keeps keys readable";

@@ -121,8 +121,8 @@ impl Shipper {
         let stop = self.maker.stop.clone();
         let member = self.member.clone();
         let finish = move || {
-            // A base whose key is missing is retained, and its log must be too. Only an attempt to decrypt a segment shows whether it uses
-            // a missing key. Go from the newest to the oldest, and stop at the first such segment.
+            // Remove the expired segments, newest first. A base whose encryption key is missing is retained, and its log must be too. So if
+            // any backup is unreadable, try to decrypt each segment, and stop at the first one that no key fits (a `Format` error).
             let has_unreadable = catalog.backups.iter().any(|backup| backup.lineage.is_none());
             for segment in catalog.list_expired(&*store, timeline)?.iter().rev() {
                 if stop.is_cancelled() {
@@ -139,6 +139,7 @@ impl Shipper {
                 store.remove(&segment.name())?;
             }
 
+            // Warn if a restore would need an operator, or if another cluster's backups may have writes that this cluster lacks.
             let (catalog, warning) = choice::review(catalog, &*store, &Vec::from_iter(member.voter_urls().into_keys()))?;
             Ok(warning.or_else(|| choice::rival_warning(&member, &catalog)))
         };

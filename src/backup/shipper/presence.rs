@@ -4,6 +4,8 @@
 //!
 //! Only the ends of the chain are checked, so that an idle cluster stays cheap. [Maintenance](super::maintenance) finds a lost segment in
 //! between.
+//!
+//! This module also records the backup directory in the member's [`STORE_FILE`], and reports the saved revision to health and metrics.
 
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
@@ -35,7 +37,7 @@ pub(super) struct ChainEnds {
     checked: Option<String>,
 }
 
-/// Whether a member has used this directory before.
+/// Whether the member's [`STORE_FILE`] names the backup directory `store`.
 ///
 /// # Errors
 /// A [shortage](Error::is_shortage) of file descriptors or threads.
@@ -123,6 +125,7 @@ impl Shipper {
         self.report_saved();
     }
 
+    /// Reports the cursor's revision as saved, or 0 if the chain is lost or disputed.
     pub(super) fn report_saved(&self) {
         let state = self.state();
         let revision = state.cursor.filter(|_| state.is_restorable()).map_or(0, |cursor| cursor.revision);

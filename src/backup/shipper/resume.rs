@@ -55,7 +55,8 @@ impl Shipper {
         // Report a chain that has vanished meanwhile. The result is not needed, because the listing decides how to go on.
         self.check_chain().await?;
         let stored = self.read_stored(timeline).await?;
-        // If the store has a successor of this cluster, wait until the member has decided whether it may still write there.
+        // The store may have backups of a cluster that was restored to replace this one. If so, wait until the member has decided whether
+        // it may still write there.
         self.maker.await_verdict(&self.member, &stored.catalog.backups).await?;
 
         // After this barrier, the member has every entry that its cluster could have shipped before the listing.
@@ -127,6 +128,7 @@ impl Shipper {
     }
 }
 
+/// Reads the stored part of a timeline. If there is no chain to continue and the backups have changed meanwhile, reads it again.
 fn read(store: &dyn BackupStore, timeline: TimelineKey) -> Result<Stored> {
     Catalog::read_ends(store)?.conclude(store, |catalog| stored_in(catalog, store, timeline), |stored| stored.chain.is_none())
 }
@@ -140,6 +142,8 @@ fn stored_in(mut catalog: Catalog, store: &dyn BackupStore, timeline: TimelineKe
         None => None,
     };
 
+    // Three ends may differ. `last` is the last entry in any segment. `end` is the last entry that any backup, segment or heartbeat of the
+    // timeline mentions. `chain.end` is the last entry that can be reached from the base without a gap.
     let end = catalog.end(timeline).index;
     let chain = base.map(|base| catalog.chain(&base));
     let is_end_unreadable = chain.as_ref().is_some_and(|chain| !chain.segments.is_empty() && last.is_none());

@@ -101,8 +101,8 @@ fn list(dir: PathBuf, key_file: Option<PathBuf>, verify: bool, json: bool) -> Co
     let config = store_config(dir, key_file);
     let listing = if verify { Listing::verified(&config) } else { Listing::read(&config) }?;
 
-    let mut verdicts = listing.backups.iter().map(|backup| &backup.soundness).chain(listing.logs.iter().map(|log| &log.soundness));
-    let is_sound = !verdicts.any(|verdict| match verdict {
+    let mut statuses = listing.backups.iter().map(|backup| &backup.soundness).chain(listing.logs.iter().map(|log| &log.soundness));
+    let is_sound = !statuses.any(|status| match status {
         Soundness::Damaged(_) | Soundness::Unreadable(_) => true,
         // An archived file cannot be read until it is retrieved. That is a failure only if `restore --latest` would fail too.
         Soundness::Archived => listing.restorable.is_err(),
@@ -210,6 +210,7 @@ fn serving_server(command: &RestoreCommand) -> Option<String> {
 fn restore_member(command: &RestoreCommand) -> Result<(String, Restored), Error> {
     let restored = backup::restore(&command.file, &command.options)?;
     let Restored { cluster_id, member_id, revision, keys, .. } = &restored;
+    // Only an import that keeps etcd's membership also keeps the cluster id.
     let cluster = if restored.from_cluster_id == *cluster_id { "etcd's cluster" } else { "the new cluster" };
     Ok((format!("restored member {member_id:x} of {cluster} {cluster_id:x}, at revision {revision} with {keys} keys\n"), restored))
 }

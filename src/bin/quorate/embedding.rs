@@ -1,4 +1,4 @@
-//! `quorate embed`: a standalone, supervised node of the embedded mode.
+//! `quorate embed`: runs a node of the embedded mode in a process of its own, under [`Node::supervise`].
 //!
 //! The node is configured by environment variables (see [`quorate::embed::config`]; logging is configured by `LOG_LEVEL`, `LOG_FORMAT` and
 //! `KV_LOG_FILTER`). It logs its role and the availability of the store.
@@ -45,7 +45,7 @@ pub fn log_config(check_filter: impl Fn(&str) -> Result<(), String>) -> Result<L
     Ok(log)
 }
 
-/// Logs the node's health, now and whenever it changes.
+/// Logs the node's health, now and whenever the availability of the store changes.
 async fn log_health(node: &Node) -> Infallible {
     let mut availability = node.availability();
     let mut logged = None;

@@ -4,6 +4,9 @@
 //! keys in that order. A console line has the same parts, separated by tabs. Only the binary installs this subscriber; a program that
 //! embeds the library has its own subscriber.
 //!
+//! A server's log comes with a panic hook, and optionally exports spans. A command that ends by itself gets a
+//! [simpler subscriber](install_for_command), which only prints warnings and errors; the invariants below do not apply to it.
+//!
 //! # Invariants
 //! - Each line is one write per output, so lines from different threads do not interleave. All outputs are in timestamp order.
 //! - Logging neither fails nor blocks the server. Each [output] has a queue, and drops the lines that it cannot write.
@@ -136,6 +139,7 @@ pub fn install(config: &LogConfig, now: fn() -> SystemTime) -> Result<Installed,
     };
     let zap = ZapLayer { format: config.format, outputs, order: Mutex::default(), now };
     let spans = if config.tracing.is_enabled { LevelFilter::DEBUG } else { LevelFilter::OFF };
+    // As a layer, `dropped` does nothing. It is added so that the metrics can find the counter in the global subscriber.
     let subscriber = tracing_subscriber::registry().with(zap).with(dropped);
     #[cfg(feature = "opentelemetry")]
     let exporter = config.tracing.is_enabled.then(|| otlp::Exporter::start(&config.tracing)).transpose()?;

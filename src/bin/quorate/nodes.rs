@@ -20,8 +20,8 @@ use super::{block_on, report, unsupported};
 /// The condition under which a promoted node starts serving.
 const RESTART: &str = "once restarted; `quorate embed` restarts by itself";
 
-/// How long the servers may take to accept writes after `quorate node resume`, and how often they are asked. That command dismisses the
-/// older clusters for which this cluster has stopped its writes.
+/// How long the servers may take to accept writes after `quorate node resume`, and how often they are asked. A cluster becomes
+/// read-only when it meets an older cluster, and that command tells it to accept writes again.
 const RESUME_TIMEOUT: Duration = Duration::from_secs(10);
 const RESUME_POLL: Duration = Duration::from_millis(250);
 
@@ -31,6 +31,7 @@ pub fn run(command: NodeCommand) -> ExitCode {
         return if writeln!(std::io::stdout(), "{token}").is_ok() { ExitCode::SUCCESS } else { ExitCode::FAILURE };
     }
     let source = ClusterSource::Nodes { data_dir: None, endpoints: Vec::new() };
+    // The outer error is a failure to set the command up, and the inner one is the command's own message.
     match block_on(async { Ok(execute_and_explain(command, &Cluster::find(&source)?).await) }) {
         Ok(Ok(text)) => {
             let _ = writeln!(std::io::stdout(), "{text}");
@@ -144,6 +145,7 @@ async fn execute(command: NodeCommand, admin: &Admin) -> Result<String, Error> {
     }
 }
 
+/// Whether the node with this name, id or address is a server without a vote. It only affects a message, so any failure gives false.
 async fn is_learner(admin: &Admin, name: &str) -> bool {
     let is_meant = |node: &NodeSummary| {
         [&node.name, &node.id, &node.address].contains(&&name.to_owned()) || node.address.starts_with(&format!("{name}:"))

@@ -1,4 +1,4 @@
-//! Explains a denied access by the file's owner. The usual cause is an earlier run as root.
+//! Adds a file's owner to a "permission denied" error. The usual cause of that error is an earlier run as root.
 
 use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt;

@@ -11,7 +11,7 @@ const TEMPLATE: &str = "{msg}: {binary_bytes} in {elapsed}, {binary_bytes_per_se
 
 const REDRAW_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Runs `work`, and meanwhile shows the bytes that it counts in its argument. The line is cleared afterwards.
+/// Runs `work` with a byte counter, and shows the count until `work` returns. `work` gets `None` if no line is drawn.
 pub fn with_progress<T>(activity: &'static str, work: impl FnOnce(Option<Progress>) -> T) -> T {
     let line = ProgressBar::no_length().with_message(activity);
     if line.is_hidden() {

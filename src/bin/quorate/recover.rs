@@ -1,10 +1,10 @@
 //! `quorate node recover` and `quorate cluster recover`: show the plan, get the operator's consent, and carry it out.
 //!
 //! A *side* is one version of the data that the recovery could keep. There are several if clusters have diverged, and the operator then
-//! chooses one with `--keep`.
+//! chooses one with `--keep`. A side's *own writes* are the writes that another side lacks.
 //!
-//! A side's *source* is its newest data: a server, a backup, or data that was *set aside*, which a former server has left in a subdirectory
-//! when it was replaced.
+//! A side's *source* is its newest data: a server, a backup, or data that was *set aside*. A server that is replaced sets its data
+//! aside by moving it to a subdirectory.
 
 use std::io::Write as _;
 

@@ -32,6 +32,7 @@ pub fn run(command: TestServerCommand) -> Result<(), Error> {
 fn detach() -> Result<(), Error> {
     let failed = |error| super::failed("the detached server", &error);
     let mut args: Vec<_> = std::env::args_os().skip(1).collect();
+    // The last value of a flag wins, so append the overrides to the flags, before any `--`.
     let own_flags_end = args.iter().position(|arg| arg == "--").unwrap_or(args.len());
     args.splice(own_flags_end..own_flags_end, ["--detach=false".into(), "--keep-running=true".into()]);
 

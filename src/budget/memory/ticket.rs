@@ -112,7 +112,8 @@ impl Account {
     }
 }
 
-/// The memory of one read. The default has no limit, and is for the host's own reads.
+/// The memory of one read. A ticket without an account, such as the default, has no limit. It is for reads by the *host*, the program that
+/// embeds the member.
 #[derive(Debug, Default)]
 pub(crate) struct Ticket {
     account: Option<Account>,
@@ -175,7 +176,8 @@ impl Ticket {
     /// stays free, and a denial does not make the ticket [short](Self::is_short).
     pub fn cover_spare(&mut self, bytes: usize) -> bool {
         let more = bytes.saturating_sub(self.bytes());
-        let is_plenty = |it: &Account| it.memory.total_of_buffers() + more <= it.memory.for_buffers().min(BUFFER_BYTES_MAX) / 2;
+        let is_plenty =
+            |account: &Account| account.memory.total_of_buffers() + more <= account.memory.for_buffers().min(BUFFER_BYTES_MAX) / 2;
         let is_granted = self.account.as_ref().is_none_or(is_plenty) && self.cover(bytes);
         self.retry_bytes = 0;
         is_granted
@@ -225,12 +227,13 @@ impl Ticket {
     /// # Errors
     /// A refusal, if there is no memory for another waiting call.
     pub async fn wait_as_call(self) -> Result<Ticket> {
-        let _waiting = self.account.as_ref().map(|it| it.memory.try_charge(Standing::Waiters, STREAM_BYTES, Refusal::Reads)).transpose()?;
+        let _waiting =
+            self.account.as_ref().map(|account| account.memory.try_charge(Standing::Waiters, STREAM_BYTES, Refusal::Reads)).transpose()?;
         self.wait().await
     }
 
-    /// Ends the read, whose result keeps `bytes`. The bytes stay charged to the part that admitted the read, because the part for their
-    /// final size may be full.
+    /// Ends the read, and returns the charge for its result, which occupies `bytes` of memory. The charge stays with the part that admitted
+    /// the read, even if the final size belongs to the other part (`Reads` or `HugeReads`), because that one may be full.
     pub fn settle(self, bytes: usize) -> Option<Charge> {
         let account = self.account?;
         // A read that was small enough to need no admission has no charge yet.

@@ -27,13 +27,14 @@ pub fn check(mut config: BackupConfig, max_age: Option<Duration>, json: bool) ->
     let Rehearsal { revision, saved, current_at, keys, oldest, duration, .. } = match rehearsed {
         Ok(found) => found,
         Err(error) if json => return Ok((format!("{}\n", serde_json::json!({ "ok": false, "error": reason(&error) })), false)),
-        // A check writes only to its temporary directory, so this says nothing about the store.
+        // A check writes only to its temporary directory, so a full disk says nothing about the store.
         Err(error) if error.kind() == ErrorKind::NoSpace => {
             return Ok((format!("NOT CHECKED: {}; set TMPDIR to a directory with more space\n", reason(&error)), false));
         }
         Err(error) => return Ok((verdict(&Err(reason(&error))), false)),
     };
 
+    // `current_at` is when the store last had all writes. In an idle cluster that is later than `saved`, because heartbeats count.
     let age = began.duration_since(current_at).unwrap_or_default();
     let too_old = max_age.filter(|max| age > *max);
     let too_old = too_old.map(|max| format!("the store was last up to date {} s ago, and --max-age is {max:?}", age.as_secs()));

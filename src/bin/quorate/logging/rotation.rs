@@ -107,8 +107,8 @@ impl RotatingFile {
         let times = self.old_times()?;
         let LogRotation { max_age_days, max_backups, .. } = self.rotation;
         let oldest = if max_age_days > 0 { (self.now)().checked_sub(DAY * max_age_days).map(format_time) } else { None };
-        for (newer, time) in times.iter().enumerate() {
-            let is_surplus = max_backups > 0 && newer >= max_backups as usize;
+        for (newer_files, time) in times.iter().enumerate() {
+            let is_surplus = max_backups > 0 && newer_files >= max_backups as usize;
             if is_surplus || oldest.as_ref().is_some_and(|oldest| time < oldest) {
                 let path = self.old_path(time);
                 for path in [compressed(&path), path] {
