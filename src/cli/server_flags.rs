@@ -1,5 +1,5 @@
-//! The flags of a server. These tables drive `--help` and the parsing of the command line, the environment variables and the configuration
-//! file.
+//! The flags of a server, and the parsers of their values. The tables of flags drive `--help` and the parsing of the command line, the
+//! environment variables and the configuration file.
 //!
 //! An etcd flag that quorate does not support is treated in one of three ways:
 //! - It is [rejected](FlagEffect::Unsupported) if ignoring it would weaken security, lose data or build a different cluster than requested.
@@ -21,6 +21,7 @@ use crate::config::{
     AutoCompactionMode, ClusterState, Password, TlsVersion, Url, WATCH_PROGRESS_INTERVAL_MIN, parse_duration, parse_endpoints,
 };
 
+// The reasons why a flag in `UNUSED_FLAGS` has no effect. `REJECTED` is for an accepted flag that belongs to a rejected feature.
 const DISCOVERY: &str = "v2 discovery is not supported; use discovery-endpoints or discovery-srv, or name the members in initial-cluster";
 const V2: &str = "etcd's v2 API is not supported; use v3";
 const BACKEND: &str = "the storage engine has no such setting";
@@ -61,7 +62,8 @@ const LOG_LEVELS: &[(&str, LogLevel)] = &[
     ("dpanic", LogLevel::Error), ("panic", LogLevel::Error), ("fatal", LogLevel::Error),
 ];
 
-/// The flags that `--help` describes, in the order shown there.
+/// The flags that `--help` describes, in the order shown there. A `set!` row has the group, the name, the type, the default, the help text,
+/// and finally `field = parser`.
 #[rustfmt::skip]
 pub(super) static FLAGS: &[Flag<ServerSettings>] = &[
     command("config-file", Text, "Path of a YAML or JSON configuration file. If set, all other flags and ETCD_ variables are ignored."),

@@ -30,6 +30,8 @@ impl Default for ServerSettings {
 }
 
 impl ServerSettings {
+    /// Applies `rotation_json` if rotation is enabled, and adds a warning to `notes` for each unknown key.
+    ///
     /// # Errors
     /// `Config`, if rotation is enabled and its settings are malformed.
     pub fn configure_rotation(&mut self, notes: &mut Vec<Note>) -> Result<()> {

@@ -110,6 +110,7 @@ fn cause_of<'a>(root: &Command, word: &str, args: &'a [String]) -> Option<(&'a S
         }
 
         let name = arg.trim_start_matches('-');
+        // Exactly the flags that require a value have `allow_hyphen_values` set.
         let takes_value = command.get_arguments().any(|known| known.get_long() == Some(name) && known.is_allow_hyphen_values_set());
         before = Some(match arg.split_once('=') {
             Some((flag, value)) => (flag, Some(value)),
@@ -117,18 +118,18 @@ fn cause_of<'a>(root: &Command, word: &str, args: &'a [String]) -> Option<(&'a S
         });
     }
 
-    let (word, (flag, value)) = stray?;
+    let (stray, (flag, value)) = stray?;
     let flag = flag.escape_debug();
     let cause = match value {
-        _ if root.find_subcommand(word).is_some() => format!(" after {flag}; a command comes before all flags"),
-        None if boolean(word).is_ok() => format!("; a boolean flag is set with {flag}={word}"),
+        _ if root.find_subcommand(stray).is_some() => format!(" after {flag}; a command comes before all flags"),
+        None if boolean(stray).is_ok() => format!("; a boolean flag is set with {flag}={stray}"),
         None => format!(" after {flag}, which takes no value"),
         Some(value) if value.starts_with("--") => {
             let next = value.split('=').next().unwrap_or(value).escape_debug();
             format!(" after {flag}, which has taken {next} as its value; is a variable empty?")
         }
-        Some(value) if value.ends_with(',') || word.starts_with(',') => format!(" after {flag}; write a list without spaces"),
+        Some(value) if value.ends_with(',') || stray.starts_with(',') => format!(" after {flag}; write a list without spaces"),
         Some(_) => format!(" after the value of {flag}; {QUOTE}"),
     };
-    Some((word, cause))
+    Some((stray, cause))
 }

@@ -6,6 +6,8 @@
 //! As in etcd, null and the empty string keep the default, a number may stand for a string, the last value of a repeated key wins, and an
 //! unknown key is not an error (here it causes a warning). Unlike etcd, durations may use command-line syntax as well as nanoseconds, and
 //! URL lists may be YAML lists.
+//!
+//! The configuration file of an embedded node has other keys, and no sections. [`plain_entries`] parses it with the same limits.
 
 use serde::de::{Deserialize, DeserializeSeed, Deserializer, IgnoredAny, MapAccess, Visitor};
 use serde_json::{Map, Number, Value};

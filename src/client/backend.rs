@@ -1,4 +1,5 @@
-//! The backends of a client. This is an enum rather than a trait object, so that an in-process read costs little more than a function call.
+//! The backends of a client, and the dispatch of each call to them. `ClientBackend` is an enum rather than a trait object, so that an
+//! in-process read costs little more than a function call.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -41,7 +42,8 @@ pub(super) enum ClientBackend {
 ///
 /// If the client stops while a remote write is in flight, `in_flight` turns `Stopped` into `OutcomeUnknown`.
 ///
-/// Each call uses some of the caller's tokio budget. An in-process call may complete at once, and a loop of those would never yield.
+/// Each call uses some of the caller's cooperative tokio budget, because a loop of in-process calls that complete at once would otherwise
+/// never yield.
 macro_rules! calls {
     ($($(#[$doc:meta])* $call:ident($($arg:ident: $type:ty),*) -> $output:ty, $kind:expr;)*) => {
         impl ClientBackend {
@@ -50,7 +52,7 @@ macro_rules! calls {
                 // A function, so that the remote call is compiled here, and not in each crate that awaits this one.
                 #[inline(never)]
                 fn call_remote(remote: &RemoteBackend, $($arg: $type),*) -> impl Future<Output = Result<$output>> + Send + use<> {
-                    // A client that has already stopped sends nothing.
+                    // A client that has already stopped sends nothing, so its `Stopped` must not become `OutcomeUnknown`.
                     let may_write = !$kind.is_read && remote.timers.check().is_ok();
                     let owned = remote.clone();
                     let call = Box::pin(with_callers_memory(async move { owned.$call($($arg),*).await }));
@@ -59,6 +61,7 @@ macro_rules! calls {
                 }
 
                 consume_budget().await;
+                // Limits the total time that a routed call waits for a server to become known, across all routes.
                 let mut wait_deadline = None;
                 let span = crate::telemetry::spans::of_client_call(concat!("quorate.", stringify!($call)));
                 match self {
@@ -76,7 +79,8 @@ macro_rules! calls {
                                 };
                                 match outcome {
                                     Err(err) if router.can_fall_back(&route, &err) => {}
-                                    // The member has stopped during the call.
+                                    // The member has stopped during the call, and may have executed it. Only an idempotent call may be sent
+                                    // again.
                                     Err(Error::Apply(ApplyError::Stopped))
                                         if $kind.is_idempotent && router.can_fall_back(&route, &Error::Stopped) => {}
                                     outcome => return Some(outcome),

@@ -10,7 +10,7 @@
 //! | a watch | the store lacks a [change or revision](super::resume) that it has delivered | ends with `Compacted` |
 //! | a session | the store has undone one of its [locks, releases or values](super::session) | is lost |
 //! | a login | its token has a lower log index than the previous one | is repeated |
-//! | a mirror | that of its calls and watches | lists its keys again |
+//! | a mirror | any proof that its reads and watches find | lists its keys again |
 //!
 //! A healthy etcd gives similar signs, which are therefore no proof:
 //!
@@ -60,8 +60,8 @@ pub(super) struct Baseline {
 }
 
 impl Baseline {
-    /// The epoch of a response that is later than this baseline, and that no quorum has confirmed. `None` if the header contradicts the
-    /// baseline: the response may then come from a replacement that has not been noticed yet.
+    /// The epoch of a response that no quorum has confirmed, and that was requested after this baseline was taken. `None` if the header
+    /// contradicts the baseline: the response may then come from a replacement that has not been noticed yet.
     pub fn epoch_of(&self, header: &ResponseHeader) -> Option<Epoch> {
         (!self.is_other_cluster(header) && !self.is_ahead_of(header)).then_some(self.epoch)
     }
@@ -107,7 +107,7 @@ impl Epochs {
         }
     }
 
-    /// Sets the cluster of the node that owns the client.
+    /// Sets the cluster of the node that owns the client. Ends the epoch if the node was in another cluster before.
     pub(super) fn join(&self, cluster: u64) {
         let mut state = lock(&self.0);
         if state.own_cluster.replace(cluster).is_some_and(|former| former != cluster) {
@@ -152,7 +152,8 @@ impl Epochs {
         }
     }
 
-    /// Whether the last response was a renewal with a lower revision. A linearizable read tells a lagging member from a restore.
+    /// Whether the last response that was checked was a lease renewal with a revision below the baseline. The cause is a lagging member or
+    /// a restore. The caller can settle that with a linearizable read, which ends the epoch in the case of a restore.
     pub(super) fn is_in_doubt(&self) -> bool {
         lock(&self.0).is_in_doubt
     }

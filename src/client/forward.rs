@@ -1,5 +1,7 @@
 //! The client of a [proxy](crate::proxy). It makes calls on behalf of the proxy's callers, and serves them from a mirror where allowed.
 //!
+//! The last two methods are for mirrors: they say whether a mirror can read the member in this process instead of a copy of the keys.
+//!
 //! # Invariants
 //! - A call [on behalf of](Client::on_behalf_of) a caller carries only that caller's token. Neither the proxy's own login nor the name in
 //!   its certificate applies.
@@ -23,8 +25,8 @@ use crate::proto::etcdserverpb::{
 
 impl Client {
     /// Returns a client that shares this connection and acts for the caller with this token. An in-process client is returned unchanged.
-    /// The client of an embedded cluster ignores the token, because that store has no users. It still chooses between the node's own member
-    /// and the other servers.
+    /// The client of an embedded cluster ignores the token, because that store has no users. Its calls are still routed, either to the
+    /// node's own member or to the other servers.
     pub(crate) fn on_behalf_of(&self, token: Option<HeaderValue>) -> Client {
         let backend = match &self.backend {
             ClientBackend::Routed(router) if router.route().is_embedded() => ClientBackend::Routed(router.forwarding()),
@@ -74,7 +76,7 @@ impl Client {
         self.namespace.is_some()
     }
 
-    /// Whether the store is known to be unreachable.
+    /// Whether the node's probes have found the store unreachable. Always false for a client that does not belong to a node.
     pub(crate) fn is_store_lost(&self) -> bool {
         self.gate.as_deref().is_some_and(Gate::refuses_reads)
     }
@@ -107,7 +109,7 @@ impl Client {
         }
     }
 
-    /// Forwards a watch, whose large events wait for their memory in `account`.
+    /// Forwards a watch. Its events are charged to `account`, so a large one may have to wait until memory is available.
     pub(crate) fn forward_watch(&self, request: WatchCreateRequest, account: Account) -> Watcher {
         let cursor = Cursor { account: Some(account), ..Cursor::new(self.namespaced_watch(request), SeenHistory::default()) };
         Watcher::new(self.backend.clone(), self.namespace.clone(), cursor)

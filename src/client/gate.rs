@@ -1,6 +1,7 @@
 //! Fails the calls of a node's client immediately while the store is known to be unreachable.
 //!
 //! The node probes the servers, and sets the gate from the result. The gate has one switch for writes, and another for linearizable reads.
+//! It also holds the node's mirror, to which the client's serializable reads fall back.
 
 use std::sync::Mutex;
 use std::time::Duration;

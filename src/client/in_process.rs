@@ -2,7 +2,8 @@
 //!
 //! Most calls run in the caller's future, because they only wait for a reply. A call runs in a [task](super::runtime) instead if it holds
 //! one of the member's locks or pins a revision, because the caller may stop polling at any time. So does a call that needs tokio's timers.
-//! [`HostCall`] only counts a call for `quorate top`.
+//!
+//! The [`HostCall`] around a call does not affect it, and only counts it for `quorate top`. [`InProcessWatch`] is this backend's watch.
 
 use std::future::poll_fn;
 use std::sync::Arc;
@@ -299,7 +300,8 @@ pub(super) struct InProcessWatch {
 }
 
 impl InProcessWatch {
-    /// Creates a watch, and also returns the member's revision at that time. With an `account`, large events wait for their memory.
+    /// Creates a watch, and also returns the member's revision at that time. A proxy passes its caller's memory `account`: the events are
+    /// charged to it, so a large one may have to wait until memory is available.
     ///
     /// # Errors
     /// As [`Watcher::next`](super::Watcher::next).

@@ -34,7 +34,8 @@ struct KeyLock {
 pub(super) struct KeyGuard {
     locks: Arc<KeyLocks>,
     key: Bytes,
-    /// Set if the handover failed; dropping the guard then unlocks nothing.
+    /// Set if the waiter for which this guard was made has been cancelled. Dropping the guard then unlocks nothing, because `unlock` itself
+    /// goes on to the next waiter.
     is_void: bool,
 }
 
@@ -64,8 +65,8 @@ impl KeyLocks {
     }
 
     async fn lock_if(self: &Arc<Self>, key: &Bytes, may_wait: impl Fn(&KeyLock) -> bool) -> Option<KeyGuard> {
-        let guard = {
-            let (sender, guard) = oneshot::channel();
+        let receiver = {
+            let (sender, receiver) = oneshot::channel();
             let mut locks = lock(&self.0);
             match locks.get_mut(key) {
                 None => {
@@ -79,9 +80,9 @@ impl KeyLocks {
                 }
                 Some(_) => return None,
             }
-            guard
+            receiver
         };
-        guard.await.ok()
+        receiver.await.ok()
     }
 
     fn guard(self: &Arc<Self>, key: &Bytes) -> KeyGuard {

@@ -77,7 +77,7 @@ impl Session {
     pub async fn try_lock(&self, name: impl AsRef<[u8]>) -> Result<Option<Lock>> {
         let queue = SessionQueue::new(self, name.as_ref());
         let attempt = async move {
-            // The flag says whether the entry is first in the queue. `None` means that another task of the session is using it.
+            // The flag says whether the entry is first in the queue. `None` means that another task of the session is using the queue.
             match queue.try_enter().await? {
                 Some((entry, true)) => Ok(Some(Lock::new(entry))),
                 Some((entry, false)) => entry.leave().await.map(|()| None),

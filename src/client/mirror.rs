@@ -59,7 +59,7 @@ mod watcher;
 use access::PublicAccess;
 pub(crate) use saver::MirrorSaver;
 
-/// The delays between progress requests while waiting for a revision. They are repeated because a server may drop one.
+/// The delays between progress requests while waiting for a revision. The requests are repeated because a server may drop one.
 const PROGRESS_BACKOFF: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_millis(500));
 
 /// A mirror that has not been confirmed for this long is reported as stale. The time is long enough for its watches to move to another
@@ -118,7 +118,8 @@ struct Shared {
     updated: watch::Sender<()>,
     /// The revision of the last change to the keys, sent once the change is readable.
     changes: watch::Sender<i64>,
-    /// Passes `changes` on to the host. A host that kept a borrow of `changes` itself would block the follower.
+    /// A copy of `changes` for the host program. If the host subscribed to `changes` itself, it could block the follower by keeping the
+    /// channel's value borrowed.
     host_changes: Relay<i64>,
     /// Asks the follower to request progress notifications.
     refresh: Notify,
@@ -423,8 +424,8 @@ impl Mirror {
         self.shared.covers(key, range_end)
     }
 
-    /// Serves a serializable Range whose keys include the namespace. Returns `None` if the request has to go to the store. That includes
-    /// every error, because the store may still be able to serve the request.
+    /// Serves a serializable Range, whose keys must already be prefixed with the namespace. Returns `None` if the request has to go to the
+    /// store. That includes every error, because the store may still be able to serve the request.
     pub(super) async fn answer(&self, request: &RangeRequest) -> Option<RangeResponse> {
         if !self.can_answer(request) {
             return None;
@@ -552,13 +553,14 @@ fn not_mirrored(key: &[u8]) -> Error {
 }
 
 impl Shared {
-    /// The member in this process, if the mirror should read it. That member will [hand its keys over](handover).
+    /// The member in this process, if the mirror should read it. Also registers the mirror with that member, for the [handover] when the
+    /// member stops.
     fn own_member(self: &Arc<Self>) -> Option<LocalBackend> {
         self.client.own_member().inspect(|member| member.add_reader(Arc::<Shared>::downgrade(self)))
     }
 
-    /// The store of a member, unless its state is known to be corrupt (quarantined), is unusable until it is replaced (halted), or the
-    /// client has stopped.
+    /// The store of a member. Fails if the member is quarantined (its state is known to be corrupt), if it is halted (its state is unusable
+    /// until it is replaced), or if the client has stopped.
     fn readable_store(&self, local: &LocalBackend) -> Result<Arc<Store>> {
         let local = local.upgrade()?;
         let member = local.member();

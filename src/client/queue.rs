@@ -23,9 +23,9 @@
 //! - Entering is a single idempotent transaction, so it may be retried if its response is lost. If the first attempt arrives after
 //!   the session has left the queue, the [session](super::session) deletes that key after its next renewal.
 //! - A waiter also watches its own key, which may be deleted with its lease, and reads it again before it counts as first.
-//! - To leave the queue, the key is deleted only if it still has its create revision. Until that is confirmed, or the session is lost, the
-//!   session does not enter the same queue again. A task must hold the key's [*guard*](super::key_locks) to use the queue, which ensures
-//!   that.
+//! - To leave the queue, the key is deleted only if it still has its create revision. Until the deletion is confirmed, or the session is
+//!   lost, the session does not enter the same queue again: entering needs the key's [*guard*](super::key_locks), which the leaving task
+//!   holds until then.
 //! - A separate task enters the queue, and hands over the [`QueueEntry`]. If the caller has stopped waiting, the task deletes the key. The
 //!   exception is the key of a foreign lease that was already first before the call: that key is kept.
 
@@ -64,8 +64,8 @@ pub(super) struct SessionQueue {
     prefix: Bytes,
     /// The session's key.
     key: Bytes,
-    /// For a foreign lease: the mod revision that the key had when this member last returned it as the holder, or 0. An existing key with
-    /// any other mod revision is [rewritten](services).
+    /// For a foreign lease: the existing key's mod revision, if this member has already *granted* the lock or leadership at that mod
+    /// revision; otherwise 0. An existing key with any other mod revision is [rewritten](services).
     granted: i64,
 }
 
@@ -219,7 +219,8 @@ impl SessionQueue {
         let head = first_of(&response, last)?.filter(|head| head.create_revision < revision);
         let lost = session.audit().note_entry(&key, revision);
 
-        // If a foreign lease already held the lock, an earlier call owns the key: do not delete it on cancellation.
+        // This call deletes the key on cancellation, with one exception: the key of a foreign lease that already existed and is first. An
+        // earlier call may hold the lock with that key.
         let owns_key = response.succeeded || head.is_some() || !session.is_foreign();
         let own = QueueKey { session, key, revision };
         let entry = QueueEntry { own, prefix, value, modified, entered_at, first_at: entered_at, lost, guard: owns_key.then_some(guard) };
@@ -306,17 +307,18 @@ impl QueueEntry {
         let QueueKey { session, key, revision } = &self.own;
         let client = session.client();
         // The predecessor: the newest key that is older than ours.
-        let previous = RangeRequest { sort_order: SortOrder::Descend as i32, max_create_revision: revision - 1, ..first_in(&self.prefix) };
-        let own = RangeRequest { key: key.clone(), ..RangeRequest::default() };
+        let previous_request =
+            RangeRequest { sort_order: SortOrder::Descend as i32, max_create_revision: revision - 1, ..first_in(&self.prefix) };
+        let own_request = RangeRequest { key: key.clone(), ..RangeRequest::default() };
 
         loop {
             // Our own key is read last: if it still exists after no predecessor was found, it is the first.
-            let (previous, previous_at) = read_first(session, &previous).await?;
-            let (own, own_at) = read_first(session, &own).await?;
+            let (previous, previous_at) = read_first(session, &previous_request).await?;
+            let (own, own_at) = read_first(session, &own_request).await?;
             let own = own.filter(|own| own.create_revision == *revision && !session.is_lost()).ok_or(Error::SessionLost)?;
             let Some(previous) = previous else {
-                // No key is ahead, so this entry is first. If another call with the same foreign lease has rewritten the key, that call
-                // would delete its version when it is cancelled. Write the key once more, so that such a deletion no longer matches.
+                // No key is ahead, so this entry is first. But another call with the same foreign lease may have rewritten the key. If that
+                // call is cancelled, it deletes the key unless the mod revision has changed. So write the key once more.
                 let is_shared = session.is_foreign() && own.mod_revision != self.modified;
                 return if is_shared { self.own.put(own.value).await } else { Ok(own_at) };
             };
@@ -347,7 +349,7 @@ impl QueueEntry {
             guard.releasing();
         }
 
-        // The session's next entry waits for the guard, so it must be released even if the caller stops polling.
+        // Run in a task: the session cannot enter the queue again until the guard is released, and the caller may stop polling.
         let leave = async move {
             let outcome = self.own.delete().await;
             // Whatever the outcome, there is nothing left to delete in the background.

@@ -101,8 +101,8 @@ pub(super) struct RemoteBackend {
     pub timers: Timers,
     /// Set if the calls are made for a proxy's caller.
     forwarded: Option<Forwarded>,
-    /// Whether the server's errors are passed on to another etcd client. Always true if `forwarded` is set, but also for the calls that a
-    /// proxy makes with the host's own login.
+    /// Whether the server's errors are passed on to another etcd client. It is true whenever `forwarded` is set, and also for the calls
+    /// that a proxy makes with the host's own login.
     is_relaying: bool,
 }
 
@@ -332,7 +332,8 @@ impl RemoteBackend {
                         }
                     }
                 },
-                // No endpoint accepts a connection. A proxy's caller has retries of its own, so it gets the error at once.
+                // No endpoint accepts a connection, so retry after a pause. A forwarded call fails in the last arm instead, because the
+                // proxy's caller has retries of its own.
                 Ok(Err(err @ Error::Unavailable(_))) if self.forwarded.is_none() => err,
                 Err(Error::Timeout) => last_error.take().unwrap_or_else(|| connections.timeout_error()),
                 Ok(Err(err)) | Err(err) => return Err(err),
@@ -469,8 +470,8 @@ impl RemoteBackend {
         let send = |to: MemberConnection, request| async move {
             let confirmed = to.confirmed.clone();
             let response = kv(to).max_decoding_message_size(bytes_max).range(request).await;
-            // The member has served a linearizable read, so it is up to date. The watch stream on this connection can skip its own check of
-            // that.
+            // The member has served a linearizable read, so it is up to date. Record that, so that the watch stream on this connection need
+            // not check the member itself.
             if kind.needs_leader && response.is_ok() {
                 confirmed.record();
             }
@@ -480,11 +481,12 @@ impl RemoteBackend {
         };
         // Only a linearizable read of the present is proof of the store's revision.
         let before = (kind.needs_leader && request.revision <= 0).then(|| self.epochs().baseline());
+        // Unlike the baseline in `before`, this includes the revisions of responses that no quorum has confirmed.
         let highest = self.revision();
         let mut response = self.call(kind, request.clone(), send).await?;
 
-        // An old header would look like a restore, but etcd's leasing proxy also sends one when it answers a get from its cache. That
-        // proxy forwards every range, so read the key again as a range.
+        // A header with a lower revision than an earlier one would look like a restore. But etcd's leasing proxy also sends such a header
+        // when it answers the read of a single key from its cache. That proxy forwards every range, so read the key again as a range.
         let header = response.header.unwrap_or_default();
         if request.range_end.is_empty() && before.is_some_and(|before| header.revision < highest || before.is_ahead_of(&header)) {
             response = self.call(kind, RangeRequest { range_end: key_after(&request.key), ..request }, send).await?;
@@ -537,7 +539,7 @@ impl RemoteBackend {
     }
 
     pub async fn member_list(&self) -> Result<Vec<Member>> {
-        // A probe wants the member's own view, which needs no quorum.
+        // A pinned client probes one member. It wants that member's own view, which needs no quorum.
         let request = MemberListRequest { linearizable: !self.shared.is_pinned };
         let kind = methods::MEMBER_LIST.kind.linearizable(request.linearizable);
         let response: MemberListResponse = self.request(methods::MEMBER_LIST.with_kind(kind), request).await?;

@@ -117,7 +117,7 @@ impl Router {
         let remote = |client: &Client| if let ClientBackend::Remote(remote) = &client.backend { Some(remote.clone()) } else { None };
         let Some(others) = remote(others) else { return };
         self.replace(|route| {
-            // If the node has moved to another cluster, this ends the epoch, and with it the sessions and watches of the old cluster.
+            // If the node has moved to another cluster, `join` ends the sessions and watches of the old cluster.
             if let Some(cluster) = others.expected_cluster() {
                 self.epochs.join(cluster);
             }
@@ -141,8 +141,8 @@ impl Router {
         self.route().remote.move_to(answering, silent);
     }
 
-    /// Moves the calls of `own_first` back to this node's server, which has answered a health probe. The other servers are not probed
-    /// meanwhile.
+    /// Moves the calls of `own_first` back to this node's server, which has answered a health probe. Unlike `follow_probe`,
+    /// it marks no server as silent.
     pub fn follow_local_probe(&self) {
         if let Some(own_first) = &self.route().own_first {
             own_first.move_to_first();
@@ -186,7 +186,8 @@ impl Router {
     /// Whether a call may be sent to the route's remote client after it has failed at the local member with this error.
     pub(in crate::client) fn can_fall_back(&self, route: &Route, err: &Error) -> bool {
         match err {
-            // If the member is being restarted, the call waits for the new route.
+            // If the node itself has stopped, the error is final. Otherwise the call goes to another server or, without one, waits for the
+            // route to the restarted member.
             Error::Stopped => self.timers.check().is_ok() && (self.restarts_member || route.remote.has_endpoints()),
             Error::Apply(ApplyError::NotSupportedForLearner) => route.remote.has_endpoints(),
             err => err.is_behind() && route.remote.has_endpoints(),

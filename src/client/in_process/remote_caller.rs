@@ -28,7 +28,7 @@ impl RemoteCaller {
         RemoteCaller { login: Login::of(&credentials, member), credentials }
     }
 
-    /// The caller of the call's next request.
+    /// The identity to use for the next request that the Lock or Election call makes to the member.
     pub fn current(&self, member: &Member) -> Caller {
         let presented = self.credentials.caller(member);
         let auth = member.auth();

@@ -66,6 +66,7 @@ impl PublicAccess {
     fn is_due(&self, changed: i64) -> bool {
         let last = *lock(&self.last);
         let has_expired = last.ended.is_none_or(|ended| ended.elapsed() > VALIDITY);
+        // Another check adds nothing if the change is already public, or if the last check began after the change, whatever its result.
         let covers_change = last.public.max(last.changed) >= changed;
         let is_outdated = has_expired || !covers_change;
         // A check that has already run for this long is unlikely to be answered, so calls stop waiting for it.
@@ -157,7 +158,7 @@ impl LocalCopy {
     }
 
     /// Returns the newest revision that a call may see, or `None` if the store has to serve the call. `past` is the specific revision that
-    /// the call reads, or 0.
+    /// the call reads, or 0. With `is_store_lost`, the store is known to be unreachable, so the last check applies without any wait.
     pub async fn admit(&self, shared: &Shared, past: i64, is_store_lost: bool) -> Option<i64> {
         // The store has denied the last check, or has never answered one. Forward the call without waiting for the next check.
         if self.public_revision(shared) == 0 {
@@ -167,7 +168,7 @@ impl LocalCopy {
         let changed = self.access.changed.load(Ordering::SeqCst);
         let mut updated = shared.updated.subscribe();
         // Waits for a check if one is due. The result is whether the store refuses a read at `past`.
-        let is_refused = async {
+        let ask_store = async {
             if shared.checks_access && self.access.is_due(changed) {
                 shared.check_requested.notify_one();
                 // Only the current copy is checked.
@@ -182,7 +183,7 @@ impl LocalCopy {
         let is_refused = !is_store_lost
             && tokio::select! {
                 biased;
-                is_refused = is_refused => is_refused,
+                is_refused = ask_store => is_refused,
                 _ = shared.client.sleep(CALL_TIMEOUT) => false,
             };
         Some(self.public_revision(shared)).filter(|public| *public > 0 && !is_refused)

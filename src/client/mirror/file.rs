@@ -37,11 +37,12 @@ const HEAD_BYTES: usize = 12;
 /// The size after which the listing continues in another frame.
 const LISTING_FRAME_BYTES: usize = 1 << 20;
 
-/// The listing is written in several scans, to save memory. Their number is limited, because each may have to count all remaining keys.
+/// The listing is written in several scans, to save memory. The number of scans is limited, because each may have to count all remaining
+/// keys.
 const SCAN_KEYS_MIN: i64 = if cfg!(test) { 1 } else { 10_000 };
 const SCANS_MAX: i64 = 20;
 
-/// While a file is loaded, the replica's history is trimmed after each this many bytes of changes, to limit its memory.
+/// While a file is loaded, the replica's history is trimmed whenever this many bytes of changes have been applied, to limit its memory.
 const UNTIDY_BYTES_MAX: u64 = 1 << 20;
 
 #[derive(Clone, PartialEq, Message)]

@@ -102,7 +102,10 @@ async fn keep_following(shared: &Arc<Shared>) {
     }
 }
 
-/// Follows the store until the keys have to be fetched again. `is_replaced` is set while the mirror shows the store of an earlier epoch.
+/// Follows the store until the keys have to be fetched again.
+///
+/// `is_replaced` is set while the mirror still shows the keys of a store that has since been restored or replaced. The caller sets it when
+/// the client notices a replacement, which ends an *epoch*. It is cleared once reads go to a source with the new store's keys.
 async fn follow(shared: &Shared, member: Option<LocalBackend>, is_replaced: &mut bool) -> Result<()> {
     let began = SystemTime::now();
     let before = shared.revision_of(&read(&shared.source));
@@ -213,11 +216,12 @@ async fn tidy(shared: &Shared, source: &MirrorSource) -> Result<Infallible> {
     }
 }
 
-/// Sleeps for `pause`, and then performs a linearizable read. Returns the time just before the read and the read's revision, or `None` if
-/// the store's revision has decreased.
+/// Sleeps for `pause`, and then performs the linearizable read for a confirmation. Returns the time just before the read, and the read's
+/// revision. Returns `None` if that revision is lower than one that the mirror already had, which means that the store was restored.
 async fn confirm(shared: &Shared, source: &MirrorSource, pause: Duration) -> Result<Option<(SystemTime, i64)>> {
     shared.client.sleep(pause).await?;
     let began = SystemTime::now();
+    // The two sources differ until `source` is installed.
     let before = source.store_revision().max(shared.revision_of(&read(&shared.source)));
     let revision = probe(shared, 0).await?;
     Ok((revision >= before).then_some((began, revision)))
@@ -356,25 +360,27 @@ impl Follower<'_> {
                     next_idle_check = Instant::now() + pause;
                     self.record_findings(findings);
                     // The checks keep finding a change that no event reports, so the server has dropped those events. Fetch the keys again.
-                    // The copy has not advanced past it, so its history is still valid.
+                    // The copy has not advanced past the change, so its history is still valid.
                     if self.watches.iter().any(|watch| watch.idle.mismatches >= MISMATCHES_MAX) {
                         break false;
                     }
                 }
                 confirmed = &mut confirming => {
-                    // After an outage the mirror is stale, so it must not wait for a whole interval. Otherwise, align the read to a
-                    // multiple of `POLL_SLOT` on the wall clock, as all clients do, so that a server can confirm their reads together.
+                    // During an outage, retry soon, so that the mirror is confirmed soon after the store is back. Otherwise, align the read
+                    // to a multiple of `POLL_SLOT` on the wall clock, as all clients do, so that a server can confirm their reads together.
                     let is_outage = confirmed.as_ref().is_err_and(Error::is_transient);
                     let pause = if is_outage { CONFIRM_RETRY } else { CONFIRM_INTERVAL - POLL_SLOT + until_poll_slot() };
                     match confirmed {
                         Ok(None) => {
-                            // The store was restored. A member already has the restored keys.
+                            // The store was restored. A member already has the restored keys, so reads can switch to it now. A copy has to
+                            // be fetched again.
                             if matches!(source, MirrorSource::Member(_)) {
                                 shared.install(source.clone(), Switch::Forced);
                             }
                             break true;
                         }
-                        // Keep the older confirmation: it is reached first, so even a lagging mirror gets confirmed.
+                        // If a confirmation is still pending, keep it: its revision is reached first, so even a lagging mirror gets
+                        // confirmed.
                         Ok(confirmation) => self.confirmation = self.confirmation.or(confirmation),
                         Err(err @ Error::Stopped) => return Err(err),
                         Err(ref err) => shared.set_error(Some(err.clone())),
@@ -384,8 +390,8 @@ impl Follower<'_> {
             }
         };
 
-        // Tell a proxy's watches on the copy. They end if its history is invalid. After a mere compaction they move to the store, which may
-        // well have the revisions that they need next.
+        // Signal the watches that a proxy serves from the copy. They end if the copy's history is invalid. Otherwise they move to the
+        // store, which may still have the revisions that they need next.
         match &source {
             MirrorSource::Copy(copy) if is_history_invalid => copy.invalidated.cancel(),
             MirrorSource::Copy(copy) => copy.retired.cancel(),
@@ -479,7 +485,8 @@ impl Follower<'_> {
         pending.max(to_confirm).max(any_progress)
     }
 
-    /// The checks for the quiet watches that are behind; `None` if there are none, or if their server reports their progress.
+    /// The idle checks that are due: one for each watch that is behind, has been quiet, and is at a server that ignores progress requests.
+    /// `None` if there is no such watch.
     fn idle_checks(&mut self) -> Option<Vec<IdleCheck>> {
         let wanted = self.wanted_revision().filter(|_| matches!(self.source, MirrorSource::Copy(_)));
         self.is_refresh_due = false;
@@ -589,8 +596,8 @@ impl Shared {
         match (previous, source) {
             (MirrorSource::Copy(previous), MirrorSource::Copy(copy)) if Arc::ptr_eq(&previous, &copy) => return true,
             (MirrorSource::Copy(previous), source) => {
-                // Tell a proxy's watches on the previous copy that it is no longer updated (`retired`). A forced switch also means that a
-                // restore has invalidated its history, unless the keys have merely outgrown the limit.
+                // Signal to a proxy's watches that the previous copy is no longer updated (`retired`). A switch is forced either because
+                // the keys have outgrown the limit, or after a restore. Only a restore also invalidates the copy's history.
                 if is_forced && !matches!(source, MirrorSource::TooLarge) {
                     previous.invalidated.cancel();
                 }

@@ -170,8 +170,10 @@ impl Saver {
             let mut changes = Vec::new();
             since.changes_upto(stamp.revision, |change| changes.push(change))?;
 
-            // Without changed keys, a sync is worthwhile only in four cases. The saved confirmation is old; the proxy's access has been
-            // withdrawn, or now extends to more of the saved changes; the file has no confirmation yet; or this is the last save.
+            // Without changed keys, a sync is worthwhile only if:
+            // - the saved confirmation is old or missing;
+            // - the public revision has dropped to 0, or has moved while it did not yet cover all saved changes; or
+            // - this is the last save.
             let is_old = stamp.confirmed.abs_diff(saved.stamp.confirmed) > CONFIRMATION_INTERVAL.as_micros() as u64;
             let has_new_access = stamp.public != saved.stamp.public && (stamp.public == 0 || saved.stamp.public < saved.stamp.revision);
             let is_needed = !changes.is_empty() || has_new_access || saved.stamp.confirmed == 0;

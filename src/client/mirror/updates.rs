@@ -88,7 +88,8 @@ impl Updates {
         loop {
             let outcome = if self.followed.is_some() { self.receive().await } else { self.list().await };
             let update = match outcome {
-                // The member in this process will catch up, or the mirror will get another source. If the client has stopped, the pause fails.
+                // The member in this process is behind, or has stopped under a node's client. Both are temporary: the member will catch up,
+                // or the mirror will get another source. If the whole node has stopped, the sleep fails.
                 Err(err)
                     if err.is_behind() || (matches!(err, Error::Stopped) && matches!(self.mirror.backend(), ClientBackend::Routed(_))) =>
                 {
@@ -99,7 +100,8 @@ impl Updates {
                 update => update?,
             };
 
-            // `revision` also records how far a member has been read, so the mirror cannot later switch to a source behind this update.
+            // As a side effect, `Mirror::revision` records how far a member has been read. The mirror then cannot switch to a source that
+            // is behind this update.
             let is_readable = self.mirror.revision().is_ok();
             self.followed.take_if(|(source, _)| !is_readable || !is_same(source, &read(&self.mirror.shared.source)));
             // An update from a source that is no longer read is dropped: the next listing replaces it.

@@ -43,8 +43,9 @@ struct CopyWatch {
 }
 
 impl Mirror {
-    /// Creates a watch for a proxy's caller, and also returns the mirror's revision. The keys must include the namespace. Returns `None` if
-    /// the request has to go to the store. Large events wait for their memory in `account`.
+    /// Creates a watch for a proxy's caller, and also returns the mirror's public revision. The keys must already be prefixed with the
+    /// namespace. Returns `None` if the request has to go to the store. The events are charged to `account`, so a large one may have to
+    /// wait until memory is available.
     pub(in crate::client) async fn watch_publicly(
         &self,
         client: &Client,
@@ -55,14 +56,15 @@ impl Mirror {
         if !self.covers(&first_key(&request.key), &request.range_end) {
             return None;
         }
-        // A listing contains no deletions, so a watch cannot start at the listing's own revision. The copy counts as compacted at that
-        // revision, or at a later one once its history has been trimmed. `revisions().1` is that revision.
+        // The watch must start after the copy's compacted revision, `revisions().1`. At first that is the revision of the listing, whose
+        // events are incomplete because a listing contains no deletions. It rises when the copy's history is trimmed.
         let has_history = request.start_revision == 0 || request.start_revision > copy.replica.store().revisions().1;
         if !has_history || copy.invalidated.is_cancelled() || copy.retired.is_cancelled() {
             return None;
         }
 
-        // The previous values of the first events belong to the revision before them.
+        // The oldest revision that the watch reads, or 0 if it starts now. The previous values of the first events belong to the revision
+        // before them.
         let oldest = (request.start_revision - i64::from(request.prev_kv)).max(0);
         // A watch of current changes starts after the public revision. Reads see the same revision, so a caller that watches and then
         // lists misses nothing.
@@ -96,7 +98,8 @@ impl CopyWatch {
         loop {
             let answer = poll_fn(|cx| {
                 let answer = self.session.poll_next(cx);
-                // `next_revision` is `Some` only while the watch is catching up.
+                // `next_revision` is `Some` only while the watch is catching up. No response is ready, so all events before that revision
+                // have been delivered.
                 if answer.is_pending()
                     && let Some(next) = self.session.next_revision(WATCH_ID)
                 {
@@ -161,7 +164,8 @@ impl CachedWatch for CopyWatch {
                 let revision = self.mirror.revision().unwrap_or_else(|_| self.revision());
                 return Ok(Some(WatchMessage::Compacted { revision }));
             }
-            // This moves the cursor beyond the watch's last event, which the store may have compacted.
+            // A last progress notification makes the watch continue at the store after `delivered`, and not after its last event, whose
+            // revision the store may have compacted.
             Ok(self.delivered.take().map(|revision| WatchMessage::Progress { revision }))
         })
     }

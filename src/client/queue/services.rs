@@ -1,5 +1,6 @@
 //! The queues of keys behind locks and elections, as the Lock and Election services use them. The key of lease 7 in the queue `n` is `n/7`,
-//! and the oldest key holds the lock. Their callers renew their own leases, which are called [foreign](crate::client::session) here.
+//! and the oldest key holds the lock. The services' callers renew their own leases, which are called [foreign](crate::client::session)
+//! here.
 //!
 //! # Abandoned keys
 //! The key of a cancelled or failed call must be deleted, even if that has to wait for a leader. But its caller may meanwhile have called
@@ -12,10 +13,10 @@
 //! member A   deletes n/7 if its mod revision is still 20: nothing happens.
 //! ```
 //!
-//! A key is *granted* when a call returns it as the holder. No deletion is pending for the mod revision that the key has then, so each
-//! member remembers the mod revisions that it has granted. A holder that calls the same member again then writes nothing, as in etcd. In
-//! the example, B cannot skip its write: it cannot tell A's abandoned key from a granted one, and A would delete the key while B's caller
-//! holds the lock.
+//! A key is *granted* when a call returns it as the holder. No deletion is pending for the mod revision of a granted key, so a later call
+//! need not write the key again. Each member therefore remembers the mod revisions that it has granted, and a holder that calls the same
+//! member again writes nothing, as in etcd. In the example, B cannot skip its write: it cannot tell A's abandoned key from a granted one,
+//! and A would delete the key while B's caller holds the lock.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};

@@ -1,8 +1,8 @@
 //! Decides whether an update leaves a record equal, for a type that need not implement `PartialEq`.
 //!
 //! Equal values can have different encodings, because hash maps and hash sets are written in an arbitrary order. serde does not tell them
-//! from ordered maps and lists. But a type may be seen to change the order of an object or an array when it reads and writes the value.
-//! Such an order cannot mean anything to a reader, so it is ignored. Any other order counts.
+//! from ordered maps and lists, so this module experiments: it decodes the value and encodes it again, several times. If such a round trip
+//! changes the order of an object or an array, the type does not keep that order, and the comparison ignores it. Any other order counts.
 //!
 //! # Invariants
 //! - In any doubt the values differ. That costs one write, whereas the opposite mistake would lose one.
@@ -10,8 +10,8 @@
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-/// How often the value is decoded and encoded again, in successive tries to see its order change. Many round trips may be needed, because
-/// a hash map of two entries keeps its order in half of them.
+/// The number of round trips in each successive attempt to see an order change. Many may be needed, because a hash map of two entries keeps
+/// its order in half of them.
 const ROUND_TRIPS: [usize; 3] = [2, 8, 32];
 
 /// Maximum nesting, as in serde_json. Deeper values are equal only if their bytes are.
@@ -119,7 +119,8 @@ fn is_equivalent<'a>(old: &Tree<'a>, new: &Tree<'a>, copies: &[&Tree<'a>], allow
     let old = old.children_by_content();
     let new = new.children_by_content();
     let copies: Vec<_> = copies.iter().map(|copy| copy.children_by_content()).collect();
-    // Children with the same content may be paired wrongly. In the set {[1,2],[2,1]}, that would make the lists look like sets.
+    // Children are paired by content, so two with the same content may be paired wrongly. In the set {[1,2],[2,1]}, the lists would then
+    // seem to have been reordered, as if they were sets. So in that case the order of the arrays below this level always counts.
     let is_unambiguous = new.windows(2).all(|pair| pair[0].sorted() != pair[1].sorted());
     (0..new.len()).all(|at| {
         let copies: Vec<_> = copies.iter().map(|copy| copy[at]).collect();
