@@ -320,13 +320,14 @@ impl Error {
         self.kind().nothing_was_done() || self.kind() == ErrorKind::OutcomeUnknown
     }
 
-    /// Whether a write may have been executed. `Stopped` counts too: inside the crate it also ends writes that are in flight, until
-    /// `in_flight` converts it.
+    /// Whether a write may have been executed. `Stopped` counts too, because inside the crate a write that was in flight also fails with
+    /// `Stopped`. Only [`in_flight`](Self::in_flight) turns that into `OutcomeUnknown`.
     pub(crate) fn is_outcome_unknown(&self) -> bool {
         matches!(self, Error::Stopped) || self.kind() == ErrorKind::OutcomeUnknown
     }
 
-    /// Prepares the error of a write that was in flight for the public API. There, `Stopped` means that nothing was done.
+    /// Turns `Stopped` into `OutcomeUnknown`. Call this on the error of a write that was already in flight, before returning the error
+    /// from the public API, where `Stopped` promises that nothing was done.
     pub(crate) fn in_flight(self) -> Self {
         match self {
             Error::Stopped => Error::OutcomeUnknown("the member or the client stopped before the response".into()),

@@ -24,7 +24,7 @@
 //! | `login_pacer`, `request_size` | rate-limiting logins; a request's size for `max-request-bytes` |
 //! | `node_controls` | runtime settings through which an embedded node controls its member |
 //! | [`membership`], [`peer_monitor`], [`peer_store`] | member list, membership changes, member health |
-//! | [`refusals`] | stopping when peers refuse this member |
+//! | [`refusals`], [`admission`] | stopping when peers refuse this member; refusing new calls before this member is removed |
 //! | [`raft_service`], [`heartbeat`], [`election`] | handling the leader's messages; sending heartbeats; candidacy and votes |
 //! | [`fitness`], [`transfer`], [`lost_entries`] | fitness to lead and to serve; ending a leadership; recovering from a rolled-back log |
 //! | [`health`] | collecting the facts that health checks and the status page show |
@@ -415,8 +415,9 @@ impl Member {
         self.machine.store()
     }
 
-    /// Whether all peers run a release that writes the caller's key again when a Lock or Campaign call is repeated. The lock protocol in
-    /// `client/queue` relies on that rewrite only if they all do. `None` if no peer has said no, but some have yet to answer a ping.
+    /// Whether all peers run a release that rewrites a client's key in the queue of a lock or an election, when the client repeats its Lock
+    /// or Campaign call. `client/queue` retries the failed deletion of such a key only if they all do. `None` if no peer has said no, but
+    /// some have yet to answer a ping.
     pub fn do_peers_rewrite_queue_keys(&self) -> Option<bool> {
         let membership = self.machine.applied().membership;
         let answers = lock(&self.ctx.rewrites_queue_keys);

@@ -6,10 +6,10 @@
 //! ```text
 //! operator                          nodes
 //! survey, of every known node  -->  each reports its server, the data that it has set aside, and its backups
-//! plan: refuse, or choose one side. If that has a quorum, one of its servers commits the choice; otherwise:
+//! plan: refuse, or choose one side. If the side has a quorum, one of its servers commits the choice; otherwise:
 //! promise, of nodes with data  -->  each promises to support no other node's recovery for a while
-//! order, to the chosen node    -->  it stops its server, restores the source as a new cluster, and restarts in that
-//! invitation, to that node     -->  it announces the new cluster; the others set their data aside, and join
+//! order, to the chosen node    -->  it stops its server, restores the source as a new cluster, and restarts as its server
+//! invitation, to the same node -->  it announces the new cluster; the others set their data aside, and join
 //!                                   its reconciler promotes clients until there are as many servers as before
 //! ```
 //!

@@ -77,8 +77,9 @@ pub(super) fn find(dir: &Path, log: &EtcdLog, version: Option<(u32, u32)>, is_al
             over_quota.get_or_insert(index);
         }
 
-        // Refuse a nested put under the alarm if the exception does not apply, or if this later command could depend on its outcome.
-        // Further nested puts under the alarm do not count as such, because a release applies either all of them or none.
+        // After a nested put under the alarm, refuse the directory if the exception in the module docs does not apply, or if the current
+        // command could depend on that put's outcome. A further nested put under the alarm does not count as dependent, because a release
+        // applies either all such puts or none.
         let depends_on_keys =
             matches!(command.op, Some(Op::Put(_) | Op::DeleteRange(_) | Op::Txn(_) | Op::LeaseRevoke(_) | Op::Compaction(_)));
         let found = match over_quota {
@@ -110,8 +111,9 @@ struct Permissions {
     auth: AuthStore,
     /// Whether the version is at least [`STRICT_PERMISSIONS`].
     is_strict: bool,
-    /// For each lease that an authenticated user's Txn puts a key with, the keys that were ever attached to it. Later releases require
-    /// write permission for all of them. Keys are never removed: an extra key can only cause a needless refusal.
+    /// The keys that were ever attached to each lease. Only the leases that occur in a put of an authenticated user's Txn are tracked:
+    /// later releases allow such a put only if the user may write all keys of its lease. Keys are never removed, because an extra key can
+    /// only cause a needless refusal.
     attached: BTreeMap<i64, BTreeSet<Bytes>>,
 }
 

@@ -110,9 +110,10 @@ impl EtcdSnapshot {
         metas.extend(users(&file, path)?);
         metas.extend(alarms(&file)?.iter().map(|alarm| (alarm_name(alarm), alarm.encode_to_vec().into())));
 
-        // etcd records no creation time, so use the file's. A compaction may have removed the newest record, so its revision counts too.
+        // etcd records no creation time, so use the file's modification time.
         let made = std::fs::metadata(path).and_then(|file| file.modified()).unwrap_or(SystemTime::UNIX_EPOCH);
         let header = Header {
+            // A compaction may have removed the newest record. The store is then at the compaction's revision.
             revision: newest.map_or(1, |(main, ..)| main).max(compacted),
             compact_revision: compacted,
             created_unix_s: unix_time::since_epoch(made).as_secs(),

@@ -14,6 +14,9 @@
 //! store](super::v2_store), a legacy tree that it saves in `.snap` files. From 3.6 on, it takes the list from the database. If the result
 //! could still differ from etcd's, the conversion is refused.
 //!
+//! The module also decides where a converted member's log goes ([`LogPlace`]), and cleans up after an etcd that was started on quorate's
+//! directory by mistake ([`remove_stray_database`]).
+//!
 //! # Invariants
 //! - Every reason for a refusal is found before anything is written.
 //! - etcd's files are never modified. They are [moved aside](crate::storage::replace) when the new member is complete and synced.
@@ -164,7 +167,7 @@ impl EtcdDirectory {
     /// `configured` is [`RaftState::configured`].
     fn read_members(&mut self, configured: &[u64]) -> Result<Option<V2Store>> {
         let snap_dir = self.path.join(DATABASE).with_file_name("");
-        // Up to 3.5, which is also the oldest supported version, etcd uses the v2 store's member list.
+        // etcd uses the v2 store's member list up to 3.5. That happens to be `OLDEST`, the oldest supported version.
         let mut store = None;
         if self.version.is_none_or(|version| version <= OLDEST) {
             match V2Store::load(&snap_dir, &self.log, self.max_learners) {
@@ -302,7 +305,7 @@ impl EtcdDirectory {
         self.member_refusal().map_or(Ok(()), |why| Err(self.refused(&why)))
     }
 
-    /// Finds what would make a conversion in place fail midway, by reading the whole database. Blocks on disk I/O.
+    /// Checks that a conversion in place would not fail midway. Reads the whole database, and blocks on disk I/O.
     ///
     /// # Errors
     /// `Config` if `wal_dir` cannot be used; `Corrupt`; `Format` if the data cannot fit on the disk; `Io`.
@@ -338,14 +341,15 @@ impl EtcdDirectory {
         let place = if is_in_place { converted_log(data_dir, wal_dir)? } else { wal_dir.map_or(LogPlace::Default, LogPlace::Configured) };
         let wal_dir = place.separate_dir();
 
-        // `shared` is set if the new log goes into the directory that holds etcd's WAL. Old files then move to its subdirectory `aside`.
+        // `shared` is set if the new log goes into the directory that holds etcd's WAL. The old files in that directory then move to its
+        // subdirectory `wal_aside`.
         let shared = wal_dir.filter(|wal| is_in_place && self.log.is_in(wal)).map(|wal| (wal, free_names(wal).1));
-        if let Some((wal, aside)) = &shared {
+        if let Some((wal, wal_aside)) = &shared {
             // A quorate log may already be here, left by an interrupted conversion or by a rollback to etcd.
-            log_dir::set_log_aside(wal, aside)?;
+            log_dir::set_log_aside(wal, wal_aside)?;
         }
 
-        // This `aside` is the directory to which the previous `member` was moved.
+        // `aside` is the directory to which the previous `member` was moved.
         let (converted, aside) = replace_member(data_dir, wal_dir, |dir| {
             if let LogPlace::Linked(target) = &place {
                 let link = dir.member().join("wal");
@@ -354,9 +358,9 @@ impl EtcdDirectory {
             self.write(dir, name, progress)
         })?;
 
-        if let Some((wal, aside)) = &shared {
+        if let Some((wal, wal_aside)) = &shared {
             // Move etcd's WAL files aside. Otherwise an etcd that is started by mistake would replay them and serve stale data.
-            files::move_into(segments(wal)?, aside)?;
+            files::move_into(segments(wal)?, wal_aside)?;
         }
         Ok(Converted { aside, ..converted })
     }

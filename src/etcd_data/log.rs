@@ -71,7 +71,7 @@ pub(crate) struct EtcdLog {
     entries: Vec<Location>,
     /// The membership changes and v2 requests up to the database's last entry, with their indexes.
     earlier: Vec<(u64, Location)>,
-    /// The indexes of the newest run of entries without a gap.
+    /// The indexes of the newest run of entries without a gap. It determines which [snapshots](Self::snapshots) are usable.
     contiguous: Range<u64>,
     /// The WAL's records of `.snap` files, oldest first.
     snapshots: Vec<Snapshot>,
@@ -353,8 +353,10 @@ impl EtcdLog {
         }
     }
 
-    /// Reads the entries in order. quorate applies a lease checkpoint only in the term that it carries. That is the term of its entry, or
-    /// `term` if the caller applies all entries in that one term.
+    /// Reads the entries that the database lacks, in order.
+    ///
+    /// `term` matters only for lease checkpoints: each carries a term, and quorate ignores it in any other. With `None`, a checkpoint gets
+    /// the term of its entry. A caller that applies all entries in a single term passes that term.
     pub fn entries(&self, term: Option<u64>) -> impl Iterator<Item = Result<(LogId, Payload)>> {
         let mut alarms = Alarms(self.alarms.clone());
         self.entries.iter().zip(1..).map(move |(&location, number)| {

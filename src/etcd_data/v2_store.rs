@@ -1,4 +1,5 @@
-//! etcd's v2 store: a tree in memory, which etcd saves in `.snap` files and brings up to date from its WAL.
+//! etcd's v2 store: a tree in memory, which etcd saves in `.snap` files and brings up to date from its WAL. This module rebuilds the store
+//! for a conversion, and [encodes](encode) one for an export.
 //!
 //! ```text
 //! /0/members/<id>/raftAttributes   {"peerURLs":[...],"isLearner":true}
@@ -7,7 +8,7 @@
 //! /1/...                           the keys of the v2 API
 //! ```
 //!
-//! Up to 3.5, this is the member list that etcd uses. The copy in its database may still have the members from before a restore
+//! Up to 3.5, etcd takes its member list from this store. The copy in its database may still have the members from before a restore
 //! (etcd#20967), and may lack updates and promotions.
 //!
 //! quorate has no v2 API, so a directory with v2 keys is refused, and only their paths are tracked. The conditions of compare-and-swap and

@@ -46,8 +46,8 @@ impl Admission {
     }
 
     pub fn admit(&self) -> Result<AdmittedCall<'_>> {
-        // Counted before the check, so that a concurrent notice is not missed: either the departure waits for this call, or the check
-        // refuses it.
+        // Count the call before the check, so that a concurrent notice is not missed. After a notice, the member waits for its counted
+        // calls to finish. So either it waits for this call, or the check refuses the call.
         self.calls.fetch_add(1, SeqCst);
         let call = AdmittedCall(self);
         self.check().map(|()| call)

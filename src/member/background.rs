@@ -75,7 +75,7 @@ struct Control {
     full: AtomicBool,
     /// The thread measures the free space once per turn, but writes can fill a nearly full disk within one turn. So each client write
     /// compares the [appended bytes](crate::storage::history::History::appended_bytes) with `appended_max`, the count at which the measured
-    /// space would be used up. If they have reached it, the write sets `is_room_used_up`.
+    /// space would be used up. Once that count is reached, the write sets `is_room_used_up`. The next measurement resets both fields.
     appended_max: AtomicU64,
     is_room_used_up: AtomicBool,
     /// Whether the last turn has left work that it could continue at once.

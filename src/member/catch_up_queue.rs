@@ -41,7 +41,7 @@ impl CatchUpQueue {
     }
 
     pub fn push(&self, step: PendingStep) {
-        // If the member has stopped, the step is dropped, which notifies its session.
+        // If the member has stopped, the step is dropped, which passes `Stopped` to its stream.
         let _ = self.0.send(step);
     }
 }

@@ -1,4 +1,5 @@
-//! State shared by a member's components: identity, log, state machine, leadership, health and background tasks.
+//! State shared by a member's components: identity, log, state machine, leadership, health and background tasks. The context also has the
+//! checks of whether the member may serve a request, and the helpers with which requests wait.
 //!
 //! ```text
 //! ctx.spawn(task)                    cancelled when the member stops; stops the member if it panics
@@ -176,7 +177,8 @@ pub(super) struct MemberContext {
     /// Counts the calls in flight, and refuses new ones while this member is about to be removed.
     pub(super) admission: Admission,
     pub controls: NodeControls,
-    /// Whether each peer writes the caller's key again when a Lock or Campaign call is repeated, by its last answer to a ping.
+    /// Whether each peer rewrites a client's queue key when the client repeats a Lock or Campaign call, according to the peer's last answer
+    /// to a ping. See [`Member::do_peers_rewrite_queue_keys`](super::Member::do_peers_rewrite_queue_keys).
     pub rewrites_queue_keys: Mutex<BTreeMap<u64, bool>>,
     /// The highest index that [`commit_and_apply`](Self::commit_and_apply) has passed to Raft.
     reported_commit: AtomicU64,
@@ -468,8 +470,9 @@ impl MemberContext {
     /// is 0, and this call only waits.
     pub async fn commit_and_apply(&self, committed: LogId, deadline: Instant) -> Result<()> {
         let commit = async {
-            // Passing the commit on is safe if the current leader wrote the entry, because Raft commits only as far as the local log is
-            // known to match that leader's log.
+            // The commit is passed to Raft as an AppendEntries request without entries, as if the leader had sent it. That is safe if the
+            // current leader wrote the entry, because Raft commits only as far as the local log is known to match that leader's log. A
+            // `committed` vote is one whose candidate has been elected.
             let is_from_leader =
                 |vote: &Vote| vote.committed && vote.leader_id.term == *committed.leader_id && vote.leader_id.voted_for != self.id();
             // Skip it if the local log is far behind, or if another caller has already passed on this index.

@@ -112,7 +112,7 @@ struct OpenMismatches {
 pub(crate) struct CorruptionChecker {
     ctx: Arc<MemberContext>,
     proposer: Arc<Proposer>,
-    /// Serializes history hashing. Other requests wait until their callers cancel them.
+    /// Held while the history is hashed, so that requests run one at a time. The wait for it has no timeout other than the caller's.
     hashing: Mutex<()>,
 }
 
@@ -190,7 +190,7 @@ impl CorruptionChecker {
             return Ok(());
         }
 
-        let others: Vec<u64> = comparison.hashes.iter().filter(|(_, other)| **other != own.hash).map(|(id, _)| *id).collect();
+        let differing: Vec<u64> = comparison.hashes.iter().filter(|(_, other)| **other != own.hash).map(|(id, _)| *id).collect();
         // A mismatch that is cleared, or cannot be checked again, does not prevent the start.
         let Finding::Confirmed(verdict) = self.confirm(comparison, &mut Suspects::default(), INITIAL_REPEAT_TIMEOUT).await else {
             return Ok(());
@@ -217,7 +217,7 @@ impl CorruptionChecker {
             "found data inconsistency with peers: at revision {revision}, above compaction {}, members {} have a different state. \
              {doubt}{REMEDY}",
             own.compacted,
-            hex_list(&others)
+            hex_list(&differing)
         );
         Err(Error::Corrupt { path: self.ctx.store().history().backend().path(), offset: None, what })
     }
@@ -447,7 +447,8 @@ impl CorruptionChecker {
                 return Ok(HashResponse { skipped, lacks_revision: has_entry && !machine.is_halted(), ..HashResponse::default() });
             }
             // The same entries must lead to the same revision. So a member that has applied the requester's entries and still lacks the
-            // revision has diverged; any other only lags. The loop reads the revision again after this check, so the two cannot race.
+            // revision has diverged; any other only lags. The loop reads the revision again after this check, so a member that applies
+            // the entries in between is not taken for diverged.
             has_entry = request.index > 0 && machine.applied_log_id().is_some_and(|id| id.index >= request.index) && !machine.is_halted();
             self.ctx.pause(REVISION_POLL_INTERVAL).await?;
         }

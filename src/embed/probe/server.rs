@@ -30,7 +30,7 @@ pub(super) type ReadAnswer = (Duration, Option<Vec<AlarmMember>>);
 pub(super) enum ProbeFailure {
     /// The next probe may succeed.
     Transient(String),
-    /// The user is refused, until an operator intervenes.
+    /// The login was refused, and will be until an operator intervenes.
     Refused(String),
 }
 
@@ -87,7 +87,8 @@ impl ServerProbe {
         self.revision.load(Ordering::Relaxed)
     }
 
-    /// Returns the server's latency, its status, and its member list, which a learner does not report.
+    /// Returns the server's latency, its status, and its member list, which a learner does not report. If permission is denied, the
+    /// status is empty, without a header.
     ///
     /// # Errors
     /// A description of the failure.

@@ -18,6 +18,7 @@ use crate::util::sync::lock;
 pub(in crate::embed) struct ClientStatus {
     pub samples: RecentSamples,
     connections: Mutex<Vec<Arc<ServerProbe>>>,
+    /// The number and the total duration of the successful probes.
     probes: Mutex<Timed>,
     /// The last member list received, which provides the names when no server responds.
     members: Mutex<Vec<Member>>,
@@ -36,7 +37,8 @@ impl ClientStatus {
         self.samples.record(Totals { revision, requests: *probes, ..Totals::default() });
     }
 
-    /// The status of each server, and the status of the store from the most up-to-date one.
+    /// Asks all servers for their status. Returns a summary of each, and the full response of the most up-to-date server. That response is
+    /// `None` if no server has answered, or if permission was denied.
     pub async fn ask(&self) -> (Vec<ServerStatus>, Option<StatusResponse>) {
         let connections = lock(&self.connections).clone();
         let until = Instant::now() + SERVER_TIMEOUT;

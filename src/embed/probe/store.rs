@@ -124,7 +124,7 @@ pub(in crate::embed) struct ProbeTargets {
     /// The endpoints of the other servers.
     pub endpoints: watch::Receiver<Vec<String>>,
     pub router: Arc<Router>,
-    /// Set until the node's first start is complete.
+    /// Set until the node's first start is complete. No prober runs meanwhile.
     pub is_paused: bool,
 }
 
@@ -173,7 +173,8 @@ impl StoreProber {
         status: &ClientStatus,
     ) {
         let ProbeState { began, tracker, kv, kv_write } = probe_state;
-        // `latencies` has the times of the probes, only to warn before they time out. `servers` has the measurements, which are published.
+        // `latencies` has the durations of the availability probes, and serves only to warn when they approach their timeout. `servers` has
+        // the results of the latency measurements, which are published.
         let mut latencies = BTreeMap::<String, Samples>::new();
         let mut servers = ServerTable::default();
 
@@ -192,8 +193,8 @@ impl StoreProber {
         let mut measured_at = None::<Instant>;
 
         loop {
-            // Set only on a client node of a large cluster, while the store is healthy. The timers keep their rate, and ticks are skipped.
-            // The probes' check adds `UPDATE_INTERVAL` as a tolerance, so that a tick that is slightly early is not skipped.
+            // Set only on a client node of a large cluster, while the store is healthy. The timers keep their rate under a slowdown, and
+            // the ticks that are not due are skipped.
             let slowdown = if tracker.access == Access::ReadWrite { self.slowdown() } else { None };
             tokio::select! {
                 // Handle a pending response before accounting for elapsed time, which may be long if this process was suspended.
@@ -202,6 +203,7 @@ impl StoreProber {
                     if let Some(slowdown) = slowdown {
                         slowdown.align(&mut probes);
                     }
+                    // `UPDATE_INTERVAL` is added as a tolerance, so that a tick that is slightly early is not skipped.
                     let is_due = slowdown.is_none_or(|slowdown| tick - probed_at + UPDATE_INTERVAL >= slowdown.probe_interval());
                     if is_due {
                         probed_at = tick;
@@ -232,8 +234,8 @@ impl StoreProber {
                     continue;
                 }
                 answer = &mut probe => {
-                    // A successful read of the local server confirms that the mirror is current. Record the confirmation before publishing
-                    // the availability. A host that waits until the node is read-write then finds its mirror confirmed.
+                    // A successful read of the local server confirms that the mirror (the keys that stay readable on this node) is current.
+                    // Record that before publishing the availability, so that a host that waits for `ReadWrite` finds its mirror confirmed.
                     if let ((Some(ProbeOutcome { found: Ok(_), .. }), _), Some(mirror)) = (&answer, publisher.gate.mirror()) {
                         mirror.confirm_member(SystemTime::now() - probed_at.elapsed());
                     }
@@ -368,8 +370,9 @@ impl StoreProber {
         let router = &self.targets.router;
         // A healthy local server stays in use. After a fault it needs several good probes in a row.
         let is_healed = fault.is_none() && (router.uses_member() || self.healthy_probes >= RECOVERED);
-        // If no server has a quorum, the local member is preferred, because it still serves serializable reads. A learner may
-        // have no data yet.
+        // The other servers are used if one of them has a quorum. Otherwise the local member is preferred, because it still serves
+        // serializable reads. The exceptions are a learner, which may have no data yet, and a member that fails even those reads while
+        // another server answers them.
         let is_usable = |remote: &ProbeOutcome| is_learner || remote.found.is_ok() || (remote.can_read && !local.can_read);
         let remote = if is_healed { None } else { remote.filter(is_usable) };
 
@@ -382,7 +385,8 @@ impl StoreProber {
             }
         }
         if is_healed {
-            // Some forwarded calls need a socket even to reach the local server. Move those back to it too.
+            // The node's local etcd endpoint forwards some calls without decoding them, so they need a socket even to reach the local
+            // server. Move those calls back to the local server too.
             router.follow_local_probe();
         }
         remote.unwrap_or(local)
@@ -443,7 +447,8 @@ async fn probe_local(client: Client) -> ProbeOutcome {
     ProbeOutcome { found, can_read }
 }
 
-/// Asks the first server, and the others as well if it fails or takes long. The router's calls follow the fastest answer.
+/// Asks the first server, and the others as well if it fails or takes long. If one of the others is the fastest, the node's client is moved
+/// to that server.
 async fn probe_servers(servers: Vec<Arc<ServerProbe>>, with_alarms: bool, router: Arc<Router>) -> ProbeOutcome {
     let Some((first, others)) = servers.split_first() else {
         return ProbeOutcome::failed("no server is known".into());
@@ -460,7 +465,8 @@ async fn probe_servers(servers: Vec<Arc<ServerProbe>>, with_alarms: bool, router
         }
     };
 
-    // A permission error also counts as a response, as does a read that succeeded after its token was renewed.
+    // An answer to the linearizable read counts even if the serializable read has failed. That happens if permission is denied, which
+    // counts as an answer, or if the linearizable read succeeded only after the token was renewed.
     let can_read = answers.iter().any(|(answer, can_read)| *can_read || answer.is_ok());
     let mut found = Vec::new();
     let mut failures = Vec::new();

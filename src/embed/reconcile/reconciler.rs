@@ -275,7 +275,7 @@ impl<'a> Planner<'a> {
         self.reconciler.tenure.as_ref()
     }
 
-    /// For how long this leader has not heard from a server; zero on a follower.
+    /// For how long this leader has not heard from a server, counting only the current tenure; zero on a follower.
     fn silence(&self, server: &ObservedServer) -> Duration {
         let led = self.tenure().map_or(Duration::ZERO, |tenure| self.now - tenure.began);
         server.contact.ago.map_or(led, |ago| ago.min(led))
@@ -364,7 +364,8 @@ impl<'a> Planner<'a> {
             return Plan { step: self.promote(&[replacement], Purpose::Succeed(silent.member)), ..plan };
         }
 
-        // Otherwise the best client replaces the server. If a node on the server's machine shows that its data is lost, that need not wait.
+        // Otherwise the best client replaces the server. It normally waits for `replace_after`, in case the server returns. But a new node
+        // on the server's machine shows that the server's data is lost, so then there is no wait.
         let Some(after) = self.desired.replace_after else {
             return at_risk(format!("server {server} {cause}: start it, or run `quorate node replace {:x} CLIENT_HOST`", silent.member));
         };
@@ -453,7 +454,8 @@ impl<'a> Planner<'a> {
         let mut placements: Vec<&Placement> = live.map(|voter| &voter.placement).collect();
         let mut chosen: Vec<&ObservedClient> = Vec::new();
         while chosen.len() < count {
-            // A client may be the rolled-back node of a silent server. It can replace only that server, so it is skipped here.
+            // If a server's machine was rolled back to before its promotion, its node is a client again, but is still listed as a member.
+            // That node can replace only its own member, so it is skipped here.
             let is_member = |client: &ObservedClient| self.observed.servers.iter().any(|server| server.node == Some(client.who.node));
             let is_chosen = |client: &ObservedClient| chosen.iter().any(|other| other.who.peer_url == client.who.peer_url);
             let free = self.observed.clients.iter().filter(|client| !is_member(client) && !is_chosen(client));

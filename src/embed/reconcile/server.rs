@@ -71,8 +71,8 @@ impl ServerCluster<'_> {
         let lagging: Vec<u64> = members.iter().filter(|(_, listed)| is_lagging(listed)).map(|(id, _)| *id).collect();
         let stalled = member.membership.stalled_voters(&lagging);
 
-        // A server that has moved counts as a problem until the membership has its new address. If it lost its data before then, the new
-        // node on its machine would not be recognised as its replacement.
+        // A server whose address has changed counts as having a problem until the membership has the new address. If it lost its data
+        // before then, the new node on its machine would not be recognised as its replacement.
         let has_moved = |id: u64, listed: &MemberInfo| {
             let contact = nodes.get(&id).and_then(|node| self.node.roster.get(*node)).filter(|contact| contact.report.member == id);
             let url = if id == own { Some(self.node.me().peer_url.clone()) } else { contact.map(|contact| contact.who.peer_url) };
@@ -121,9 +121,9 @@ impl ServerCluster<'_> {
         // During a replacement the old and the new member both vote. They count as one server.
         let voters = observed.voters().count() - replacing;
 
-        // The desired number of servers follows from `KV_SERVERS` and a stored target; see `cluster::target`. All servers compute the
-        // `changed` target, but only the leader stores it. With `auto`, the number is never below that of the founders, the cluster's first
-        // servers.
+        // The desired number of servers follows from `KV_SERVERS` and the `stored` target; see `cluster::target`. `changed` is a new target
+        // if the voters have just reached that number, or have grown beyond it. All servers compute it, but only the leader stores it.
+        // With `KV_SERVERS=auto`, the number is never below that of the founders, the cluster's first servers.
         let setting = self.node.server_setting;
         let founders = self.node.known().map_or(1, |known| known.decision.founders.len());
         let auto = self.auto_servers().max(founders);
@@ -218,8 +218,8 @@ impl ServerCluster<'_> {
     }
 
     async fn promote(&self, Promotion { clients, purpose, term }: &Promotion) -> Outcome {
-        // The observation may be old, so ask each client again before the membership is changed. A peer URL has a port, so the default port
-        // of 0 is unused.
+        // The observation may be old, so ask each client again before the membership is changed. The argument 0 is the default port, which
+        // is never needed, because a peer URL has a port.
         let found = join_all(clients.iter().map(|client| find_client(self.node, 0, host_port(&client.peer_url)))).await;
         for (client, found) in clients.iter().zip(found) {
             match found {

@@ -73,11 +73,12 @@ impl Answer {
             name: self.who.name.clone(),
             cluster_id: self.cluster(),
             former_clusters: self.replaced_clusters().to_vec(),
+            // A restored cluster is *abandoned*, and never serves, if the cluster that it was to replace still runs.
             has_never_served: !profile.abandoned.is_empty(),
             is_in_majority: has_majority && self.is_up(),
             suitability,
             sources: self.sources().cloned().collect(),
-            // A client only repeats the rivals of its servers.
+            // Rivals are the clusters from which this one has diverged. A client only repeats those that its servers report.
             rivals: if self.is_server { profile.rivals } else { Vec::new() },
         }
     }
@@ -122,7 +123,8 @@ impl Group<'_> {
         self.newest.view.servers.iter().filter(|server| !is_up(server)).map(|server| server.name.clone()).collect()
     }
 
-    /// Whether both clusters belong to one deployment.
+    /// Whether both clusters belong to one deployment: they have the same `JOIN` list, or their lineages overlap. A cluster's *lineage* is
+    /// the cluster itself, and the clusters that it replaces.
     fn is_related(&self, other: &Group<'_>) -> bool {
         let lineage = |group: &Group<'_>| {
             let replaced = group.nodes.iter().map(|node| node.replaced_clusters()).max_by_key(|replaced| replaced.len());
@@ -150,7 +152,8 @@ pub(in crate::embed) fn decide(answers: &[Answer], keep: Option<&str>) -> Result
     };
 
     // A server of an early release cannot be surveyed, yet may have the newest data. So no plan is made while such a server's data could be
-    // overlooked. The exception is a cluster that was replaced, whose servers leave by themselves.
+    // overlooked: if a cluster has a majority but no running server has reported its data, or if it has no majority and has such a server.
+    // The exception is a cluster that was replaced, whose servers leave by themselves.
     let is_replaced = |group: &Group<'_>| answers.iter().any(|node| node.replaced_clusters().contains(&group.newest.cluster()));
     let mut participants = Vec::new();
     for group in &groups {

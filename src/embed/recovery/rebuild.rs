@@ -1,5 +1,5 @@
 //! The work of the node that an operator has chosen: it builds a new cluster from one of its *sources* (its server's data, a former
-//! server's, or a backup), and announces it to the others.
+//! server's, or a backup), announces the cluster to the other nodes, and makes its first backup.
 //!
 //! The new cluster is a [restored](crate::embed::backups::restore) one that inherits the CA, the credentials and the revocations. Those are
 //! in the node's *record*, outside the Raft log. The new cluster is only *staged* here: written to a subdirectory. The node's lifecycle
@@ -34,7 +34,7 @@ const BACKUP_BACKOFF: Backoff = Backoff::new(Duration::from_secs(2), Duration::f
 /// How many nodes are invited at a time.
 const INVITATIONS_IN_FLIGHT: usize = 32;
 
-/// Accepts an operator's order. The node's lifecycle then takes it.
+/// Accepts an operator's order to rebuild the cluster. The node's lifecycle carries it out later.
 ///
 /// # Errors
 /// `Ineligible`.
@@ -57,7 +57,7 @@ pub(in crate::embed) async fn stage(node: &NodeContext, config: &EmbedConfig, di
 
 struct NodeStaging {
     config: EmbedConfig,
-    /// The job holds the directory, so the lock outlasts its writes even if the node stops meanwhile.
+    /// Keeps the node's directory locked until staging has finished writing to it, even if the node stops meanwhile.
     dir: Arc<NodeDir>,
     inherited: RecordFile,
 }
@@ -84,8 +84,8 @@ pub(super) fn inherited_record(node: &NodeContext, servers: u32) -> RecordFile {
     let old = node.record.file();
     let Record { origin, authorities, removed_nodes, ledger, .. } = old.record.unwrap_or_default();
 
-    // Drop the keys that are pinned to node ids, and the list of older clusters: those ids are meaningless in the new cluster. The merge
-    // keeps only the CAs whose private key this node has.
+    // Two parts of the record are not taken over, because their ids are meaningless in the new cluster: the keys that are pinned to node
+    // ids, and the list of older clusters. Of the CAs, the merge keeps only those whose private key this node has.
     let mut record = Record { origin, removed_nodes, ledger, ..Record::default() };
     record.merge_authorities(&authorities);
     RecordFile {

@@ -10,6 +10,8 @@
 //! The restore runs before the bootstrap's decision, so no node is bound to a cluster during the slow part. If the builder dies, another
 //! takes over. If a node of the old cluster returns, all join that cluster, and the work is discarded.
 //!
+//! *The store* is the backup store here, and a node is *listed* if it is in `JOIN`.
+//!
 //! To *stage* a cluster is to restore it into a subdirectory. The node that does so is the *builder*, and becomes the *founder*: the
 //! cluster's first server. A node *offers* its staged cluster by passing it to the bootstrap's driver, which then proposes it. A node that
 //! reports a *doubt*, a reason to wait, holds up the bootstrap on all nodes.
@@ -125,7 +127,8 @@ impl<'a> SelfRestore<'a> {
                 ),
                 (_, Some(_)) => {
                     tracing::warn!("the backup store has changed during the restore: starting over");
-                    // Withdraw the offer, because the driver runs on until the role has ended.
+                    // The doubt withdraws the offer. The bootstrap's driver keeps running after this function has returned, and could
+                    // otherwise still propose the outdated cluster.
                     self.report_doubt("the backup store has changed during its restore");
                     return Ok(());
                 }

@@ -34,7 +34,8 @@ pub(in crate::embed) async fn answer(node: &NodeContext, request: &SurveyRequest
     survey.desired_servers =
         node.server.desired_servers().unwrap_or_else(|| if node.role() == Role::Client { estimate() } else { 0 }) as u32;
 
-    // The operator's command extends its survey to these nodes.
+    // The operator's command extends its survey to these nodes. They include the nodes of clusters that have replaced this one according to
+    // the backup store, because a node that has missed a recovery knows them in no other way.
     survey.nodes = known_nodes(node);
     survey.nodes.extend(node.recovery.rebuilder.sources.successor_urls(node.profile().cluster_id));
 
@@ -50,7 +51,7 @@ pub(in crate::embed) async fn answer(node: &NodeContext, request: &SurveyRequest
     survey
 }
 
-/// The peer URLs of the nodes that are up, and of the rival clusters' nodes while this cluster has diverged from them.
+/// The peer URLs of the nodes that are up, and of the nodes of *rivals*: the clusters from which this one has diverged.
 fn known_nodes(node: &NodeContext) -> Vec<String> {
     let mut contacts = node.roster.select(|contact| contact.is_recent());
 
@@ -65,7 +66,7 @@ fn known_nodes(node: &NodeContext) -> Vec<String> {
 
 async fn inventory(node: &NodeContext, request: &SurveyRequest) -> Inventory {
     // A server whose data was rolled back is not offered as a source, because it may have diverged from the cluster without a new timeline.
-    // The survey reads a server through its arbiter, so pass none.
+    // The survey gets a server's data from its arbiter (the object that tracks the server), so without the arbiter it omits the server.
     let is_outdated = node.server.failure() == Some(Failure::Outdated);
     let server = if is_outdated { None } else { node.recovery.arbiter() };
     let mut inventory = node.recovery.rebuilder.sources.survey(server, request).await;

@@ -13,6 +13,8 @@
 //! Under steady load the pressure settles where the background work just keeps pace. The rate depends on the pressure alone, so it cannot
 //! oscillate as a rate that adapts step by step can.
 //!
+//! The controller also checks requests against the space quota, and decides when the long reads that block a compaction must hurry or fail.
+//!
 //! # Invariants
 //! - The debts of compaction and waste are capped by the bytes that clients have written since the debt arose. So a single large compaction
 //!   causes little pressure, and does not slow the clients.
@@ -86,7 +88,8 @@ impl Debt {
 /// The state of the store after a turn of the background writer. Sizes are in bytes.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Observation {
-    /// The total size of all records (puts and deletions) that were appended to the history so far.
+    /// The total size of all records (puts and deletions) that were appended to the history so far. The controller uses these
+    /// *appended bytes* as a clock: it notes their value at an event, and later subtracts it to get the bytes written since.
     pub appended: u64,
     pub in_use: u64,
     /// The free space on the disk.
@@ -157,29 +160,29 @@ impl Controller {
         *self = Controller { delayed: self.delayed, ..Controller::new(self.quota) };
     }
 
-    pub fn observe(&mut self, now: Observation) {
+    pub fn observe(&mut self, latest: Observation) {
         let newest_known = self.compactions.back().map_or(self.observed.compacted, |(revision, _)| *revision);
         // Track a newly requested compaction. If the list is full, merge it into the newest entry.
-        if now.requested > newest_known {
+        if latest.requested > newest_known {
             match self.compactions.get_mut(COMPACTIONS_MAX - 1) {
-                Some((revision, _)) => *revision = now.requested,
-                None => self.compactions.push_back((now.requested, now.appended)),
+                Some((revision, _)) => *revision = latest.requested,
+                None => self.compactions.push_back((latest.requested, latest.appended)),
             }
         }
 
         // Drop the compactions that have completed, and estimate how much data they have kept.
-        while let Some((_, appended)) = self.compactions.pop_front_if(|(revision, _)| *revision <= now.compacted) {
-            let written_since = now.appended.saturating_sub(appended);
-            self.kept = now.in_use.saturating_sub(written_since);
+        while let Some((_, appended)) = self.compactions.pop_front_if(|(revision, _)| *revision <= latest.compacted) {
+            let written_since = latest.appended.saturating_sub(appended);
+            self.kept = latest.in_use.saturating_sub(written_since);
         }
 
-        if now.is_blocked {
-            self.blocked_until = now.appended;
+        if latest.is_blocked {
+            self.blocked_until = latest.appended;
         }
-        if now.waste == 0 {
-            self.waste_since = now.appended;
+        if latest.waste == 0 {
+            self.waste_since = latest.appended;
         }
-        self.observed = now;
+        self.observed = latest;
     }
 
     /// Sets the unwritten bytes, and the limit that applies to them at a leader. They are not part of an `Observation`, because they keep

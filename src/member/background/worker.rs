@@ -25,10 +25,10 @@
 //! write fails nevertheless, its changes stay in memory. Space is still reclaimed, and every [`FULL_RETRY`] the storage is reopened and the
 //! write is retried.
 //!
-//! Meanwhile, compaction continues in memory, up to [`DEAD_RECORDS_HIGH`] dead records, because records marked dead in the tail need never
-//! be written. But compaction cannot shrink the batch of changes whose write has failed. That batch's sequence number and its digest of the
-//! stored values are fixed, and a part of it may already be in the storage. So a compaction that finds dead records completes only when
-//! that batch and the new marks fit on the disk.
+//! Meanwhile, compaction continues in memory, up to [`DEAD_RECORDS_HIGH`] dead records, because a record that is marked dead while it is
+//! only in memory need never be written. But compaction cannot shrink the batch of changes whose write has failed. That batch's sequence
+//! number and its digest of the stored values are fixed, and a part of it may already be in the storage. So a compaction that finds dead
+//! records completes only when that batch and the new marks fit on the disk.
 //!
 //! # When the storage is damaged
 //! The damage is [recorded](crate::storage::damage), so that the member replaces the store. Until then the tasks that do not need the
@@ -81,7 +81,8 @@ pub(super) const SYNC_BYTES: u64 = 8 << 20;
 /// How long to wait before the next attempt to write to a full disk.
 const FULL_RETRY: Duration = Duration::from_millis(500);
 
-/// A full disk accepts puts again once it has this much room, so that the state does not change with every write.
+/// A disk counts as full below half of this much room, and accepts puts again only once it has all of it. The gap keeps the disk from
+/// flapping between full and usable with every write.
 const RESUME_BYTES: u64 = 2 << 20;
 
 /// The total size of the blocks that one turn repacks on a full disk. Repacking starts only if twice as much space is free or reserved.
@@ -307,7 +308,8 @@ impl Worker {
     fn is_sync_due(&self) -> bool {
         let stats = self.store.history().stats();
         let elapsed = self.now().saturating_sub(self.synced_at);
-        // The log can grow without changing the state much, as with transactions whose compares fail.
+        // A large log also calls for a sync, which lets it be purged. The size of the changes does not show that, because the log can grow
+        // without changing the state much, as with transactions whose compares fail.
         let is_log_large = elapsed >= POLL_INTERVAL && self.shared.controller().debt(Debt::Log) > 0;
         let is_large = (stats.written_bytes + stats.tail_bytes).saturating_sub(self.synced_bytes) >= scaled(SYNC_BYTES);
         // After a failed write, sync with each retry, and not in between.
@@ -525,7 +527,7 @@ impl Worker {
     }
 
     /// Repacks blocks that are mostly dead. The copies take extra space until the old blocks are reclaimed. So on a full disk, repacking
-    /// waits for reclaiming: if its write were refused, all later writes would be held up.
+    /// waits until reclaiming has finished. If the copies did not fit, their failed write would hold up all later writes.
     fn collect(&self, step_bytes: usize) -> Result<bool> {
         let history = self.store.history();
         if !self.shared.full.load(Ordering::Relaxed) {
