@@ -11,8 +11,8 @@
 //! - A member refuses its vote while it has a live leader, unless that leader is transferring its leadership.
 //! - If two members collect pre-votes at once, only the member with the longer log (or, on a tie, the lower id) proceeds, so votes are
 //!   rarely split.
-//! - An election takes two syncs in a row, so all timeouts grow with the [disk latency](Fitness::election_timeout). Replies that arrive
-//!   late are still counted.
+//! - An election takes two disk syncs in a row: the candidate stores its vote, and then the voters store theirs. So all timeouts grow with
+//!   the [disk latency](Fitness::election_timeout). Replies that arrive late are still counted.
 //! - A member whose own process was paused restarts its timer, because the leader may have been paused too, or the leader's messages may be
 //!   unread. The timer restarts only once until a leader is heard again, so a member that is short of CPU time still stands.
 //! - An *unfit* member (one with a problem such as a full or stalled disk), or a leader that has just failed, lets the other members stand
@@ -20,7 +20,7 @@
 //!   lags or its requests fail (the problems `behind`, `requests_failing` and `not_replicating`), because the leader may be at fault.
 //! - A member that is the only voter in its own log refuses all candidates, as long as it can lead itself. Its data may be an
 //!   [outdated](super::membership::outdated) copy from before the cluster grew, and it must then not follow the real cluster's leader.
-//! - A member at first refuses a candidate that it cannot call. It grants the vote eventually, because no other may be able to win.
+//! - A member at first refuses a candidate that it cannot call. It grants the vote eventually, in case only that candidate can win.
 //!
 //! # Invariants
 //! - Timers affect only how soon a leader is elected, not correctness. Reads are confirmed by a quorum, and a new leader extends all leases
@@ -239,7 +239,7 @@ impl Election {
     }
 
     /// Runs a round of pre-votes until the term advances or the round is abandoned. The term advances when openraft starts the election, or
-    /// learns of a later term from a voter.
+    /// learns of a later term from a voter. `vote` and `last` are this member's vote and last log id before the round.
     async fn pre_vote(&self, vote: Vote, last: Option<LogId>, is_due: impl Fn() -> bool) -> Result<()> {
         let round = self.ctx.network.begin_pre_vote(last);
         let _round = round.abandon.clone().drop_guard();
@@ -270,9 +270,9 @@ impl Election {
                     // Repeated requests must name the current end of the log.
                     *lock(&round.last) = last;
 
-                    // If the link works in one direction only, this member hears the leader but cannot call it, and an election is due
-                    // nevertheless. The leader's appends then make openraft drop every round. So count the grants here, and start the real
-                    // election.
+                    // If the link works in one direction only, this member hears the leader but cannot call it. The leader then counts as
+                    // lost, so an election is due, but the leader's appends make openraft drop every round. So count the granted pre-votes
+                    // here, and start the real election.
                     let is_one_way = self.ctx.leadership.heard() > Some(began) && is_due();
                     if is_dropped && is_one_way && self.has_quorum(&round) && !round.abandon.is_cancelled() {
                         return self.ctx.raft.trigger().elect(false).await.map_err(Error::failed);
@@ -297,7 +297,7 @@ impl Election {
         self.ctx.raft.handle_transfer_leader(TransferLeaderRequest::new(vote, NO_MEMBER, None)).await.map(drop).map_err(Error::failed)
     }
 
-    /// Lets the others go first, after this member has failed as their leader. Its log is the longest, so it would often win again.
+    /// Delays this member's next candidacy after it has failed as the leader. Its log is the longest, so it would often win again.
     pub(super) fn stand_last(&self) {
         let head_start = HEAD_START_TIMEOUTS * self.ctx.options.election_timeout + self.fitness.slowest_election_timeout();
         lock(&self.state).yields_until = Some(Instant::now() + head_start);

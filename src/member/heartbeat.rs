@@ -33,8 +33,8 @@ pub(super) async fn run(ctx: Arc<MemberContext>) {
     }
 }
 
-/// Sends heartbeats, and counts those that are late. Each round is started by asking openraft to confirm a read, because openraft writes no
-/// log message for that. The result of the confirmation is not needed.
+/// Sends heartbeats, and counts those that are late. Each round asks openraft to confirm a read, which sends heartbeats as a side effect;
+/// the result is not needed. The direct way, `trigger().heartbeat()`, would emit an INFO message for every round.
 async fn send_to_voters(ctx: &MemberContext) {
     let every = ctx.options.heartbeat;
     loop {

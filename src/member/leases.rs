@@ -1,4 +1,5 @@
-//! Lease renewal, TTL queries and expiry, all of which happen at the leader.
+//! Lease renewal, TTL queries and expiry, all of which happen at the leader. The member that receives a grant also uses this module, to
+//! limit the number of leases and to pick an id.
 //!
 //! Every member stores all leases, but only the leader's [`Lessor`](crate::state::lease::Lessor) tracks time. Renewals are not written to
 //! the log. Followers batch their clients' renewals and forward them to the leader, as they do with commands.
@@ -74,6 +75,7 @@ pub(crate) struct LeaseKeeper {
     confirmed: watch::Sender<Option<InstantOf<TypeConfig>>>,
     /// The next lease id to try. It starts at a random number on each startup.
     next_id: OnceLock<AtomicU64>,
+    /// Limits the warnings about grants that are refused at [`LEASES_MAX`].
     refusals: LogLimiter,
 }
 
@@ -109,7 +111,7 @@ impl LeaseKeeper {
             if leads && !self.ctx.leadership.is_sole_voter() { now.last_quorum_acked.map(|sent| sent.into_inner()) } else { None };
 
         // A long gap between two acknowledgements is an outage, during which clients could not renew their leases.
-        let gap = confirmed.zip(*self.confirmed.borrow()).map_or(Duration::ZERO, |(now, before)| now - before);
+        let gap = confirmed.zip(*self.confirmed.borrow()).map_or(Duration::ZERO, |(latest, before)| latest - before);
         if term != previous_term {
             self.restart_clocks(term);
         } else if gap > self.ctx.options.election_timeout {
@@ -137,7 +139,8 @@ impl LeaseKeeper {
     }
 
     /// Whether a quorum has confirmed this member as the leader at most half an election timeout before `asked`, when the request arrived.
-    /// So old a confirmation suffices, because a later leader extends every lease by a full election timeout.
+    /// A confirmation of that age suffices, because a later leader extends every lease by a full election timeout. A leader that has begun
+    /// to transfer its leadership never counts as confirmed.
     fn is_confirmed(&self, asked: Instant) -> bool {
         let is_recent = |confirmed: InstantOf<TypeConfig>| asked.elapsed() + self.ctx.options.election_timeout / 2 > confirmed.elapsed();
         self.ctx.leadership.is_sole_voter()

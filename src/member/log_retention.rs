@@ -24,7 +24,8 @@ use super::leadership::matched;
 use crate::member::background::BackgroundWriter;
 use crate::runtime::environment::{self, Fault, scaled};
 
-/// How often the log is examined while entries are retained for a snapshot, while it is damaged, or while the disk is full.
+/// How often the log is examined while entries are retained for a snapshot, the log is damaged, the disk is full, or the state does not
+/// apply Raft's entries.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The log that is retained whatever the size of the state: two segments.
@@ -101,8 +102,8 @@ async fn purge(ctx: &MemberContext, durable: u64, retained_bytes: u64) {
     }
     let durable = durable.min(registered());
 
-    // Purge what no member and no backup needs. The entries up to `forced` exceed the size limit, so they go even if they are needed.
-    // `has_fault` is true only in a simulation that injects this bug on purpose.
+    // Purge the entries that no member and no backup needs. The entries up to `forced` exceed the size limit, so they go even if they are
+    // needed. `has_fault` is true only in a simulation that injects this bug on purpose.
     let first_within_limit = if environment::has_fault(Fault::UnboundedLog) { 0 } else { ctx.wal.first_within(retained_bytes) };
     let forced = first_within_limit.saturating_sub(1).min(durable);
     let upto = unneeded(ctx, durable).min(ctx.machine.transfers.unneeded_by_backup()).max(forced);

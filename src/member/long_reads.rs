@@ -6,10 +6,14 @@
 //! line for one of a few permits, called *turns*. Work that cannot be resumed keeps its turn until it is done: a sort, a read-only Txn, and
 //! the encoding of previous values for a watch.
 //!
+//! For example, five long lists (a to e) and one page (p) arrive together, and there are three turns:
+//!
 //! ```text
-//! lists a, b, c, d and e; page p      a b c d e p | a b c | d e a | b c d | ...
-//! the client of b gives up            b stops within its step, or at the beginning of the next
+//! first steps      further steps, three at a time
+//! a b c d e p      a b c | d e a | b c d | ...
 //! ```
+//!
+//! If a client gives up, its read stops within the current step, or at the beginning of the next.
 //!
 //! # Invariants
 //! - There are fewer turns than threads in the pool. Other users of the pool, such as snapshots and lagging watches, therefore wait only
@@ -70,7 +74,7 @@ impl LongReads {
         // Run the remaining steps in a spawned task. If they ran in this future and its caller stopped polling it, the future could be
         // granted a turn and never release it.
         let runtime = self.runtime.clone();
-        let turns = async move {
+        let remaining_steps = async move {
             loop {
                 let turn = self.turns.clone().acquire_owned().await.map_err(|_| Error::Stopped)?;
                 allowance.begin_turn();
@@ -80,16 +84,17 @@ impl LongReads {
                 };
             }
         };
-        TaskHandle::of_future(turns, |turns| runtime.spawn(environment::owned(turns))).await.map_err(ended_early)?
+        TaskHandle::of_future(remaining_steps, |steps| runtime.spawn(environment::owned(steps))).await.map_err(ended_early)?
     }
 
+    /// Runs one step on the blocking pool. Returns the result of the read, or the read itself if it needs another step.
     async fn step<T: Send + 'static>(
         &self,
         mut read: Read<T>,
         allowance: Allowance,
         turn: Option<OwnedSemaphorePermit>,
     ) -> Result<ControlFlow<T, Read<T>>> {
-        let step = move || {
+        let work = move || {
             let _turn = turn;
             // `charge(0)` only checks whether the read was cancelled while this step was queued.
             match allowance.charge(0).and_then(|()| read(&allowance)) {
@@ -97,7 +102,7 @@ impl LongReads {
                 outcome => outcome.map(ControlFlow::Break),
             }
         };
-        environment::spawn_blocking(&self.runtime, step).await.map_err(ended_early)?
+        environment::spawn_blocking(&self.runtime, work).await.map_err(ended_early)?
     }
 }
 

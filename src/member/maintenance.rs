@@ -1,4 +1,5 @@
-//! Bounds storage use: the space quota, and compaction of old revisions. The [bound on memory](super::memory) acts like the quota.
+//! Bounds storage use: the space quota, and compaction of old revisions. The [bound on memory](super::memory) acts like the quota. A
+//! further task here makes the background writer check for work after entries are applied.
 //!
 //! The member that has exceeded its quota is the *owner* of the alarm. The *fill* is the usage as a fraction of the quota.
 //!
@@ -44,8 +45,8 @@ use crate::state::mvcc::response_size::costlier_branch;
 /// How often space usage and openraft are polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// A quota alarm is disarmed only when usage is at most this [fill](Maintenance::fill). That does not
-/// [suffice](Maintenance::should_disarm): a large request may have raised the alarm while usage was already below it.
+/// A quota alarm is disarmed only when usage is at most this [fill](Maintenance::fill). A large request may have raised the alarm at a
+/// lower fill, so [`should_disarm`](Maintenance::should_disarm) has further conditions.
 const DISARM_FILL: f64 = 0.9;
 
 /// The minimum age at which an alarm is disarmed automatically. The delay lets the refused client list the alarm and disarm it.
@@ -83,7 +84,7 @@ impl Maintenance {
     // ---- The space quota
 
     /// Rejects a request that needs space if no space is available. If the request seems to exceed the quota, returns a future that has
-    /// to succeed before the request may go on.
+    /// to succeed before the request may go on. That future catches up with the leader, checks again, and raises the alarm if necessary.
     pub fn check_space(&self, cost: u64) -> Result<Option<BoxFuture<'_, Result<()>>>> {
         Ok(self.exceeded(cost)?.map(|_| self.confirm_quota(cost).boxed()))
     }
@@ -110,6 +111,7 @@ impl Maintenance {
         }
     }
 
+    /// Whether the store has applied a compaction whose records the background writer is still removing.
     fn is_compacting(&self) -> bool {
         self.ctx.store().revisions().1 > *self.background.compacted().borrow()
     }

@@ -15,8 +15,9 @@
 //! # Invariants
 //! - A new voter raises the quorum only once it runs, so a member that never starts or has wrong URLs does no harm. While it waits for its
 //!   promotion, it is *pending*. etcd's checks apply to the member list that clients see, in which a pending member is a voter.
-//! - Otherwise a new voter helps to form a quorum as early as in etcd, with two exceptions. If a removal makes room for a pending member,
-//!   its promotion takes one more commit. And while a voter is down, two pending members wait until one of them has the log.
+//! - Despite that wait, a new voter helps to form a quorum as early as in etcd, with two exceptions. If a removal lets a pending member
+//!   vote without raising the quorum, its promotion takes one more commit. And while a voter is down, two pending members wait until one of
+//!   them has the log.
 //! - A change that the leader rejected or never received was not made. The outcome is reported as unknown only if the change may have been
 //!   made.
 //! - Without a leader, a change waits only while [a quorum is up](quorum). Otherwise it is rejected immediately.
@@ -190,7 +191,7 @@ impl ClusterMembership {
         Some(VoterContact { term: now.current_term, is_changing: !is_committed || promotion::is_changing(membership), voters })
     }
 
-    /// Submits a change to the leader, and waits until this member has applied it too.
+    /// Submits a change to the leader, and waits until this member has applied it too. Returns the id of the affected member.
     async fn change(&self, change: Change) -> Result<u64> {
         self.ctx.check_running()?;
         self.ctx.leadership.check_voter()?;

@@ -1,4 +1,5 @@
-//! Runtime settings through which an embedded node, or the binary, controls its member.
+//! Runtime settings through which an embedded node, or the binary, controls its member. The same struct holds warnings for the status page,
+//! and two requests of the backup task: for a [`StoreCheck`], and for a [`LastRead`] of the log at shutdown.
 
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};

@@ -104,6 +104,7 @@ impl ProposalQueue {
     fn space_refusal(&self) -> Option<ApplyError> {
         // The quorum is full if it cannot be formed without a voter whose disk is full.
         let is_quorum_full = self.fitness.is_quorum_full();
+        // If another voter could lead without this member, expect a handover. `NotLeader` makes the caller retry at the next leader.
         if (is_quorum_full || self.fitness.is_disk_full()) && self.has_transferee() {
             return Some(ApplyError::NotLeader);
         }

@@ -47,7 +47,8 @@ const RESPONSE_BYTES: usize = MESSAGE_BYTES_MAX / 2;
 pub(super) enum Pending<'a> {
     /// The command is queued, and its outcome is awaited until the deadline.
     Queued(oneshot::Receiver<Outcome>, Instant),
-    /// The queue is full, or another member leads. Boxed to keep the common case small.
+    /// The command needs more than a wait for the queue's outcome, for example because the queue is full or there are other voters. Boxed
+    /// to keep the future of a sole voter small.
     Slow(BoxFuture<'a, Result<Reply>>),
 }
 
@@ -155,7 +156,7 @@ impl Proposer {
         }
     }
 
-    /// Waits for the outcome of a command, and converts it for the client.
+    /// Waits for the outcome of a command. Counts an unknown outcome as a failed proposal, and reports `NotLeader` as `LeaderChanged`.
     pub(super) async fn finish(&self, pending: Result<Pending<'_>>) -> Result<Reply> {
         let outcome = self.outcome(pending?).await;
         if matches!(outcome, Err(Error::Timeout | Error::Apply(ApplyError::TimeoutLeaderFail))) {
@@ -212,8 +213,8 @@ impl Proposer {
 
         // A batch must fit both the request limit and the response limit, so charge the command for whichever it uses more of. The division
         // scales the response to the batch's size limit.
-        let answer = response_bytes(&command, self.ctx.options.max_request_bytes).min(RESPONSE_BYTES);
-        let size = bytes.max(answer / (RESPONSE_BYTES / COMMANDS.batch_size));
+        let answer_bytes = response_bytes(&command, self.ctx.options.max_request_bytes).min(RESPONSE_BYTES);
+        let size = bytes.max(answer_bytes / (RESPONSE_BYTES / COMMANDS.batch_size));
         let wait = self.forwarded.push(command, size, Some(reserved))?;
         self.ctx.by(deadline, wait).await?.map_err(|_| Error::Stopped)
     }

@@ -1,4 +1,8 @@
 //! Passes the leader's messages (entries, heartbeats and leadership transfers) to openraft.
+//!
+//! Entries must first be *admitted*. They are paced to the speed at which the state is written, wait for room in the log, and may be
+//! refused if a disk is full or has stalled. The messages also reveal whether this member has [lost entries](super::lost_entries), or runs
+//! on [outdated] data.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};

@@ -9,7 +9,7 @@
 //!
 //! | refusal | stops this member if |
 //! |---|---|
-//! | removed | it has applied its removal, or is known to share a history with the peer, or the next row holds |
+//! | removed | it has applied its removal, or is known to share a history with the peer, or a condition of the next row holds |
 //! | another data directory | it holds no data, or the voters that do not refuse it are too few for a quorum |
 //! | duplicate | it has no leader. The other process is alive, because the peer has just had a response from it |
 //!
@@ -62,8 +62,8 @@ impl Refusals {
         let has_waited_for_leader = ctx.network.transport.epoch().elapsed() >= 2 * ctx.options.election_timeout;
 
         if reason == REMOVED {
-            // If this member's state records the peer's incarnation, its call has named that incarnation, and the peer has checked it
-            // before refusing. The peer thus still has the data directory that this member knows, so the two share a history.
+            // If this member knows the peer's incarnation, it has sent that incarnation with its call, and the peer has checked it before
+            // refusing. The peer thus still has the data directory that this member knows, so the two share a history.
             let members = lock(&ctx.machine.members);
             let is_certain = members.is_removed(id) || members.incarnation(by).is_some();
             drop(members);

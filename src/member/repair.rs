@@ -193,7 +193,7 @@ impl StateRepair {
         if self.ctx.machine.is_blocked() { !self.ctx.machine.is_discarded() } else { self.background.is_stuck() }
     }
 
-    /// The sources whose state would justify removing this member's state first. Empty unless the state is stuck.
+    /// The sources for which this member should delete its own state before it fetches theirs. Empty unless the state is stuck.
     async fn sources_to_discard_for(&self) -> Vec<RepairSource> {
         let mut suitable = Vec::new();
         if self.is_stuck() {
@@ -367,6 +367,7 @@ impl StateRepair {
     /// Applies the entries that were committed during a pause, and ends the pause. Returns early if the state needs another repair.
     async fn replay(&self) -> Result<()> {
         let machine = &self.ctx.machine;
+        // `resume` ends the pause and returns true once the state has caught up with Raft.
         while machine.is_paused() && !machine.is_halted() && !machine.resume() {
             self.background.poll();
             let store = self.ctx.store();
@@ -393,6 +394,7 @@ impl StateRepair {
                         machine.apply_passed(entry).await?;
                     }
                 }
+                // If the log is damaged, stay paused until `run` has fetched a state that includes all of these entries.
                 Err(error) => return machine.pause_through(end - 1, error),
             }
         }

@@ -6,6 +6,8 @@
 //! txn    handled like a range if it is read-only, otherwise like a put
 //! ```
 //!
+//! The entry points for lease grants and revocations, alarms, hashes, backups and watch streams are here too.
+//!
 //! # The memory of a read
 //! Memory is charged to the `Account` of the client's connection. A large read asks for it through a [`Ticket`], which tracks what that
 //! read has been granted. `cover` asks for memory that the read needs. If that is denied, the ticket is *short*: the read drops all that it
@@ -113,7 +115,8 @@ impl RangeAnswer {
     }
 }
 
-/// A Range after the step that the calling thread takes. `Ok` is its answer. `Err` is no failure, but the scan that remains to be done.
+/// The outcome of a Range's first step, which runs on the calling thread. `Ok` is the answer. `Err` is not a failure: it holds the
+/// unfinished scan, and its pin.
 type StartedRange = Result<RangeAnswer, Box<(RangeScan, Pin)>>;
 
 /// Extracts the response of the given kind from a reply, and sets this member's header.
@@ -217,7 +220,7 @@ impl Member {
                     self.long_reads.run(move |allowance| Ok((long.run(allowance, &mut ticket)?, std::mem::take(&mut ticket)))).await?
                 }
             };
-            // Respond if the evaluation got all its memory, and the response is granted its own. Otherwise wait, and evaluate again.
+            // Respond if the ticket has covered the memory of both the evaluation and the response. Otherwise wait, and evaluate again.
             if !ticket.is_short() && ticket.cover(evaluated.0.as_ref().map_or(0, Message::encoded_len)) {
                 return self.finish_read_only_txn(caller, request, evaluated);
             }

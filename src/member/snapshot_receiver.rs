@@ -11,6 +11,8 @@
 //! InstallSnapshot {id 7, size 1048576, vote}   ->  pending … then the vote, as in any response to a leader
 //! ```
 //!
+//! A background task removes the files of abandoned transfers, and of replaced stores once their last reader is gone.
+//!
 //! # Invariants
 //! - There is at most one snapshot file. A new attempt, or a leader of a later term, replaces it. No snapshot starts while another is being
 //!   installed.

@@ -51,8 +51,8 @@ impl Fitness {
             .chain([(id, own.clone())])
             .flat_map(|(voter, report)| report.failed_leaders.into_iter().map(move |failed| (voter, failed)));
 
-        // A leader that lags because of one expensive entry need not hand over, since every member has to apply that entry. This excuse
-        // holds only if the time to apply the entry is in this range. A quicker entry causes no lag, and a slower one suggests that this
+        // A leader that lags because of one expensive entry need not hand over, since every member has to apply that entry. An entry counts
+        // as expensive only if the time to apply it is in this range. A quicker entry causes no lag, and a slower one suggests that this
         // member's disk hangs.
         let long_entry_durations = self.ctx.options.election_timeout..2 * self.ctx.request_timeout();
         LeaderView {

@@ -34,14 +34,17 @@ pub(super) struct WaitLimits {
 pub(super) struct FailureDetector {
     /// Whether a poll has seen a request waiting since the last answer. That first poll adds no time, because the request may be new.
     has_waited: bool,
-    /// The waits since the last answer, which are measured against the [`WaitLimits`] of the same names.
+    /// The time spent waiting since the last answer, or since a large transfer last made progress.
     stalled: Duration,
+    /// The time spent waiting since the last answer, even during a large transfer.
     total: Duration,
     /// How much longer the requests count as failing. A few answers between two stalls do not end the failure.
     failing_for: Duration,
 }
 
 impl FailureDetector {
+    /// Records a poll. `is_transferring` says that a large append or a snapshot is making progress, which would explain a wait. `period` is
+    /// the time since the previous poll.
     pub fn poll(&mut self, activity: CallActivity, is_transferring: bool, period: Duration, limits: WaitLimits) {
         self.failing_for = self.failing_for.saturating_sub(period);
         if activity.has_answer {

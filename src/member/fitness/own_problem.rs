@@ -7,6 +7,8 @@
 //!
 //! For example, with an election timeout of 1 s, one sync of the log takes 5 s. After 1 s the member should not lead, and after 3 s it
 //! cannot serve. Once the sync returns, it serves again. It avoids the leadership for longer, because the disk may stall again.
+//!
+//! [`backlog`](Fitness::backlog) is a separate check: whether a disk is so far behind that this member must refuse the leader's entries.
 
 use std::sync::atomic::Ordering;
 
@@ -51,17 +53,17 @@ impl Fitness {
         let is_log_stalled = log.current() >= limit;
         let is_state_stalled = state_steps.current() >= limit;
 
-        // `leading` is the most serious reason not to lead. The rows that test it therefore apply only if no more serious reason hides
-        // theirs.
-        let leading = self.problem();
+        // `problem` returns only the most serious reason not to lead. So the rows that test `leading_problem` miss a problem while this
+        // member also has a more serious one.
+        let leading_problem = self.problem();
         let own = first_that_holds([
-            (leading == Problem::Rebuilding, Problem::Rebuilding),
+            (leading_problem == Problem::Rebuilding, Problem::Rebuilding),
             (self.is_damaged() && !is_log_stalled && !is_state_stalled, Problem::Damaged),
-            (leading == Problem::LostEntries, Problem::LostEntries),
-            (leading == Problem::DiskFull, Problem::DiskFull),
+            (leading_problem == Problem::LostEntries, Problem::LostEntries),
+            (leading_problem == Problem::DiskFull, Problem::DiskFull),
             (is_log_stalled, Problem::LogStalled),
             (is_state_stalled, Problem::StateStalled),
-            (leading == Problem::ApplyBacklog, Problem::ApplyBacklog),
+            (leading_problem == Problem::ApplyBacklog, Problem::ApplyBacklog),
             (self.problem_of(self.ctx.id()) == Some(Problem::NotReplicating), Problem::NotReplicating),
         ]);
         own.or_else(|| outcome_problem(&self.service.condition()))

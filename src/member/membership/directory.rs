@@ -1,4 +1,7 @@
-//! The member list as applied from the log, and the publication of this member's name and client URLs.
+//! The member list as applied from the log, the `Members` call between peers, and the publication of this member's name and client URLs.
+//!
+//! The `Members` call doubles as a general query. Its response also has the responder's applied index, clock, health, backup settings and
+//! supported features. Its request can announce the first user, or the responder's removal.
 //!
 //! [`members`](ClusterMembership::members) returns the list with the index of its log entry. In the embedded mode, the message that
 //! promotes a client node to a server carries that index, so that the node can tell a newer promotion from an older one.
@@ -73,6 +76,7 @@ impl ClusterMembership {
             self.finish_calls().await?;
         }
 
+        // `newest` asks for a linearizable read of the list. The response says whether that has succeeded.
         let newest = request.newest && matches!(self.ctx.within(LEADER_WAIT, self.reads.barrier()).await, Ok(Ok(())));
         let members = self.members().1;
         let applied = Some(self.ctx.machine.applied_log_id().map_or(0, |id| id.index));
