@@ -69,7 +69,8 @@ impl SnapshotServer {
 
         let Ok(mut slot) = self.served.try_lock() else { return refused("it is busy producing a snapshot chunk") };
 
-        // The first request of a new fetch replaces the served snapshot, unless that is still in use.
+        // The first request of a new fetch replaces the served snapshot, unless another member is still fetching it. A snapshot is *given
+        // up* if producing one of its chunks has failed or was cancelled.
         if request.offset == 0 && slot.as_ref().is_none_or(|served| served.id != request.id) {
             let is_running = |served: &ServedSnapshot| !served.snapshot.end && !served.snapshot.is_given_up();
             if slot.as_ref().is_some_and(|served| is_running(served) && served.last_request.elapsed() < IDLE_TIMEOUT) {
@@ -92,7 +93,8 @@ impl SnapshotServer {
         // The time since the previous request determines the size of the next chunk.
         let round_trip = std::mem::replace(last_request, Instant::now()).elapsed();
 
-        // Produce the next chunk, unless the request asks again for the latest one (`piece`), which was lost in transit.
+        // Produce the next chunk, unless the request asks again for the latest one (`piece`), which was lost in transit. `piece` is empty
+        // before the first chunk.
         if request.offset != snapshot.offset || snapshot.piece.is_empty() {
             if request.offset != snapshot.next_offset() || snapshot.end {
                 return refused("the snapshot has no chunk at this offset");

@@ -1,5 +1,8 @@
-//! *Names* the cluster's [timeline](crate::raft::timeline) before its first backup, which means committing an id for it. Until then the id
-//! is 0. A timeline that an earlier release has named lacks the voters' peer URLs; proposing its name a second time fills them in.
+//! Names and forks the cluster's [timeline](crate::raft::timeline): the unbroken sequence of revisions to which a backup belongs.
+//!
+//! To *name* the timeline is to commit an id for it, which happens before its first backup. Until then the id is 0. A timeline that an
+//! earlier release has named lacks the voters' peer URLs; proposing its name a second time fills them in. To *fork* is to begin a new
+//! timeline, whose `parent` is a point on the current one.
 //!
 //! # Invariants
 //! - A backup never fails because the id is missing: it may be needed most when the cluster cannot commit.
@@ -88,7 +91,7 @@ impl Member {
             own.forks = forks::merged(&[&own.forks, &other.forks]);
         }
 
-        // Adopt the id of a peer if one has it, and choose a new one otherwise.
+        // If a peer's timeline already has an id, propose that timeline unchanged. Otherwise give `own` a new random id.
         others.retain(|other| other.id != 0);
         let now = self.applied_point().await?;
         let named = others.pop().unwrap_or_else(|| {

@@ -27,7 +27,7 @@ use crate::error::{ApplyError, Error, Result};
 use crate::proto::stream::Problem;
 use crate::raft::voters::is_voter;
 
-/// The number of consecutive polls for which most verdicts must hold before the leader acts.
+/// The number of consecutive polls for which a verdict must hold before the leader acts. [`Confirmation::poll`] has the exceptions.
 const CONFIRMING_POLLS: u32 = 3;
 
 /// For this many polls after a pause of this process, the followers' silence proves nothing: they were sent no heartbeat to answer, and may
@@ -102,7 +102,7 @@ impl LeadershipTransfer {
                 return;
             }
 
-            // Nothing is proposed during a transfer, so one that does not complete must not last.
+            // Nothing is proposed during a transfer, so step down if the transferee has not taken over within its election timeout.
             if let Some(to) = leadership.transferring_to() {
                 if transfer_began.get_or_insert_with(Instant::now).elapsed() >= self.fitness.election_timeout_of(to) {
                     tracing::warn!(to = %self.ctx.label(to), "the leadership transfer timed out; stepping down");
@@ -112,8 +112,8 @@ impl LeadershipTransfer {
             }
 
             let view = self.fitness.leader_view(began.elapsed());
-            // If the state disk has begun to stall and a handover will follow, let the queue buffer more, so that writes continue until
-            // then.
+            // If the state disk has begun to stall and a handover will follow, let the proposal queue buffer more unwritten changes, so
+            // that writes continue until the handover.
             let is_stalling = view.state_wait >= timeout / 2;
             self.queue.set_handover_expected(is_stalling && view.has_transferee_for_state_stall());
 
@@ -179,6 +179,7 @@ impl LeadershipTransfer {
     /// was just elected may not have heard from it yet, and a transfer to a member that has just died would stop all writes.
     pub async fn move_leader_when_ready(&self, to: u64) -> Result<()> {
         let began = Instant::now();
+        // Whether the target's last response arrived after this call began.
         let has_responded = || {
             let waited = began.elapsed();
             self.ctx.leadership.contact(&self.ctx.raft.metrics().borrow_watched(), to).ago.is_some_and(|ago| ago <= waited)
@@ -227,12 +228,12 @@ impl LeadershipTransfer {
         if !self.ctx.leadership.is_leader() || !self.ctx.leadership.has_leader() {
             return Err(ApplyError::NotLeader.into());
         }
-        let (votes, is_ready) = {
+        let (can_vote, is_ready) = {
             let metrics = self.ctx.raft.metrics();
             let now = metrics.borrow_watched();
             (is_voter(now.membership_config.membership(), to), self.fitness.is_ready(&now, to))
         };
-        if !votes {
+        if !can_vote {
             return Err(ApplyError::BadLeaderTransferee.into());
         }
         if to == self.ctx.id() {

@@ -90,6 +90,7 @@ impl Users {
         let token = token.strip_prefix("Bearer ").unwrap_or(token);
         match &*self.ctx.options.users.tokens {
             TokenProvider::Jwt(jwt) => {
+                // `skipped` is the time by which a test has advanced the clock.
                 let now = SystemTime::now() + self.ctx.machine.skipped();
                 let claims =
                     if can_wait { jwt.verify(token, now) } else { jwt.remembered(token, now).map_err(|_| Unidentified::NotVerified)? };
@@ -131,7 +132,8 @@ impl Users {
         } else if matches!(self.ctx.applied_upto(index, self.ctx.deadline()).await, Err(Error::Stopped)) {
             return Err(Error::Stopped);
         }
-        // A login is applied before its token is issued, so a token that is still unknown is forged or predates a restore.
+        // A login is applied before its token is issued, so a token that is still unknown is forged or predates a restore. As in etcd, an
+        // invalid caller gets an error only if its request needs credentials.
         Ok(self.identify(token, certificate, true).unwrap_or_else(|_| Caller::invalid()))
     }
 
@@ -174,8 +176,8 @@ impl Users {
 
         loop {
             let revision = self.check_password(&name, &password).await?;
-            // Retry if the users changed meanwhile, because the password may differ now, and a signed token would be stale. Rechecking hits
-            // the cache.
+            // Retry if the users changed during the check: the password may differ now, and a signed token would carry a stale auth
+            // revision.
             if read(&self.ctx.machine.auth).revision() != revision {
                 continue;
             }
@@ -224,8 +226,8 @@ impl Users {
     /// Returns the error of `check`.
     pub async fn check(&self, check: impl Fn(&AuthStore) -> Result<(), ApplyError>) -> Result<()> {
         // Keep this call out of the `if` condition, so that its locks are released before the barrier.
-        let known = check(&read(&self.ctx.machine.auth));
-        if known.is_err() {
+        let local_result = check(&read(&self.ctx.machine.auth));
+        if local_result.is_err() {
             self.reads.barrier().await?;
             check(&read(&self.ctx.machine.auth))?;
         }
@@ -243,7 +245,8 @@ impl Users {
             let message = "etcdserver: authentication cannot be enabled in the embedded mode, whose nodes have no users".into();
             return Err(Error::Refused { code: Code::FailedPrecondition as i32, message });
         }
-        // A cluster that has stopped its writes, because it has diverged from a rival, accepts no changes to users either.
+        // A cluster that has stopped its writes, because its history has diverged from that of another cluster, accepts no changes to users
+        // either.
         self.ctx.controls.check_not_diverged()?;
         self.check_members().await?;
 

@@ -41,7 +41,8 @@ impl Member {
         } else {
             let request = request.clone();
             let measure = move |allowance: &Allowance| {
-                // The measurement cannot resume after an interruption, so once it has its turn, it runs to the end.
+                // `long_reads` interrupts a read that has used up its allowance, and calls it again in a *turn* on the pool. The
+                // measurement cannot resume, so lift the allowance in that turn, and run to the end.
                 allowance.lift_in_turn();
                 result_bytes(&request, &store, allowance)
             };

@@ -12,6 +12,8 @@
 //!
 //! Callers build on these channels. The client adds a login and a cluster id to its calls. Members add their ids, and wrap the channel in a
 //! [`peer`] channel that reconnects.
+//!
+//! [`ChannelConnector::connect_http1`] opens a bare connection with the same TCP and TLS settings, for callers that speak HTTP/1.1.
 
 use std::error::Error;
 use std::io;

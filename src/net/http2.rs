@@ -31,7 +31,8 @@ pub(crate) fn stream_id(&[.., a, b, c, d]: &[u8; FRAME_HEAD]) -> u32 {
     u32::from_be_bytes([a & 0x7f, b, c, d])
 }
 
-/// Follows the frames of one direction, however its bytes are divided. The default is for a server's bytes.
+/// Finds the frames in one direction of a connection, whose bytes may arrive in pieces of any size. Use `default` for the bytes that a
+/// server sends, and [`of_client`](Self::of_client) for those of a client.
 #[derive(Default)]
 pub(crate) struct FrameScanner {
     /// The next frame's header, of which `seen` bytes have arrived.

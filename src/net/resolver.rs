@@ -1,8 +1,8 @@
 //! Name lookups for peers and object stores, done in the background. Concurrent connections to a name share one lookup.
 //!
 //! A connection immediately uses the addresses from the last successful lookup, and starts a new lookup for the next connection. A name
-//! server that is slow or down therefore delays only the first connection, and any that finds its addresses older than the resolver's
-//! maximum age.
+//! server that is slow or down therefore delays a connection only if the name has no cached addresses, or if they are older than the
+//! resolver's maximum age.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -74,10 +74,11 @@ impl Resolver {
         lookup.await.or_else(|why| old.map(|(addresses, _)| addresses).ok_or(why)).map_err(io::Error::other)
     }
 
+    /// Spawns a lookup, and returns the name's new cache entry. `found` is the previous result, which stays until a lookup succeeds.
     fn start_lookup(&self, name: &str, found: Option<(Vec<IpAddr>, Instant)>) -> Host {
         let hosts = Arc::downgrade(&self.hosts);
         let name = name.to_owned();
-        let lookup = async move {
+        let resolving = async move {
             let found = lookup(&name).await.map_err(|err| format!("failed to resolve {name}: {err}"));
             if let Some(hosts) = hosts.upgrade()
                 && let Some(host) = lock(&hosts).get_mut(&name)
@@ -89,7 +90,7 @@ impl Resolver {
             }
             found
         };
-        let newest = lookup.boxed().shared();
+        let newest = resolving.boxed().shared();
         (self.spawn)(newest.clone().map(drop).boxed());
         Host { found, newest, ended: None }
     }

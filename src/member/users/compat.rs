@@ -32,6 +32,7 @@ impl Users {
         }
 
         let membership = self.ctx.raft.metrics().borrow_watched().membership_config.membership().clone();
+        // The members to ask: those that have published their attributes, and so have started, but have not declared their support.
         let unsure: Vec<u64> = {
             let known = lock(&self.ctx.machine.members);
             let others = membership.nodes().map(|(&id, _)| id).filter(|id| *id != self.ctx.id());
@@ -45,6 +46,7 @@ impl Users {
 
     async fn check_member(&self, id: u64, member: &Member) -> Result<()> {
         let client = self.ctx.network.client(id, member);
+        // `users_follow` makes the member mark its data directory before it responds.
         let request = MembersRequest { users_follow: true, ..MembersRequest::default() };
         let answer = client.call(request, MEMBER_TIMEOUT).await;
 

@@ -1,4 +1,4 @@
-//! Detects the dead server of a channel.
+//! Detects that a channel's server has died, and fails the connection.
 //!
 //! hyper sends the keepalive pings, but its own timeout would fire whenever a pong is late. On a slow link the pong waits behind a large
 //! response, or the ping behind a large request. [`LivenessCheck`] therefore takes any progress as a sign of life:
@@ -54,7 +54,7 @@ impl<S> LivenessCheck<S> {
         }
     }
 
-    /// The result of an operation that has to wait: an error once the server is dead.
+    /// Called when a read, write or flush has to wait. Returns `Pending`, or an error once the server has owed a sign of life for too long.
     fn poll_dead<T>(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<T>> {
         let is_owed = self.awaits_pong || self.is_write_blocked || self.is_flush_blocked;
         let Some((interval, timeout)) = self.keep_alive.filter(|_| is_owed) else { return Poll::Pending };

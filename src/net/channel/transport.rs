@@ -1,5 +1,6 @@
 //! The transport for calls to a peer port. It is normally a gRPC channel. With the feature `simulation`, it can be a simulated connection,
-//! which receives each call as the bytes and headers that would have gone over the network.
+//! which receives each call as the bytes and headers that would have gone over the network. The hooks for simulated name lookups and peer
+//! streams are here too.
 
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;

@@ -1,4 +1,4 @@
-//! The link to one member: its streams, which the [`dial`] task keeps open.
+//! The link to one member: its addresses, its reachability, the routing of calls, and the streams that the [`dial`] task keeps open.
 //!
 //! Calls are divided among three *lanes*: control, log and bulk. A lane has at most two streams, one dialed by each side, and calls use the
 //! newer stream. If the member accepts connections but not streams, the link falls back to [unary] calls, [pings](ping) with those, and
@@ -74,7 +74,8 @@ struct State {
     failed: Option<Instant>,
     /// When the remote member last dialed this member. It is about to dial the other lanes too, so the dialing task holds off briefly.
     accepted: Option<Instant>,
-    /// When the remote member last made a unary call to this member, or when the link fell back to unary calls, whichever is later.
+    /// When the remote member last made a unary call to this member, or when the link fell back to unary calls, whichever is later. A long
+    /// time without a call shows that the member cannot dial this one.
     called: Option<Instant>,
     /// Whether the control lane has closed since the last dial. If the next dial fails, the member is lost.
     is_suspect: bool,
@@ -193,8 +194,8 @@ impl Link {
 
     // ---- The member's state
 
-    /// Whether the member is reachable. That is so if it has a control stream, which pings would close if it were dead. Without streams, it
-    /// is so if the last test call succeeded.
+    /// Whether the member is reachable: the link has a control stream, or has fallen back to unary calls. A dead member ends both states,
+    /// because a silent control stream is closed, and a failed dial ends the fallback.
     pub fn is_connected(&self) -> bool {
         lock(&self.state).is_connected()
     }
@@ -212,6 +213,7 @@ impl Link {
         let Some(round_trip) = state.round_trip() else {
             return state.pings.shortest() >= limit;
         };
+        // A transfer explains the delay if it has made progress within the last two round trips.
         let is_recent = |transferred: Instant| transferred.elapsed() < 2 * round_trip;
         round_trip >= limit && !state.streams.iter().filter_map(|stream| stream.transferred()).any(is_recent)
     }
@@ -455,9 +457,10 @@ impl Link {
         lanes.into_iter().flat_map(of_lane).filter(|stream| stream.is_quiet() && !stream.is_new()).for_each(|stream| self.replace(&stream));
     }
 
-    /// Handles a one-way firewall, which blocks the streams that one side has dialed. If all streams in the direction `is_outbound` are
-    /// silent while a stream in the other direction works, replaces the silent ones. `overdue` is the time by which a ping is late. Nothing
-    /// is replaced until it exceeds two round trips, because a retransmission may take that long.
+    /// Handles a one-way firewall, which blocks the streams that one side has dialed. `is_outbound` selects the suspect streams: those that
+    /// this member has dialed, or those that it has accepted. If they are all quiet while one of the remaining streams works, replaces
+    /// them. `overdue` is the time by which a ping is late. Nothing is replaced until `overdue` exceeds two round trips, because a
+    /// retransmission may take that long.
     fn replace_origin_if_blocked(&self, is_outbound: bool, overdue: Duration) {
         let streams = lock(&self.state).streams.clone();
         let (suspects, others): (Vec<_>, Vec<_>) = streams.iter().partition(|stream| stream.is_outbound == is_outbound);

@@ -5,8 +5,8 @@
 //! those ids as headers.
 //!
 //! Unlike a stream, a unary channel carries calls only from the side that dialed it. A member that cannot dial the leader therefore serves
-//! no writes or linearizable reads. The leader notices that after 4 s, and 2 s later hands over to a member that more voters can dial, if
-//! there is one.
+//! no writes or linearizable reads. With the default election timeout, the leader notices that after 4 s, and 2 s later hands over to a
+//! member that more voters can dial, if there is one.
 
 use std::time::Duration;
 

@@ -324,8 +324,8 @@ impl AsyncWrite for CountingSocket {
 
     fn poll_write_vectored(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bufs: &[IoSlice<'_>]) -> Poll<io::Result<usize>> {
         self.check_not_revoked()?;
-        // Call `try_write` first, to find out whether the socket is full. `poll_write` cannot tell: it is also pending when the task has
-        // used up tokio's cooperative budget.
+        // Call `try_write` first, so that this returns `Pending` only if the socket is full. `poll_write` alone is also pending when the
+        // task has used up tokio's cooperative budget.
         let tried = match &self.stream {
             Either::Left(tcp) => tcp.try_write_vectored(bufs),
             Either::Right(unix) => unix.try_write_vectored(bufs),

@@ -87,8 +87,8 @@ impl TrustedCertificates {
         self.by_subject.keys().map(Vec::as_slice)
     }
 
-    /// Parses the trusted certificates that could end a chain: those with the subject of the leaf itself, or of the issuer of a presented
-    /// certificate.
+    /// Parses the trusted certificates that could end a chain: those whose subject is the issuer of a presented certificate, and those with
+    /// the leaf's own subject, because the leaf itself may be trusted.
     pub fn candidates(&self, leaf: &X509Certificate<'_>, intermediates: &[X509Certificate<'_>]) -> Vec<X509Certificate<'_>> {
         let mut subjects = BTreeSet::from([leaf.subject().as_raw(), leaf.issuer().as_raw()]);
         subjects.extend(intermediates.iter().map(|certificate| certificate.issuer().as_raw()));

@@ -15,6 +15,8 @@ use super::names::{is_domain, is_mailbox};
 /// The DER content of the policy `anyPolicy`, 2.5.29.32.0.
 const ANY_POLICY: &[u8] = &[0x55, 0x1d, 0x20, 0];
 
+/// Checks the alternative names of each certificate against the name constraints of all CAs above it.
+///
 /// # Errors
 /// The name that is not allowed, or the extension that cannot be enforced.
 pub(super) fn check_names(chain: &[&X509Certificate<'_>]) -> Result<(), String> {
@@ -109,6 +111,7 @@ fn is_in_domain(name: &str, domain: &str) -> bool {
 /// # Errors
 /// If a policy is required but the chain has no valid policy.
 pub(super) fn check_policies(chain: &[&X509Certificate<'_>]) -> Result<(), String> {
+    // The loop goes from the CA down to the leaf. `expected` holds the policies that the certificates so far allow the next one to have.
     let mut expected: BTreeSet<&[u8]> = [ANY_POLICY].into();
     // Three countdowns, in certificates: until a policy is required, until `anyPolicy` no longer counts, and until mappings are forbidden.
     let mut until_required = u32::MAX;
@@ -120,7 +123,8 @@ pub(super) fn check_policies(chain: &[&X509Certificate<'_>]) -> Result<(), Strin
         // leaf.
         let is_self_issued = at > 0 && certificate.issuer().as_raw() == certificate.subject().as_raw();
 
-        // Keep those of this certificate's policies that the certificates above it allow. Its `anyPolicy` keeps all that they allow.
+        // Narrow `expected` to the policies that this certificate lists. If it lists `anyPolicy`, and that still counts, all expected
+        // policies stay.
         let own: BTreeSet<&[u8]> = match extension(certificate, oids::OID_X509_EXT_CERTIFICATE_POLICIES) {
             Some(ParsedExtension::CertificatePolicies(policies)) => policies.iter().map(|policy| policy.policy_id.as_bytes()).collect(),
             _ => BTreeSet::new(),

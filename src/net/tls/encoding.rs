@@ -1,7 +1,8 @@
 //! The encoding of a certificate, checked as strictly as Go checks it.
 //!
 //! `x509-parser` is built to display certificates: it skips the parts that it cannot read, and ignores many tags. A verifier must not be so
-//! lenient, so [`is_well_formed`] first compares the DER with a grammar. A certificate that passes is read in full.
+//! lenient, so [`is_well_formed`] first compares the DER with a grammar. A certificate that passes is read in full. [`name_constraints`]
+//! uses the same DER parser to extract a CA's permitted and excluded names.
 //!
 //! Unlike Go, the grammar refuses trailing data in the extensions that restrict a certificate. It accepts a negative serial number, as
 //! etcd 3.5 does.
@@ -202,7 +203,7 @@ fn is_integer(bytes: &[u8]) -> bool {
     !matches!(bytes, [] | [0, 0..=0x7f, ..] | [0xff, 0x80..=0xff, ..])
 }
 
-/// Whether an integer is neither negative, nor larger than 32 bits.
+/// Whether an integer is not negative, and fits into 31 bits.
 fn is_count(bytes: &[u8]) -> bool {
     is_integer(bytes) && matches!(bytes, [..0x80, rest @ ..] if rest.len() < 4)
 }

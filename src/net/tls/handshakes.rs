@@ -6,7 +6,7 @@
 //!
 //! ```text
 //! the client's hello -> a turn -> our answer -> the client's certificate -> its verification
-//!      counted          free        free               counted                    free
+//!      counted             not counted                 counted                not counted
 //! ```
 
 use std::pin::pin;
@@ -22,8 +22,8 @@ use crate::util::stopwatch::{LAP_MAX, Stopwatch};
 /// How long a handshake may wait for its client in total. Beyond it the connection is closed.
 pub(super) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// While more than [`WAITING_MAX`] handshakes wait for their clients, or more than the number of further connections that the port would
-/// admit, the timeout is [`CROWDED_TIMEOUT`]. Callers that never finish then give up their connections sooner, so that they do not lock
+/// The port is *crowded* while the handshakes that wait for their clients outnumber either [`WAITING_MAX`] or the port's [`FreePlaces`].
+/// The timeout is then [`CROWDED_TIMEOUT`]. Callers that never finish thus give up their connections sooner, so that they do not lock
 /// others out.
 pub(super) const WAITING_MAX: usize = 512;
 const CROWDED_TIMEOUT: Duration = Duration::from_secs(3);

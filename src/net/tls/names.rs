@@ -30,8 +30,8 @@ pub(super) fn is_uri(uri: &str) -> bool {
     let authority = rest.strip_prefix("//").and_then(|rest| rest.split('/').next());
     // As in Go, escapes are checked neither in the query nor in an opaque part, such as that of a URN.
     let is_opaque = scheme.is_some() && !rest.starts_with('/');
-    let unescaped = [if is_opaque { "" } else { rest }, uri.split_once('#').map_or("", |(_, fragment)| fragment)];
-    let mut escapes = unescaped.into_iter().flat_map(|part| part.split('%').skip(1));
+    let checked_parts = [if is_opaque { "" } else { rest }, uri.split_once('#').map_or("", |(_, fragment)| fragment)];
+    let mut escapes = checked_parts.into_iter().flat_map(|part| part.split('%').skip(1));
     let has_valid_escapes = escapes.all(|rest| rest.get(..2).is_some_and(|hex| hex.bytes().all(|it| it.is_ascii_hexdigit())));
     has_valid_escapes && !uri.contains(|c: char| c.is_ascii_control()) && scheme.is_none_or(is_scheme) && authority.is_none_or(is_authority)
 }

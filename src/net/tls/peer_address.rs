@@ -109,7 +109,8 @@ impl PeerAddresses {
         Ok(found?.contains(&ip))
     }
 
-    /// The first of `names` that matches the address. An error means that no name matched and at least one lookup failed.
+    /// One of `names` that matches the address: whichever the lookups confirm first. An error means that no name matched and at least one
+    /// lookup failed.
     async fn find_match(&self, names: &[String], ip: IpAddr, resolver: &Resolver) -> io::Result<Option<String>> {
         let mut lookups: FuturesUnordered<BoxFuture<'_, io::Result<Option<&String>>>> = FuturesUnordered::new();
 

@@ -14,7 +14,7 @@ pub(super) fn reason(err: &Error) -> Option<String> {
     }
 }
 
-/// Like [`reason`], for the server side of a handshake.
+/// Like [`reason`], for an error that a server has met in its handshake with a client.
 pub(super) fn of_client(err: &Error) -> Option<String> {
     use CertificateError::{Expired, ExpiredContext, NotValidYet, NotValidYetContext, UnknownIssuer};
     let invalid = |why: &str| Some(format!("tls: failed to verify certificate: x509: {why}"));

@@ -213,7 +213,8 @@ impl Settings {
         Ok(ClientSide { config: Arc::new(config), expiries })
     }
 
-    /// The expiries of a loaded chain, and of its CA if that is from a file. Generated certificates are not verified, and have none.
+    /// The expiries of a loaded chain, and of its CA if that is from a file. Empty if any server is trusted, as with generated
+    /// certificates, which are not verified.
     fn expiries(&self, cert_name: &str, chain: &[CertificateDer<'_>], trusted: Option<&TrustedCertificates>) -> Vec<Expiry> {
         if self.trusts_any_server {
             return Vec::new();

@@ -139,6 +139,7 @@ pub(crate) fn bits(number: &[u8]) -> usize {
 pub(super) fn verify(key: &SubjectPublicKeyInfo<'_>, algorithm: Algorithm, message: &[u8], signature: &[u8]) -> bool {
     use Algorithm::{Ecdsa, Pkcs1, Pss};
     let public = &*key.subject_public_key.data;
+    // For the combinations that *ring* lacks: verifies with the curve's own crate, and returns from this function.
     macro_rules! ecdsa {
         ($curve:ident, $hash:expr) => {{
             let parsed = $curve::ecdsa::VerifyingKey::from_sec1_bytes(public).ok().zip($curve::ecdsa::Signature::from_der(signature).ok());

@@ -43,7 +43,7 @@ impl Link {
         // The time of the next scheduled dial.
         let mut due = Instant::now();
         // Whether dialing this member has been tested, by a dial that succeeded or by `check_outbound`.
-        let mut has_dialed = false;
+        let mut is_outbound_tested = false;
         // When a failure is next logged; `None` unless dials are failing.
         let mut next_report = None;
         loop {
@@ -57,7 +57,7 @@ impl Link {
             if is_complete {
                 next_report = None;
             }
-            if is_complete && is_listed && !std::mem::replace(&mut has_dialed, true) {
+            if is_complete && is_listed && !std::mem::replace(&mut is_outbound_tested, true) {
                 self.local.spawn(self.clone().check_outbound());
             }
 
@@ -72,7 +72,7 @@ impl Link {
             }
 
             let dialed = self.dial().await;
-            has_dialed |= dialed.is_ok();
+            is_outbound_tested |= dialed.is_ok();
             next_report = dialed.as_ref().err().map(|error| self.report_failure(error, next_report));
             due = Instant::now()
                 + match dialed {

@@ -99,8 +99,9 @@ struct State {
     goodbye: Option<Status>,
     has_peer_goodbye: bool,
     is_closed: bool,
-    /// `quiet` counts the ping intervals since the last received byte. `waited` counts the latest of those intervals in which this side was
-    /// expecting data, such as a reply.
+    /// `quiet` counts the ping intervals since the last received byte. `waited` does the same, but also restarts in each interval in which
+    /// this side expects no data. The control lane always expects data; the others do only while a call is pending or the stream is
+    /// closing.
     quiet: u32,
     waited: u32,
     /// Ping intervals since the stream was opened.
@@ -501,7 +502,8 @@ impl Driver<'_> {
             return Err(io::Error::new(io::ErrorKind::TimedOut, "timed out waiting for data from the member"));
         }
 
-        // Well before that limit, check whether a firewall blocks only the streams that were dialed in this direction.
+        // Once this side has waited for more than `QUIET_INTERVALS`, which is well before `limit`, check whether a firewall blocks only the
+        // streams that were dialed in the same direction as this one.
         let overdue = if state.goodbye.is_none() { state.waited.saturating_sub(QUIET_INTERVALS) } else { 0 };
         drop(state);
         if overdue > 0 {

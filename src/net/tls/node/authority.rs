@@ -132,6 +132,7 @@ pub(crate) fn issue(authority_key: &[u8], subject: &Subject, now: SystemTime, li
     if let Some((member, _)) = &subject.server {
         params.distinguished_name.push(DnType::OrganizationalUnitName, format!("{member:016x}"));
     }
+    // The CA's name is derived from its key, so the CA's certificate is not needed here.
     let issuer = Issuer::new(authority_params(&key)?, key);
     Ok(params.signed_by(&PublicKey(&subject.key), &issuer).map_err(failed)?.der().to_vec())
 }
