@@ -193,7 +193,8 @@ impl Rebuilder {
         }
     }
 
-    /// Runs the checks that the lifecycle asks for, until the staged cluster may be installed.
+    /// Runs the checks that [`lifecycle::next_step`] asks for, until the staged cluster may be installed. They look for signs that a
+    /// cluster which is presumed lost still runs, and for writes of this node's own server that would be lost.
     async fn confirm(&self, staged: ServerDir, server: Option<&Arbiter>, mut others: BoxFuture<'_, Vec<ServerProfile>>) -> Result<()> {
         let read = environment::try_blocking(move || {
             let Some(file) = staged.verdicts()? else { return Ok(None) };
@@ -206,7 +207,7 @@ impl Rebuilder {
         loop {
             match lifecycle::next_step(&facts) {
                 Step::Check(Check::Predecessor) => {
-                    // This setting matters only after a self-restore, not in a recovery.
+                    // `restores` says whether servers may restore their cluster without an operator. It has no bearing on a recovery.
                     let restores = false;
                     facts.predecessor = Some(check.poll(new.cluster_id, &confirmation, self.sources.store.as_ref(), restores).await);
                 }
@@ -244,6 +245,7 @@ impl Rebuilder {
     }
 }
 
+/// Restores the order's source into the staging directory. A server's files are first saved there as a backup. Blocks on the disk.
 fn build(Order { offer, takeover }: &Order, options: RestoreOptions, staging: &dyn Staging) -> Result<Built> {
     let file = staging.begin()?.join(SAVED);
     let staged = match &offer.location {

@@ -4,7 +4,8 @@
 //!    has the other's address in `JOIN`, `initial-cluster` or its membership. Any other cluster is a stranger, and has no effect. A cluster
 //!    whose servers have [restored it without an operator](rests_on_self_restore) is a stranger too, if it has its own list and its own
 //!    backup store.
-//! 2. **Does one claim the other's place?** Only then does a server ever join another cluster by itself.
+//! 2. **Does one claim the other's place?** It does if it was restored or recovered to replace the other, and is then its *successor*. A
+//!    *fork* in its log summary records the claim. Only on a claim does a server ever join another cluster by itself.
 //! 3. **What would be lost, and who has a quorum?** A cluster has a quorum if a majority of its voters runs, with or without a leader.
 //!
 //! The table of outcomes is in `docs/recovery.md`, under "When old servers return". In short, the claimed side joins its successor unless
@@ -118,18 +119,19 @@ pub(crate) fn meet(own: &LogSummary, other: &LogSummary, meeting: Meeting) -> Ve
 
 fn meet_successor(own: &LogSummary, successor: &LogSummary) -> Verdict {
     // A successor without a quorum and without writes may be the remains of a failed recovery. A cluster with a quorum does not join such a
-    // successor, and no cluster stops for it.
-    let counts = successor.has_majority || successor.last_write.is_some() || is_chosen_over(successor, own);
+    // successor, and no cluster stops for it, unless an operator has chosen it.
+    let is_established = successor.has_majority || successor.last_write.is_some() || is_chosen_over(successor, own);
     match loss(successor, own) {
-        Loss::Unaccepted if counts => Verdict::Diverged { stops_writes: true },
+        Loss::Unaccepted if is_established => Verdict::Diverged { stops_writes: true },
         Loss::Unaccepted => Verdict::Apart,
-        _ if own.has_majority && !counts => Verdict::Apart,
+        _ if own.has_majority && !is_established => Verdict::Apart,
         loss => Verdict::Join(loss),
     }
 }
 
 /// The verdict when two clusters belong to one deployment but neither claims the other, for example after two independent recoveries.
 fn meet_without_claim(own: &LogSummary, other: &LogSummary, meeting: Meeting) -> Verdict {
+    // Whether the other cluster has writes that this cluster lacks.
     let lacks_writes = loss(own, other) == Loss::Unaccepted;
     // Give no verdict yet in two cases:
     // - This server has no entries, so it does not know its cluster's writes yet.
@@ -312,8 +314,8 @@ fn loss_on_timeline(keeper: &LogSummary, other: &LogSummary) -> Loss {
     forks_from(keeper, other).map(at_fork).min().unwrap_or(Loss::Unaccepted)
 }
 
-/// Whether `successor` may serve only if `other` has stopped. False if an operator has chosen `successor` over `other`. Otherwise its
-/// parent must have stopped, and so must any other cluster whose servers would not join it.
+/// Whether `successor` may serve only if `other` has stopped. False if an operator has chosen `successor` over `other`. Otherwise true if
+/// `other` is the parent, from whose data `successor` was made, or if the servers of `other` would not join `successor`.
 fn must_have_stopped(successor: &LogSummary, other: &LogSummary) -> bool {
     let is_parent = successor.forks.iter().find(|fork| fork.is_ancestor).is_some_and(|parent| parent.cluster_id == other.cluster_id);
     let would_join = succeeds(successor, other) && loss(successor, other) != Loss::Unaccepted;

@@ -41,6 +41,7 @@ impl ServerDir {
         Ok(self.identity()?.map(|identity| identity.cluster_id))
     }
 
+    /// The server's *verdict file*, in which it records the outcomes of its meetings with other clusters. `None` if it has no identity.
     pub fn verdicts(&self) -> Result<Option<VerdictFile>> {
         self.cluster_id()?.map(|cluster_id| verdict_file::read(&self.member(), cluster_id)).transpose()
     }
@@ -73,8 +74,9 @@ impl ServerDir {
 
         let Some((log, _)) = if_usable(self.readable_log())? else { return Ok(None) };
         let log_summary = LogSummary::of_log(file.cluster_id, &timeline.unwrap_or_default(), &log, 0, None);
-        // `lost_writes` is set if the cluster's health has to warn that these writes are lost. Then also pass on whether the server was
-        // still taking writes, because in that case a restore over the cluster's directories does not count as consent to the loss.
+        // `lost_writes` is set if this server has left for a successor that lacks its last writes, and health has to warn of that. Only
+        // then does it matter whether the server was still taking writes: if it was, a restore over the cluster's directories does not
+        // count as consent to the loss.
         let has_recent_write = file.has_recent_write && !file.lost_writes.is_empty();
         Ok(log_summary.end.is_some().then_some(LogSummary { has_recent_write, ..log_summary }))
     }

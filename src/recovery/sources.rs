@@ -3,6 +3,10 @@
 //!
 //! The operator's command asks for the sources in a *survey*, and may then send an *order* to rebuild from one of them.
 //!
+//! [`Sources`] also answers two other questions from the same data:
+//! - Does a set-aside server hold a *lost suffix*: last writes that the present cluster lacks, and of which its health must warn?
+//! - Is a cluster that has restored itself from backups a real successor, or [a stranger](Sources::is_foreign_self_restore)?
+//!
 //! # Invariants
 //! - An order can name only a source of the last survey, and never a path.
 //! - A source that has turned out to be damaged counts only up to its readable end.
@@ -115,9 +119,9 @@ impl Sources {
 
     /// Whether two clusters that do not have each other's addresses in their lists are strangers.
     ///
-    /// A staging cluster that restores itself from a copy of another cluster's backups claims that cluster, just as a real successor does.
-    /// So the two are strangers if only such a [self-restore](rule::rests_on_self_restore) relates them, and the claimed cluster's backup
-    /// store has no backup of the self-restored cluster.
+    /// A staging cluster that restores itself from a copy of another cluster's backups *claims* to replace that cluster, just as a real
+    /// successor does. So the two are strangers if only such a [self-restore](rule::rests_on_self_restore) relates them, and the claimed
+    /// cluster's backup store has no backup of the self-restored cluster.
     pub async fn is_foreign_self_restore(&self, own: &ServerProfile, other: &ServerProfile) -> bool {
         let has_self_restored = |claimant: &ServerProfile, claimed: &ServerProfile| {
             let family: Vec<u64> = claimed.log_summary.iter().flat_map(LogSummary::family).chain([claimed.cluster_id]).collect();
@@ -127,7 +131,7 @@ impl Sources {
             !self.is_in_store(other.cluster_id).await
         } else {
             // If this cluster made the claim, only the other side can check its own store. If that side accepts the claim, it either joins
-            // this cluster or lists it as a rival.
+            // this cluster or lists it as a rival, a cluster from which it has diverged.
             has_self_restored(own, other) && other.rivals.iter().all(|rival| rival.cluster_id() != own.cluster_id)
         };
 

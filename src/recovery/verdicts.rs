@@ -44,8 +44,8 @@ pub(super) struct Verdicts {
     pub has_majority: bool,
     /// The voters known to be running. Other voters are tracked only while this server has no leader.
     pub running_voters: Vec<u64>,
-    /// For an embedded node: the clusters that this cluster replaces, according to the node's cluster record. Earlier releases stored
-    /// claims only there, so this list corrects the claims in the forks.
+    /// For an embedded node: the clusters that this cluster replaces, according to the record that the node keeps of its cluster. Earlier
+    /// releases stored this only there, so the list corrects the forks in the log summary. Unrelated to [`adopt`](Self::adopt).
     pub adopted: Option<Vec<u64>>,
 }
 
@@ -77,8 +77,8 @@ impl Verdicts {
         Some(log_summary)
     }
 
-    /// The server's description of itself, except for `name` and `has_quorum`, which the arbiter fills in. `with_separate` repeats the
-    /// unclaimed clusters in the field that release 0.1.5 reads.
+    /// The server's description of itself, except for `name` and `has_quorum`, which the arbiter fills in. For release 0.1.5,
+    /// `with_separate` lists the clusters from which this one has forked without replacing them.
     pub fn profile(&self) -> ServerProfile {
         ServerProfile {
             cluster_id: self.file.cluster_id,
@@ -233,7 +233,8 @@ impl Verdicts {
         }
     }
 
-    /// The fate of the stopped server. `has_left` says whether its final log has confirmed a verdict to join or to abandon.
+    /// The fate of the stopped server. `has_left` says whether a verdict to join or to abandon still stood when the rule was applied again,
+    /// to the server's final log. `has_yielded` is set if the server has left for a successor.
     pub fn fate(&self, has_left: bool) -> Fate {
         match self.file.abandoned.clone() {
             _ if has_left && self.file.has_yielded => Fate::Replaced,
@@ -276,7 +277,8 @@ impl ServerProfile {
         self.voters.get(url).copied().filter(|id| *id != self.member_id)
     }
 
-    /// A copy of this profile, with `has_majority` cleared if the majority depends on a voter whose address now belongs to `other`.
+    /// A copy of this profile, with `has_majority` cleared if the majority depends on a voter whose address now belongs to `other`. A
+    /// machine that has moved from one cluster to the other must not count towards the majority of both.
     pub(super) fn seen_by(&self, other: &ServerProfile) -> ServerProfile {
         let mut profile = self.clone();
         if !self.has_quorum

@@ -12,6 +12,8 @@
 //! process.enter(start a member) -> its tasks, their tasks, ...     process.pause(): none of them is polled, but time advances
 //! ```
 //!
+//! A simulation can also inject a bug ([`Fault`]), count events for its report, and [scale limits down](scaled).
+//!
 //! In both modes, [`connection_runtime`] returns the runtime of the current thread if that is a *connection thread*: one of the threads
 //! that serve connections besides the member's own. Requests use it for their timers and replies.
 //!

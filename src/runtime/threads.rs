@@ -73,7 +73,7 @@ impl PartialEq for ThreadHook {
     }
 }
 
-// A configuration has always been unwind safe, and the hook's own state is the host's concern.
+// These keep a configuration that holds a hook unwind safe. The hook's own state is the host's concern.
 impl UnwindSafe for ThreadHook {}
 impl RefUnwindSafe for ThreadHook {}
 
@@ -270,6 +270,7 @@ impl PoolProbe {
     /// Succeeds if the pool has a thread afterwards. May be repeated after a failure.
     fn start_thread(&mut self, runtime: &Handle) -> io::Result<()> {
         let _entered = runtime.enter();
+        // The first poll only hands the write to the pool. So an error here means that no thread could be started.
         match self.0.write(&[0]).now_or_never() {
             Some(Err(_)) => Err(Errno::AGAIN.into()),
             Some(Ok(_)) | None => Ok(()),

@@ -13,6 +13,8 @@
 //! same factor, so that the work still gets its share of the time. To keep that share, no thread lowers its scheduling priority either:
 //! other processes could then starve it.
 //!
+//! An [`IdleDetector`] tells background work whether clients have been active recently, so that it can run faster while they are not.
+//!
 //! # Invariants
 //! - No pause happens while holding a lock that a request may wait for. A paused thread may hold only two kinds of lock:
 //!   - a lock that only the writers of the storage use;

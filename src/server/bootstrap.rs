@@ -136,7 +136,7 @@ pub(crate) fn bootstrap_identity(config: &Config, peer_urls: &[Url], ids: IdSche
         member_id: *member_id,
         name: config.name.clone(),
         // With `initial-cluster-state=auto` the ids are given instead of derived, and are not stored. If the first start were interrupted,
-        // the next one would derive different ids, and bootstrap from those. Marking the member as `joined` prevents that.
+        // the next one would derive different ids, and bootstrap from those. A member that is marked as `joined` never does so.
         joined: !config.member_ids.is_empty(),
         incarnation: 0,
     })

@@ -230,8 +230,8 @@ async fn members(peers: &[String], identity: &Identity, opener: &StateOpener<'_>
                 failures.push(format!("{url}: it belongs to cluster {:x}, not to {:x}", reply.cluster_id, identity.cluster_id));
             }
             Ok(reply) => members.extend(reply.members.into_iter().filter(|member| member.id != identity.member_id).map(|member| {
-                let of = Member { name: member.name, peer_urls: member.peer_urls, ..Member::default() };
-                (member.id, of)
+                let description = Member { name: member.name, peer_urls: member.peer_urls, ..Member::default() };
+                (member.id, description)
             })),
             Err(status) => failures.push(status.message().to_owned()),
         }

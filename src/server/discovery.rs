@@ -7,6 +7,8 @@
 //!
 //! The first `size` members to register form the cluster. Each member waits until all have registered, so that all start with the same
 //! list. Keys, values and errors are etcd's.
+//!
+//! With `discovery-srv`, [`discover`] takes the members from DNS instead; see the module `srv`.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -27,6 +29,7 @@ const RETRY: Duration = Duration::from_millis(500);
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Waits for the other members, and returns the configuration with the discovered initial members; `None` if discovery is not configured.
+/// `given_up` returns true once startup has been cancelled.
 ///
 /// # Errors
 /// `Config` if the cluster has no size or is full; `PermissionDenied`; `Stopped` if startup was cancelled.

@@ -10,7 +10,7 @@
 //! # Invariants
 //! - Every acknowledged write that this member had is kept, because it is unknown which of its last entries were committed.
 //! - The cluster gets a new id, so returning members cannot talk to this member, and clients that check the cluster id notice. Its
-//!   [timeline] forks, so that its backups are told from those of the old cluster.
+//!   [timeline] forks, so that its backups can be told apart from those of the old cluster.
 //! - Nothing is changed while a majority is still up.
 //! - The flag takes effect once. Later starts with the flag still set only warn; otherwise each start would drop the members that have
 //!   joined since. A start without the flag re-arms it.

@@ -148,7 +148,7 @@ async fn wait_for_peers(
         } else if ready * 2 > voters.len() {
             return Ok(());
         } else if runs(Peer::Stranger) && is_removed(etcd, connector).await {
-            // An `auto` member joins again by itself after a removal. Any other member waits for the operator.
+            // With `initial-cluster-state=auto`, a removed member joins again by itself. Any other member waits for the operator.
             if config.is_auto {
                 return Err(Error::Removed);
             }

@@ -189,9 +189,9 @@ impl OpenMember {
             let config = discovered.as_ref().unwrap_or(config);
             dir.set_identity(match origin {
                 Origin::Configured => {
-                    let peers = from_etcd::refuse_etcd_peers(bootstrap::initial_peer_urls(config, &config.name), connector);
-                    let (peers, identity) = tokio::join!(peers, Self::identify(config, IdScheme::Sha1, connector, given_up));
-                    peers.and(identity)?
+                    let etcd_check = from_etcd::refuse_etcd_peers(bootstrap::initial_peer_urls(config, &config.name), connector);
+                    let (etcd_check, identity) = tokio::join!(etcd_check, Self::identify(config, IdScheme::Sha1, connector, given_up));
+                    etcd_check.and(identity)?
                 }
                 origin => Self::identify_node(config, origin, connector, given_up).await?,
             })?;

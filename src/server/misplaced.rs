@@ -15,8 +15,8 @@
 //! [recovery](crate::recovery) compares the two clusters by their writes.
 //!
 //! # Invariants
-//! - A directory is never taken for another cluster's if a member of its own cluster responds. The new id that `force-new-cluster` gives a
-//!   cluster is no reason either.
+//! - A directory is never taken for another cluster's if a member of its own cluster responds. Nor is it refused merely because
+//!   `force-new-cluster` has given its cluster a new id.
 //! - Members that are down prove nothing. If they later come up as another cluster, both sides reject and log each other's calls.
 
 use std::collections::BTreeSet;
@@ -62,14 +62,15 @@ pub(super) async fn check(config: &Config, identity: &Identity, membership: &Mem
         return refused(format!("the flags are those of member {id:x} ({:?}): correct --data-dir", config.name));
     }
 
-    // An `auto` member starts even if its peers belong to another cluster. Its directory may have writes that the other cluster lacks, and
-    // a recovery can only find them while this member runs.
+    // A member with `initial-cluster-state=auto` has an *arbiter*, which compares its cluster with others, and so starts even if its peers
+    // belong to another cluster. Its directory may have writes that the other cluster lacks, and a recovery can only find them while this
+    // member runs.
     if config.has_arbiter {
         return Ok(());
     }
 
-    // The cluster id distinguishes a cluster that began with one member from a cluster that has shrunk to one, and from a cluster created
-    // by `force-new-cluster`, whose id is random.
+    // A cluster's id is derived from the ids of its initial members. So it distinguishes a cluster that began with only this member from
+    // one that has shrunk to it, and from one created by `force-new-cluster`, whose id is random.
     let began_alone = [IdScheme::Sha1, IdScheme::Sha256].iter().any(|ids| ids.cluster_id(vec![*member_id]) == *cluster_id);
     let listed = initial_members(config, &[], IdScheme::Sha1).unwrap_or_default();
     let stays_alone = began_alone && others().next().is_none() && listed.len() > 1;

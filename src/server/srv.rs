@@ -44,6 +44,7 @@ pub(crate) async fn service_urls(resolver: &Resolver, service: &str, name: &str,
             }
         }
 
+        // Try the next name in the search list. If none has records, the first failure or refusal is reported.
         if urls.is_empty() {
             first_error = first_error.or(failure).or(refusal);
             continue;

@@ -44,6 +44,8 @@ pub struct ClusterAdmin {
 }
 
 impl ClusterAdmin {
+    /// `previous_cluster` is an earlier value of `initial-cluster`, whose members are asked too. It may be empty.
+    ///
     /// # Errors
     /// `Config` if there is no list of members, or the peer certificates cannot be used.
     pub fn new(config: Config, previous_cluster: &str) -> Result<ClusterAdmin> {

@@ -81,8 +81,8 @@ pub(super) fn next_step(name: &str, own: Option<&Empty>, answers: &[Answer]) -> 
 /// which has no data.
 ///
 /// A member belongs to the deployment if its `initial-cluster` or its membership has one of `urls`, or if it is of one family with such a
-/// member. While a cluster grows, no member may know any of `urls` yet. A member then belongs if it has the name that the caller's list
-/// gives for its address.
+/// member. A *family* is a cluster and the earlier clusters that it claims to replace. While a cluster grows, it can happen that no member
+/// knows any of `urls` yet. A member then belongs if it has the name that the caller's list gives for its address.
 pub(super) fn dismiss_strangers(answers: &mut [Answer], urls: &[String]) {
     let family = |profile: ServerProfile| -> Vec<u64> {
         profile.log_summary.iter().flat_map(LogSummary::family).chain([profile.cluster_id]).collect()
@@ -161,12 +161,12 @@ pub(super) fn is_removed(cluster_id: u64, answers: &[Answer]) -> bool {
 /// interrupted.
 pub(super) fn is_stranded(own: &Running, answers: &[Answer]) -> bool {
     let running = answers.iter().filter_map(Answer::running).chain([own]);
-    let (peers, strangers): (Vec<_>, Vec<_>) = running.partition(|member| member.cluster_id == own.cluster_id);
+    let (peers, of_other_clusters): (Vec<_>, Vec<_>) = running.partition(|member| member.cluster_id == own.cluster_id);
     if peers.iter().any(|peer| !peer.is_blank) {
         return false;
     }
     // The listed members have formed another cluster instead.
-    if strangers.iter().any(|stranger| stranger.leader != 0) {
+    if of_other_clusters.iter().any(|member| member.leader != 0) {
         return true;
     }
     // A process that is silent or starting may still turn out to be a member of this cluster.

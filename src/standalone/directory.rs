@@ -48,6 +48,8 @@ fn open(config: &Config) -> Result<DataDir> {
     DataDir::open(&config.effective_data_dir(), config.wal_dir.as_deref())
 }
 
+/// Returns the directory's content, after finishing an interrupted restore or recovery.
+///
 /// # Errors
 /// As [`DataDir::open`]: a directory that the server would refuse does not count as empty.
 pub(super) fn read(config: &Config) -> Result<Content> {
@@ -122,7 +124,8 @@ fn replace(config: &Config, write: impl FnOnce(&mut DataDir) -> Result<()>) -> R
     let path = config.effective_data_dir();
     let wal_dir = separate_log(&path, config.wal_dir.as_deref())?;
     if let Some(wal) = wal_dir {
-        // After a crash, the member must not start with a part of its log.
+        // The separate log is moved in a step of its own. Retire the member first, so that after a crash it cannot start with only a part
+        // of its log.
         retire(config)?;
         log_dir::set_log_aside(wal, &free_names(wal).1)?;
     }
@@ -145,8 +148,8 @@ pub(super) fn install_recovered(config: &Config) -> Result<()> {
     }
     let Some(identity) = dir::identity_in(&staged)? else { return Ok(()) };
 
-    // Replace the current member only if it is missing or removed, or if the staged cluster has a fork from its cluster. Any other member
-    // is either the recovered member itself, or the result of an operator's later restore.
+    // Replace the current member only if it is missing or removed, or if the staged cluster's forks name its cluster as a predecessor. Any
+    // other member is either the recovered member itself, or the result of an operator's later restore.
     let forks = verdict_file::read(&staged, identity.cluster_id)?.timeline.unwrap_or_default().forks;
     let is_replaced = server(config).cluster_id()?.is_none_or(|current| forks.iter().any(|fork| fork.cluster_id == current));
     if is_replaced || dir::is_removed(&member_dir(config)) {

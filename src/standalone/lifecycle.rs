@@ -6,6 +6,8 @@
 //! The *listed* members are those in `initial-cluster`, and a *survey* asks each of them for its state. A member whose data may no longer
 //! be used is *retired*: its directory is marked as removed. Once the member has joined again, the old data is *set aside* in a
 //! subdirectory. A *self-restore* happens with `--restore=auto`, when all members are empty and the backup store has data.
+//!
+//! The [`Port`] answers the other members, with or without a server. The loop tells it which [`Phase`] to report.
 
 use std::collections::BTreeMap;
 use std::future::{pending, ready};
@@ -134,6 +136,8 @@ impl<M: Machine> Lifecycle<'_, M> {
         let stop = self.stop;
         loop {
             let Some(mode) = stop.run_until_cancelled(Box::pin(self.prepare(password.is_some()))).await else { return Ok(()) };
+            // The server needs two facts from the arbiter's profile. A known divergence from another cluster must take effect before the
+            // first request. And with an arbiter, the server starts even if its peers belong to another cluster.
             let profile = self.port.profile();
             let divergence = profile.as_ref().and_then(ServerProfile::divergence);
             let member_ids = match mode? {
@@ -332,7 +336,7 @@ impl<M: Machine> Lifecycle<'_, M> {
             Ok(Response { state: Some(State::Running(leader)), added, profile, .. }) => {
                 let admitted = self.become_member(leader.cluster_id, added)?;
                 // A cluster that has diverged must take no write through its new member either. So open the new member's arbiter, and let
-                // it copy the leader's rivals before the server starts.
+                // it copy the leader's record of the divergence before the server starts.
                 self.publish_content()?;
                 if let (Some(arbiter), Some(profile)) = (self.port.arbiter(), profile) {
                     let are_listed_together = true;
@@ -429,7 +433,8 @@ impl<M: Machine> Lifecycle<'_, M> {
         let end = tokio::select! {
             biased;
             stopped = server.stopped() => match stopped {
-                // A member that was removed while it was away joins again. A member that is removed while it serves exits, as in etcd.
+                // A member that has had no leader since its start was removed while it was away, and joins again. A member that is removed
+                // while it serves exits, as in etcd.
                 Err(Error::Removed) if self.options.is_auto && !member.leadership.has_had_leader() => End::Removed,
                 Err(Error::Removed) => End::Failed(Error::Removed),
                 // Do not wait for a shutdown: the disk may be the cause.

@@ -6,6 +6,9 @@
 //! A *candidate* is one copy of data that the survey of all nodes or members has found. It *covers* another if it may take that copy's
 //! place without an operator's choice. A side's *head* is the candidate that has all its writes.
 //!
+//! A [*fork*](crate::raft::timeline::forks) is a timeline's record of an earlier timeline that it continues or replaces. The fork is a
+//! *claim* if the later timeline takes the place of the earlier one. A cluster's *family* is the cluster and those that it claims.
+//!
 //! The kept side gets a fork from every other timeline that the survey has found or heard of. When a server on one of those timelines
 //! returns, the fork makes it join the kept side. The fork's consent says which writes such a server may lose by joining.
 //!
@@ -128,7 +131,8 @@ impl Survey<'_> {
         }
     }
 
-    /// The timelines that have to stay quiet in the backup store. A cluster whose majority answers is known to run, and is left out.
+    /// The last signs of life, in the backup store, of the timelines that must no longer write to it. A cluster whose majority answers is
+    /// known to run, and is left out.
     fn watermarks(&self) -> Vec<Watermark> {
         let is_known_to_run = |id: u64| self.participants.iter().any(|it| it.is_in_majority && it.cluster_id == id);
         self.candidates.iter().filter_map(|it| it.source.watermark).filter(|watermark| !is_known_to_run(watermark.cluster_id)).collect()

@@ -134,7 +134,7 @@ impl ClusterAdmin {
     }
 }
 
-/// The members during one call of [`ClusterAdmin::recover`].
+/// The driver's access to the members, for one call of [`ClusterAdmin::recover`].
 struct Members<'a> {
     admin: &'a ClusterAdmin,
     confirmed: &'a RecoveryPlan,
@@ -264,7 +264,8 @@ fn participant(answer: &Answer, all: &[Answer]) -> Participant {
         sources.retain(|source| source.name != MEMBER);
     }
 
-    // A removed member will join any cluster, so its cluster id is used only to decide which data is related.
+    // A removed member will join any cluster, so it counts as having none. Its old cluster id goes only into `former_clusters`, by which
+    // the plan decides which data belongs to this deployment.
     let is_member = matches!(answer.state, Ok(State::Running(_) | State::Starting(_)));
     Participant {
         id: id_of(&answer.peer),
