@@ -104,7 +104,7 @@ impl Proxy {
         }
     }
 
-    /// Adds a node's own paths and its status page, and counts in the node's metrics.
+    /// Adds a node's own paths and its status page, and makes the proxy record its metrics in the node's `metrics`.
     pub fn with_node_pages(self, paths: ExtraPaths, status: Arc<dyn StatusSource>, metrics: Arc<Metrics>) -> Proxy {
         Proxy { node_pages: Some((paths, status)), metrics, ..self }
     }

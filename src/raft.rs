@@ -167,8 +167,8 @@ type StoredChange = (Vec<u8>, Option<Bytes>);
 /// instead.
 pub(crate) use crate::proto::peer::proposed::Outcome as Reply;
 
-/// The empty reply to a user-related command. It reuses an existing empty variant, because a new one would break programs that match
-/// the enum exhaustively.
+/// The reply to a command that has nothing to return, such as a change to the users or to the timeline. It reuses an existing empty
+/// variant, because a new one would break programs that match the enum exhaustively.
 pub(crate) const DONE: Reply = Reply::MemberAttributes(crate::proto::peer::Nothing {});
 
 /// Called once with the result of a proposal, on the task in which openraft completes the proposal.

@@ -1,10 +1,10 @@
 //! Decides between the timelines of a cluster, for embedded nodes and for members with `initial-cluster-state=auto`. Each mode supplies its
 //! own transport, file layout and bootstrap.
 //!
-//! A *successor* is a new cluster that claims the place of an earlier one. It is made by a recovery, by a *self-restore* (servers without
-//! data restore their cluster from the backup store by themselves), by a restore with `--rejoin`, or by a *rollback* (a restore over the
-//! cluster's own data directories). Any other restore makes a *copy*, which claims nothing. The successor's timeline records where it
-//! forked, and which later writes an operator has agreed to lose.
+//! A *successor* is a new cluster that *claims* an earlier one: it is meant to replace that cluster, and to take over its servers. A
+//! successor is made by a recovery, by a *self-restore* (servers without data restore their cluster from the backup store by themselves),
+//! by a restore with `--rejoin`, or by a *rollback* (a restore over the cluster's own data directories). Any other restore makes a *copy*,
+//! which claims nothing. The successor's timeline records where it forked, and which later writes an operator has agreed to lose.
 //!
 //! The old servers may return at any time, or may never have stopped. A server that joins the successor *sets its data aside*: it moves the
 //! files to a subdirectory, and deletes nothing. If the clusters have diverged instead, each version of the data is a *side*, and an

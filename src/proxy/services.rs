@@ -6,7 +6,8 @@
 //! - `written` is the revision of the last write through this proxy.
 //! - `shown` is the highest revision that a read of mirrored keys has returned.
 //!
-//! Neither applies while the store is *lost*, that is, known to be unreachable.
+//! Neither applies while the store is *lost*, that is, while the node's probes find it unreachable. A `grpc-proxy` has no such probes, so
+//! it never counts the store as lost.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -156,8 +157,8 @@ async fn forward_transfer(
     Ok(responses.map(keep_charge).boxed())
 }
 
-/// The Lock and Election services return the store's errors with the code `Unknown`. The client has recognised such an error by its text,
-/// and would give it the code of the KV service, so this puts `Unknown` back.
+/// The Lock and Election services return the store's errors with the code `Unknown`. The proxy's client has recognised such an error by its
+/// text, and would give it the code that the KV service uses. This function puts `Unknown` back.
 fn as_answered(service: &str, err: Error) -> Error {
     match err {
         Error::Apply(refusal) if [LOCK, ELECTION].contains(&service) && refusal != ApplyError::NoLeader => {
@@ -187,8 +188,8 @@ impl Proxy {
     }
 
     /// Waits until a stream of Observe or of the Health service must end, and returns the error to end it with. The stream ends when the
-    /// proxy stops. If the caller requires a leader, the stream also ends when the store is cut off. A stream of lease renewals does not
-    /// end when the leader is lost, because its renewals may still succeed.
+    /// proxy stops. If the caller requires a leader, the stream also ends when the proxy is cut off from all members that have a leader.
+    /// LeaseKeepAlive streams do not use this, because their renewals may still succeed.
     async fn stream_end(self: Arc<Self>, requires_leader: bool) -> Error {
         let leaderless = async {
             while !self.client.are_watches_cut_off() {
@@ -256,11 +257,13 @@ impl Proxy {
         let shown = self.shown.load(Ordering::Relaxed);
         let local = client.range_from(mirror, &request).await.filter(|response| revision(response) >= shown || client.is_store_lost());
 
-        // If the mirror lacks only the last write, forward the read, but keep the mirror's answer as a fallback.
+        // Forward the read unless the mirror's answer is new enough. An answer that has reached `shown` but not `written` is kept as a
+        // fallback.
         let response = match local {
             Some(local) if revision(&local) >= written || client.is_store_lost() => local,
             local => match (self.forward_range_from(&client, request, written.max(shown)).await, local) {
-                // The store is lost, so the mirror will not get that write soon. Forget the write, so that later reads do not wait for it.
+                // The store has not answered, so the mirror will not get the last write soon. Forget the write, so that later reads do not
+                // wait for it.
                 (Err(err), Some(local)) if err.is_transient() => {
                     let _ = self.written.compare_exchange(written, 0, Ordering::Relaxed, Ordering::Relaxed);
                     local

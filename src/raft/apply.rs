@@ -113,8 +113,8 @@ impl StateMachine {
         Ok(outcomes)
     }
 
-    /// Passes each command of an entry to `apply`, unless it exceeds the entry's limits. A [`Tally`] sums up the entry's work and the size
-    /// of its responses.
+    /// Passes each command of an entry to `apply`. A [`Tally`] sums up the entry's work and the size of its responses. Once either exceeds
+    /// its limit, the remaining commands that read data are refused.
     fn apply_commands(
         &self,
         commands: &[internal::Command],
@@ -148,7 +148,7 @@ impl StateMachine {
         Ok(outcomes)
     }
 
-    /// Ends an entry with this many commands, which began at `began`.
+    /// Records the entry as applied. The number of its `commands` and the time at which it `began` serve only to report a slow entry.
     fn commit(&self, log_id: LogId, commands: usize, began: Duration) {
         // The position is committed together with the entry's changes, so that a restart resumes at the next entry.
         let applied = internal::Applied { log_id: Some(log_id_to_proto(log_id)), revision: self.store().revision() };
@@ -355,8 +355,8 @@ impl StateMachine {
     }
 
     /// As [`write`](Self::write), for the command with this id. If another member has [claimed](crate::state::mvcc::claims) a large
-    /// response, this member executes the write but builds no response. It reports `TimeoutLeaderFail`, an unknown outcome, at which the
-    /// claiming member uses its own copy.
+    /// response, this member executes the write but builds no response. It returns `TimeoutLeaderFail` instead, which means that the
+    /// outcome is unknown. When the claiming member receives that error from the leader, it uses its own copy of the response.
     fn write_claimable<T>(
         &self,
         id: u64,

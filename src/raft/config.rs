@@ -15,8 +15,8 @@
 //! - `pre_vote` asks again instead of returning a refusal, because voters notice the loss of a leader at different times. If a voter is
 //!   already in a later term, its grant is returned as a refusal, because earlier releases grant pre-votes whatever their term
 //!   (`rpc::vote`).
-//! - openraft drops a round of pre-votes when it accepts an append. A follower that hears a leader but cannot call it then counts the
-//!   grants itself (`Election::pre_vote`).
+//! - openraft drops a round of pre-votes when it accepts an append. A follower that hears a leader but cannot call it would never finish a
+//!   round, so it counts the grants itself (`Election::pre_vote`).
 //! - A leader steps down by voting for no member in the next term (`Election::step_down`). openraft has no call for this, except for a
 //!   leader that is removed. By itself, openraft keeps leading without a quorum, and ends a failed transfer only by its election timer.
 //!
@@ -51,7 +51,7 @@ pub(crate) fn config(cluster_id: u64) -> Result<openraft::Config> {
         cluster_name: format!("{cluster_id:x}"),
         enable_tick: false,
         enable_elect: false,
-        // A restarted leader would stand at once, without a pre-vote and whether or not it is fit.
+        // Otherwise a restarted leader would stand at once, without a pre-vote and whether or not it is fit.
         enable_leader_restore: Some(false),
         heartbeat_interval: UNUSED_TIMER_MS,
         election_timeout_min: UNUSED_TIMER_MS + 1,

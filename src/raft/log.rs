@@ -3,6 +3,9 @@
 //! An append is readable as soon as it is encoded and queued. The log's writer thread makes everything queued durable with one sync, and
 //! then calls openraft back, so appends that arrive while the disk is busy share the next sync.
 //!
+//! The free functions work on the log directly, without openraft. They read its entries, vote and membership, purge or truncate it, and
+//! append the entries for `--force-new-cluster`.
+//!
 //! # Recent entries
 //! The applier reads each entry shortly after it was appended. To avoid decoding it again, the last [`RECENT_ENTRIES`] are cached, up to
 //! [`RECENT_BYTES`]. Older entries, needed after a restart or for a lagging member, are read from the segments.

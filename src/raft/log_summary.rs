@@ -34,8 +34,9 @@ impl LogEnd {
     }
 }
 
-/// Whether an entry may change keys or users on a client's behalf. The end of a lease does not count, because the lease would expire in a
-/// successor too. Nor does the creation of the root user by a new cluster's own members. An entry that cannot be decoded counts as a write.
+/// Whether an entry may change keys or users on a client's behalf. The end of a lease does not count, because the lease would also expire
+/// in a cluster that replaces this one. Nor does the creation of the root user by a new cluster's own members. An entry that cannot be
+/// decoded counts as a write.
 pub(crate) fn is_write(entry: &LogEntry) -> bool {
     let writes = |command: &Command| {
         let is_by_member = command.caller.as_ref().is_some_and(|caller| caller.is_host);
@@ -85,10 +86,12 @@ impl LogSummary {
         let find_last_write = || {
             for index in (state.first..state.next()).rev() {
                 let id = log.log_id(index).map(LogEnd::of);
+                // The earlier summary ends at this very entry, so it already has the answer for the rest of the log.
                 if let Some(earlier) = earlier.filter(|earlier| id.is_some() && earlier.end == id) {
                     return earlier.last_write;
                 }
-                let is_no_write = log.entries(index..index + 1, usize::MAX).is_ok_and(|read| read.first().is_some_and(|it| !is_write(it)));
+                let is_no_write =
+                    log.entries(index..index + 1, usize::MAX).is_ok_and(|read| read.first().is_some_and(|entry| !is_write(entry)));
                 if !is_no_write || state.next() - index > EXAMINED_MAX {
                     return id.or(end);
                 }
@@ -98,8 +101,8 @@ impl LogSummary {
         LogSummary { end, last_write: find_last_write(), committed: committed.max(purged.committed), ..purged }
     }
 
-    /// Whether the log has grown beyond the entries that create the cluster. A restored cluster begins with entry 1, and its first leader
-    /// appends the next.
+    /// Whether the cluster has had a leader since its bootstrap or restore, even if it has taken no write. A restored cluster begins with
+    /// entry 1, and its first leader appends the next.
     pub(crate) fn has_served(&self) -> bool {
         self.end.is_some_and(|end| end.index > 1)
     }
@@ -110,7 +113,7 @@ impl LogSummary {
         self.cluster_id == cluster_id && (self.timeline == timeline || self.timeline == 0 || timeline == 0)
     }
 
-    /// The ids of this cluster and of those that it claims.
+    /// The ids of this cluster and of the earlier clusters that it is meant to replace; see [`forks`].
     pub(crate) fn family(&self) -> impl Iterator<Item = u64> {
         forks::family(self.cluster_id, &self.forks)
     }

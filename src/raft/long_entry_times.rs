@@ -35,7 +35,7 @@ impl LongEntryTimes {
     }
 
     /// Whether a long entry keeps this member busy: it is being applied, or its changes may not be written yet. An entry counts only if the
-    /// time spent on applying it is within `durations`.
+    /// time spent on applying it is within `durations`: a quicker entry causes no lag, and a slower one suggests that the disk hangs.
     pub fn is_busy(&self, now: Duration, durations: Range<Duration>) -> bool {
         let is_applying = self.running_since.is_some_and(|began| durations.contains(&now.saturating_sub(began)));
         is_applying || (durations.contains(&self.took) && now < self.written_by)

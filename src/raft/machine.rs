@@ -100,7 +100,7 @@ pub(crate) struct StateMachine {
     /// Stores that were replaced. Each is kept until its last reader is done.
     retired: Mutex<Vec<RetiredStore>>,
     /// Holds large responses to this member's own proposals. The member builds them while it applies the commands, so that the leader need
-    /// not send them. They outlive a replacement of the store.
+    /// not send them. The claims outlive a replacement of the store.
     pub claims: Claims,
     pub(super) long_entry_thread: Mutex<Option<Arc<JobThread>>>,
     gate: Gate,
@@ -339,7 +339,8 @@ impl StateMachine {
     }
 
     /// The newest entry whose effects a reader may have seen: this member has begun to apply it, or has announced its commit to another
-    /// member. If this member is the leader and has applied an entry of its own term, no reader on any member can have seen a later entry.
+    /// member. If this member is the leader and has applied an entry of its own term, no reader on any member can have seen a later entry,
+    /// so this entry serves as the read index.
     pub fn exposed(&self) -> Option<LogId> {
         self.applied_log_id().max(*lock(&self.exposed))
     }
@@ -362,7 +363,8 @@ impl StateMachine {
         let log_id = applied.log_id.map(log_id_from_proto)?;
         let membership = {
             let now = lock(&self.applied);
-            // A membership is stored together with its entry, so it is durable only if this sync covers that entry.
+            // The applied membership may be newer than the sync. It is stored together with its entry, so it is durable only if the sync
+            // covers that entry.
             if *now.membership.log_id() <= Some(log_id) { Some(now.membership.clone()) } else { None }
         };
         let mut durable = lock(&self.durable);

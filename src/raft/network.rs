@@ -1,5 +1,8 @@
 //! Clients of the other members, for Raft and for the requests that members forward to each other. The [transport](crate::net::peer)
 //! carries their calls.
+//!
+//! [`Network`] also holds the state that these clients share: each follower's latest acknowledgement, the current round of pre-votes, and
+//! the index up to which the leader has given up on replicating entries.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
@@ -30,12 +33,13 @@ pub(crate) struct Network {
     pub(super) pre_vote_round: Arc<Mutex<Arc<PreVotes>>>,
 }
 
-/// The requests of one round of pre-votes.
+/// One round of pre-votes, in which a candidate asks each voter again and again until that voter grants its pre-vote.
 #[derive(Default)]
 pub(crate) struct PreVotes {
     /// Abandons the requests, so that no later grant starts an election.
     pub abandon: CancellationToken,
-    /// The candidate's last log id, for repeated requests. Its log grows during the round if it still hears a leader.
+    /// The candidate's last log id, which each repeated request carries. The candidate updates it during the round, because its log keeps
+    /// growing if it still receives a leader's appends.
     pub last: Mutex<Option<LogId>>,
     /// The voters that have granted their pre-vote.
     pub granted: Mutex<BTreeSet<u64>>,
@@ -83,7 +87,8 @@ impl Network {
         MemberClient { network: self.clone(), link: self.transport.link(id, &member.peer_urls), sends_heartbeats: false }
     }
 
-    /// Begins a round of pre-votes, and abandons the previous one. openraft's requests are repeated until they are granted.
+    /// Begins a round of pre-votes, and abandons the previous one. openraft asks each voter only once; `MemberClient::pre_vote` repeats a
+    /// refused request for as long as the round lasts.
     pub fn begin_pre_vote(&self, last: Option<LogId>) -> Arc<PreVotes> {
         let round = Arc::new(PreVotes { last: Mutex::new(last), ..PreVotes::default() });
         std::mem::replace(&mut *lock(&self.pre_vote_round), round.clone()).abandon.cancel();
@@ -96,7 +101,8 @@ impl Network {
         self.abandoned.send_if_modified(|before| std::mem::replace(before, upto.max(*before)) < upto);
     }
 
-    /// Waits until a member that has the log up to `last` needs an abandoned entry next, and returns the error for its transfer.
+    /// Waits until the entry after `last` is [abandoned](Self::abandon_entries). Returns the error with which to fail an append or a
+    /// snapshot for a member that needs this entry next.
     pub(super) async fn until_abandoned(&self, last: Option<LogId>) -> Status {
         // The sender lives as long as `self`.
         let _ = self.abandoned.subscribe().wait_for(|upto| last.is_some_and(|last| last.index < *upto)).await;

@@ -54,6 +54,7 @@ impl RaftNetworkFactory<TypeConfig> for Network {
 }
 
 impl NetBackoff<TypeConfig> for MemberClient {
+    // `None` makes openraft use the backoff in its configuration.
     fn backoff(&self) -> Option<Backoff> {
         None
     }
@@ -194,8 +195,8 @@ impl MemberClient {
             if result.is_err()
                 && let Some(lost) = client.network.acknowledged(id, term).and_then(|known| known.entry).filter(is_unreported)
             {
-                // Only a heartbeat informs the member of a loss. Send one now, because openraft's later heartbeats will no longer name the
-                // lost entries.
+                // The member notices a loss only when a heartbeat names an entry that its log lacks. Send one now, because openraft's later
+                // heartbeats will no longer name the lost entries.
                 let heartbeat = AppendRequest { vote, previous: Some(log_id_to_proto(lost)), ..AppendRequest::default() };
                 let notify = client.link.call(Method::Heartbeat, heartbeat, client.reply_limit());
                 Box::pin(notify).await.map_err(|err| unreachable(id, &err.into()))?;

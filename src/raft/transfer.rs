@@ -56,7 +56,8 @@ const CHUNK_TIMEOUT: Duration = Duration::from_secs(10);
 pub(crate) struct OutgoingSnapshot {
     /// The last entry that the snapshot includes.
     pub last: Option<LogId>,
-    /// The latest chunk, its offset, and whether it is the last.
+    /// The latest chunk, its offset, and whether it is the last. The writer calls it a [piece](SnapshotWriter::piece), because it joins
+    /// many of the writer's own, smaller chunks.
     pub piece: Bytes,
     pub offset: u64,
     pub end: bool,
@@ -133,6 +134,8 @@ impl SnapshotFile {
         Ok(SnapshotFile { path, file, transient: None })
     }
 
+    /// Creates the file for a member without a data directory.
+    ///
     /// # Errors
     /// `Io`.
     pub fn in_memory() -> Result<SnapshotFile> {

@@ -6,7 +6,8 @@ use std::collections::BTreeSet;
 
 use super::Membership;
 
-/// Whether a member is a learner that remains a learner until it is explicitly promoted.
+/// Whether a member is a learner that remains a learner until it is explicitly promoted. This excludes a `voter_to_be`, which was added as
+/// a voter and is a Raft learner only until it has caught up.
 pub(crate) fn is_learner(membership: &Membership, id: u64) -> bool {
     !is_voter(membership, id) && membership.get_node(&id).is_some_and(|member| !member.voter_to_be)
 }

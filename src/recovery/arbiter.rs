@@ -3,7 +3,8 @@
 //! [lifecycle](super::lifecycle), which decides whether the server may start.
 //!
 //! A verdict may tell the server to *leave* its cluster in two ways. With `Join`, the server moves its data aside and joins the successor.
-//! With `Abandon`, its restored cluster must never serve, because the cluster that it was to replace still runs.
+//! With `Abandon`, its restored cluster must never serve, because the cluster that it was to replace still runs. With `Diverged` the server
+//! stays, and remembers the other cluster as a *rival*.
 //!
 //! ```text
 //! meet a server of another cluster --> Join or Abandon: the caller stops the server, and lets the arbiter `decide`
@@ -93,7 +94,7 @@ struct State {
     has_leader: bool,
     /// The other voters that have recently reported that they run. Empty while this server has a leader.
     heard: BTreeMap<u64, Contact>,
-    /// Whether any server of this cluster has ever reported a write.
+    /// Whether any server of this cluster has ever reported a write. If so, the cluster is not empty, even if this server's log is.
     has_peer_with_writes: bool,
     /// Whether `verdicts.log` was read after the server stopped, and so cannot change any more.
     is_final: bool,
@@ -147,7 +148,7 @@ impl Arbiter {
     }
 
     /// For an embedded node: restricts its cluster's claims to `clusters`, plus any clusters that a recovery has decided on. This is needed
-    /// because earlier releases stored the claims of a restore only in the node's cluster record, not in the forks.
+    /// because earlier releases stored the claims of a restore only in the node's file `cluster-record`, not in the forks.
     pub fn set_adopted(&self, clusters: Vec<u64>) {
         self.state().verdicts.adopted = Some(clusters);
     }
@@ -250,7 +251,8 @@ impl Arbiter {
     }
 
     /// Handles the profile of another server. If [`must_leave`](Self::must_leave) holds afterwards, the caller must stop the server and
-    /// call [`decide`](Self::decide). `are_listed_together` says that each of the two servers lists the other.
+    /// call [`decide`](Self::decide). `are_listed_together` says that each of the two servers has the other's address in `JOIN`,
+    /// `initial-cluster` or its membership. The verdict on a server of the same cluster is always `Apart`.
     pub async fn meet(&self, other: &ServerProfile, are_listed_together: bool) -> Verdict {
         if other.cluster_id == self.cluster_id {
             self.meet_peer(other).await;
@@ -274,7 +276,8 @@ impl Arbiter {
         let verdict = {
             let mut state = self.state();
             let verdict = state.verdicts.judge(other, meeting);
-            // A manual restore that was already abandoned stays where it is, so a further `Abandon` needs no action.
+            // A server whose manual restore was already abandoned does not join the running cluster, so a further `Abandon` needs no
+            // action.
             if matches!(verdict, Verdict::Join(_)) || (verdict == Verdict::Abandon && !state.verdicts.stays_abandoned()) {
                 state.leaving = Some((other.clone(), meeting));
                 state.was_serving |= state.has_leader || own.log_summary.is_some_and(|own| own.has_recent_write);
@@ -523,8 +526,8 @@ impl Arbiter {
         let (log_summary, timeline) = if is_unchanged { read()? } else { environment::try_blocking(read).await? };
 
         let verdicts = &mut self.state().verdicts;
-        // Copy into the verdict file what is needed while the server is stopped. Before the cluster has had a leader, the file keeps what
-        // the restore wrote, if anything.
+        // The timeline and the membership are also needed while the server is stopped, so copy them into the verdict file. Until the
+        // cluster has had a leader, the file keeps any values that a restore has written.
         if log_summary.has_served() {
             verdicts.file = VerdictFile { timeline: Some(timeline), peer_urls, member_id, voters, ..std::mem::take(&mut verdicts.file) };
         }
@@ -569,7 +572,7 @@ impl Arbiter {
         Ok(())
     }
 
-    /// Stops or allows the writes of the running server.
+    /// Passes the effect of the rivals to the running server, which then refuses or allows writes.
     fn apply(&self) {
         if let Some(member) = self.member() {
             member.controls().set_divergence(self.profile().divergence());

@@ -1,5 +1,5 @@
 //! Compatibility with earlier releases: synthesizes the log summaries that releases up to 0.1.4 do not send, and converts the claims that
-//! release 0.1.5 keeps outside its forks.
+//! release 0.1.5 keeps outside its forks. A cluster *claims* the earlier clusters that it is meant to replace; see [`forks`].
 
 use crate::proto::internal::Fork;
 use crate::proto::internal::fork::Consent;
@@ -14,7 +14,8 @@ impl LogSummary {
         LogSummary { cluster_id, end, last_write: end, forks, ..LogSummary::default() }
     }
 
-    /// Makes the claims agree with `adopted`, the clusters that an embedded node's cluster record lists as replaced (its field `adopts`).
+    /// Makes the claims agree with `adopted`, the replaced clusters according to the field `adopts` in an embedded node's file
+    /// `cluster-record`.
     ///
     /// Adds a claim for each adopted cluster without a fork, because releases up to 0.1.3 restored without a timeline. Withdraws claims on
     /// clusters that are neither adopted nor decided on by a recovery, because releases 0.1.4 and 0.1.5 recorded a restore's `--rejoin`

@@ -4,8 +4,8 @@
 //! again before it is installed, and before its first start, which may be much later.
 //!
 //! For example, an operator restores cluster A's backup as cluster B, with `--rejoin`. The restore records A's [`Watermark`]: its last
-//! entry and heartbeat in the store. If the watermark stays unchanged for its quiet period, B starts. If A was only cut off from the
-//! operator, it renews its heartbeat, and B is abandoned before it has served a client.
+//! entry and heartbeat in the store. B starts if the watermark stays unchanged for the *quiet period*, which is two heartbeat periods and a
+//! margin. If A was only cut off from the operator, it renews its heartbeat, and B is abandoned before it has served a client.
 
 use std::time::Duration;
 

@@ -29,7 +29,7 @@ const CHANGED: &str = "Changed";
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// How long the chosen side may still report a divergence after the order. Its servers need a moment to apply the decision and to drop
-/// their rivals. A divergence that lasts longer is about writes that the plan did not cover.
+/// their records of the divergence. A divergence that lasts longer is about writes that the plan did not cover.
 const VERDICT_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// How long the nodes of a recovered cluster may take to let their hosts write. Each node first needs a few successful probes of the

@@ -178,6 +178,7 @@ pub(crate) fn next_step(facts: &Facts) -> Step {
             "this member's data is that of a cluster at other URLs, such as {url}, so it does not start. If it is a copy, or has moved, run \
              `quorate cluster recover` to make it a cluster of the listed members; otherwise correct initial-cluster"
         )),
+        // A peer with a leader shows that the cluster is running, as in a rolling restart. The store is then not read.
         (None, Activity::Stopped | Activity::Unknown) if peers.has_leader || facts.has_read_store => Step::Start,
         (None, Activity::Stopped | Activity::Unknown) => Step::Check(Check::Store),
     }

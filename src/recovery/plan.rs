@@ -51,6 +51,7 @@ pub(crate) struct Participant {
     /// Breaks ties between equal sources: the participant with the highest value wins.
     pub suitability: u8,
     pub sources: Vec<Source>,
+    /// The clusters from which its cluster has diverged, according to its stored verdicts.
     pub rivals: Vec<Rival>,
 }
 
@@ -66,7 +67,7 @@ pub(crate) struct Candidate {
     suitability: u8,
     /// Whether this copy represents a cluster with a quorum. Set only for the most up-to-date server of such a cluster.
     has_quorum: bool,
-    /// Whether `has_quorum` is set and the cluster has no rival.
+    /// Whether `has_quorum` is set and the cluster has not diverged from another.
     is_serving: bool,
 }
 
@@ -227,8 +228,8 @@ fn candidates(participants: &[Participant]) -> Vec<Candidate> {
 
     // Sort the newest log first, and among equal logs prefer the more suitable participant, and then a server. The holder and the name only
     // make the order independent of the order of the answers.
-    all.sort_by_cached_key(|it| {
-        Reverse((it.log_summary.end.map(LogEnd::rank), it.suitability, it.is_server(), it.holder, it.source.name.clone()))
+    all.sort_by_cached_key(|copy| {
+        Reverse((copy.log_summary.end.map(LogEnd::rank), copy.suitability, copy.is_server(), copy.holder, copy.source.name.clone()))
     });
 
     // Drop duplicates, because every node of a large cluster may offer the same backup. Servers are always kept, so that each side can list
@@ -238,7 +239,8 @@ fn candidates(participants: &[Participant]) -> Vec<Candidate> {
         let cluster_id = candidate.log_summary.cluster_id;
         // Only the first server of a cluster, which has the newest log, represents its quorum.
         candidate.has_quorum &= !distinct.iter().any(|known| known.has_quorum && known.log_summary.cluster_id == cluster_id);
-        candidate.is_serving = candidate.has_quorum && participants.iter().all(|it| it.cluster_id != cluster_id || it.rivals.is_empty());
+        candidate.is_serving = candidate.has_quorum
+            && participants.iter().all(|participant| participant.cluster_id != cluster_id || participant.rivals.is_empty());
         if candidate.is_server()
             || !distinct.iter().any(|known| known.source == candidate.source && known.log_summary == candidate.log_summary)
         {
@@ -249,10 +251,10 @@ fn candidates(participants: &[Participant]) -> Vec<Candidate> {
     // `sides` picks its heads in this order, so the copies that cover the most others come first. Among those, prefer a quorum, then
     // reachable data, and then the copy that succeeds the most others. The sort is stable, so the order above breaks remaining ties.
     let all = distinct.clone();
-    distinct.sort_by_cached_key(|it| {
-        let covered = all.iter().filter(|other| it.covers(other)).count();
-        let succeeded = all.iter().filter(|other| rule::succeeds(&it.log_summary, &other.log_summary)).count();
-        Reverse((covered, it.has_quorum, it.holder.is_some(), succeeded))
+    distinct.sort_by_cached_key(|copy| {
+        let covered = all.iter().filter(|other| copy.covers(other)).count();
+        let succeeded = all.iter().filter(|other| rule::succeeds(&copy.log_summary, &other.log_summary)).count();
+        Reverse((covered, copy.has_quorum, copy.holder.is_some(), succeeded))
     });
     distinct
 }
@@ -260,14 +262,16 @@ fn candidates(participants: &[Participant]) -> Vec<Candidate> {
 /// Drops the candidates that are unrelated to the participants' clusters: backups of copies, backups of other clusters that share the
 /// store, and leftovers from a directory's earlier uses.
 fn retain_related(candidates: &mut Vec<Candidate>, participants: &[Participant]) {
-    let mut named: Vec<u64> = participants.iter().flat_map(|it| it.former_clusters.iter().copied().chain([it.cluster_id])).collect();
+    let mut named: Vec<u64> =
+        participants.iter().flat_map(|participant| participant.former_clusters.iter().copied().chain([participant.cluster_id])).collect();
     named.sort_unstable();
     named.dedup();
 
-    // The clusters that the participants name, and their rivals, may claim further clusters, which are related too.
-    let is_named = |it: &&Candidate| it.holder.is_none() || named.contains(&it.log_summary.cluster_id);
-    let claimed: Vec<u64> = candidates.iter().filter(is_named).flat_map(|it| it.log_summary.family()).collect();
-    candidates.retain(|it| it.log_summary.family().any(|id| named.contains(&id) || claimed.contains(&id)));
+    // The named clusters and the rivals, which have no holder, may claim further clusters, which are related too. `family` yields the id of
+    // a cluster and the ids of those that it claims.
+    let is_named = |copy: &&Candidate| copy.holder.is_none() || named.contains(&copy.log_summary.cluster_id);
+    let claimed: Vec<u64> = candidates.iter().filter(is_named).flat_map(|copy| copy.log_summary.family()).collect();
+    candidates.retain(|copy| copy.log_summary.family().any(|id| named.contains(&id) || claimed.contains(&id)));
 }
 
 /// Groups the candidates, which are sorted best first, into sides. Each candidate that no earlier head covers heads a new side.
@@ -280,7 +284,7 @@ fn sides(candidates: &[Candidate]) -> Vec<Side> {
     }
 
     // A cluster with a quorum may have taken writes since the survey, so its server replaces every other head on the same timeline.
-    for server in candidates.iter().filter(|it| it.has_quorum) {
+    for server in candidates.iter().filter(|copy| copy.has_quorum) {
         let is_same = |head: &&Candidate| head.holder.is_some() && head.log_summary.shares_timeline(&server.log_summary);
         if let Some(at) = heads.iter().position(is_same) {
             heads.retain(|head| !is_same(head));
@@ -296,7 +300,7 @@ fn sides(candidates: &[Candidate]) -> Vec<Side> {
         && only.is_serving
     {
         for suffix in
-            candidates.iter().filter(|it| it.source.is_reported && rule::is_suffix_unacknowledged(&only.log_summary, &it.log_summary))
+            candidates.iter().filter(|copy| copy.source.is_reported && rule::is_suffix_unacknowledged(&only.log_summary, &copy.log_summary))
         {
             if !heads[1..].iter().any(|head| head.covers(suffix)) {
                 heads.push(suffix);
@@ -316,8 +320,9 @@ fn sides(candidates: &[Candidate]) -> Vec<Side> {
 }
 
 fn side(head: &Candidate, candidates: &[Candidate]) -> Side {
-    let is_on_side =
-        |it: &&Candidate| it.is_server() && it.log_summary.shares_timeline(&head.log_summary) && (head.has_quorum || head.covers(it));
+    let is_on_side = |copy: &&Candidate| {
+        copy.is_server() && copy.log_summary.shares_timeline(&head.log_summary) && (head.has_quorum || head.covers(copy))
+    };
     let mut servers: Vec<String> = candidates.iter().filter(is_on_side).map(|server| server.holder_name.clone()).collect();
     servers.sort();
 
@@ -351,14 +356,15 @@ fn find_side<'a>(sides: &'a [Side], name: &str) -> Result<&'a Side, Refusal> {
 
 /// Describes the writes that may be missing from every side: after a gap in a shipped log, or of a cluster that has left no data.
 fn gaps(candidates: &[Candidate], participants: &[Participant]) -> Vec<String> {
-    let mut gaps: Vec<String> = candidates.iter().map(|it| it.source.gap.clone()).filter(|gap| !gap.is_empty()).collect();
+    let mut gaps: Vec<String> = candidates.iter().map(|copy| copy.source.gap.clone()).filter(|gap| !gap.is_empty()).collect();
 
     let is_continued = |id: u64| {
-        candidates.iter().any(|it| it.log_summary.cluster_id == id || it.log_summary.forks.iter().any(|fork| fork.cluster_id == id))
+        candidates.iter().any(|copy| copy.log_summary.cluster_id == id || copy.log_summary.forks.iter().any(|fork| fork.cluster_id == id))
     };
-    let mut lost: Vec<u64> = participants.iter().map(|it| it.cluster_id).filter(|id| *id != 0 && !is_continued(*id)).collect();
+    let mut lost: Vec<u64> =
+        participants.iter().map(|participant| participant.cluster_id).filter(|id| *id != 0 && !is_continued(*id)).collect();
     lost.dedup();
-    lost.retain(|id| !participants.iter().any(|it| it.cluster_id == *id && it.has_never_served));
+    lost.retain(|id| !participants.iter().any(|participant| participant.cluster_id == *id && participant.has_never_served));
     gaps.extend(lost.iter().map(|id| format!("no data of cluster {id:x} was found, so any writes that it has taken are missing")));
 
     gaps.sort();

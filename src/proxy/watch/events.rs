@@ -15,6 +15,7 @@ pub(super) fn responses(head: &WatchResponse, events: &[WatchEvent], allows_frag
     let mut responses = Vec::new();
     let mut response = head.clone();
     let mut bytes = 0;
+    // A response normally ends between two revisions. One revision is split only into fragments, which the caller must have allowed.
     for of_revision in events.chunk_by(|one, next| one.kv.mod_revision == next.kv.mod_revision) {
         let encoded: Vec<Event> = of_revision.iter().map(encode).collect();
         if !limits.has_room(bytes, encoded.iter().map(Event::encoded_len).sum()) {

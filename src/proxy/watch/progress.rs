@@ -45,6 +45,7 @@ enum Part {
 
 #[derive(Debug, PartialEq)]
 pub(super) enum Answer {
+    /// One revision for all watches of the stream.
     Stream(i64),
     /// The ids of some watches, each with its own revision.
     Separate(Vec<(i64, i64)>),
@@ -112,7 +113,8 @@ impl StreamProgress {
         }
     }
 
-    /// Records the progress of a watch. If `is_notified` is set, the caller wants it even without a request.
+    /// Records the progress of a watch. `is_notified` means that the watch was created with `progress_notify`, so its progress is passed on
+    /// even if the caller has not requested it.
     pub fn record_progress(&mut self, id: i64, revision: i64, is_notified: bool) -> Option<Answer> {
         let watch = self.watches.get_mut(&id)?;
         watch.position = watch.position.max(revision);

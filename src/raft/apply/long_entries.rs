@@ -87,6 +87,7 @@ impl StateMachine {
     /// for Raft's thread, so that the commands count as long.
     fn short_ops(&self, commands: &[Command]) -> Option<usize> {
         let lease_keys = |id| lock(&self.lessor).keys(id).map_or(0, |keys| keys.len());
+        // The `add` methods of `estimate` return whether the commands so far are still short.
         let ops = self.store().estimate(|estimate| {
             commands.iter().all(|command| match &command.op {
                 Some(Op::Put(put)) => estimate.add_put(put),
@@ -182,7 +183,7 @@ fn add_txn(fan_out: &mut FanOut<'_>, txn: &TxnRequest) -> bool {
     })
 }
 
-/// Blocks until a runtime has run a task, or has shut down.
+/// Spawns an empty task on `runtime`, and blocks until that task has run or the runtime has shut down.
 fn wait_for_turn_of(runtime: &Handle) {
     let (running, wait) = mpsc::channel::<()>();
     runtime.spawn(async move { drop(running) });

@@ -1,8 +1,8 @@
 //! The model of ancestry: a timeline's record of the timelines that it continues or replaces.
 //!
-//! A fork says how much of an earlier timeline the later one contains, and whether it *claims* that timeline's place. A successor claims
-//! its parent and inherits the parent's claims; a copy claims nothing. A cluster and the clusters that it claims are its *family*. Servers
-//! and backups of different families have no effect on each other.
+//! A fork says how much of an earlier timeline the later one contains, and whether the later one *claims* it, that is, is meant to replace
+//! it and to take over its servers. A *successor* claims its parent and inherits the parent's claims; a *copy* claims nothing. A cluster
+//! and the clusters that it claims are its *family*. Servers and backups of different families have no effect on each other.
 //!
 //! # Example
 //! Cluster A is lost, and an operator restores its backup as B on the same machines, with `--rejoin`. Later B's disks are lost, and its

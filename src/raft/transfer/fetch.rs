@@ -104,7 +104,7 @@ impl MemberClient {
                 }
                 Ok(_) => ("a snapshot chunk failed its checksum".into(), false),
                 // If even the first call fails, the member is probably down, so let the caller try the others first. `FailedPrecondition`
-                // means that the member refuses this one, which a retry would not change.
+                // means that the member rejects the caller's identity, which a retry would not change.
                 Err(status) => (status.message().to_owned(), status.code() == Code::FailedPrecondition || offset == 0),
             };
 

@@ -3,8 +3,8 @@
 //! A transfer is abandoned after [`STALL_TIMEOUT`] without progress, or when the entries that follow the snapshot have to be purged from
 //! the log. openraft then starts a new transfer with a new snapshot.
 //!
-//! A snapshot *pins* the history, which blocks compactions, so it is dropped if the member is down. No new snapshot is started until that
-//! member responds, because starting one copies all metadata on the leader's main thread.
+//! A snapshot *pins* the history, which blocks compactions. So the snapshot is dropped if the receiving member is down. No new snapshot is
+//! started until that member responds, because starting one copies all metadata on the leader's main thread.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -141,6 +141,7 @@ impl MemberClient {
             match self.pipeline_chunks(&mut upload).await {
                 Ok(()) => return Ok(()),
                 Err(Failure::Final(status)) => return Err(status),
+                // `FailedPrecondition` means that the member rejects this leader's identity, which a retry would not change.
                 Err(Failure::Temporary(status))
                     if status.code() == Code::FailedPrecondition || upload.progressed.elapsed() > STALL_TIMEOUT =>
                 {
@@ -159,7 +160,7 @@ impl MemberClient {
         let connected = timeout(CHUNK_TIMEOUT, self.link.connect(Method::PutSnapshot.lane())).await;
         let route = connected.unwrap_or_else(|_| Err(Status::unavailable("no connection"))).map_err(Failure::Temporary)?;
 
-        // The member accepts chunks only in order.
+        // The member accepts chunks only in order, so send one at a time if the route may reorder them.
         let window_max = if route.keeps_order() { WINDOW_BYTES / CHUNK_BYTES } else { 1 };
         let mut window = 1;
         let mut in_flight = VecDeque::new();

@@ -43,8 +43,8 @@ pub(crate) struct SnapshotWriter {
     floor: Pin,
     /// The next revision to write.
     next: Revision,
-    /// The encoder's latest chunk. It is held back in case it is the final one: that ends with the checksum, which must be split off into a
-    /// chunk of its own.
+    /// The encoder's latest chunk. It is held back in case it is the final one, which ends with the checksum. As in etcd, the checksum is
+    /// sent in a chunk of its own.
     last: Bytes,
     finished: bool,
     /// The [pieces](Self::piece) that may still be in flight, oldest first. They are kept so that their buffers can be reused.
