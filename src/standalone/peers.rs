@@ -1,4 +1,5 @@
-//! Calls to the peer ports of the *listed* members, which are those in `initial-cluster`.
+//! Asks the *listed* members, which are those in `initial-cluster`, for their state. A [`Caller`] calls their [peer ports](super::port),
+//! and returns an [`Answer`] for each member.
 
 use std::time::Duration;
 
@@ -41,8 +42,8 @@ impl Answer {
         Answer { peer: peer.clone(), state, details }
     }
 
-    /// The profile of a member with data. A member that runs release 0.1.4, or without `auto`, sends no profile, so one is derived from its
-    /// list of predecessors.
+    /// The profile of a member with data: the facts about its cluster that [recovery](crate::recovery) compares. A member that runs release
+    /// 0.1.4, or without `auto`, sends no profile, so one is derived from its predecessors, the clusters that its cluster replaces.
     pub fn profile(&self) -> Option<ServerProfile> {
         self.details.profile.clone().or_else(|| {
             let member = self.running().filter(|member| !member.is_blank)?;
@@ -50,7 +51,7 @@ impl Answer {
         })
     }
 
-    /// Whether the process knows another member at one of these URLs, from its `initial-cluster` or from its membership.
+    /// Whether the process knows a member other than itself at one of these URLs, from its `initial-cluster` or from its membership.
     pub fn lists(&self, urls: &[String]) -> bool {
         let members = self.running().into_iter().flat_map(|member| &member.membership);
         self.details.listed.iter().chain(members).any(|peer| peer.is_at(urls) && !peer.is_at(&self.peer.peer_urls))

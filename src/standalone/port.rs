@@ -1,5 +1,6 @@
-//! Answers the other members and `quorate cluster`, with or without a running server. A request asks for this process's state, and may
-//! carry an *order*, such as to admit a new member. The *listed* members are those in `initial-cluster`.
+//! The [`Port`] answers calls from the other members and from `quorate cluster`, with or without a running server. A request asks for this
+//! process's state, and may carry an *order*, such as to admit a new member. The [lifecycle](super::lifecycle) keeps the reported state up
+//! to date. The *listed* members are those in `initial-cluster`.
 //!
 //! An order that changes the cluster needs its `initial-cluster-token`. The token keeps out commands meant for another deployment. It does
 //! not stop an attacker, who could send Raft messages too; only peer certificates do. The commands of 0.1.4 send no token, and are not
@@ -45,6 +46,7 @@ pub(super) enum Phase {
     Starting,
     /// The member has data, but waits for the backup store or for an operator before it starts.
     Held,
+    /// The process has no data, and waits to join or bootstrap a cluster.
     Empty {
         /// The [reserved id](super#reserved-ids); 0 until a bootstrap asks for one.
         reserved_id: u64,
@@ -67,7 +69,7 @@ pub(crate) struct Port {
     store: StoreSettings,
     /// A digest of the settings on which the members of a new cluster must agree.
     settings: u64,
-    /// Whether the member takes part in verdicts and recoveries.
+    /// Whether `initial-cluster-state` is `auto`. Only then does the member take part in [recovery](crate::recovery).
     is_auto: bool,
     shared: Mutex<Shared>,
     /// Lists the data from which this member could rebuild the cluster, and carries out an order to do so.
@@ -171,12 +173,12 @@ impl Port {
         self.arbiter().map(|arbiter| arbiter.profile()).or_else(|| lock(&self.shared).former.clone())
     }
 
-    /// This process's answer, if it is empty.
+    /// The state that this process reports, if it is in the phase `Empty`.
     pub(super) fn empty(&self) -> Option<Empty> {
         if let State::Empty(empty) = self.state(0) { Some(empty) } else { None }
     }
 
-    /// Uses up a reserved id. Returns false if the process has reserved another since.
+    /// Uses up a reserved id, and enters the phase `Starting`. Returns false if the process no longer holds that id.
     pub(super) fn claim(&self, claimed: u64) -> bool {
         let phase = &mut lock(&self.shared).phase;
         let is_valid = matches!(*phase, Phase::Empty { reserved_id } if reserved_id == claimed);
@@ -222,10 +224,13 @@ impl Port {
 
         let arbiter = self.arbiter();
         if let (Some(arbiter), Some(theirs)) = (&arbiter, &profile) {
-            // Compare the two clusters only if they belong to one deployment. The caller lists this member, or it would not have called. In
-            // addition, this member must list the caller, or claim its cluster. A claim by the caller is not enough: the caller may be a
-            // clone in another deployment, with a wrong entry in its list. This member's claim is not enough either if it stems only from
-            // an automatic restore that the caller does not recognize (`is_foreign_self_restore`).
+            // The arbiter compares the two clusters, but only if they belong to one deployment. The caller lists this member, or it would
+            // not have called. In addition, this member must list the caller, or its cluster must *claim* the caller's, that is, declare
+            // that it replaces that cluster. `family` yields the claimed clusters, along with this member's own.
+            //
+            // A claim by the caller is not enough: the caller may be a clone in another deployment, with a wrong entry in its list. This
+            // member's claim is not enough either if it stems only from an automatic restore that the caller does not recognize
+            // (`is_foreign_self_restore`).
             let own = arbiter.profile();
             let members = member.as_deref().map(membership_of).unwrap_or_default();
             let is_listed = self.listed.iter().chain(&members).any(|peer| peer.is_at(&caller_urls));

@@ -1,4 +1,5 @@
-//! Builds the first member of a new cluster from the backup store, or for a [recovery](crate::recovery).
+//! Builds the first member of a new cluster. [`from_store`] restores it from the backup store, and [`MemberStaging`] builds it for a
+//! [recovery](crate::recovery).
 //!
 //! Both are [restores](crate::backup::restore()): the directory changes atomically, its previous member is kept, and the new cluster has a
 //! new id, higher revisions, and the old cluster among its predecessors.
@@ -38,13 +39,14 @@ pub(super) async fn from_store(config: &Config, store: &BackupConfig, point: Res
         backup::restore_as(&point.base, &options, destination, &Takeover::self_restore())
     });
     let restored = restored.await?;
+    // The restore has moved the previous member directory aside, even if it held nothing but a lock.
     if let Some(aside) = &restored.aside {
         directory::remove_if_empty(aside);
     }
     Ok(())
 }
 
-/// Stages a recovered member inside the data directory of the member with these settings.
+/// Builds a recovered member in a temporary subdirectory of this configuration's data directory. The recovery installs it from there.
 pub(super) struct MemberStaging(pub Config);
 
 impl MemberStaging {

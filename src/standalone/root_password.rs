@@ -51,7 +51,8 @@ pub(super) fn read(options: &StandaloneOptions) -> Result<Option<Password>> {
     Ok(Some(Password(password)))
 }
 
-/// Keeps the member's health informed of whether the password protects the store. Runs until the future is dropped.
+/// Sets a warning in the member's health while the password does not protect the store. Resets the password once, if the settings ask for
+/// that. Runs until the future is dropped.
 pub(super) async fn watch(member: &Member, options: &StandaloneOptions, mut password: Password) {
     catch_up(member).await;
     let mut must_reset = options.resets_root_password;
@@ -78,6 +79,8 @@ pub(super) async fn watch(member: &Member, options: &StandaloneOptions, mut pass
     }
 }
 
+/// Returns a warning unless authentication is enabled and root has this password. With `must_reset`, replaces a different password instead
+/// of warning about it.
 async fn check(member: &Member, Password(password): &Password, must_reset: bool) -> Result<Option<NodeWarning>> {
     if !member.machine.is_auth_enabled() {
         let reason = "a root password is set, but authentication is disabled: the password applies only to a new cluster";

@@ -273,7 +273,8 @@ struct Pass {
 pub(crate) struct Store {
     state: RwLock<StoreState>,
     history: History,
-    /// The compaction mark found in storage at startup; -1 if there was no mark.
+    /// The compaction mark found in storage at startup; -1 if there was no mark. Compactions up to this revision are not hashed. A
+    /// [replica] sets it to `i64::MAX`, so that none is.
     restored: i64,
     pins: Pins,
     /// Results of index lookups that the watches of different streams share.
@@ -356,6 +357,7 @@ impl Store {
         let store = Store {
             state: RwLock::new(StoreState {
                 index,
+                // The mark may lie beyond the last record, as after a restore that has raised the revision.
                 revision: revision.max(compacted),
                 compacted,
                 deletion,
@@ -395,7 +397,7 @@ impl Store {
         read(&self.state).index.live()
     }
 
-    /// The number of live keys in a range of several keys.
+    /// The number of live keys in a range. Returns 0 for a [`KeyRange::Key`], even if that key exists.
     pub fn keys_in(&self, range: &KeyRange) -> usize {
         range.span().map_or(0, |(start, end)| self.state().index.count_live(start, end))
     }
@@ -439,8 +441,8 @@ impl Store {
         })
     }
 
-    /// Reads back the events of the revision that was just written. Call it before [`History::commit`], while all the revision's records
-    /// are still in the tail.
+    /// Reads back the events of the revision that was just written. Call it before [`History::commit`], because from then on the history
+    /// may move the records from memory into blocks, where this function does not look.
     fn uncommitted_events(&self, main: i64) -> impl Iterator<Item = Event> {
         let mut next = Revision { main, sub: 0 };
         let steps = std::iter::from_fn(move || {
@@ -636,7 +638,8 @@ impl Store {
         step.map(Some)
     }
 
-    /// Takes one step of a pass: computes the hash, then walks over the keys, then marks the collected revisions as dead.
+    /// Takes one step of a pass, and returns the number of records that it has marked as dead. A pass first computes the hash. It then
+    /// alternates between collecting revisions from the index and marking them as dead.
     fn pass_step(&self, pass: &mut Pass) -> Result<usize> {
         if let Some(hash) = &mut pass.hash {
             if !hash.step(self, STEP_KEYS, STEP_BYTES)?
@@ -726,7 +729,7 @@ fn write_key(index: &mut Tree<KeyIndex>, deletion: &mut DeletionCost, key: &[u8]
     }
 }
 
-/// Adds a write to the entry of a key, or creates the entry.
+/// Adds a write to the entry of a key, or creates the entry. The result has the form that [`Tree::update`] expects from its closure.
 pub(crate) fn write_entry(entry: Option<&mut KeyIndex>, revision: Revision, meta: Option<Meta>) -> (Edit<KeyIndex>, ()) {
     match entry {
         Some(entry) => {

@@ -65,6 +65,7 @@ pub(crate) struct Claims {
     pub user: String,
     /// The auth revision when the token was issued.
     pub revision: u64,
+    /// When the token expires. For a token without `exp`, this is only the time at which it must be verified again.
     pub expires: SystemTime,
 }
 

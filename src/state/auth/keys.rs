@@ -37,7 +37,7 @@ impl KeySpan {
         KeySpan { start: key.clone(), end }
     }
 
-    /// Whether the span contains no keys, and so cannot be granted.
+    /// Whether the span cannot be granted: it contains no keys, or it starts at the empty key.
     pub fn is_empty(&self) -> bool {
         self.start.is_empty() || self.end.as_ref().is_some_and(|end| *end <= self.start)
     }

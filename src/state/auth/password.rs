@@ -150,6 +150,7 @@ impl PasswordPool {
         self.verified.get(digest, Instant::now()).is_some()
     }
 
+    /// The cell for the result of a verification, which all concurrent callers with the same password and hash share.
     fn shared_result(&self, digest: Digest) -> Arc<OnceCell<bool>> {
         let mut in_flight = lock(&self.in_flight);
         in_flight.retain(|(_, result)| result.strong_count() > 0);

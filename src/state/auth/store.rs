@@ -1,6 +1,6 @@
-//! The replicated users and roles. [`AuthStore::change`] applies a change from the log, and the `check_` functions authorize callers. A
-//! [`Caller`] carries the *auth revision*, a counter of changes, at which its credentials were checked. In this example, `[a, b)` is a
-//! range of keys and `{a}` is a single key:
+//! The replicated users and roles. [`AuthStore::change`] applies a change from the log, and returns the metadata entries that persist it.
+//! [`AuthStore::load`] reads these entries back. The `check_` functions authorize callers. A [`Caller`] carries the *auth revision*, a
+//! counter of changes, at which its credentials were checked. In this example, `[a, b)` is a range of keys and `{a}` is a single key:
 //!
 //! ```text
 //! user  alice: roles [ops]         role  ops: read [volumes/, volumes0), write {volumes/a}

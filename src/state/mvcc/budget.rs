@@ -44,7 +44,7 @@ impl Budget {
         Budget { work: usize::MAX, bytes: usize::MAX }
     }
 
-    /// The work charged to a budget from [`new`](Self::new).
+    /// The work charged so far. Valid only for a budget that [`new`](Self::new) has created.
     pub(super) fn work_used(&self) -> usize {
         WORK_MAX - self.work
     }

@@ -1,4 +1,4 @@
-//! Responses that a member computes when it applies a command, kept for the commands that it has forwarded to the leader.
+//! Lets a member that has forwarded a command to the leader use the response that it computes itself, when it applies the command.
 //!
 //! Every member computes the same response, so a large one need not cross the network. Before a member proposes a command whose response
 //! may be large, it *claims* the response by registering the command's id here. When the member later applies the command, it stores the

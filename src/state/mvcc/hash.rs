@@ -53,7 +53,7 @@ pub(super) const CACHED_HASHES_MAX: usize = 10;
 /// Every hash begins with these bytes, the name of etcd's bucket.
 const SEED: &[u8] = b"key";
 
-/// The bytes that a step is charged for each key and record that it visits, in addition to those that it reads.
+/// A step is limited in bytes. Each key or record that it visits counts as this many, in addition to the bytes that it reads.
 const VISIT_BYTES: usize = 32;
 
 /// The result of HashKV.
@@ -165,20 +165,20 @@ impl HashScan {
                 return Ok(true);
             }
 
-            // Hash the record's key as etcd stores it: main revision, `_`, sub revision, and `t` for a tombstone.
-            let mut key = [0u8; 18];
-            key[..8].copy_from_slice(&revision.main.to_be_bytes());
-            key[8] = b'_';
-            key[9..17].copy_from_slice(&i64::from(revision.sub).to_be_bytes());
-            key[17] = b't';
-            let with_key = crc32c_append(crc, &key[..if lazy.tombstone { 18 } else { 17 }]);
+            // Hash the revision in etcd's storage encoding: main revision, `_`, sub revision, and `t` for a tombstone.
+            let mut encoded = [0u8; 18];
+            encoded[..8].copy_from_slice(&revision.main.to_be_bytes());
+            encoded[8] = b'_';
+            encoded[9..17].copy_from_slice(&i64::from(revision.sub).to_be_bytes());
+            encoded[17] = b't';
+            let with_revision = crc32c_append(crc, &encoded[..if lazy.tombstone { 18 } else { 17 }]);
 
             // Hash the record's bytes. Only a large record has a stored checksum to use in their place.
-            if let Some(extended) = lazy.append_to_crc(with_key) {
+            if let Some(extended) = lazy.append_to_crc(with_revision) {
                 crc = extended;
             } else if let Some(record) = lazy.read()? {
                 bytes += record.bytes.len();
-                crc = crc32c_append(with_key, &record.bytes);
+                crc = crc32c_append(with_revision, &record.bytes);
             }
             Ok(true)
         })?;

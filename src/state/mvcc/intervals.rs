@@ -123,7 +123,7 @@ fn copy_bounds(start: &[u8], end: Option<&[u8]>) -> (Bytes, Option<Bytes>) {
     (first, end.map(|_| second))
 }
 
-/// The side of a node on which to continue a search, given the result of the comparison with that node.
+/// The side of a node on which to continue a search. `order` compares the node's range with the sought range.
 fn side(order: Ordering) -> usize {
     if order == Ordering::Greater { LEFT } else { RIGHT }
 }
@@ -228,6 +228,7 @@ impl<T> Intervals<T> {
         after: Option<&Position>,
         visit: &mut impl FnMut(&'a IntervalNode<T>) -> Search,
     ) -> Search {
+        // If the node sorts at or before `after`, so does its whole left subtree, and an earlier call has visited their hits.
         let is_visited = after.is_some_and(|after| node.order(&after.start, after.end.as_ref()).is_le());
         if is_visited || !self.ends_after(node.lower, key) {
             return ControlFlow::Continue(());

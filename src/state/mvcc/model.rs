@@ -14,9 +14,10 @@
 //!
 //! # What is compared
 //! - after each step:
-//!   - revisions, number of keys, the whole newest state, an older state, and [`Store::check`];
+//!   - revisions, number of keys, the whole newest state, one key at an older revision, and [`Store::check`];
 //!   - that leases and keys refer to each other;
-//!   - that the history holds all records that reads and watches may still need, and no unknown records;
+//! - after each compaction step, garbage collection and power failure: that the history holds all records that reads and watches may still
+//!   need, and no unknown records;
 //! - for each request: every field of the response, or the error;
 //! - for each watch:
 //!   - that it receives every event once, in order, complete, with the correct previous key-value pair;
@@ -304,7 +305,8 @@ impl Draft<'_> {
         DeleteRangeResponse { header: header(self.at()), deleted: gone.len() as i64, prev_kvs }
     }
 
-    /// Executes a Txn. `check_ranges` selects whether a Range with an invalid revision fails the Txn.
+    /// Executes a Txn. All compares, also those of nested Txns, see `before`, the state before the request. `check_ranges` selects whether
+    /// a Range with an invalid revision fails the Txn.
     fn txn(&mut self, txn: &TxnRequest, before: &State, check_ranges: bool) -> Result<TxnResponse, ApplyError> {
         let succeeded = txn.compare.iter().all(|compare| holds(compare, before));
         let mut responses = Vec::new();
@@ -382,7 +384,7 @@ impl Model {
             Op::DeleteRange(delete) => Answer::Delete(draft.delete(delete)),
             Op::Txn(txn) => {
                 let before = draft.state.clone();
-                // etcd checks all puts before the first range.
+                // etcd checks all puts before the first range. So begin with a dry run in which only a put can fail.
                 let _ = Draft { model: self, state: before.clone(), changes: Vec::new() }.txn(txn, &before, false)?;
                 let mut response = draft.txn(txn, &before, true)?;
                 response.header = header(draft.at());

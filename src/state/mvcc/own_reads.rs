@@ -1,8 +1,8 @@
 //! Bounds the bytes that a Txn reads back from its own puts, before the Txn is proposed.
 //!
-//! Apply measures a response against the state before the Txn, so it misses these bytes. For example, one put of 1 MB and 4000 ranges over
-//! its key produce a response of 4 GB. Apply cannot be changed to count these bytes, because released versions have accepted Txns like
-//! this. If apply counted them, replay would drop acknowledged writes, and a mixed cluster would diverge.
+//! The code that applies a Txn measures its response against the state before the Txn, so it misses these bytes. For example, a single put
+//! of 1 MB and 4000 ranges over its key produce a response of 4 GB. That code cannot be changed to count these bytes, because released
+//! versions have accepted Txns like this. If it counted them, replay would drop acknowledged writes, and a mixed cluster would diverge.
 //!
 //! The bound depends on the request alone. It assumes the costlier branch of every Txn, and ignores revision filters.
 
@@ -57,6 +57,7 @@ struct OwnPuts<'a> {
     order: Vec<(&'a [u8], usize)>,
     /// The size of the largest pair.
     largest: usize,
+    /// The number of matches visited so far, towards [`MATCHES_MAX`].
     matches: usize,
 }
 

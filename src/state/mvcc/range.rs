@@ -233,8 +233,8 @@ pub(crate) fn has_revision_filter(request: &RangeRequest) -> bool {
 }
 
 impl RangeResult {
-    /// The fast path for the most frequent request: one key at the newest revision, whose record is in memory. Returns the result and its
-    /// revision. This path needs two lookups and no pin. Returns `None` if the request needs the full path.
+    /// The fast path for the most frequent request: one key at the newest revision, whose record is in memory. Returns the result and the
+    /// store's revision. This path needs two lookups and no pin. Returns `None` if the request needs the full path.
     pub fn of_one(store: &Store, request: &RangeRequest) -> Option<(RangeResult, i64)> {
         let RangeRequest { keys_only, count_only, .. } = *request;
         if !request.range_end.is_empty() || request.revision > 0 || keys_only || count_only || has_revision_filter(request) {
@@ -320,7 +320,8 @@ impl RangeScan {
     }
 
     /// Whether the caller should stream the Range through a [`RangeWalk`](super::range_walk::RangeWalk) instead of running this scan. That
-    /// is so if the Range returns too many keys to collect, and needs neither a sort nor a filter.
+    /// is so if the Range returns too many keys to collect, and needs neither a sort nor a filter. Despite the name, this is unrelated to
+    /// the scan's own walk phase.
     pub fn needs_walk(&self, store: &Store) -> bool {
         let may_walk = self.sort.is_none() && !self.selects() && self.wanted() > SCANNED_KEYS_MAX;
         // `keys_in` counts the keys that are live now. At an older revision, keys that were deleted since may be live too.
@@ -539,6 +540,8 @@ impl RangeScan {
     /// Charges the size of the response, and the cost of measuring it, to a Txn's budget.
     pub(super) fn measure_in(mut self, writer: &Writer<'_>, budget: &mut Budget) -> Result<()> {
         self.walk(&writer.state, writer.at(), usize::MAX);
+        // A sort by value reads every record. If a filter or another sort selects the keys, it reads the records whose metadata the index
+        // lacks.
         let unknown = self.hits.iter().filter(|hit| hit.meta.is_none()).count();
         let by_value = matches!(self.sort, Some((SortTarget::Value, _)));
         let records_to_choose = if by_value {
@@ -591,7 +594,8 @@ impl RangeScan {
         self.walking = {
             let state = store.state();
             if self.is_newest {
-                // Writes may have happened since the pin, and the index can count only at the newest revision.
+                // Writes may have happened since the pin, and the index can count only at the newest revision. The pin protects later
+                // revisions too.
                 self.at = state.revision;
             }
             self.walk(&state, store.counted_revision(&state), INLINE_KEYS)

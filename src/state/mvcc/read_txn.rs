@@ -8,7 +8,7 @@
 //! - A long Txn holds the lock for one step of [`STEP_KEYS`] keys at a time, and reads records without the lock. Moving the Txn to another
 //!   thread would not be enough, because apply runs on Raft's thread, which would block on the lock.
 //! - All compares and ranges see the revision and the compaction mark as of the call to [`start`], regardless of later writes.
-//! - If a Txn is within the limits that [`txn::txn`] enforces, it is also within the limits when it runs as a long Txn.
+//! - If [`txn::txn`] would accept a Txn's work and response size, a long Txn accepts them too.
 
 use std::sync::Arc;
 
@@ -50,7 +50,7 @@ pub(crate) fn start(store: &Arc<Store>, request: &TxnRequest) -> Started {
     Started::Long(LongTxn::new(store, &reader.state, request))
 }
 
-/// Whether the compares and both branches together stay within the inline limits.
+/// Whether the compares and both branches together stay within the inline limits. A read-only Txn has no nested Txns.
 fn is_short(store: &Store, state: &StoreState, request: &TxnRequest) -> bool {
     let mut budget = InlineBudget::new(store, state);
     let compares_fit = request.compare.iter().all(|compare| {

@@ -1,4 +1,7 @@
-//! Estimates the size of a Txn's response before the Txn is proposed, so that the member can reserve memory for it.
+//! Estimates the size of a response before its request is proposed, so that the member can reserve memory for it.
+//!
+//! [`txn_pairs`] and [`delete_pairs`] bound the number of key-value pairs from the request alone. [`result_bytes`] measures a Txn's pairs
+//! in the store.
 
 use std::sync::Arc;
 
@@ -14,7 +17,7 @@ use crate::proto::etcdserverpb::{DeleteRangeRequest, RangeRequest, RequestOp, Tx
 /// A response with at most this many pairs is not measured, so that an ordinary compare-and-swap never waits for memory.
 pub(crate) const FEW_PAIRS: usize = 4;
 
-/// The read whose pairs an operation returns, if any.
+/// The Range that would return the same pairs as an operation; `None` if the operation returns no pairs itself.
 fn read_of(op: &Request) -> Option<RangeRequest> {
     match op {
         Request::RequestRange(range) if !range.count_only => Some(range.clone()),

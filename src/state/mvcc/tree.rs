@@ -460,6 +460,7 @@ impl<V: Weighted> Tree<V> {
     fn remove_child(&mut self, mut at: usize) {
         while let Some(DescentStep { node, .. }) = self.path.pop() {
             let above = self.path.last().copied();
+            // The node loses its only child, so remove the node itself from its parent.
             if self.inners.at(node).len() == 1 {
                 self.take_inner(node);
                 match above {
@@ -477,6 +478,8 @@ impl<V: Weighted> Tree<V> {
                 return;
             }
 
+            // The node has too few children. Merge it with a neighbour that has room; the next iteration removes the right one of the two
+            // from their parent.
             let parent = self.inners.at(above.node);
             let fitting = [Some(above.at), above.at.checked_sub(1)].into_iter().flatten().find(|at| {
                 let children = |at| self.inners.at(parent.child(at)).len();

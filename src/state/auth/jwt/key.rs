@@ -198,6 +198,7 @@ impl Scheme {
     /// Extracts the public key from a file: the PKCS #1 form for RSA, or the point for an elliptic curve.
     fn public(self, file: &[u8]) -> Option<Vec<u8>> {
         let der = first_section(file)?;
+        // The file holds a PKIX key, a certificate, or a PKCS #1 key, which is a bare sequence of modulus and exponent.
         let certificate = certificate::parse(&der);
         let info =
             SubjectPublicKeyInfo::from_der(&der).ok().map(|(_, info)| info).or_else(|| Some(certificate.as_ref()?.public_key().clone()));
@@ -248,7 +249,7 @@ fn invalid(option: &str, value: impl Display, expected: impl Display) -> Error {
     Error::Config(format!("{option} of auth-token is {value}; {expected}"))
 }
 
-/// The HMAC secret. A PEM key is rejected because anyone with the public key, which is not secret, could forge tokens.
+/// The HMAC secret. A PEM file is rejected: it may hold a public key, and anyone who knows that key could then forge tokens.
 fn secret(method: &str, file: Option<KeyFile<'_>>) -> Result<Vec<u8>> {
     let Some(file) = file else {
         return Err(invalid("priv-key", "missing", format_args!("{method} needs it")));

@@ -41,7 +41,9 @@ struct Stream {
     session: Session,
     /// The requested watches that the session has not yet confirmed, each with its start revision.
     requested: VecDeque<(WatchCreateRequest, i64)>,
+    /// The ids of all watches that the stream has asked to cancel.
     cancels: BTreeSet<i64>,
+    /// The number of progress requests that are not answered yet.
     progress: usize,
     open: BTreeMap<i64, Watch>,
     /// Fragments of a response, until the last one arrives.
@@ -331,6 +333,8 @@ impl Both {
         Ok(response)
     }
 
+    /// Compares a Range with the model. The scan holds at most `hold` bytes of values. With `postpone`, a scan that needs more than one
+    /// step may be left for [`finish_long`](Self::finish_long).
     fn range(&mut self, request: &RangeRequest, hold: usize, postpone: bool) {
         let expected = self.model.range(request);
         let answer = match range::check(request).and_then(|()| self.store.pin(request.revision)) {
@@ -452,7 +456,8 @@ impl Both {
         }
     }
 
-    /// Checks that the history holds all records that the compaction keeps and, once the compaction is complete, no other records.
+    /// Checks that the history holds all records that the compaction keeps. `compacted` says that the compaction is complete, so that no
+    /// other records may remain.
     fn check_records(&self, compacted: bool) {
         let mut stored = BTreeMap::new();
         let to = Revision { main: i64::MAX, sub: 0 };
@@ -587,6 +592,7 @@ impl Both {
                 // A key created in this revision has no previous pair, even if the same revision deleted it first.
                 let wanted = watch.request.prev_kv && kv.create_revision != revision;
                 let before = if wanted { self.model.state(revision - 1).get(&kv.key) } else { None };
+                // A compaction may have removed the previous pair.
                 let lost = revision - 1 < self.model.compacted && prev.is_none();
                 assert!(lost || prev.as_ref() == before, "watch {id}, revision {revision}: prev_kv is {prev:?} instead of {before:?}");
             }
