@@ -8,13 +8,16 @@
 //! | `sled`, `mem` | the backends: on disk, and in memory with fault injection for tests |
 //! | [`keys`], `space` | the keys of the backend; its use of the disk |
 //! | `damage`, `uncached` | recognising and recording damage; reading past the page cache |
-//! | `dir`, `kind`, `files` | the data directory; whose directory it is; durable file operations |
-//! | `log_dir`, `replace`, `verdict_file` | locating the log; replacing a directory's member; the stored verdicts on other clusters |
+//! | `dir`, `files` | the data directory; durable file operations |
+//! | `kind` | telling whether a directory belongs to a member, to an embedded node or to etcd |
+//! | `log_dir`, `replace` | locating the log; replacing a directory's member with a restored, converted or exported one |
+//! | `verdict_file` | the stored outcome of meeting another cluster: one joins the other, or the two have diverged |
 //! | `bolt` | etcd's bbolt files |
 //!
 //! A [`Backend`] is an ordered map of bytes to bytes that is modified through atomic [`WriteBatch`]es.
 //!
 //! # Terms
+//! - A *value file* holds large values outside sled, which keeps only a pointer to each.
 //! - *Waste* is the disk space that deleted or overwritten values still take.
 //! - A *rewrite* copies the live data into new files, the next *generation*, and then removes the old files.
 //! - The *reserve* is disk space that is allocated in advance, and released on a full disk so that deletions can still be written.
@@ -167,7 +170,8 @@ pub struct ScrubCursor {
     /// The bytes that were read so far.
     pub bytes: u64,
     /// A defect in the database's own files. The defect may be harmless, because it may lie in unused space. A
-    /// [rewrite](Backend::start_rewrite) settles that: it leaves a harmless defect behind, and fails if live data is affected.
+    /// [rewrite](Backend::start_rewrite) settles that, because it copies only live data: it fails if the defect matters, and otherwise
+    /// yields files without the defect.
     pub suspect: Option<Error>,
 }
 
@@ -238,8 +242,8 @@ pub trait Backend: Send + Sync + 'static {
     /// adds that much to the reserve.
     fn reserve_for_deletion(&self, _bytes: u64) {}
 
-    /// Releases part of the reserve for the Raft log, if that brings the disk's free space up to `free_bytes`. The part that is [reserved
-    /// for deletion](Backend::reserve_for_deletion) is kept.
+    /// Makes room for the Raft log: releases part of the reserve, if that brings the disk's free space up to `free_bytes`. The part that is
+    /// [reserved for deletion](Backend::reserve_for_deletion) is kept.
     fn lend_reserve(&self, _free_bytes: u64) {}
 
     /// Checks that the open files are still those that a restart would find.

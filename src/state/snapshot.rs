@@ -152,7 +152,7 @@ mod tag {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Trailer {
     Sha256,
-    /// For a transfer to a member that has asked for it.
+    /// Zeros in place of the sha256, for a transfer to a member that has declared the hash optional.
     Zeros,
 }
 
@@ -210,7 +210,7 @@ pub struct Summary {
     pub content_bytes: u64,
     /// Bytes of the whole stream.
     pub size: u64,
-    /// The last 32 bytes of the stream: the hash of all preceding bytes.
+    /// The last 32 bytes of the stream: the hash of all preceding bytes, or zeros in a transfer that skips the hash.
     pub sha256: [u8; 32],
 }
 

@@ -1,4 +1,4 @@
-//! Recognises damage, and records it for the member.
+//! Recognises damage, records it for the member, and copies the readable part of a damaged file.
 //!
 //! Damage is always an [`Error::Corrupt`], whether a checksum reveals it, a file is missing, or the system cannot read the data. File
 //! systems with checksums of their own, such as Btrfs, report a flipped bit as an I/O error.

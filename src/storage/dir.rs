@@ -1,4 +1,4 @@
-//! The data directory: its layout, its lock, and the identity of the member that it belongs to.
+//! The data directory: its layout, its lock, the identity of the member that it belongs to, and the small files beside that identity.
 //!
 //! ```text
 //! <data-dir>/                 mode 0700
@@ -41,8 +41,9 @@
 //! that returns with the same id but a new directory has lost its votes and acknowledged entries; its peers detect this by the changed
 //! incarnation. A directory from a release without incarnations is assigned an incarnation when it is opened.
 //!
+//! # The peers file
 //! `peers` has a line for each other member, with its id and peer URLs, and a checksum line as above. A member with a damaged state reads
-//! it to fetch a snapshot from its peers, so a damaged `peers` file is treated like a missing one.
+//! it to fetch a snapshot from its peers. A damaged `peers` file is treated like a missing one.
 //!
 //! # Invariants
 //! - The lock is taken before anything else is read or written, by one server at a time, in this process or another.
@@ -294,7 +295,7 @@ impl DataDir {
         self.member.join("state")
     }
 
-    /// The directory for snapshots that are being received; see [`incoming`].
+    /// The directory `<data-dir>/member`, which the functions of this module take as `member`.
     pub fn member(&self) -> &Path {
         &self.member
     }
@@ -372,7 +373,7 @@ pub(crate) fn upgrade(member: &Path) -> Result<()> {
     }
 }
 
-/// Whether a `member` directory has this release's format already.
+/// Whether a `member` directory has this release's format already. True if there is no identity file, which leaves nothing to upgrade.
 ///
 /// # Errors
 /// `Io`.

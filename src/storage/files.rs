@@ -1,4 +1,8 @@
-//! File operations that survive a power cut, and exclusive locks on directories.
+//! Helpers for files and directories:
+//! - locks on directories;
+//! - writes, renames and copies that survive a power cut, and checksums for small files;
+//! - checks that an open file or directory is still the one at its path;
+//! - listing, removing, measuring disk space, and changing owners.
 
 use std::ffi::OsStr;
 use std::fs::{self, DirBuilder, File, OpenOptions};

@@ -123,7 +123,8 @@ const LARGE_CACHE_IN_MEMORY_MAX: usize = 4 << 20;
 /// An upper bound of the disk space for the tombstone of a key of `key_bytes`. A deletion needs this space first, and frees none until a
 /// compaction.
 pub(crate) fn deletion_cost(key_bytes: usize) -> u64 {
-    // A block of very short tombstones is too small for a value file, so it is stored in sled, where it takes five times its size.
+    // The backend keeps large values in files of its own. A block of very short tombstones is too small for that, so it is stored in sled,
+    // where it takes five times its size.
     if key_bytes < 10 { 160 } else { (key_bytes + key_bytes / 16 + 40) as u64 }
 }
 
@@ -247,7 +248,7 @@ pub struct History {
     writer: Mutex<WriterState>,
     // No two of the following locks are ever held together, and none of them is held during a call to the backend.
     tail: Mutex<Tail>,
-    /// Records with a lower revision than this have left the tail, so readers need not search the tail for them.
+    /// Records with a lower main revision than this have left the tail, so readers need not search the tail for them.
     left_tail: AtomicI64,
     map: RwLock<BlockMap>,
     large: Mutex<LargeRecords>,
@@ -443,7 +444,8 @@ impl History {
         self.limits.behind_bytes as u64
     }
 
-    /// An estimate of the waste that [`collect`](Self::collect) has yet to free. Blocks while the history is being written.
+    /// An estimate of the disk space of dead records that [`collect`](Self::collect) has yet to free. The call waits while the history is
+    /// being written.
     pub(crate) fn collectable_bytes(&self) -> u64 {
         (lock(&self.writer).sparse.len() * block::BLOCK_BYTES / 2) as u64
     }
@@ -472,8 +474,8 @@ impl History {
         lock(&self.tail).bytes_without_dead_records() > self.limits.behind_bytes
     }
 
-    /// Whether the tail holds more than twice the limit of [`is_behind`](Self::is_behind). A follower then stops accepting entries. It
-    /// needs this limit of its own, because its slow disk does not slow down the leader's proposers.
+    /// Whether the tail holds more than twice the limit of [`is_behind`](Self::is_behind). A follower then stops accepting entries.
+    /// `is_behind` is not enough there: it slows down proposers, but the leader's proposers do not notice a follower's slow disk.
     pub fn is_far_behind(&self) -> bool {
         lock(&self.tail).bytes_without_dead_records() > 2 * self.limits.behind_bytes
     }

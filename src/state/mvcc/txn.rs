@@ -1,4 +1,4 @@
-//! Put, DeleteRange and Txn: their checks, in etcd's order, and their execution.
+//! Put, DeleteRange and Txn: their checks, in etcd's order, their execution, and the [`Tally`] that counts them for the metrics.
 //!
 //! A request is checked in two stages.
 //! 1. Before it is proposed, it is checked *on its own*, by [`check_put`] and its siblings. So a request that can never succeed costs no
@@ -23,7 +23,7 @@
 //! ```
 //!
 //! # Caveats
-//! - etcd's overlap check lets a put and a delete write the same key in two cases, which are therefore part of the API:
+//! - The *overlap check* refuses a Txn that writes a key twice. As in etcd, it lets a put and a delete write the same key in two cases:
 //!   - The delete has no upper bound (`range_end` is one zero byte).
 //!   - The put is in a nested Txn, and the delete is in a later nested Txn.
 //! - A put that follows such a delete sees the key as deleted. If the put sets `ignore_value` or `ignore_lease`, there is no old value or
@@ -141,7 +141,8 @@ pub(crate) fn has_many_ops<'a>(txns: impl IntoIterator<Item = &'a TxnRequest>) -
     fn subtract_ops(left: usize, txn: &TxnRequest) -> Option<usize> {
         let left = left.checked_sub(txn.compare.len() + txn.success.len() + txn.failure.len())?;
         txn.success.iter().chain(&txn.failure).try_fold(left, |left, op| match &op.request {
-            // A nested Txn counts extra, because each level visits its keys again. That also bounds this recursion.
+            // A nested Txn counts extra, because the overlap check visits its keys again at each level of nesting. The extra count also
+            // bounds this recursion.
             Some(Request::RequestTxn(nested)) => subtract_ops(left.checked_sub(INLINE_OPS.div_ceil(NESTING_MAX))?, nested),
             _ => Some(left),
         })
@@ -257,8 +258,8 @@ fn writes(ops: &[RequestOp]) -> Result<Writes<'_>, ApplyError> {
     Ok(all)
 }
 
-/// Refuses a Txn whose *walks* visit too many keys. A walk is a multi-key range at an old revision. Whatever its limit, it may have to
-/// visit every index entry in its range, because the index can count keys only at the newest revision.
+/// Refuses a Txn whose *walks* visit too many keys. A walk is a multi-key range that names a revision, which may be an old one. Whatever
+/// its limit, it may have to visit every index entry in its range, because the index can count keys only at the newest revision.
 ///
 /// Apply does not charge all these visits as [work](WORK_MAX), and cannot be changed to do so, because members running earlier releases
 /// would reach a different result. So the limit is checked before the Txn is proposed.
@@ -275,7 +276,7 @@ pub(crate) fn has_short_walks(txn: &TxnRequest, store: &Store) -> bool {
     subtract_walks(txn, store, INLINE_KEYS).is_some()
 }
 
-/// Whether a Txn, or a Txn nested in it, has a multi-key range at an old revision.
+/// Whether a Txn, or a Txn nested in it, has a [walk](check_walks).
 pub(crate) fn has_walks(txn: &TxnRequest) -> bool {
     txn.success.iter().chain(&txn.failure).any(|op| match &op.request {
         Some(Request::RequestRange(range)) => is_walk(range),
@@ -288,7 +289,7 @@ fn is_walk(range: &RangeRequest) -> bool {
     range.revision > 0 && !range.range_end.is_empty()
 }
 
-/// Subtracts from `left` the keys that ranges at old revisions visit, in both branches. Returns `None` if the number of keys exceeds
+/// Subtracts from `left` the keys that the Txn's [walks](check_walks) visit, in both branches. Returns `None` if the number of keys exceeds
 /// `left`.
 pub(super) fn subtract_walks(txn: &TxnRequest, store: &Store, left: usize) -> Option<usize> {
     txn.success.iter().chain(&txn.failure).try_fold(left, |left, op| match &op.request {
@@ -410,8 +411,8 @@ fn range_in(writer: &mut Writer<'_>, request: &RangeRequest) -> Result<RangeResp
     let newest = writer.at();
     // The only negative revision that passes `check_revision` is -1, before the first compaction. Like 0, it means the newest.
     let at = if request.revision <= 0 { newest } else { request.revision };
-    // A member that does not send the response limits its size, with `Writer::limit_pairs`. The pairs beyond that limit are tallied, but
-    // left out of the response.
+    // Every member applies the Txn, but only one sends the response. The others save memory with `Writer::limit_pairs`: pairs beyond that
+    // limit are tallied, but left out of the response.
     let hold_bytes = writer.pair_bytes_max.saturating_sub(writer.tally.pair_bytes);
     let result = RangeScan::new(request, at, hold_bytes).run_in(writer)?;
     writer.tally.pair_bytes += result.hits.iter().map(|hit| hit.len).sum::<usize>();

@@ -29,7 +29,7 @@ use crate::telemetry::key_names::{bounded, prefix_of};
 /// smaller half is evicted.
 const TRACKED_MAX: usize = 16_384;
 
-/// Maximum rows in the response's table of prefixes, and in each table of keys. The others count only in the total.
+/// Maximum rows in the response's table of prefixes, and in each table of keys. Further rows count only in the total.
 const PREFIX_ROWS_MAX: usize = 20;
 const KEY_ROWS_MAX: usize = 5;
 
@@ -86,7 +86,8 @@ struct Pass {
 }
 
 impl UsageScan {
-    /// Starts at the newest revision. Its pin is revocable, because freeing space is more important than reporting on it.
+    /// Begins a scan of the store as of its newest revision. The scan's pin on the history may be revoked for a compaction, because freeing
+    /// space is more important than reporting on it.
     pub fn new(store: &Arc<Store>, request: UsageRequest) -> UsageScan {
         let PinnedHistory { pin, compacted, newest } = store.pin_history();
         UsageScan {
@@ -117,7 +118,8 @@ impl UsageScan {
             return Ok(None);
         }
 
-        // The pass is complete. If a table has evicted rows, its remaining rows may have missed records, so count those rows again.
+        // The pass is complete. `overlooked_bytes_max` is the largest size that a prefix or key without a row may have, or 0 if no row was
+        // evicted. After an eviction, the remaining rows may have missed records, so count those rows again.
         let overlooked_bytes_max = self.prefixes.evicted_weight().max(self.rewritten.evicted_weight());
         if overlooked_bytes_max > 0 && !self.is_second_pass {
             self.is_second_pass = true;

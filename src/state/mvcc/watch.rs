@@ -15,6 +15,7 @@
 //! | `catch_up` | one bounded step of reading the history |
 //! | `large_revision` | reading a revision while it is sent |
 //! | `lookup` | finding a step's records through the index |
+//! | `sampling` | reporting the load of watches to `quorate top` |
 //!
 //! # Two states
 //! A watch is either *synced*, and receives published events, or *behind*, and reads the history from its own `next` revision. A watch
@@ -42,13 +43,13 @@
 //! sessions run their steps on threads that may block ([`Session::reading_elsewhere`]); the runtime only delivers the results. Sessions
 //! take turns, so that requests are served in between: see `member/catch_up_queue.rs`.
 //!
-//! A stream that watches few of the written keys does not visit the other records at all: it [looks up](lookup) its own in the index. A
-//! thousand streams that resume together therefore cost about as much as their events, not a thousand scans.
+//! A stream that watches few of the written keys does not visit the other records at all: it [looks up](lookup) the records of its keys in
+//! the index. A thousand streams that resume together therefore cost about as much as their events, not a thousand scans.
 //!
 //! A step also spends time on each of its watches. With more than 512 watches, as when a proxy resumes, the step's limits therefore grow in
 //! proportion. Under steady writes, a new commit would always arrive before the result of such a step, and the watches would never become
-//! synced. So the last, short step runs directly on the polling thread, unless one of the new commits is a long write, which may have
-//! changed very many keys. One step serves at most 2048 watches; any others are served by later steps, in rotation.
+//! synced. So the last, short step runs directly on the polling thread, unless one of the new commits is a *long write*, a request that may
+//! have changed very many keys. One step serves at most 2048 watches; any others are served by later steps, in rotation.
 //!
 //! While a step is in flight, its watches stay in the *behind* state, and only the step's result advances them; the next step reads the
 //! events published in the meantime. A watch that is canceled during the step receives none of the step's events. Each watch has a serial

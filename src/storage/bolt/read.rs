@@ -190,8 +190,8 @@ impl BoltFile {
         }
         let node = Node { id, bytes, is_leaf: kind == LEAF, elements };
         // In a valid leaf, keys and values never overlap, so their lengths must add up to no more than the page holds.
-        let content = |index: usize| node.element(index).map_or(0, |([_, _, key, value], _)| key as usize + value as usize);
-        let content: usize = if node.is_leaf { (0..elements).map(content).sum() } else { 0 };
+        let entry_bytes = |index: usize| node.element(index).map_or(0, |([_, _, key, value], _)| key as usize + value as usize);
+        let content: usize = if node.is_leaf { (0..elements).map(entry_bytes).sum() } else { 0 };
         if HEADER_BYTES + elements * ELEMENT_BYTES + content > node.bytes.len() {
             return Err(self.damaged(id, "the keys and values exceed the page size"));
         }

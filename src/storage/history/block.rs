@@ -322,8 +322,8 @@ impl Block {
     /// Reads the items of a damaged block as if it had `count` records. An item is `None` if its entry in the table is unusable. The caller
     /// must verify the other items against their own checksums.
     pub fn unverified_items(bytes: &Bytes, count: usize) -> Vec<Option<BlockItem>> {
-        let payload = HEAD + count * ENTRY;
-        if bytes.len() < payload {
+        let table_end = HEAD + count * ENTRY;
+        if bytes.len() < table_end {
             return vec![None; count];
         }
 
@@ -331,7 +331,7 @@ impl Block {
         let item = |index: usize| {
             let entry = block.entry(index);
             let start = index.checked_sub(1).map_or(0, |before| block.entry(before).end);
-            let stored = bytes.slice_ref(bytes.get(payload + start..payload + entry.end)?);
+            let stored = bytes.slice_ref(bytes.get(table_end + start..table_end + entry.end)?);
             let large = if entry.is_large { Some(LargeRecord::decode(&stored)?) } else { None };
             Some(BlockItem { rev: entry.rev, tombstone: entry.tombstone, stored, large, crc: entry.crc })
         };

@@ -31,10 +31,11 @@ impl History {
         let mut last: Option<Revision> = None;
         let mut digests: Vec<u64> = writer.metas.iter().map(|(key, crc)| block::digest_of(&Key::Meta(key).encode(), *crc)).collect();
 
-        // A record that was marked dead while in the tail has left the live counters at once (`counted`). It may since have reached a block
-        // whose bitmap lacks the mark. The `uncounted_` sums cover such records, which are live in the blocks but not in the counters.
+        // A record that was marked dead while in the tail was `subtracted` from the live counters at once. It may since have reached a
+        // block whose bitmap lacks the mark. The `uncounted_` sums cover such records, which are live in the blocks but not in the
+        // counters.
         let (_, _, dead) = lock(&self.tail).check();
-        let counted: BTreeSet<Revision> = dead.iter().filter(|dead| dead.was_in_tail).map(|dead| dead.rev).collect();
+        let subtracted: BTreeSet<Revision> = dead.iter().filter(|dead| dead.was_in_tail).map(|dead| dead.rev).collect();
         let mut uncounted_records = 0;
         let mut uncounted_bytes = 0;
         for (first, meta) in &slots {
@@ -53,7 +54,7 @@ impl History {
                     totals.chunks += u64::from(large.chunks());
                     digests.push(large.digest);
                 }
-                if counted.contains(&item.rev) && !meta.is_dead(index) {
+                if subtracted.contains(&item.rev) && !meta.is_dead(index) {
                     uncounted_records += 1;
                     uncounted_bytes += item.length() + RECORD_OVERHEAD;
                 }

@@ -87,8 +87,8 @@ impl<'a> Parts<'a> {
         }
         let a = self.skip(shorter);
         let b = other.skip(shorter);
-        // At most one of the two keys has bytes of its prefix left; call that key `front`. Compare those `next` bytes with the other key's
-        // rest, and then compare what follows.
+        // The keys are equal up to the end of the shorter prefix. `front` is the key with the longer prefix, of which `next` bytes remain.
+        // Compare these bytes with the rest of the other key, `back`. If they match, compare the remainders of both rests.
         let next = a.prefix.len().max(b.prefix.len());
         let (front, back) = if a.prefix.is_empty() { (b, a) } else { (a, b) };
         let middle = common(front.prefix, back.rest);
@@ -248,7 +248,7 @@ impl Keys {
 
         let old = self.bytes.len();
         if self.bytes.capacity() - old < rest.len() {
-            // Reserve exactly, because at a million keys the doubling of `Vec` would cost more memory than the rests of the keys.
+            // Reserve only a small margin. At a million keys, the doubling of `Vec` would cost more memory than all rests together.
             self.bytes.reserve_exact(rest.len() + old / 16 + 32);
         }
         self.bytes.resize(old + rest.len(), 0);
@@ -309,7 +309,8 @@ impl Keys {
     pub(super) fn joined(&self, right: &Keys) -> Option<Keys> {
         let prefix_len = self.first().common(right.last());
         let side = |keys: &Keys| keys.rests_bytes().saturating_add(keys.len.saturating_mul(keys.prefix_len.saturating_sub(prefix_len)));
-        // A prefix of `self` or `right` may be shorter than the common prefix. In that case this estimate is too high, which is safe.
+        // Each rest grows by the bytes that its prefix loses. If the merged prefix is longer than an old one, rests shrink instead. The
+        // estimate ignores that and is then too high, which is safe.
         let rests = side(self).saturating_add(side(right));
         if self.len + right.len > KEYS_MAX || rests > RESTS_BYTES_MAX {
             return None;

@@ -50,8 +50,8 @@ impl WatchAnswer {
     /// [bodies](Self::bodies).
     pub fn large_revision(&self, store: &Arc<Store>) -> Option<LargeRevision> {
         let (range, filter) = self.selection.as_deref()?;
-        // A response with several batches never needs a reader. Another stream may since have marked one of its shared batches as large,
-        // but `split_off_excess` has found them all cheap to encode.
+        // A response with several batches never needs a reader. `split_off_excess` keeps batches together only if all are cheap to encode.
+        // They remain so even if another stream, which shares them, later marks one as large.
         let [batch] = &self.batches[..] else { return None };
         batch.is_large(self.prev_kv).then(|| LargeRevision::new(store, batch.revision, range.clone(), *filter, self.prev_kv))
     }

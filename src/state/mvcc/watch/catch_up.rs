@@ -53,6 +53,7 @@ impl BehindWatches {
         let spans = Intervals::new();
         let mut watches_behind = BehindWatches { watches, groups: Vec::new(), options: Vec::new(), ranges: Vec::new(), keys, spans };
         for (range, filters, prev_kv) in ranges {
+            // `here` lists the groups with this range. The watch joins the one with the same options, or starts a new group.
             let here = match range.clone() {
                 KeyRange::Key(key) => watches_behind.keys.entry(key).or_default(),
                 KeyRange::Span(start, end) => watches_behind.spans.entry(start, Some(end)),
@@ -172,8 +173,8 @@ impl CatchUpStep {
         // The main revision that is being visited, and whether a limit has ended the step after it.
         let mut last = from - 1;
         let mut is_cut = false;
-        // The groups that have events of the current revision. The first of them never defers the revision, so that each step makes
-        // progress.
+        // The groups that have collected events of the current revision. The first of them never defers the revision, so that each step
+        // makes progress.
         let mut served: Vec<usize> = Vec::new();
         // By group: a revision that is too large to collect, and the number of its events. The session sends it as a `LargeRevision`.
         let mut omitted: BTreeMap<usize, (i64, usize)> = BTreeMap::new();
@@ -223,8 +224,8 @@ impl CatchUpStep {
 
                 // A group gets all of a revision or none of it. So once the step is full, there are two cases. If this group has no event
                 // of the revision yet, it defers the revision to the next step. Otherwise, the later half of `served` defer the revision,
-                // which frees room for the earlier half. If all groups but one deferred it, the revision would take one step for each
-                // group.
+                // which frees room for the earlier half. Deferring all groups but one would be slower: the revision would take one step for
+                // each group.
                 let is_served = batches.last().is_some_and(|(begun, _)| *begun == main);
                 let is_full = events >= limits.catch_up_events || event_bytes >= limits.queue_bytes;
                 if is_full && !served.is_empty() {
@@ -289,16 +290,18 @@ impl CatchUpStep {
         if reached_newest {
             credit = Credit::default();
         } else if listed.is_some() {
-            // The next lookup will probably avoid scanning as many records as this one has, unless fewer are left.
+            // `saved` estimates the records that this lookup has skipped: the revisions covered, minus the records visited. The next lookup
+            // will probably skip as many, unless fewer revisions are left.
             let saved = (position + 1 - from - records as i64).min(upto - position);
             credit = Credit::new(usize::try_from(saved).unwrap_or(0));
         } else {
             credit.add(unwatched);
         }
 
-        // Encode here, not on the sending thread, because that thread serves other requests, and previous key-values need random disk reads.
+        // Encode here, not on the sending thread: that thread serves other requests, and previous pairs need random disk reads.
         let mut done = Vec::with_capacity(histories.len());
-        // `bytes` is the memory of the whole result. `step_bytes` counts only the encodings with previous pairs, to limit those.
+        // `bytes` is the memory of the whole result. `group_bytes` is the encoded size of one group's events, and `step_bytes` is its sum
+        // over the groups that want previous pairs.
         let mut step_bytes = 0;
         let mut bytes = 0;
         for (group, GroupHistory { from, batches, cut }) in histories.into_iter().enumerate() {

@@ -148,8 +148,8 @@ impl Batch {
         self.events.len() > PREV_INLINE || !self.events.iter().all(fits)
     }
 
-    /// Encodes and caches the events with their previous pairs, on a thread that may block. If there is no memory for them, the batch
-    /// becomes [large](Self::is_large) instead.
+    /// Encodes and caches the events with their previous pairs, on a thread that may block. If the encoding would be too big, or memory is
+    /// short, the batch becomes [large](Self::is_large) instead.
     ///
     /// # Errors
     /// A record cannot be read, or `allowance`, which limits the work before other reads get to run, is used up. Another call starts over.
@@ -165,7 +165,7 @@ impl Batch {
             return Ok(());
         }
 
-        // The work below cannot resume after an interruption. So if this call has a turn, let it run to the end.
+        // The work below would have to start over after an interruption. So if this call has a turn, remove the allowance's limit.
         allowance.lift_in_turn();
         let bytes = self.measure(store, allowance)?;
         let lacks_memory = |charge: &Charge| bytes > SMALL_BYTES && charge.pool().is_full(Buffer::Events);

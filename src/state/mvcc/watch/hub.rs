@@ -42,7 +42,7 @@ const QUEUED_REFERENCE_BYTES: usize = 16;
 #[derive(Default)]
 struct WatchGroup {
     members: BTreeMap<(u64, i64), Arc<EventQueue>>,
-    /// The group's index in the list of [`MatchedEvents`] while a commit is being published.
+    /// While a commit is being published: the index of the group's *share* of the events in the list of [`MatchedEvents`].
     share: Cell<Option<usize>>,
     /// Like `share`, for a commit that is [published in steps](large_commit): the revision of the last such commit that has matched the
     /// group, and the group's index in that commit's list.
@@ -220,7 +220,8 @@ impl WatchHub {
         let mut woken = Vec::new();
         let mut registry = lock(&self.registry);
         let half = memory.limit(Buffer::Events) / 2;
-        // Go on only if there is enough to free. Otherwise each commit would visit all sessions in vain.
+        // Go on only if the events beyond `undroppable_bytes` take at least half of the limit. Otherwise each commit would visit all
+        // sessions, and free next to nothing.
         if memory.used(Buffer::Events) < registry.undroppable_bytes + half {
             return woken;
         }
@@ -327,7 +328,7 @@ impl WatchHub {
         if self.has_error.load(Ordering::Acquire) { lock(&self.registry).error.clone().map_or(Ok(()), Err) } else { Ok(()) }
     }
 
-    /// The number of replaced stores, and the newest store if any was replaced.
+    /// The number of times that the store was [replaced](Self::replace), and the newest store unless that number is 0.
     pub(super) fn store(&self) -> (u64, Option<Arc<Store>>) {
         let registry = lock(&self.registry);
         (self.stores.load(Ordering::Acquire), registry.store.clone())

@@ -73,7 +73,7 @@ impl Credit {
         if self.records < self.required {
             return None;
         }
-        // Assume failure. After a success, the caller replaces the whole credit.
+        // Raise the requirement now, in case the lookup runs out of credit. If it succeeds, the caller replaces the whole `Credit`.
         self.required = self.records.saturating_mul(2);
 
         let mut budget = self.records.saturating_mul(ENTRIES_PER_RECORD).min(limits.lookup_entries);
@@ -108,8 +108,8 @@ impl Writes {
         Writes { revisions: Vec::new(), upto, limit: limit.max(1), trimmed: 0 }
     }
 
-    /// Adds ascending revisions up to `upto`. If these alone exceed `limit`, lowers `upto`, because later ones cannot be among the
-    /// earliest.
+    /// Adds ascending revisions up to `upto`. If this call alone adds more than `limit`, it lowers `upto` to the revision that exceeds the
+    /// limit, because `trim` would drop all later revisions anyway.
     fn extend(&mut self, ascending: impl Iterator<Item = Revision>) {
         for (before, revision) in ascending.enumerate() {
             if revision.main > self.upto {
@@ -159,6 +159,7 @@ fn walk(store: &Store, range: &KeyRange, from: i64, mut writes: Writes, budget: 
         return None;
     }
 
+    // Release the store's lock after every `STEP_KEYS` entries and revisions, so that writers do not wait long.
     let initial_budget = *budget;
     let mut cursor = Some(start.to_vec());
     while let Some(first) = cursor.take() {

@@ -113,7 +113,7 @@ pub(crate) struct Session {
     account: Option<Account>,
     /// Whether the owner copies the published events; see [`copying`](Self::copying).
     copies_events: bool,
-    /// Set once there was no memory for a new watch.
+    /// Set once there was no memory for a new watch. The next poll fails the stream with this error.
     refusal: Option<Error>,
     /// The wait for the memory of the next step, which is expected to need as much as the last. The lock only keeps the session `Sync`.
     admission: Option<Mutex<BoxFuture<'static, Result<Ticket>>>>,
@@ -251,8 +251,8 @@ impl Session {
         self
     }
 
-    /// Charges the session's watches and steps to a connection's memory account. A session without an account, such as one of the host
-    /// program, never waits for memory and is never refused.
+    /// Charges the session's watches and steps to a connection's memory account. A session without an account, such as one of the program
+    /// that embeds the server, never waits for memory and is never refused.
     pub fn counted(mut self, account: Account) -> Self {
         self.account = Some(account);
         self
@@ -326,8 +326,8 @@ impl Session {
 
         match self.add(request, charge) {
             Ok((watch_id, revision)) => {
-                // A pending progress response will follow this confirmation, so its revision must not precede the new watch's start. Raise
-                // it to the current revision, or drop it if the watch starts even later.
+                // A pending progress response is sent after this confirmation, and then also applies to the new watch. Its revision must
+                // not precede that watch's start. So raise it to the current revision, or drop the response if the watch starts even later.
                 self.progress = if request.start_revision > revision + 1 { None } else { self.progress.and(Some(revision)) };
                 self.answers.push_back(WatchAnswer { revision, watch_id, created: true, ..WatchAnswer::default() });
                 self.queue.waker.wake();
@@ -383,8 +383,8 @@ impl Session {
             self.next_id += 1;
         }
 
-        // Mark the watch as synced now, not on the first poll. A compaction cancels only watches that are behind, so in between it could
-        // cancel a watch that starts at the current revision.
+        // Mark the watch as synced now, not on the first poll. A compaction cancels watches that are behind, so before that poll it could
+        // cancel a watch that has missed nothing.
         if !self.hub.mark_synced(&self.queue, [(id, start)]) && request.start_revision == 0 {
             // Another thread has published a commit in the meantime, so start after that commit.
             loop {
@@ -569,7 +569,8 @@ impl Session {
         let wants_pairs = self.watchers.get(&id).is_some_and(|watcher| watcher.prev_kv);
         let mut bytes = 0;
         for batch in batches {
-            // On a mirror, measuring reads only memory. On a member, it reads a previous pair from the disk if its size is not cached.
+            // On a mirror, a client's local copy of the keys, measuring reads only memory. On a member, it reads a previous pair from the
+            // disk if its size is not cached.
             bytes += batch.memory_bytes() + if wants_pairs { batch.measure(&self.store, &Allowance::default())? } else { 0 };
         }
         if bytes <= SMALL_BYTES {
@@ -715,9 +716,10 @@ impl Session {
         }
         let Some(step) = self.next_step() else { return Ok(()) };
 
-        // Under steady writes, a new commit always arrives before the result of a step with many watches, so they would never become
-        // synced. If only such commits are left to read, run the step on this thread. Their records are few and in memory, unless one of
-        // the commits is a long write, which may have changed very many keys.
+        // A step with many watches takes so long that, under steady writes, a new commit always arrives before its result. The watches
+        // would never become synced. So if only the commits that arrived since the last step are left to read, run this *final* step on the
+        // polling thread. Their records are few and in memory, unless one of the commits is a long write, which may have changed very many
+        // keys.
         let is_final = step.watches.len() > STEP_WATCHES && missed_sync_at.is_some_and(|revision| step.from > revision);
         let executor = if is_final && self.store.last_long_write() < step.from { None } else { self.executor.as_ref() };
         self.step_began = sampling::start_timer(self.sampler.as_deref());
@@ -729,8 +731,9 @@ impl Session {
 
         let result = PendingResult::default();
         self.step = Some(result.clone());
-        // The executor may delay a step until it is *due*. A short step is due at once; a watch that starts right after a client has listed
-        // the keys needs such a step. A longer step is due once half as many revisions have been written as the step is expected to read.
+        // The executor may delay a step until it is *due*. `revisions` is the number that a full step is expected to read. A step that has
+        // less than a quarter of that to read is due at once. This is the case for a watch that starts right after its client has listed
+        // the keys. Any other step is due after `revisions / 2` further commits.
         let revisions = self.last_step_revisions.unwrap_or(self.hub.limits.catch_up_records as i64);
         let due_revision = if step.upto - step.from < revisions / 4 { step.upto } else { step.upto + revisions / 2 };
         let delivered_events = std::mem::take(&mut self.delivered_events);

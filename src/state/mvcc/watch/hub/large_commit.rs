@@ -17,8 +17,8 @@ use crate::state::mvcc::watch::events::{BATCH_OVERHEAD, EVENT_BYTES};
 use crate::state::mvcc::{Committed, Event, STEP_KEYS, Store};
 use crate::util::sync::lock;
 
-/// Work is measured in visits of a group that the commit has already matched. Each event, and the first visit of each group, costs
-/// `VISITS_PER_KEY` of them. A step ends after `STEP_VISITS`.
+/// The unit of work is a *visit*: adding one event to the groups of one range. Looking up an event's key costs `VISITS_PER_KEY` visits, and
+/// so does the first match of a group. A step ends after `STEP_VISITS`.
 const VISITS_PER_KEY: usize = 32;
 const STEP_VISITS: usize = STEP_KEYS * VISITS_PER_KEY;
 
@@ -34,7 +34,8 @@ struct Collected {
     cost: usize,
 }
 
-/// Collects the events of a commit by the groups that they match, within the limits for any other commit.
+/// Collects the events of a commit by the groups that they match. As for a commit that is published at once, the bytes are limited for each
+/// group and in total.
 struct Collector {
     revision: i64,
     groups: Vec<Collected>,
