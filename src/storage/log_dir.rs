@@ -1,4 +1,4 @@
-//! Locates a member's Raft log and verifies its ownership.
+//! Manages the directory of a member's Raft log: locates and locks it, records and verifies its owner, and removes a log or sets it aside.
 //!
 //! A log outside the data directory can become separated from its state: a flag changes, a disk is not mounted, or only the data directory
 //! is wiped. The data directory and the log directory therefore refer to each other:
@@ -64,14 +64,12 @@ pub(super) fn resolve(member: &Path, configured: Option<&Path>, owner: Option<Lo
     let what = match (has_log(wal)?, elsewhere, &pointer) {
         (false, None, None) => return Ok(wal.to_owned()),
         (true, None, _) => return check_owner(wal, owner).map(|()| wal.to_owned()),
-        (true, Some((at, or_else)), _) => {
+        (true, Some((at, advice)), _) => {
             check_owner(wal, owner)?;
-            format!(
-                "this member has a log in {at}, and there is another in {shown}: rename the directory of the outdated one, or {or_else}"
-            )
+            format!("this member has a log in {at}, and there is another in {shown}: rename the directory of the outdated one, or {advice}")
         }
-        (false, Some((at, or_else)), _) => format!(
-            "this member's log is in {at}, not in {shown}: move it (mkdir -p '{shown}' && mv -n '{at}'/* '{shown}' && sync), or {or_else}"
+        (false, Some((at, advice)), _) => format!(
+            "this member's log is in {at}, not in {shown}: move it (mkdir -p '{shown}' && mv -n '{at}'/* '{shown}' && sync), or {advice}"
         ),
         (false, None, Some(last)) => format!(
             "there is no log in {shown}; {} {}: mount that disk, or set --wal-dir to where the log is \
@@ -83,8 +81,8 @@ pub(super) fn resolve(member: &Path, configured: Option<&Path>, owner: Option<Lo
     Err(Error::Config(what))
 }
 
-/// Locks a log directory that is separate from the member's; returns `None` for any other. The data directory's lock is not enough, because
-/// a copy of the data directory refers to the same log.
+/// Locks the log directory, unless it lies within the `member` directory or contains it; returns `None` in those cases. The data
+/// directory's lock is not enough, because a copy of the data directory refers to the same log.
 ///
 /// # Errors
 /// `Locked`, `Io`.
@@ -151,7 +149,8 @@ pub(super) fn claim(member: &Path, wal: &Path, owner: LogOwner) -> Result<()> {
 /// # Errors
 /// `Io`.
 pub(crate) fn scrub(member: &Path, wal: &Path, owner: LogOwner) -> Result<()> {
-    // The default directory has neither file. A directory without a log is the mount point of an unmounted disk, so write nothing there.
+    // A log in the default directory has neither `owner` nor `wal-dir`. A directory without a log is the mount point of an unmounted disk,
+    // so write nothing there.
     if is_same(wal, &member.join(INSIDE)) || !has_log(wal)? {
         return Ok(());
     }

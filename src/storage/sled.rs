@@ -278,7 +278,8 @@ impl Sled {
         // Ignore a failed read: `CURRENT` itself may be the damaged file for which the old store is being replaced.
         let before = read_current(&self.dir).ok();
         if let Err(error) = write_current(&self.dir, content) {
-            // Unless the file is known to be unchanged, it is unknown which store a restart would find.
+            // The file is unchanged if the write lacked a descriptor, or if it still reads as before. After any other failure, it is
+            // unknown which store a restart would find.
             if !error.is_out_of_descriptors() && !read_current(&self.dir).is_ok_and(|now| Some(now) == before) {
                 *current = None;
             }
@@ -288,7 +289,7 @@ impl Sled {
         Ok(())
     }
 
-    /// Finds the live values of the value files, and estimates the size of the database without waste.
+    /// Rebuilds the ledger from the pointers in sled, and estimates the size that the database would have after a rewrite.
     fn load_pointers(&self, live: &Generation) -> Result<()> {
         self.values.ledger().clear_pointers();
         let mut entry_bytes = 0;
@@ -308,7 +309,7 @@ impl Sled {
     }
 
     /// Reads the value that an entry of sled points to. Returns `None` if the entry is the value itself. The caller must have held the read
-    /// lock ever since it read the entry, or the value's space may have been freed.
+    /// lock on `state` ever since it read the entry, or the value's space may have been freed.
     fn dereference(&self, key: &[u8], entry: &[u8]) -> Result<Option<Bytes>> {
         Pointer::decode(key, entry).map(|pointer| self.values.read(pointer)).transpose()
     }
@@ -439,7 +440,7 @@ impl Backend for Sled {
             // A replaced store is not written to any more, and a failed replacement is rebuilt from scratch.
             return Err(Error::Stopped);
         }
-        // A child that the host has forked may still hold sled's file lock.
+        // A child process that the host program has forked may still hold sled's file lock.
         stale_lock::remove(&self.dir.join(directory_name(GENERATION, number)))?;
         let opened = Generation::open(&self.dir, number, self.fsync)?;
         self.load_pointers(&opened)?;

@@ -24,7 +24,7 @@ pub struct Space {
     pub free_bytes: u64,
     /// Whether the disk is too full to keep the backend's reserve. Requests that need space should then be refused.
     pub is_low: bool,
-    /// The bytes that may still be written before the disk counts as full. A margin for writes in flight is not included.
+    /// The bytes that may still be written before the disk counts as full: the free space, less a margin for writes in flight.
     pub room_bytes: u64,
     /// The *reserve*: space that the backend allocates in advance, and releases on a full disk so that deletions can still be written.
     pub reserve_bytes: u64,

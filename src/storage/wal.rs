@@ -338,8 +338,8 @@ impl Wal {
     }
 
     /// Reads the log in `dir` like [`open`](Self::open), but does not modify it. Until [`accept`](Self::accept) is called, writes fail with
-    /// [`Error::Failed`]. This lets the caller check the log against other data first. Opening removes what looks like a torn write. But
-    /// those bytes may really be a damaged frame, with entries that other members still hold.
+    /// [`Error::Failed`]. This lets the caller check the log against other data before `accept` removes an apparent torn write. The removed
+    /// bytes may really be a damaged frame, with entries that other members still hold.
     ///
     /// # Errors
     /// As [`open`](Self::open).
@@ -640,8 +640,8 @@ impl Wal {
         state.lack_of_space().is_some() || state.is_blocked
     }
 
-    /// If the log is about to run out of space, the free bytes that it needs for the smallest possible next segment. That is the case when
-    /// the disk is full, and the current segment may not hold another frame.
+    /// The free disk space that the log needs for the smallest possible next segment. Returns `None` unless the need is urgent: the disk is
+    /// full, and the current segment may not hold another frame.
     pub(crate) fn urgently_needed_bytes(&self) -> Option<u64> {
         let state = self.shared.lock();
         let is_urgent = state.lack_of_space().is_some() && state.room < MAX_FRAME_BYTES as u64 + 2 * HEADROOM_BYTES;
@@ -659,12 +659,13 @@ impl Wal {
         self.shared.lock().segments.values().map(|segment| segment.capacity).sum()
     }
 
-    /// The first index that a purge may keep, if the log is to shrink to at most `bytes` and be rid of all damaged segments. The current
-    /// segment is always kept. Returns 0 if nothing needs to go.
+    /// The index below which all entries must be purged to shrink the log to at most `bytes`, and to remove all damaged segments. The
+    /// current segment is always kept. Returns 0 if nothing needs to go.
     pub(crate) fn first_within(&self, bytes: u64) -> u64 {
         let state = self.shared.lock();
         let mut total = 0;
         let mut newest_first = state.segments.values().rev().enumerate();
+        // `state.damaged` is the newest damaged segment. A purge removes the beginning of the log, so all older segments go too.
         let too_old = newest_first.find(|(age, segment)| {
             total += segment.capacity;
             *age > 0 && (total > bytes || Some(segment.sequence) <= state.damaged)
@@ -679,16 +680,18 @@ impl Wal {
     pub fn room_for(&self, bytes: usize, pending: usize) -> Room {
         let mut state = self.shared.lock();
         let segment_bytes = self.shared.options.segment_bytes;
+        // A frame is already waiting for disk space, although its space was reserved. This happens on copy-on-write file systems.
         if state.is_blocked {
             return Room::Exhausted;
         }
 
         // The usual case: the entries fit with a generous allowance. The factor 2 covers the overhead of frames.
         let needed = state.queued_bytes + 2 * (bytes + pending) as u64 + HEADROOM_BYTES.min(segment_bytes / 4);
-        // A prepared segment does not count if a waiting request has asked for a larger one: it is about to be replaced, and the
-        // replacement may fail.
+        // `state.room` is the space left in the current segment, and `next` is the size of the prepared one. A prepared segment does not
+        // count if a waiting request has asked for a larger one: it is about to be replaced, and the replacement may fail.
         let next = state.next.as_ref().map(|next| next.capacity).filter(|capacity| *capacity >= state.next_bytes_min);
-        // Entries do not span segments, so a queued entry may leave the rest of the current segment unused.
+        // The room in both segments. Entries do not span segments, so a queued entry that does not fit leaves the rest of the current
+        // segment unused. That rest is smaller than `queued_bytes`, which is therefore subtracted.
         let with_next = state.room.saturating_sub(state.queued_bytes) + next.unwrap_or(0);
         if needed <= state.room.max(with_next) {
             return Room::Available;
@@ -709,7 +712,8 @@ impl Wal {
             self.shared.wake_space();
         }
 
-        // `awaits_next` lets `waits_at` and `is_starved` see that a caller is held up by the preparation.
+        // The next segment is being prepared if it is too small or missing, unless the space thread delays it on purpose to reuse a segment
+        // that is about to be purged. `awaits_next` tells `waits_at` and `is_starved` that the preparation holds up a caller.
         let is_preparing = is_too_small || (next.is_none() && !space::expects_spare(&state, segment_bytes));
         state.awaits_next |= is_preparing;
         // With nothing ahead of them, the entries fit into the reserved space without the allowance in `needed`.

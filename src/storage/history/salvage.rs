@@ -1,10 +1,11 @@
-//! Reads all that is provably intact in a damaged history, and determines which revisions are lost.
+//! Reads the provably intact records and meta values of a damaged history, and determines which revisions are lost.
 //!
 //! Each record has a checksum of its own, which covers its revision, so the intact records of a damaged block are found too. A lost record
 //! lies between its intact neighbours. The *manifest* stores the expected counts and a digest of all values, so it shows how many records
 //! are lost, and whether a loss has gone unnoticed. *Dead* records, which a compaction has removed, do not count as lost.
 //!
-//! Records are read in order. A lost record opens a range of lost revisions, and the next revision that is known for certain closes it:
+//! A revision consists of `main`, which numbers the transaction, and `sub`, which numbers the write within it. Records are read in order. A
+//! lost record opens a range of lost revisions, and the next revision that is known for certain closes it:
 //!
 //! ```text
 //! revision   5 intact   (unreadable)   9 intact        lost: 5..=8, because the record may be a later write of revision 5
@@ -146,7 +147,8 @@ impl DamagedHistory {
         let dead = self.store.get(&dead_key).and_then(|bits| block::decode_dead(&self.verified(&dead_key, &bits)?)).unwrap_or(0);
         self.found.blocks += 1;
         self.found.dead += u64::from(dead.count_ones());
-        // A stale block may overlap its replacement.
+        // A damaged database may hold an outdated block as well as the block that replaced it. Skip a block that overlaps the records read
+        // so far.
         if first <= self.last {
             return Ok(());
         }
@@ -159,18 +161,21 @@ impl DamagedHistory {
         };
         for (index, item) in items.into_iter().enumerate() {
             let is_live = dead >> index & 1 == 0;
-            // An item without a plausible revision is lost.
+            // An item is lost unless its revision is plausible: at most `newest`, and above the previous one. The first item is exempt from
+            // the second test, because `last` was already advanced to the block's first revision.
             let Some(item) = item.filter(|item| item.rev.main <= newest && (index == 0 || item.rev > self.last)) else {
                 self.lose_if(is_live);
                 continue;
             };
-            // The manifest's digest includes the chunks of live large records. `large.digest` is their stored share of it.
+            // A large record is stored outside its block, in chunks, which count in the manifest's digest while the record is live. The
+            // block stores their share of the digest as `large.digest`.
             if is_live && let Some(large) = item.large {
                 self.found.digest = self.found.digest.wrapping_add(large.digest);
             }
 
             let record = self.record(&item);
-            // The table of an intact block also proves the revision of a damaged record.
+            // The revision is certain if the record is intact, or if the block is: the block's checksum covers the revisions of all its
+            // records.
             if record.is_ok() || block.is_some() {
                 self.advance_to(item.rev);
             }
@@ -187,7 +192,8 @@ impl DamagedHistory {
         Ok(())
     }
 
-    /// The items of a damaged block. Its count may be damaged too, but a record matches its checksum only under the right count.
+    /// The items of a damaged block. The block's count of records may be damaged too, so every possible count is tried. The count
+    /// determines where the records' bytes begin, so a record matches its checksum only under the right count.
     fn guess_items(&self, value: &Bytes) -> Vec<Option<BlockItem>> {
         let mut guesses = (1..=BLOCK_RECORDS_READ).map(|count| Block::unverified_items(value, count));
         let is_right = |items: &Vec<Option<BlockItem>>| items.iter().flatten().any(|item| self.record(item).is_ok());

@@ -1,10 +1,13 @@
-//! The write path from the tail to the backend. It builds, publishes and applies batches, reapplies batches that the backend has lost, and
-//! rewrites blocks that are mostly dead.
+//! The write path from the *tail*, the newest changes in memory, to the backend. It builds, publishes and applies batches, reapplies
+//! batches that the backend has lost, and rewrites blocks that are mostly dead.
 //!
 //! A record is *dead* once a compaction has removed it, and a block is *sparse* if less than half of it is live. To *publish* a batch is to
 //! make it visible to readers in memory, which happens before it is applied to the backend. Each batch includes the *manifest*, which holds
 //! the batch's sequence number, the totals, and a digest of all stored values. A *commit* marks the end of an applied log entry, and its
 //! argument, `applied`, identifies that entry. The tail groups whole entries into *change sets*.
+//!
+//! The *map* is the in-memory index of all blocks, by first revision. It holds a *description* ([`BlockMeta`]) of each block. Descriptions
+//! are unrelated to `metas`, which are small named values such as leases. A record that is too large for a block is stored in *chunks*.
 //!
 //! A [`BatchDraft`] collects the changes of a batch, block by block. Building a draft changes no other state, so an error (such as an
 //! unreadable block) has no effect. Then [`History::publish`] turns the differences between the old and new block descriptions into puts,
@@ -53,7 +56,8 @@ struct BatchDraft {
     metas: BTreeMap<Vec<u8>, Option<Bytes>>,
     totals: Totals,
     next_id: u64,
-    /// The number and size of the dead records that are not yet subtracted from the live counters.
+    /// The number and size of the dead records that are not yet subtracted from the history's *live counters*, `live_records` and
+    /// `live_bytes`.
     dead_records: u64,
     dead_bytes: u64,
     /// Reads ahead in the old blocks, because a compaction changes long runs of neighbouring ones.
@@ -191,14 +195,14 @@ impl History {
             dead.extend(set.dead.iter().map(|dead| (dead.rev, dead.was_in_tail)));
         }
 
-        // The tail packs the tombstones of a large delete into blocks. Those blocks are taken over as they are, unless they have dead
-        // records, and `items` collects the single records between them. `leading` gets the records before the first packed block. Only
-        // these are adjacent to the small blocks at the end of the map, and may be merged with them.
+        // The tail packs the tombstones of a large delete into blocks. A packed block without dead records goes into the draft unchanged.
+        // `items` collects all other records since the last packed block. `leading` gets the records before the first packed block. They
+        // are kept apart because only they are adjacent to the small blocks at the end of the map, and may be merged with those blocks.
         let mut leading = None;
         let mut items = Vec::new();
-        for of_tail in sets.iter().flat_map(|set| &set.records) {
-            if let TailItem::Packed(block, crc) = of_tail
-                && dead.range(of_tail.revision(0)..=of_tail.last()).next().is_none()
+        for tail_item in sets.iter().flat_map(|set| &set.records) {
+            if let TailItem::Packed(block, crc) = tail_item
+                && dead.range(tail_item.revision(0)..=tail_item.last()).next().is_none()
             {
                 let before = std::mem::take(&mut items);
                 match leading {
@@ -209,7 +213,7 @@ impl History {
                 continue;
             }
 
-            for (rev, record) in of_tail.records().filter(|(rev, _)| dead.remove(rev).is_none()) {
+            for (rev, record) in tail_item.records().filter(|(rev, _)| dead.remove(rev).is_none()) {
                 let (item, chunks) = BlockItem::new(rev, &record);
                 draft.totals.chunks += chunks.len() as u64;
                 draft.totals.digest = draft.totals.digest.wrapping_add(item.large.map_or(0, |large| large.digest));
@@ -269,10 +273,11 @@ impl History {
         }
     }
 
-    /// Packs new records into blocks. The small blocks at the end are repacked with the new records if together they fill a block.
+    /// Packs new records into blocks. The small blocks at the end of the map are repacked with the new records if together they fill a
+    /// block.
     fn add_records(&self, draft: &mut BatchDraft, items: Vec<BlockItem>) -> Result<()> {
         let Some(next) = items.first() else { return Ok(()) };
-        // Whether that many records fit into one block without reaching its record limit.
+        // Whether `records` records, which take `cost` bytes, fit into one block without reaching its record limit.
         let fits = |records: usize, cost: usize| records < BLOCK_RECORDS && cost <= ITEMS_BYTES;
 
         // Collect the longest run of blocks at the end of the map whose live records fit into one block.

@@ -16,8 +16,8 @@ const CACHE_WINDOW_BYTES: u64 = 16 * 1024 * 1024;
 /// Every eighth key is therefore on a different page, and 256 or more consecutive pages cover every cache shard.
 const KEYS: usize = 2400;
 
-/// The trimmer reads every `STRIDE`th key of its tree, `TOUCHES` times each. That many reads (64, plus one) make the key's cache shard
-/// evict.
+/// The trimmer reads every `STRIDE`th key of its tree, `TOUCHES` times each. A cache shard evicts pages after 64 accesses, and `TOUCHES` is
+/// one more than that.
 const STRIDE: usize = 8;
 const TOUCHES: usize = 65;
 
@@ -31,8 +31,8 @@ const ROUNDS_MIN: usize = 16;
 
 /// Frees the pages that a batch of `bytes` has replaced.
 ///
-/// sled copies a page for each key that it changes, and leaves the old copy to an epoch-based collector. That frees a few hundred of them
-/// for every 128 calls to sled. A whole batch is one call, so the copies would pile up, and stay while the member is idle.
+/// sled copies a page for each key that it changes, and leaves the old copy to an epoch-based collector. The collector frees a few hundred
+/// copies for every 128 calls to sled. A whole batch is one call, so the copies would pile up, and stay while the member is idle.
 pub(super) fn free_replaced_pages(bytes: usize) {
     for _ in 0..ROUNDS_MIN + bytes / ROUND_BYTES {
         ::sled::crossbeam_pin().flush();
@@ -77,7 +77,8 @@ impl CacheTrimmer {
         const STEPS: usize = KEYS / STRIDE;
         const SHARE: u64 = CACHE_WINDOW_BYTES / STEPS as u64;
 
-        // A mark is the key's hash and the window's number, plus one so that it differs from an empty slot.
+        // Skip a key that was already touched in this window. Its slot then holds the same `mark`: the key's hash, and the window's number.
+        // That number is increased by one, so that no mark equals an empty slot.
         let window = self.touched.load(Ordering::Relaxed) / CACHE_WINDOW_BYTES;
         let hash = crc32c(key);
         let mark = u64::from(hash) << 32 | (window + 1) & u64::from(u32::MAX);

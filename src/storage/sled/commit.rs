@@ -32,7 +32,7 @@ impl Sled {
     /// Applies a batch, drawing on the reserve if the disk is full.
     pub(super) fn commit(&self, batch: &WriteBatch) -> Result<()> {
         let bytes = batch.bytes();
-        // A batch that puts little is mostly deletes, so it may use even the last part of the reserve.
+        // A batch that puts few bytes is mostly deletes. It frees space, so it may use even the last part of the reserve.
         let frees_space = batch.puts.iter().map(|(_, value)| value.len()).sum::<usize>() <= SMALL_BATCH_BYTES;
 
         // On a full disk, release the reserve step by step until the batch fits. There is no reserve without fsync, and a retry is useless
@@ -45,8 +45,8 @@ impl Sled {
         {
             entries = self.prepare(batch, LargeValues::InFiles);
         }
-        // As a last resort, store the large values in sled, which needs no new file, and has its own reserve for small batches. The next
-        // rewrite moves these values to the value files.
+        // As a last resort, store the large values in sled, which needs no new file. For small batches, sled also has space of its own,
+        // allocated past the end of its file. The next rewrite moves these values to the value files.
         if entries.as_ref().is_err_and(|err| err.is_out_of_descriptors() || (err.is_disk_full() && bytes <= SMALL_BATCH_BYTES)) {
             entries = self.prepare(batch, LargeValues::InSled);
         }
@@ -100,8 +100,8 @@ impl Sled {
         if values.is_empty() {
             return Ok(Vec::new());
         }
-        // Before the first value file is created, upgrade `CURRENT` to the version that names the value files. A replacement that is not
-        // current yet gets that version when it is activated.
+        // Before the first value file is created, upgrade `CURRENT` to the version that names the value files. Only the store that
+        // `CURRENT` names may do so. A replacement store, which is being built from a snapshot, writes that version when it is activated.
         if self.values.is_empty() {
             let current = self.current(self.read().live()?.number);
             let owner = lock(&self.shared.current);

@@ -159,8 +159,8 @@ impl Generation {
         remove_tree(&path)?;
         let made = make_dir(&path).and_then(|()| {
             let generation = Generation::start(&path, number, fsync, thread)?;
-            // The calls below wait for sled's I/O threads, and would hang if sled had failed to start any. Flush first, because a flush
-            // runs on the watched thread, whose caller detects that case and makes sled start a thread.
+            // The calls below wait for sled's I/O threads, and would hang if sled had failed to start any. Flush first: a flush runs on the
+            // watched thread, and while waiting for it, we notice that sled has no thread and make it start one.
             generation.flush()?;
             let handle = generation.handle()?;
             guarded(&path, "create", || handle.trimmer.fill())?;
@@ -273,7 +273,8 @@ impl Generation {
                     // Truncating the file to its own length frees the space that is allocated past its end.
                     file.set_len(len).map_err(|e| Error::io("release the reserved space of", &db_path, e))?;
                 }
-                // Any error other than an I/O error means that sled found its files damaged.
+                // `guarded` returns `Failed` for sled's remaining kinds of error. During an open, they mean that sled found its files
+                // damaged.
                 Err(Error::Failed(what)) => return Err(Error::Corrupt { path: path.to_owned(), offset: None, what }),
                 Err(error) => return Err(error),
             }
@@ -431,8 +432,8 @@ impl Generation {
         let size = meta.len();
         let allocated = meta.blocks() * 512;
 
-        // Try to allocate what the batch needs plus a full reserve. On a full disk, the batch may instead use up the existing reserve,
-        // except for a part that is kept for small batches.
+        // Try to allocate the space that the batch needs, plus a full reserve. On a full disk, the batch may instead use up the existing
+        // reserve, except for the part that is `kept` for small batches.
         let needed = bytes as u64 * WRITE_FACTOR + SEGMENT_BYTES as u64;
         let wanted = needed + RESERVE_BYTES;
         let kept = if bytes <= SMALL_BATCH_BYTES { 0 } else { RESERVE_BYTES / 4 };

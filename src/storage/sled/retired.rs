@@ -23,7 +23,8 @@ use crate::storage::files::{free_bytes, remove_tree};
 const QUICK_BYTES: u64 = 16 * 1024 * 1024;
 const QUICK_PAUSE: Duration = Duration::from_millis(3);
 
-/// With less free space than this, the disk counts as nearly full. This amount is enough for two log segments and the reserve for a batch.
+/// With less free space than this, the disk counts as nearly full. This amount is enough for two segments of the Raft log, and the space
+/// that is reserved for a batch.
 const FREE_BYTES_LOW: u64 = 256 * 1024 * 1024;
 
 const TRASH: &str = "trash";

@@ -12,8 +12,8 @@
 //! ```
 //!
 //! At the end the copy is synced, the file `CURRENT` is atomically changed to name it, readers switch to the copy, and the old directory is
-//! [removed](super::retired), also in steps. An error in the copy aborts the rewrite and removes the copy; a rewrite never touches the live
-//! generation, even if the rewrite fails. A damaged page also aborts the rewrite.
+//! [removed](super::retired), also in steps. An error in the copy aborts the rewrite and removes the copy; copying never changes the live
+//! generation, even if it fails. A damaged page also aborts the rewrite.
 //!
 //! A rewrite runs when sled's files have grown to twice their size after the last rewrite plus 64 MiB, and on `etcdctl defrag`.
 
@@ -92,7 +92,7 @@ impl Sled {
             }
         }
 
-        // Empty the value files that `begin_rewrite` has condemned first. Copy sled's entries only once that has nothing left to do.
+        // First empty the value files that `begin_rewrite` has condemned. Copy sled's entries only in a step that finds nothing to reclaim.
         let empties_files = self.values.ledger().has_condemned_files();
         let reclaimed = if empties_files { self.reclaim_step(max_bytes) } else { Ok(false) };
         let result = reclaimed.and_then(|is_reclaimed| Ok(is_reclaimed || self.copy_chunks(max_bytes)?));
@@ -129,8 +129,8 @@ impl Sled {
                 None => return self.switch().map(|()| self.shrink_retired(max_bytes)),
                 Some(bytes) => copied += bytes,
             }
-            // Keep at most one chunk in flight, because sled holds unwritten data in memory. Sync immediately, because the log's next sync
-            // must wait for all earlier writes to the device.
+            // Keep at most one chunk in flight, because sled holds unwritten data in memory. Sync immediately, because the Raft log's next
+            // sync must wait for all earlier writes to the device.
             if let Some(rewrite) = &self.read().rewrite {
                 rewrite.to.sync()?;
             }
@@ -174,7 +174,7 @@ impl Sled {
 
     /// Makes the finished copy the live generation.
     fn switch(&self) -> Result<()> {
-        // Point `CURRENT` at the copy. `in_doubt` is the error of a write that may or may not have taken effect.
+        // Point `CURRENT` at the copy. `in_doubt` is the error of that write, if the write failed but may have taken effect.
         let in_doubt = {
             let state = self.read();
             let SledState { live: Ok(live), rewrite: Some(rewrite), .. } = &*state else { return Ok(()) };
@@ -186,6 +186,7 @@ impl Sled {
                 return Err(Error::Stopped);
             }
             let written = write_current(&self.dir, self.current(rewrite.to.number));
+            // `CURRENT` is unchanged if the write lacked a descriptor, or if the file still names the live generation.
             let is_unchanged =
                 |error: &Error| error.is_out_of_descriptors() || current_generation(&self.dir).is_ok_and(|now| now == live.number);
             if written.as_ref().is_err_and(is_unchanged) {

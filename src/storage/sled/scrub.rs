@@ -17,7 +17,7 @@ use crate::util::sync::lock;
 impl Sled {
     /// See [`Backend::scrub`].
     pub(super) fn scrub_step(&self, cursor: &mut ScrubCursor) -> Result<bool> {
-        // The second phase: `u64::MAX` means that sled's own files are done, so the values are next.
+        // The second phase: the values. The first phase, below, sets the offset to `u64::MAX` when it ends.
         if cursor.database_offset == u64::MAX {
             let (bytes, next) = self.confirmed(|| self.verify_values(&cursor.key, cursor.reads_cache))?;
             cursor.bytes += bytes;
@@ -30,7 +30,8 @@ impl Sled {
             return Ok(true);
         }
 
-        // The first phase: sled's own files. Damage here may lie in unused space, so it is only noted as suspect, and ends the phase.
+        // The first phase: sled's own files. Damage here may lie in unused space and be harmless, so it is no error. It ends the phase, and
+        // is noted in `cursor.suspect`. The caller can then rewrite the database, which fails if live data is affected.
         let bytes = match self.confirmed(|| self.verify_database(cursor.database_offset)) {
             Err(error @ Error::Corrupt { .. }) => {
                 cursor.suspect = Some(error);

@@ -1,8 +1,8 @@
 //! Makes a *generation* (the directory of one sled database) usable again when its file lock has outlived its owner.
 //!
-//! sled locks its file `db`, and releases the lock only by closing the file. If the host forks a child without an exec, the child has a
-//! copy of the file's descriptor. The child then keeps the lock for as long as it lives. sled does not expose the descriptor, so we cannot
-//! unlock the file. The generation is replaced with a copy instead, and the child keeps the old file.
+//! sled locks its file `db`, and releases the lock only by closing the file. If the host program forks a child without an exec, the child
+//! has a copy of the file's descriptor. The child then keeps the lock for as long as it lives. sled does not expose the descriptor, so we
+//! cannot unlock the file. The generation is replaced with a copy instead, and the child keeps the old file.
 //!
 //! # Invariants
 //! - An open generation holds a second, shared lock on its directory. That lock is released explicitly, so a child cannot keep it. If

@@ -10,8 +10,8 @@
 //!   0000000009             the active file, to which values are appended
 //! ```
 //!
-//! A file without live values is removed. In the other files, deleted values remain as *waste*. If that exceeds about half of the live
-//! bytes, the live values are moved out of the emptiest file, which shrinks from its end.
+//! A file without live values is removed. In the other files, deleted values remain as *waste*. If the total waste exceeds about half of
+//! the live bytes, the live values are moved out of the emptiest file, which shrinks from its end.
 //!
 //! # Invariants
 //! - A value is durable before its pointer is passed to sled, and its space is freed only when the pointer's removal is durable.
@@ -218,7 +218,8 @@ impl ValueFiles {
         if self.fsync { file.sync_data().map_err(failed_sync) } else { Ok(()) }
     }
 
-    /// Truncates a file, or removes it if `len` is 0. Neither needs to be durable.
+    /// Truncates a file, or removes it if `len` is 0. Neither needs to be durable: bytes that a crash brings back have no pointer, and are
+    /// waste again.
     ///
     /// # Errors
     /// `Io`.

@@ -195,7 +195,7 @@ impl Disk for Directory {
         // The slow path, for a new or changed file: check that the file exists, and that the directory is still the same one.
         let path = self.path.join(name);
         let id = FileId::of(&path);
-        // Unlike `stat`, `access` does not make the kernel keep finer timestamps for the file, which would slow the next write.
+        // Use `access`, not `stat`. After a `stat`, the kernel keeps finer timestamps for the file, which slows the next write.
         if rustix::fs::access(&path, rustix::fs::Access::EXISTS) == Err(Errno::NOENT) {
             return Err(files::vanished(&path));
         }
@@ -207,7 +207,7 @@ impl Disk for Directory {
             return Err(files::vanished(&path));
         }
 
-        // Without an id, as in a sandbox that forbids the call, each write gets the whole check.
+        // If `FileId::of` has failed, as in a sandbox that forbids its system call, each write takes the slow path.
         *checked = id.ok().map(|id| CheckedFile { name: name.to_owned(), path, id });
         Ok(())
     }

@@ -214,8 +214,8 @@ pub(super) fn load(disk: &dyn Disk, cache_bytes: usize, writable: bool, loaded: 
             to_error(error)
         })?;
 
-        // A torn write can only follow the very last frame, or be at the start of the segment after it. So a segment with frames resets
-        // `repair.torn`, and an empty segment can only set it.
+        // A torn write can only follow the log's last frame: in the same segment, or at the start of the next one. So a segment with frames
+        // overrides the finding of any earlier segment. A segment without frames does so only if it is torn itself.
         let torn = (scan.tail == SegmentTail::Torn).then(|| (disk.path(&name), scan.end));
         if scan.frames > 0 || torn.is_some() {
             repair.torn = torn;

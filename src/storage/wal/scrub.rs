@@ -2,9 +2,9 @@
 //! *frames*, each of which was one durable write. The *current* segment is being written, and the *prepared* one is the empty file that
 //! follows it.
 //!
-//! A member with a damaged log cannot start again. While it runs, however, its vote is in memory, and its entries soon reach the state. So
-//! the log moves on to a new segment, whose first record repeats the vote and the log's bounds. The damaged segment is then
-//! [purged](Wal::first_within) early.
+//! A member with a damaged log cannot start again. While it runs, however, its vote is in memory, and its entries are soon applied and
+//! stored in the state database. So the log moves on to a new segment, whose first record repeats the vote and the log's bounds. The
+//! damaged segment is then [purged](Wal::first_within) early.
 
 use std::path::Path;
 
@@ -83,6 +83,7 @@ impl Wal {
     /// Whether the log still has a segment in which a read or a scrub has found damage.
     pub(crate) fn is_damaged(&self) -> bool {
         let state = self.shared.lock();
+        // `damaged` is the newest damaged segment, and stays set after that segment is purged.
         state.segments.first_key_value().is_some_and(|(oldest, _)| Some(*oldest) <= state.damaged)
     }
 
@@ -101,7 +102,7 @@ impl Wal {
 
 impl LogCursor {
     /// Verifies the next frames of a segment, and advances. `end` is the result of [`WalState::open_end`]. If it is `None`, the segment
-    /// ends where its frames do; the first frame of the next segment then shows whether one is missing.
+    /// ends where its frames do; the number of the next segment's first frame then shows whether a frame is missing.
     fn verify(&mut self, path: &Path, segment: &Segment, end: Option<u64>) -> Result<()> {
         let damaged = |offset, what: &str| Err(Error::Corrupt { path: path.to_owned(), offset: Some(offset), what: what.into() });
         let mut rest = uncached::read(path, self.offset, STEP_BYTES)?;
@@ -141,7 +142,7 @@ impl LogCursor {
             rest = rest.slice(len..);
         }
 
-        // A segment that may still grow does not tell the number of the next segment's first frame.
+        // If this segment may still get more frames, the number of the next segment's first frame is unknown.
         let frame = if end.is_none() { self.frame } else { None };
         *self = LogCursor { segment: self.segment + 1, offset: 0, frame, ..*self };
         Ok(())

@@ -72,7 +72,7 @@ struct SimDiskState {
     /// While `off` is set, every call fails. `era` counts the power cuts and kills, and a file handle from an earlier era stays invalid.
     off: bool,
     era: u64,
-    /// The percentage of sectors that survive a power cut, if it is not random.
+    /// The percentage of unsynced sectors that survive a power cut. If `None`, each cut picks a percentage at random.
     survival: Option<usize>,
     /// Cuts the power after this many more *changes*: writes, syncs, reservations, creates, renames and removes.
     cut_in: Option<u64>,
@@ -82,6 +82,7 @@ struct SimDiskState {
     free: u64,
     /// While set, file syncs block. `hold_creates` does the same for creates, and `waiting` counts the blocked calls.
     hold_syncs: bool,
+    /// While set, file syncs fail for lack of space.
     refuses_overwrites: bool,
     hold_creates: bool,
     /// The error of each call that needs a descriptor.

@@ -151,7 +151,8 @@ impl Ledger {
         self.files.values().map(|usage| usage.live).sum()
     }
 
-    /// The bytes to free before [`plan`](Self::plan) has nothing left to do.
+    /// The bytes to free before [`plan`](Self::plan) has nothing left to do: the waste above `waste_max`, but at least the size of the
+    /// files without live values, which are always freed.
     pub fn reclaimable_bytes(&self, waste_max: u64) -> u64 {
         let dead: u64 = self.dead_files().map(|(_, usage)| usage.len).sum();
         dead.max((self.file_bytes() - self.live_bytes()).saturating_sub(waste_max))
