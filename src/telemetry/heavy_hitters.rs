@@ -8,8 +8,8 @@
 //! - That weight is at most the sum of all weights, divided by half of the capacity.
 //!
 //! # Caveats
-//! A row's value covers only the time since the row was inserted. For exact values, call [`HeavyHitters::recount`] and add the same input
-//! again.
+//! Besides its weight, a row has a *value*, in which the caller keeps its own sums. The value covers only the time since the row was
+//! inserted. For exact values, call [`HeavyHitters::recount`] and add the same input again.
 
 #![allow(clippy::disallowed_types, reason = "the order decides only between rows of equal weight")]
 

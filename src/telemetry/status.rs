@@ -107,7 +107,8 @@ pub(crate) struct ServerAnswer {
     pub round_trip: Option<Duration>,
     /// The newest log entry that the server has applied. A server running quorate's first release does not report this to its peers.
     pub applied: Option<u64>,
-    /// Why the server is *unfit* to lead, if this node knows of a reason, such as a full or stalled disk.
+    /// Why the server is *unfit* to lead, if this node knows of a reason, such as a full or stalled disk. This `Problem` is the peer
+    /// protocol's name for such a reason, and not one of the status page's problems.
     pub problem: Option<Problem>,
 }
 
@@ -161,6 +162,7 @@ impl Status {
         Some(format!("{:x}", self.store.as_ref()?.header.as_ref()?.cluster_id))
     }
 
+    /// A server's Raft role. A voter counts as a follower only if it answers and a leader is known.
     fn role_of(&self, server: &ServerStatus) -> &'static str {
         match &server.member {
             member if member.is_learner => "learner",

@@ -141,6 +141,7 @@ impl Member {
         let header = header(store.revision());
         let result = match RangeScan::new(request, pin.at(), HOLD_BYTES).start(&store) {
             Ok(result) => result?,
+            // Not a failure: the scan needs more than its first step.
             Err(scan) => scan.run(&pin)?,
         };
         RangeAnswer::new(result, Some(pin), request.keys_only, header).collect()
@@ -230,6 +231,7 @@ impl Watchers {
             delivered.answers += 1;
             delivered.bytes += self.out.len();
             for body in bodies {
+                // A shared encoding has the same address as the previous body.
                 delivered.encodings += usize::from(last.replace(body.as_ptr()) != Some(body.as_ptr()));
             }
         }

@@ -21,6 +21,9 @@
 //! })
 //! ```
 //!
+//! Each member has a *slot*: a host with an address, a configuration and disks, which outlive the member's process. Parameters such as
+//! `member` and `at` are indexes of slots, not member ids.
+//!
 //! A slot may instead hold an embedded node, which starts and stops its member itself; see [`Cluster::start_node`]. With
 //! [`Cluster::run_full_servers`], members also make backups, serve HTTP/2 connections, and stop cleanly.
 //!
@@ -95,7 +98,7 @@ const PEER_PORT: u16 = 2380;
 /// The supervisor's delay before restarting a member that could not start.
 const START_RETRY: Duration = Duration::from_millis(500);
 
-/// Runs a scenario in an initially empty cluster. Members store received snapshots in `dir`.
+/// Runs a scenario in an initially empty cluster. `fault` is a bug to inject. Members store received snapshots in `dir`.
 pub fn run<T, F: Future<Output = T>>(seed: u64, fault: Option<Fault>, dir: &Path, scenario: impl FnOnce(Arc<Cluster>) -> F) -> T {
     let mut builder = tokio::runtime::Builder::new_current_thread();
     builder.enable_time().start_paused(true);
@@ -119,7 +122,7 @@ pub fn current_member() -> Option<usize> {
     Some(environment::process()).filter(|process| *process != 0).map(net::member_of)
 }
 
-/// How often each event has occurred that the members count for a simulation.
+/// The events that the members have counted during this simulation, such as closed connections, each with its count.
 pub fn counts() -> BTreeMap<&'static str, u64> {
     environment::counts()
 }
@@ -164,7 +167,7 @@ struct SimState {
     failures: Vec<String>,
     /// The leader of each term, keyed by cluster id and term.
     leaders: BTreeMap<(u64, u64), u64>,
-    /// How long a member that is being promoted may make no progress; `None` disables supervision.
+    /// See [`Cluster::supervise_promotions`].
     promote_timeout: Option<Duration>,
     /// See [`Cluster::write_member_files`].
     writes_member_files: bool,
@@ -206,6 +209,7 @@ struct RunningMember {
     process: Arc<Process>,
     /// Cancelled when the process terminates.
     terminated: CancellationToken,
+    /// Does the work of the log's threads. Set once the log is open.
     stepper: Option<Arc<Stepper>>,
     /// Set once the member is ready.
     ready: Option<ReadyMember>,
@@ -400,7 +404,7 @@ impl Cluster {
         let Some((process, terminated)) = self.launch(member) else { return };
         let starting = tokio::spawn(process.enter(open_standalone(self.clone(), member)));
         let cluster = self.clone();
-        // This task supervises the member.
+        // This task supervises the member: it waits until the start fails or the member stops by itself, and then ends the process.
         tokio::spawn(async move {
             let opened = tokio::select! {
                 biased;
@@ -453,7 +457,7 @@ impl Cluster {
         running.terminated.cancel();
         match how {
             End::Killed => {
-                // Writes in flight may or may not survive.
+                // Writes in flight may or may not survive, so half of the time, complete the log's queued writes first.
                 if let Some(stepper) = running.stepper
                     && rng.random_ratio(1, 2)
                 {
@@ -580,7 +584,8 @@ impl Cluster {
         self.call_at(at, move |running| async move { running.membership.promote(id).await }).await
     }
 
-    /// Makes every member supervise promotions from its next start, as embedded servers do.
+    /// Makes the leader remove an added server that makes no progress for `limit`, as embedded servers do. This takes effect for each
+    /// member at its next start.
     pub fn supervise_promotions(&self, limit: Duration) {
         self.state().promote_timeout = Some(limit);
     }

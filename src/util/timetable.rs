@@ -1,4 +1,4 @@
-//! The times at which a recurring job is due.
+//! The times at which recurring work is due: a [`Timetable`] for scheduled jobs such as backups, and common times for the polls of clients.
 
 use std::time::{Duration, SystemTime};
 

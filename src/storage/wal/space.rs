@@ -8,7 +8,8 @@
 //!
 //! A purged segment is recycled as a *spare*: its file is kept and becomes a later segment, which saves filling a new file with zeros.
 //!
-//! The first three segments have 1, 4 and 16 MiB, and later ones 64 MiB. They are smaller on a disk without room for two of them.
+//! The first three segments have 1, 4 and 16 MiB, and later ones 64 MiB. They are smaller on a disk without room for two of them. The very
+//! first segment is written by [`create_first`], when a new log is opened.
 
 use super::disk::{Disk, DiskFile};
 use super::frame::{SEGMENT_HEADER_LEN, SegmentHeader};
@@ -150,9 +151,11 @@ fn next_task(state: &mut WalState, paused: &Paused, usual: u64) -> Option<SpaceT
     Some(SpaceTask::Prepare { sequence, capacity, least, spare })
 }
 
-/// Whether to delay preparing the next segment until an older segment is purged and can be reused without zeroing. The delay covers at most
-/// the first quarter of the current segment. If the disk then turns out to be full, the rest of the segment still has room for everything
-/// that a member has in flight.
+/// Whether to delay preparing the next segment until an older segment is purged and can be reused without zeroing. There is no delay if a
+/// request waits for the next segment, or if the last preparation has failed.
+///
+/// The delay covers at most the first quarter of the current segment. If the disk then turns out to be full, the rest of the segment still
+/// has room for everything that a member has in flight.
 pub(super) fn expects_spare(state: &WalState, usual: u64) -> bool {
     // Only an older segment of the full size would be kept as a spare.
     let has_older = || state.segments.values().rev().skip(1).any(|segment| segment.capacity == usual);
@@ -193,8 +196,7 @@ fn run_task(shared: &WalShared, task: SpaceTask, paused: &mut Paused) {
             let current = shared.lock().segments.last_key_value().map(|(_, segment)| segment.file.clone());
             let _ = current.map(|file| file.fill_holes());
 
-            // On a nearly full disk, halve the size of a new file until it leaves as much space free as a full-size segment takes. If the
-            // preparation still fails for lack of space, the second loop keeps halving.
+            // On a nearly full disk, halve the size of a new file until it leaves as much space free as a full-size segment takes.
             let smaller = |capacity: u64| (capacity / 2 >= least).then(|| (capacity / 2).next_multiple_of(OVERSIZE_STEP));
             while spare.is_none()
                 && shared.disk.free() < capacity.saturating_add(shared.options.segment_bytes)
@@ -203,6 +205,8 @@ fn run_task(shared: &WalShared, task: SpaceTask, paused: &mut Paused) {
                 capacity = half;
             }
             let mut made = prepare(shared, sequence, capacity, spare.as_deref());
+            // Keep halving while the preparation fails for lack of space. A *shortage* is a lack of file descriptors instead, against which
+            // a smaller file does not help.
             while matches!(&made, Err(SpaceFailure::Temporary(error)) if !error.is_shortage())
                 && let Some(half) = smaller(capacity)
             {

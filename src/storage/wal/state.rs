@@ -140,7 +140,7 @@ pub(super) struct WalState {
     pub(super) queue: VecDeque<QueuedWrite>,
     /// The maximum size on disk of all requests that are not durable yet, whether in `queue` or already taken by the writer thread.
     pub(super) queued_bytes: u64,
-    /// The number of times that requests were published as durable.
+    /// The number of times that requests were published as durable. If it stops growing while requests wait, the disk has stalled.
     pub(super) published: u64,
     /// The last ticket issued.
     pub(super) ticket: u64,
@@ -298,8 +298,8 @@ impl WalState {
             return Err(ApplyError::TooManyRequests.into());
         }
 
-        // Queued entries may be waiting for space. Requests without a floor need not count those entries: purges overtake them, and
-        // barriers need no space.
+        // On a full disk, the request must fit into the current segment behind the queued requests. Only purges and barriers, whose floor
+        // is 0, can ignore the queue: a purge overtakes entries that wait for space, and a barrier needs no space.
         let bytes_ahead = if floor == 0 { 0 } else { self.queued_bytes };
         match self.lack_of_space() {
             Some(error) if bytes_ahead + bytes + floor > self.room => Err(error.clone()),
@@ -307,7 +307,7 @@ impl WalState {
         }
     }
 
-    /// The error with which preparing the next segment failed, if that was for lack of space.
+    /// The error with which preparing the next segment failed, if that was for lack of disk space and not of file descriptors.
     pub(super) fn lack_of_space(&self) -> Option<&Error> {
         self.prepare_error.as_ref().filter(|error| !error.is_shortage())
     }

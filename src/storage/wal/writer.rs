@@ -195,8 +195,8 @@ impl LogWriter {
         let marked = self.marked();
         let mut state = self.shared.lock();
         loop {
-            if let Some(step) = Self::next_task(&mut state, &mut self.taken, marked, napped)? {
-                return Ok(step);
+            if let Some(task) = Self::next_task(&mut state, &mut self.taken, marked, napped)? {
+                return Ok(task);
             }
             if napped {
                 state.sleep = WriterSleep::Deep;
@@ -212,10 +212,12 @@ impl LogWriter {
 
     /// Writes one frame of the taken requests, syncs it, publishes it and runs the callbacks.
     fn flush(&mut self) -> Result<(), WriterStop> {
-        let control = self.shared.options.control_bytes();
-        // The size of the first record, and the bytes that it must leave free at the end of the segment.
+        // Each segment ends in a reserve, so that votes, truncations and purges still fit on a full disk. A request's *floor* is the part
+        // of the reserve that it must leave free.
+        let reserve = self.shared.options.control_bytes();
+        // The size and the floor of the first record.
         let first =
-            self.taken.iter().find_map(|queued| Some((queued.request.record()?.encoded_len() as u64, queued.request.floor(control))));
+            self.taken.iter().find_map(|queued| Some((queued.request.record()?.encoded_len() as u64, queued.request.floor(reserve))));
         let Some((len, floor)) = first else {
             // Only barriers were taken, and everything before them is already durable.
             self.publish(self.taken.len());
@@ -258,7 +260,7 @@ impl LogWriter {
                 // The first record is known to fit; it may be larger than the usual limit of a frame.
                 let len = self.buf.len() + record.encoded_len();
                 let end = self.position.offset + (len + ALIGN) as u64;
-                if has_record && (len > MAX_FRAME_BYTES || end > self.limit(queued.request.floor(control))) {
+                if has_record && (len > MAX_FRAME_BYTES || end > self.limit(queued.request.floor(reserve))) {
                     break;
                 }
                 has_record = true;
@@ -287,7 +289,7 @@ impl LogWriter {
             let end = self.position.offset + (self.buf.len() + LogRecord::Committed(&committed).encoded_len() + ALIGN) as u64;
             // If the frame has no room for the committed id, the id goes into the mark and the next checkpoint. When space is low, the
             // remaining room is kept for requests that were already accepted.
-            if end <= self.limit(control) && !is_space_low {
+            if end <= self.limit(reserve) && !is_space_low {
                 self.buf.push(&LogRecord::Committed(&committed));
                 self.frame_committed = version;
                 self.position.written.committed = Some(committed);
@@ -538,6 +540,7 @@ fn promote_purges(taken: &mut VecDeque<QueuedWrite>) -> bool {
     });
     let Some(lowest) = lowest.min() else { return false };
     let may_overtake = |queued: &QueuedWrite| matches!(&queued.request, WriteRequest::Purge(upto) if upto.index < lowest);
+    // Nothing changes if all such purges are already at the front.
     if taken.iter().skip_while(|queued| may_overtake(queued)).all(|queued| !may_overtake(queued)) {
         return false;
     }

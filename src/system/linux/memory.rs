@@ -27,8 +27,10 @@ fn own_cgroup_limit(v2_files: &[&str]) -> Option<u64> {
     cgroup_limit(&fs::read_to_string("/proc/self/cgroup").ok()?, Path::new("/sys/fs/cgroup"), v2_files)
 }
 
-/// The lowest memory limit of the cgroups (v1 or v2) in `groups` and their ancestors. A container may see its own cgroup mounted as the
-/// root, without the ancestors' names.
+/// The lowest memory limit of the cgroups (v1 or v2) in `groups`, the text of `/proc/self/cgroup`, and of their ancestors.
+///
+/// A container may have its own cgroup mounted as the root, so that the listed path does not exist. Missing files are skipped, and the
+/// limit is then found at the root, which is the last ancestor.
 fn cgroup_limit(groups: &str, root: &Path, v2_files: &[&str]) -> Option<u64> {
     let limits = groups.lines().filter_map(|line| {
         // A line is `id:controllers:/group`. cgroup v2 lists no controllers.

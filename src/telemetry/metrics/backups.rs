@@ -1,5 +1,5 @@
-//! Backup metrics: the number of successes and failures, the time of the newest good backup, and the progress of continuous backups. The
-//! status page reads the same state.
+//! The state of a process's backups, for the metrics and the status page: the number of successes and failures, the time of the newest good
+//! backup, the progress of continuous backups, and the problems of the store. It also holds the backup settings that members compare.
 //!
 //! The *store* here is the backup store: a directory or an object store. For continuous backups, one member *ships* the log, which means
 //! that it uploads new log entries to the store at each interval.
@@ -158,7 +158,8 @@ impl Backups {
         }
     }
 
-    /// Withdraws the reports about the store, because another member is responsible for it.
+    /// Withdraws the schedule, the last failure and the problems of the store, because another member is now responsible for backups. A
+    /// [`StoreProblem::Disagreement`] stays, because followers also compare their settings with the leader's.
     pub(crate) fn stand_down(&self) {
         self.expect(None, Duration::ZERO);
         for kind in [StoreProblem::Stranded, StoreProblem::ChainLost, StoreProblem::Other] {

@@ -1,4 +1,6 @@
-//! The metrics of the [memory for clients](crate::budget::memory).
+//! The metrics of the [memory pool for clients](crate::budget::memory): the bytes in use, the work that waits, and the refused requests.
+//!
+//! The pool counts each use of memory as a [`Part`]. The metrics group these parts under fewer labels.
 
 use std::fmt;
 

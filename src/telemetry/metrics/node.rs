@@ -1,5 +1,5 @@
 //! Metrics of an embedded node: whether it can read and write the store, its latency to each server, and its automatic replacements of dead
-//! servers, if enabled.
+//! servers, if enabled. Further series report its warnings, the age of its mirror, and the expiry of its certificates.
 //!
 //! ```text
 //! set_access(true, false)          quorate_node_can_read 1, quorate_node_can_write 0
@@ -95,6 +95,7 @@ pub struct NodeFigures {
     /// Whether the node can read, and whether it can write. While this is `None`, the series for access, replacements and endpoints are
     /// omitted.
     access: Mutex<Option<(bool, bool)>>,
+    /// Why and since when writes are refused, for the status page. It has no series.
     write_access: Mutex<Option<WriteAccess>>,
     is_bootstrapping: Mutex<Option<bool>>,
     replacements: Mutex<Option<ReplacementFigures>>,
@@ -103,6 +104,7 @@ pub struct NodeFigures {
     warnings: Computed<BTreeSet<&'static str>>,
     mirror_age: Computed<Option<Duration>>,
     expiries: Computed<Vec<Expiry>>,
+    /// The process's last lack of file descriptors or threads. It has no series, and is used outside the embedded mode too.
     pub(super) shortage: std::sync::Arc<crate::util::shortage::RecentShortage>,
 }
 
@@ -167,7 +169,7 @@ impl NodeFigures {
     }
 }
 
-/// Writes the metrics of the embedded node, if this process runs one.
+/// Writes the metrics of the certificates, and those of the embedded node if this process runs one.
 pub(super) fn encode(page: &mut Page<'_>, node: &NodeFigures) -> fmt::Result {
     encode_expiries(page, &node.expiries())?;
     if let Some(waiting) = *lock(&node.is_bootstrapping) {
@@ -214,11 +216,11 @@ fn encode_expiries(page: &mut Page<'_>, expiries: &[Expiry]) -> fmt::Result {
         let mut family = page.family(name, help, MetricType::Gauge)?;
         expiries.iter().try_for_each(|expiry| family.encode_family(&[("setting", expiry.name.as_str())])?.encode_gauge(&value(expiry)))
     };
-    gauge("quorate_certificate_expiry_timestamp_seconds", "When a certificate in use expires", |it| {
-        unix_time::since_epoch(it.valid_until).as_secs() as i64
+    gauge("quorate_certificate_expiry_timestamp_seconds", "When a certificate in use expires", |expiry| {
+        unix_time::since_epoch(expiry.valid_until).as_secs() as i64
     })?;
-    gauge("quorate_certificate_expiring", "Whether a certificate in use expires soon, or has expired", |it| {
-        it.needs_renewal(SystemTime::now()).into()
+    gauge("quorate_certificate_expiring", "Whether a certificate in use expires soon, or has expired", |expiry| {
+        expiry.needs_renewal(SystemTime::now()).into()
     })
 }
 

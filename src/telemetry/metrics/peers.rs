@@ -142,7 +142,7 @@ impl PeerMetrics {
         }
     }
 
-    /// A number that grows while the member makes progress with a snapshot.
+    /// A number that grows while the member makes progress with a snapshot. The leader uses it to detect a new server that has stalled.
     pub fn snapshot_steps(&self) -> u64 {
         self.snapshot_steps.get()
     }
@@ -226,17 +226,17 @@ pub(super) fn encode(page: &mut Page<'_>, peers: &Peers, local: u64) -> fmt::Res
     })?;
     let directions: [(&str, &Labels<'_>, fn(&PeerMetrics) -> &Transfers); 2] =
         [("send", &to, |peer| &peer.sent_snapshots), ("receive", &from, |peer| &peer.received_snapshots)];
-    for (done, labels, of) in directions {
-        let name = |end: &str| format!("etcd_network_snapshot_{done}_{end}");
-        let help = format!("Total number of successful snapshot {done}s");
+    for (direction, labels, of) in directions {
+        let name = |end: &str| format!("etcd_network_snapshot_{direction}_{end}");
+        let help = format!("Total number of successful snapshot {direction}s");
         family(&name("success"), &help, counter, labels, &move |out, labels, peer| encode_counter(out, labels, &of(peer).successes))?;
-        let help = format!("Total number of snapshot {done} failures");
+        let help = format!("Total number of snapshot {direction} failures");
         family(&name("failures"), &help, counter, labels, &move |out, labels, peer| encode_counter(out, labels, &of(peer).failures))?;
-        let help = format!("Total number of inflight snapshot {done}s");
+        let help = format!("Total number of inflight snapshot {direction}s");
         family(&name("inflights_total"), &help, gauge, labels, &move |out, labels, peer| {
             number(out, labels, of(peer).in_flight.load(Ordering::Relaxed))
         })?;
-        let help = format!("Total latency distributions of v3 snapshot {done}s");
+        let help = format!("Total latency distributions of v3 snapshot {direction}s");
         family(&name("total_duration_seconds"), &help, histogram, labels, &move |out, labels, peer| {
             encode_histogram(out.encode_family(labels)?, &of(peer).took.histogram())
         })?;

@@ -1,4 +1,5 @@
-//! The metrics of a server. Each metric is declared in one line, with the field that holds it, its name and its help text.
+//! The metrics of a server. [`Counters`] are updated as events occur, and [`Gauges`] and [`WriteGauges`] are read on a scrape.
+//! The series of backups are written here too. Most metrics are declared in one line of a macro, with their field, name and help text.
 
 use std::fmt;
 use std::time::{Duration, SystemTime};
@@ -194,6 +195,7 @@ pub(crate) struct WriteGauges {
     pub corrupt: bool,
     pub disk_full: bool,
     pub damaged: bool,
+    /// Whether the cluster has met another cluster of its deployment, and each has writes that the other lacks.
     pub diverged: bool,
     /// The Unix time of the last complete scrub, and the bytes that all scrubs have read. A scrub reads all stored data to find damage.
     pub scrubbed_at: u64,

@@ -100,7 +100,7 @@ impl Combined {
         let basis = others.next()?;
 
         let mut problems: Vec<_> = basis.problems.iter().map(|problem| (problem.clone(), None)).collect();
-        let misses_server = basis.problems.iter().any(Problem::is_about_server);
+        let has_server_problem = basis.problems.iter().any(Problem::is_about_server);
         for other in others {
             // For a node of another cluster, report only the mismatch. Its own remedies could do harm: a former member would advise forcing
             // yet another cluster. The exception is a node that has abandoned its restored cluster because the old cluster still runs. That
@@ -114,15 +114,15 @@ impl Combined {
 
             // If the basis reports a problem with a server, and only one of the two nodes can write, assume a partition between them. The
             // other node's problems then describe the same outage from its side, and are left out unless they are local to that node.
-            let is_cut_off = other.refusal.is_some() != basis.refusal.is_some() && misses_server;
+            let is_cut_off = other.refusal.is_some() != basis.refusal.is_some() && has_server_problem;
             for mut problem in other.problems {
                 // A new node that has yet to find the cluster is not critical while the cluster accepts writes.
                 if problem.id == "starting" && basis.refusal.is_none() {
                     problem.severity = Severity::Warning;
                 }
 
-                // Skip duplicates, and the view from the other side of a partition. But always keep a problem that explains one of the
-                // basis.
+                // Skip duplicates, and the view from the other side of a partition. But always keep the cause of a problem that the basis
+                // reports.
                 let is_cause = basis.problems.iter().any(|known| known.is_effect_of(&problem));
                 let is_other_side = is_cut_off && !problem.is_local;
                 let is_known = problems.iter().any(|(known, _)| (&known.id, &known.title) == (&problem.id, &problem.title));
@@ -142,8 +142,8 @@ impl Combined {
         Some(Combined { basis, verdict, problems })
     }
 
-    /// Adds a warning for each of the operator's endpoints that has not answered, unless a problem may explain that already. Members check
-    /// only each other's peer ports, so they do not notice a blocked client port.
+    /// Adds a warning for each of the operator's endpoints that has not answered. Members check only each other's peer ports, so they do
+    /// not notice a blocked client port. Does nothing if there is any problem already, because that problem may be the cause.
     pub fn warn_of_endpoints(&mut self, failures: &[(String, String)]) {
         if failures.is_empty() || !self.problems.is_empty() {
             return;

@@ -117,7 +117,7 @@ impl Expiry {
 }
 
 impl NodeWarning {
-    /// Whether the warning is about this node itself. Other warnings may appear only because the node is cut off from its cluster.
+    /// Whether the warning is about this node itself. Any other warning could be a mere effect of being cut off from the cluster.
     pub(super) fn is_local(&self) -> bool {
         use NodeWarning::*;
         match self {

@@ -49,7 +49,7 @@ pub(crate) struct Problem {
     pub action: String,
     /// The name of the server that the problem is about, if it is about one.
     pub server: Option<String>,
-    /// Whether the problem lies with the reporting node itself. Other problems may appear only because that node is cut off.
+    /// Whether the problem lies with the reporting node itself. Any other problem could be a mere effect of that node being cut off.
     pub is_local: bool,
 }
 
@@ -272,7 +272,8 @@ impl Status {
         let is_effect = |found: &NodeWarning| match found {
             NodeWarning::NotRedundant(_) => has_server_problem,
             // The server of an abandoned restore is not meant to start, so its failure is no problem of its own.
-            NodeWarning::ServerFailed(_) => self.notes.warnings.iter().any(|it| matches!(it, NodeWarning::RestoreAbandoned(_))),
+            NodeWarning::ServerFailed(_) => self.notes.warnings.iter().any(|other| matches!(other, NodeWarning::RestoreAbandoned(_))),
+            // `pressure_problem` has reported this already.
             NodeWarning::MemoryPressure(_) => self.health.is_short_of_memory,
             NodeWarning::JoinUnreachable(_) => self.awaits_choice(),
             _ => false,
@@ -293,8 +294,8 @@ impl Status {
     }
 
     /// Whether the operator has to choose between two clusters: either they have diverged, or this node has restored a cluster while the
-    /// old one still runs. That explains missing servers, and nodes in `JOIN` that belong to another cluster. The usual remedies for those
-    /// would do harm.
+    /// old one still runs. Servers are then expected to be missing, and nodes in `JOIN` to belong to another cluster. Neither is reported,
+    /// because the usual remedies would do harm.
     fn awaits_choice(&self) -> bool {
         self.notes.warnings.iter().any(|found| matches!(found, NodeWarning::Diverged(_) | NodeWarning::RestoreAbandoned(_)))
     }
@@ -551,11 +552,15 @@ impl Status {
         Some(critical("corrupt", "Servers have inconsistent data", format!("The CORRUPT alarm is raised for {named}."), action))
     }
 
+    /// The problem of a NOSPACE alarm, or of a quota that is nearly used up. Either the quota or the memory ceiling can cause the alarm, so
+    /// the title and the remedy name the limit that is near.
     fn space_problem(&self) -> Option<Problem> {
         let revision = self.store.as_ref()?.header.as_ref()?.revision;
         let at = self.endpoints();
-        let is_quota_near = self.space().is_some_and(|(used, quota)| quota.is_some_and(|it| percent(used, it) >= SPACE_WARNING_PERCENT));
-        let is_memory_near = self.health.low_memory.and_then(|low| low.ceiling).is_some_and(|(_, used)| used >= SPACE_WARNING_PERCENT);
+        let is_quota_near =
+            self.space().is_some_and(|(used, quota)| quota.is_some_and(|quota| percent(used, quota) >= SPACE_WARNING_PERCENT));
+        let is_memory_near =
+            self.health.low_memory.and_then(|low| low.ceiling).is_some_and(|(_, used_percent)| used_percent >= SPACE_WARNING_PERCENT);
         let quota_setting = if self.role == NodeRole::Member { "--quota-backend-bytes" } else { "KV_QUOTA_BYTES" };
         let more_quota = format!("raise `{quota_setting}`");
         let more_memory = format!("give the servers more memory, and raise `{}` and any ceiling", self.memory_setting());

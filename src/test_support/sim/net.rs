@@ -32,7 +32,7 @@ mod unary;
 /// The maximum time for which a chunk occupies its link before other connections get their turn.
 const CHUNK_MS: u64 = 10;
 
-/// The name whose records are [set](Net::set_records) for each host.
+/// A DNS name for a group of nodes. Each host resolves it to the addresses that were [set](Net::set_records) for that host.
 pub const POOL: &str = "nodes.test";
 
 /// The conditions of one direction between two members.
@@ -87,7 +87,7 @@ struct NetworkState {
     hosts: BTreeMap<usize, HostNetwork>,
     /// The hosts that each host finds under [`POOL`].
     records: BTreeMap<usize, Vec<usize>>,
-    /// The host of each further name.
+    /// The host that each DNS name other than [`POOL`] points at.
     names: BTreeMap<String, usize>,
     /// The time until which each link is busy sending.
     busy: BTreeMap<(usize, usize), Instant>,
@@ -149,7 +149,7 @@ impl Net {
         self.changed.notify_waiters();
     }
 
-    /// Drops the bytes that one member sends to another, but not the other direction.
+    /// Holds back the bytes that one member sends to another until the partition ends. The other direction keeps working.
     pub fn cut(&self, from: usize, to: usize) {
         lock(&self.inner).cut.insert((from, to));
     }
@@ -311,7 +311,8 @@ impl SimulatedNetwork for Dialer {
     }
 }
 
-/// Opens a TCP connection to a URL. Returns its path, and the start count of the accepting member.
+/// Opens a TCP connection to a URL. Returns its path, and the start count of the accepting member. If that count changes later, the
+/// member has restarted, and the connection is dead.
 async fn connect(cluster: &Cluster, from: usize, url: &str) -> io::Result<(Path, u64)> {
     let address = url.parse::<Url>().ok().and_then(|url| cluster.net.resolve(from, url.host()).first().copied());
     let to = (0..cluster.slot_count()).find(|member| Some(Cluster::ip(*member)) == address);
@@ -335,8 +336,8 @@ fn observe_call(cluster: &Cluster, from: usize, method: Method, message: &[u8]) 
     }
     let Ok(AppendRequest { vote: Some(vote), .. }) = AppendRequest::decode(message) else { return };
     let cluster_id = cluster.state().slots.get(from).and_then(|slot| slot.identity.as_ref()).map_or(0, |identity| identity.cluster_id);
-    let other = *cluster.state().leaders.entry((cluster_id, vote.term)).or_insert(vote.node);
-    if other != vote.node || cluster.id(from).is_some_and(|id| id != vote.node) {
-        cluster.record_failure(format!("term {} has two leaders, {other:x} and {:x}, sent by member {from}", vote.term, vote.node));
+    let leader = *cluster.state().leaders.entry((cluster_id, vote.term)).or_insert(vote.node);
+    if leader != vote.node || cluster.id(from).is_some_and(|id| id != vote.node) {
+        cluster.record_failure(format!("term {} has two leaders, {leader:x} and {:x}, sent by member {from}", vote.term, vote.node));
     }
 }

@@ -1,6 +1,8 @@
-//! Embedded nodes on the slots of a simulated cluster. A slot is a host with a fixed address; a machine moves by its [`Image`].
+//! Embedded nodes on the slots of a simulated cluster. A slot is a host with a fixed address. To move or copy a machine, take an [`Image`]
+//! of its disks, and install that on another host.
 //!
-//! A node's own files are real, and its member's log and state are the slot's disks. [`member_files`] converts between the two.
+//! A node's own files are real, whereas its member's log and state are on the slot's simulated disks. [`member_files`] converts these disks
+//! to real files and back.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -58,7 +60,7 @@ impl Volume {
 pub(super) struct NodeSlot {
     /// Counts the slot's directories. A killed process keeps its locks, so each start needs a new directory.
     directories: u64,
-    /// The incarnation of the member whose log and state the slot's disks hold.
+    /// The member whose log and state the slot's disks hold, identified by its *incarnation*: the random id of its data directory.
     owner: Option<u64>,
     running: Option<RunningNode>,
 }
@@ -66,7 +68,7 @@ pub(super) struct NodeSlot {
 struct RunningNode {
     process: Arc<Process>,
     terminated: CancellationToken,
-    /// `None` between two roles.
+    /// `None` while the node changes between the roles of client and server.
     node: Option<SimulatedNode>,
     is_listening: bool,
     /// For a standalone member: the status of its server, or the reason that it has none.
@@ -86,7 +88,8 @@ impl Cluster {
         self.dir.join(format!("h{host}-{}", self.state().slots.get(host).map_or(0, |slot| slot.node.directories)))
     }
 
-    /// Adds a host's address and directory to the settings of a node. The directory changes when the node ends.
+    /// Adds a host's address and directory to the settings of a node. The directory changes when the node ends. After
+    /// [`write_member_files`](Self::write_member_files), this also writes the files of the host's stopped member.
     pub fn node_config(&self, host: usize, config: EmbedConfig) -> EmbedConfig {
         self.export_member(host);
         EmbedConfig {
@@ -149,6 +152,7 @@ impl Cluster {
         running.terminated.cancel();
         drop(state);
         self.note(&format!("node {host} ends: {how:?}"));
+        // Copy the files to a new directory, because the killed process keeps its locks on the old one.
         self.install(host, &self.image(host));
         // The killed process may keep the lock of the backup store too.
         let _ = std::fs::remove_file(self.store_dir().join("LOCK"));
@@ -177,7 +181,7 @@ impl Cluster {
 
     /// Puts other disks at the path of a running node's directory. Returns the disks that were there.
     pub fn mount(&self, host: usize, image: &Image) -> Option<Volume> {
-        // Unlike a real one, a simulated member holds no lock by which it could notice the change during its start.
+        // Kill a member that is still starting. A real member would notice the change through its lock, but a simulated one holds none.
         if self.ready_member(host).is_none() {
             self.end(host, End::Killed);
         }

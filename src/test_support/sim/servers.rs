@@ -1,7 +1,7 @@
-//! Members that run the rest of a server too: the check at the start, backups, the status, client connections, and a clean stop.
+//! *Full servers*: members that also have the initial corruption check, backups, the status, client connections, and a clean stop.
 //!
-//! Their blocking work takes simulated time, so that long reads overlap with compactions and restarts. Runs with faults leave all that out,
-//! which keeps them fast.
+//! Their blocking work takes simulated time, so that long reads overlap with compactions and restarts. Simulations that inject faults use
+//! plain members instead, which are faster.
 
 use std::sync::{Arc, Mutex};
 

@@ -23,8 +23,7 @@ const SOCKET_BYTES: usize = 64 << 10;
 /// The maximum number of chunks in flight in one direction. Beyond it the sender waits, as with a full TCP window.
 const CHUNKS_MAX: usize = 1024;
 
-/// Divides the per-call break probability to give a stream's per-chunk probability, which is lower because a broken stream fails all its
-/// calls.
+/// A chunk of a stream breaks its connection this many times less often than a unary call, because a broken stream fails all its calls.
 const BREAK_SHARE: u32 = 8;
 
 /// Connects to the member at `url`. Returns `None` if either member does not support streams.
@@ -44,6 +43,7 @@ pub(super) async fn connect(cluster: Weak<Cluster>, from: usize, url: String) ->
         return Ok(None);
     }
     cluster.note(&format!("{from}->{} stream", path.to));
+    // Each member gets one end of a pipe. The network keeps the other ends, `near` and `far`, and carries the bytes between them.
     let (dialer, near) = tokio::io::duplex(SOCKET_BYTES);
     let (listener, far) = tokio::io::duplex(SOCKET_BYTES);
     tokio::spawn(process.enter(async move { ready.member.transport().accept(Box::new(listener), None).await }));
@@ -84,6 +84,7 @@ async fn forward(
             let Some(Ok(1..)) = sender_gone.run_until_cancelled(reader.read_buf(&mut chunk)).await else { break };
             let chunk = Bytes::from(chunk.into_inner());
             cluster.note(&format!("{}->{} {:x}", path.from, path.to, crc32c(&chunk)));
+            // Decode a copy of the stream, only to trace and check its calls.
             decoder.buffer().put_slice(&chunk);
             while let Some((header, message)) = decoder.next(usize::MAX)? {
                 if header.kind == kind::CALL
@@ -95,6 +96,7 @@ async fn forward(
             }
             let _ = chunks.send((net.send(path, chunk.len()).await, chunk)).await;
         }
+        // A host without power cannot close its connections, so the EOF waits for its restart.
         while sender_gone.is_cancelled() && cluster.is_powered_off(path.from) {
             tokio::time::sleep(Duration::from_millis(250)).await;
         }

@@ -19,12 +19,14 @@ use crate::net::channel::transport::{PeerTransport, SimulatedCall, SimulatedConn
 use crate::net::peer::{MESSAGE_BYTES_MAX, Method};
 use crate::util::checksum::crc32c;
 
+/// The path of the bootstrap messages between embedded nodes, which the node handles and not its member.
 const NODE_PATH: &str = "/quorate.founding.Founding/Say";
 
 /// A connection from one member to one process of another member. It does not survive a restart of that member.
 struct Connection {
     cluster: Weak<Cluster>,
     path: Path,
+    /// The other member's start count when it accepted the connection.
     start: u64,
 }
 
@@ -65,7 +67,8 @@ fn dispatch(cluster: &Cluster, to: usize, call: SimulatedCall) -> Option<(JoinHa
 async fn round_trip(cluster: Arc<Cluster>, path: Path, start: u64, call: SimulatedCall, mut reply: oneshot::Sender<Result<Bytes, Status>>) {
     let Path { from, to, .. } = path;
     let method = call.path.rsplit('/').next().unwrap_or_default().to_owned();
-    // The messages of nodes contain nonces, and those of standalone members name files. Neither depends on the seed.
+    // The messages of nodes contain nonces, and those of standalone members name files. Both vary between runs with the same seed, so
+    // their checksums stay out of the trace.
     let varies = call.path == NODE_PATH || call.path == peer::STANDALONE_CALL;
     let sum = |bytes: &[u8]| if varies { 0 } else { crc32c(bytes) };
     cluster.note(&format!("{from}->{to} {method} {:x}", sum(&call.message)));
@@ -76,6 +79,7 @@ async fn round_trip(cluster: Arc<Cluster>, path: Path, start: u64, call: Simulat
         cluster
             .record_failure(format!("member {from} sends {method} of {} bytes, which exceeds the message size limit", call.message.len()));
     }
+    // If the connection breaks, the call is still handled half of the time, and only its response is lost.
     let breaks = cluster.net.breaks(path, 1);
     let arrives = !breaks || cluster.net.coin();
     cluster.net.travel(path, call.message.len()).await;

@@ -1,7 +1,8 @@
 //! Converts between a member's simulated disks and the real files in its directory, which restores and recoveries read and write.
 //!
 //! # Invariants
-//! - A slot's disks belong to one incarnation of a member. Any other member that starts there gets disks with the content of its files.
+//! - A slot's disks belong to one data directory, identified by its random *incarnation*. If a member starts there with another
+//!   incarnation, the disks are replaced with the content of that member's files.
 //! - A running member has no log or state in its directory, so no outdated copy of them can be read.
 
 use std::fs;
@@ -72,21 +73,22 @@ fn write_files(member: &Path, log: &SimDisk, state: Content) -> Result<()> {
     Ok(())
 }
 
-/// Copies the log's content and not its files, because those depend on the timing of the threads that wrote them.
+/// Writes the content of the log in `dir` to a new simulated disk. Copying the files would not be reproducible, because their layout
+/// depends on the timing of the threads that wrote them.
 fn read_log(dir: &Path) -> Result<Arc<SimDisk>> {
     let disk = SimDisk::new(environment::random());
     if !dir.exists() {
         return Ok(disk);
     }
     let (_, source) = wal::dump(dir)?;
-    let ends = source.log_state();
+    let log_state = source.log_state();
 
     let options = WalOptions { segment_bytes: environment::scaled(SEGMENT_BYTES), ..WalOptions::default() };
     let (copy, _, stepper) = stepper::open(disk.clone(), options)?;
-    ends.vote.map_or(Ok(()), |vote| copy.save_vote(vote, Box::new(drop)))?;
-    ends.purged.map_or(Ok(()), |purged| copy.purge(purged, Box::new(drop)))?;
-    copy.append(source.entries(ends.first..u64::MAX, usize::MAX)?, Box::new(drop))?;
-    ends.committed.map_or(Ok(()), |committed| copy.save_committed(committed))?;
+    log_state.vote.map_or(Ok(()), |vote| copy.save_vote(vote, Box::new(drop)))?;
+    log_state.purged.map_or(Ok(()), |purged| copy.purge(purged, Box::new(drop)))?;
+    copy.append(source.entries(log_state.first..u64::MAX, usize::MAX)?, Box::new(drop))?;
+    log_state.committed.map_or(Ok(()), |committed| copy.save_committed(committed))?;
     stepper.drain()?;
     Ok(disk.copy())
 }

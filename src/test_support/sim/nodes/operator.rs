@@ -33,7 +33,7 @@ impl Cluster {
         self.dir.join("store")
     }
 
-    /// Sets the fault that a host's requests to the backup store have.
+    /// Sets the fault that affects a host's requests to the backup store.
     pub fn set_store_fault(&self, host: usize, fault: StoreFault) {
         let before = self.state().slots.get(host).map(|slot| slot.store_fault.send_replace(fault));
         if before != Some(fault) {
@@ -44,6 +44,7 @@ impl Cluster {
     /// Runs a command in a process of its own, with a host's network and backup store.
     pub async fn command<T>(&self, host: usize, command: impl Future<Output = T>) -> T {
         let store_fault = self.state().slots.get(host).map(|slot| slot.store_fault.clone()).unwrap_or_default();
+        // The process number determines the host. Use the last number of the host's range, which no start of its member reaches.
         Process::new((host as u64 + 1) * STARTS_MAX - 1, store_fault.subscribe()).enter(command).await
     }
 

@@ -19,7 +19,7 @@ use crate::storage::dir::identity_in;
 use crate::storage::replace::MEMBER;
 
 impl Cluster {
-    /// The settings of a host's member, whose list has the `listed` hosts. Its directory changes when the member ends.
+    /// The settings of a host's member, with the `listed` hosts as its `initial-cluster`. Its directory changes when the member ends.
     pub fn member_config(&self, host: usize, listed: &[usize]) -> Config {
         self.export_member(host);
         let listed: Vec<_> = listed.iter().map(|&other| format!("{}={}", Self::name(other), Self::peer_url(other))).collect();
@@ -27,12 +27,13 @@ impl Cluster {
         config.with_initial_cluster(listed.join(",")).with_data_dir(self.node_dir(host))
     }
 
-    /// Starts a member whose list has all hosts, unless it is running. Must be called within a [`LocalSet`](tokio::task::LocalSet).
+    /// Starts a member with all hosts as its `initial-cluster`, unless it is running. Must be called within a
+    /// [`LocalSet`](tokio::task::LocalSet).
     pub fn start_auto(self: &Arc<Self>, host: usize) {
         self.start_auto_with(host, &Vec::from_iter(0..self.slot_count()), None, false);
     }
 
-    /// As [`start_auto`](Self::start_auto), with a list, a backup store, and `restore=auto` if `restores` is set.
+    /// As [`start_auto`](Self::start_auto), with the `listed` hosts only, a backup store, and `restore=auto` if `restores` is set.
     pub fn start_auto_with(self: &Arc<Self>, host: usize, listed: &[usize], backup: Option<BackupConfig>, restores: bool) {
         let Some(process) = self.launch_node(host) else { return };
         let config = self.member_config(host, listed);
