@@ -9,7 +9,7 @@
 //! # Invariants
 //! - The `timeout` option limits the time without progress: in sending the request, in waiting for the response headers, and between two
 //!   chunks of the response. The connection is closed when the response is dropped.
-//! - All requests share one DNS cache, and one [pacer] that adapts to the store's rate limit.
+//! - All requests share one DNS cache. Each client has a [pacer] that adapts to the store's rate limit.
 //! - Plain HTTP is rejected unless the options allow it.
 //!
 //! # Caveats

@@ -252,8 +252,8 @@ impl Node {
         crate::Readiness { is_ready: false, reason: Some(reason) }
     }
 
-    /// Returns the latency of each server except the server in this process. Latencies are measured every two seconds, and the list is
-    /// empty until the first measurement.
+    /// Returns the latency of each server except the server in this process. Latencies are measured every two seconds, and less often
+    /// in a cluster of more than 32 nodes. The list is empty until the first measurement.
     pub fn peers(&self) -> Vec<Peer> {
         self.running.report.servers()
     }

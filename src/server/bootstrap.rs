@@ -230,7 +230,7 @@ async fn try_to_join(config: &Config, connector: &ChannelConnector, no_leader: &
                 *no_leader = true;
                 failures.push(format!("{url}: {NO_LEADER}"));
             }
-            // A lagging member may not list this member yet.
+            // After a mismatch the other peers are still heard, and the mismatch is reported only if none of them lists this member.
             Ok(reply) => match find_member(config, &members, &reply) {
                 Ok(identity) => return Ok(identity),
                 Err(err) => mismatch = Some(err),

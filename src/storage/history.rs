@@ -22,9 +22,9 @@
 //!   order, starting after the sequence number in the backend's manifest. Readers are not affected.
 //! - A record that a compaction removes is dead ([`mark_dead`](History::mark_dead)). If it is in the tail, it is never written; if it is in
 //!   a block, the block's bitmap is updated. Marking needs no log entry, so a compaction completes even on an idle store. Marks made
-//!   between two entries are written with the next batch. That batch repeats the argument of the last `commit`. A crash may undo the marks;
-//!   the caller marks the records again after a restart. A block without live records is deleted immediately. A block that is less than
-//!   half live is rewritten, together with small neighbours, by [`collect`](History::collect).
+//!   between two entries are written with one of the next two batches, which repeats the argument of the last `commit`. A crash may undo
+//!   the marks; the caller marks the records again after a restart. A block without live records is deleted immediately. A block that is
+//!   less than half live is rewritten, together with small neighbours, by [`collect`](History::collect).
 //!
 //! # Block fill and write amplification
 //! A batch of a few records creates a small block; the last block is not rewritten for each batch. The trailing small blocks are repacked
@@ -39,8 +39,8 @@
 //! - Append and commit: 0.04 us.
 //! - `write_out`: 0.5 and 1.3 us per record, at 4000 records per call.
 //! - A cached `get`: 0.1 us if its block is in the CPU cache, otherwise about 1 us.
-//! - A cache miss: 4 and 75 us. sled reads a whole page on each miss. So neighbours are prefetched when they are likely to be needed: in
-//!   sequential reads, or while the cache has room.
+//! - A cache miss: 4 and 75 us. So neighbours are prefetched when they are likely to be needed: in sequential reads, or while the cache has
+//!   room.
 //! - `open`: 0.3 and 0.6 s.
 //! - Write amplification at 1, 16, 100 and 4000 records per `write_out`: 2.5, 2.1, 1.25, 1.07.
 //!

@@ -5,7 +5,7 @@
 //! block enters the map before it reaches the backend; until it is synced, it can also be found in the *unsynced batches* in memory.
 //!
 //! A reader checks the tail first, then the block map, and only then the backend. Blocks that are likely to be needed next are prefetched
-//! as a *run* of consecutive blocks, since the backend reads a page with several blocks anyway.
+//! as a *run* of consecutive blocks.
 //!
 //! Between two of these lookups a block may be repacked or a record marked dead. Each block has a unique id, so a reader can detect that
 //! the block was replaced, and then retries the lookup.
@@ -27,7 +27,7 @@ use crate::util::sync::{lock, read, write};
 /// run is one block long, and each further run is twice as long as the previous run.
 const RUN_BLOCKS: usize = 32;
 
-/// Blocks to read on a cache miss while the cache is not full. A backend page holds 3 blocks, or about 12 small blocks.
+/// Blocks to read on a cache miss while the cache is not full.
 const NEAR_BLOCKS: usize = 8;
 
 /// Records that a scan copies out of the tail under one lock. A longer scan takes the lock again.
@@ -264,7 +264,7 @@ impl History {
         }
     }
 
-    /// Reads a block into the cache. If the cache has room, also reads the following blocks, which are on the same backend page. This warms
+    /// Reads a block into the cache. If the cache has room, also reads the following blocks. This warms
     /// the cache several times faster after a restart.
     fn fetch_with_next(&self, first: Revision, meta: &BlockMeta) -> Result<Option<Block>> {
         if read(&self.map).has_room(NEAR_BLOCKS * block::BLOCK_BYTES) {
