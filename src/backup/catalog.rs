@@ -1,4 +1,5 @@
-//! The content of a store: its backups, and the shipped log of each timeline.
+//! The content of a store: its backups, and the shipped log of each [timeline](crate::raft::timeline). A timeline is a
+//! cluster's history from its bootstrap or restore on.
 //!
 //! ```text
 //! quorate-20261123T044012.345Z-r900.base                  has the state at entry 310
@@ -190,8 +191,8 @@ impl Catalog {
             let (index, revision) = log.end();
             end.index = end.index.max(index);
             end.revision = end.revision.max(revision);
-            // A restore replaces a timeline only up to the end that it saw, and points of the same state are ordered by time. So the
-            // heartbeat moves the end of a running cluster on, even if it is idle, and a trial restore does not supersede that cluster.
+            // The heartbeat's time shows that an idle cluster still runs. A restore supersedes a timeline only up to the end that it saw,
+            // and of two ends with the same state, the one with the later time is later. So a trial restore cannot supersede that cluster.
             end.created_ms = end.created_ms.max(log.heartbeat.unwrap_or_default().at_ms);
         }
         end

@@ -121,7 +121,8 @@ impl InProcess {
             return self.read(request).await;
         }
 
-        // A long read pins its revision. A short one often completes at once, and then needs no task.
+        // A long read holds off the compaction of its revision, so it runs in a task, which finishes even if the caller stops polling. A
+        // short read often completes at its first poll, and then needs no task.
         let local = self.clone();
         let mut read = async move { local.read(request).await }.boxed();
         if let Some(outcome) = (&mut read).now_or_never() {

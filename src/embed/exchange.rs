@@ -194,8 +194,9 @@ async fn should_learn(node: &NodeContext, ours: &ClusterView, view: &ClusterView
     let own = Run { who: node.me(), session: node.driver.session };
     let is_sole = node.role() == Role::Server && ours.servers.iter().all(|server| server.node == own.who.node);
 
-    // If the newer view lists this sole server at another address, a copy has grown a cluster of its own from there, and the view is
-    // ignored. The exception is a server that has itself just moved away from that address, if no twin answers there.
+    // Only a sole server itself can change its cluster. So a newer view that lists it at another address comes from a copy of its
+    // directory, which has added servers of its own, and is ignored. The exception is a server that has itself just moved away from that
+    // address, if no twin answers there.
     if is_sole && let Some(url) = previous_url(None, view, own.who) {
         let has_moved = previous_url(None, ours, own.who).is_some();
         if !has_moved || twin_at(node, url, own).await.is_some() {

@@ -10,7 +10,7 @@
 //! | refusal | stops this member if |
 //! |---|---|
 //! | removed | it has applied its removal, or is known to share a history with the peer, or a condition of the next row holds |
-//! | another data directory | it holds no data, or the voters that do not refuse it are too few for a quorum |
+//! | another data directory | it holds no data, its own membership omits it, or the voters that accept it are too few for a quorum |
 //! | duplicate | it has no leader. The other process is alive, because the peer has just had a response from it |
 //!
 //! # Invariants

@@ -61,7 +61,7 @@ pub struct RecoverySide {
     pub may_have_more_writes: bool,
     /// An upper bound on the time of the side's last write, by its leader's clock. Known only if a backup has all of the side's writes.
     pub written_before: Option<SystemTime>,
-    /// Whether a majority of its servers answers. Such a side is kept without a new cluster.
+    /// Whether a majority of its servers answers. If the plan chooses this side, no new cluster has to be built.
     pub has_quorum: bool,
     /// Whether the plan keeps it.
     pub is_chosen: bool,

@@ -731,9 +731,9 @@ impl Session {
 
         let result = PendingResult::default();
         self.step = Some(result.clone());
-        // The executor may delay a step until it is *due*. `revisions` is the number that a full step is expected to read. A step that has
-        // less than a quarter of that to read is due at once. This is the case for a watch that starts right after its client has listed
-        // the keys. Any other step is due after `revisions / 2` further commits.
+        // A step may have to wait for a thread. It becomes *due*, and is preferred, before its watches fall behind faster than it can
+        // catch up: after half as many commits as a full step is expected to read (`revisions`). A short step is due at once, because its
+        // watches are nearly synced, as is a watch that starts right after its client has listed the keys.
         let revisions = self.last_step_revisions.unwrap_or(self.hub.limits.catch_up_records as i64);
         let due_revision = if step.upto - step.from < revisions / 4 { step.upto } else { step.upto + revisions / 2 };
         let delivered_events = std::mem::take(&mut self.delivered_events);
