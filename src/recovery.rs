@@ -1,10 +1,11 @@
-//! Decides between the timelines of a cluster, for embedded nodes and for members with `initial-cluster-state=auto`. Each mode supplies its
-//! own transport, file layout and bootstrap.
+//! Decides between the [timelines](crate::raft::timeline) of a cluster, for embedded nodes and for members with
+//! `initial-cluster-state=auto`. Each mode supplies its own transport, file layout and bootstrap.
 //!
 //! A *successor* is a new cluster that *claims* an earlier one: it is meant to replace that cluster, and to take over its servers. A
 //! successor is made by a recovery, by a *self-restore* (servers without data restore their cluster from the backup store by themselves),
 //! by a restore with `--rejoin`, or by a *rollback* (a restore over the cluster's own data directories). Any other restore makes a *copy*,
-//! which claims nothing. The successor's timeline records where it forked, and which later writes an operator has agreed to lose.
+//! which claims nothing. The successor's timeline records where it [forked](crate::raft::timeline::forks), and which later writes an
+//! operator has agreed to lose.
 //!
 //! The old servers may return at any time, or may never have stopped. A server that joins the successor *sets its data aside*: it moves the
 //! files to a subdirectory, and deletes nothing. If the clusters have diverged instead, each version of the data is a *side*, and an
@@ -39,7 +40,8 @@
 //! - *No flip:* after two sides have met, at most one takes writes, and no restart or election changes which.
 //! - *A way out:* once the faults end, the cluster serves, or its status names a command that makes it serve.
 //! - *Saved means restorable:* a revision that health reports as saved can be restored from the backup store.
-//! - *No bystander effect:* a stranger or a copy causes at most a warning, whether it is running or only has backups in the store.
+//! - *No bystander effect:* another deployment's cluster or a restored copy of this one causes at most a warning, whether it is running or
+//!   only has backups in the store.
 //! - *No needless stop:* a cluster with a quorum refuses writes only after it has met another quorum of its deployment, or a successor
 //!   that has writes. The exception is a cluster that has started empty: see [`rule`], and the embedded state `older-cluster`.
 //! - *A stopped side is silent:* a server that has stopped its writes for another cluster writes nothing to the backup store.

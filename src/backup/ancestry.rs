@@ -120,9 +120,9 @@ impl Lineage {
 
 /// Whether a recovery has chosen the timeline with these `forks` over the point `other`.
 ///
-/// The rejected cluster may keep writing to the store until it learns of the decision. Such later points are covered only if the operator
-/// has agreed to lose all its writes. Otherwise the decision reaches up to `surveyed_revision`, the last revision that the recovery saw.
-/// `decision` is 0 in a fork that no recovery has made.
+/// The rejected cluster may keep writing to the store until it learns of the decision. The decision covers the points that it writes
+/// meanwhile only if the operator has agreed to lose all that cluster's writes. Otherwise the decision reaches up to `surveyed_revision`,
+/// the last revision that the recovery saw. `decision` is 0 in a fork that no recovery has made.
 pub(super) fn is_decided_over(forks: &[Fork], other: &TimelinePoint) -> bool {
     forks.iter().any(|fork| {
         let is_same_timeline = fork.cluster_id == other.cluster_id && [0, fork.timeline].contains(&other.timeline);

@@ -83,8 +83,9 @@ const OBJECTS_MAX: usize = 100_000;
 /// reading the 4096 log segments that may follow a backup then takes 3 s.
 const REQUESTS_MAX: usize = 128;
 
-/// Maximum requests in flight when a listing reads the *head* of each backup: the first bytes, which name its cluster and timeline. The
-/// limit is lower, because a running node reads heads too, and shares its process with the host. Reading 2000 heads takes 3 s.
+/// Maximum requests in flight when a listing reads the *head* of each backup: the first bytes, which name its cluster and
+/// [timeline](crate::raft::timeline). The limit is lower, because a running node reads heads too, and shares its process with the host.
+/// Reading 2000 heads takes 3 s.
 const HEAD_REQUESTS_MAX: usize = 64;
 
 /// The number of objects that a listing fetches per batch. For most stores this is one page.

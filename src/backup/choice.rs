@@ -3,7 +3,8 @@
 //!
 //! A *segment* is one object of the shipped log. A [`Chain`] is a backup, called its *base*, and the segments that follow it without a gap.
 //! A *deployment* is one set of machines, and is identified by their peer URLs. A *bystander* is a copy of the deployment's cluster that
-//! has run only on other machines, such as a trial restore; its backups are ignored.
+//! has run only on other machines, such as a trial restore; its backups are ignored. Each backup belongs to a
+//! [timeline](crate::raft::timeline), one unbroken sequence of revisions.
 //!
 //! # Invariants
 //! - The latest state lacks no entry that the store knows of. A gap is refused, and the operator accepts the loss by naming a revision.
@@ -79,8 +80,8 @@ pub(super) fn latest_for(catalog: &Catalog, own_urls: &[String], has_key: bool) 
 
 /// Refuses `base` if it belongs to a copy of this deployment's cluster that has run at none of `own_urls`.
 ///
-/// The caller has already dropped the [bystanders](lineage::bystanders). But a copy is no bystander if its machine was still a voter in
-/// the deployment's last backup. Such a copy may be a trial or a real restore, so the operator has to choose.
+/// The caller has already dropped the [bystanders](lineage::bystanders). But a copy of the cluster is no bystander if its machine was still
+/// a voter in the deployment's last backup. Such a copy may be a trial or a real restore, so the operator has to choose.
 pub(super) fn refuse_copy(base: &BackupInfo, catalog: &Catalog, own_urls: &[String]) -> Result<(), Refusal> {
     match lineage::own_original(base, &catalog.backups, own_urls) {
         Some(original) => Err(Refusal::Diverged(vec![original.clone(), base.clone()])),

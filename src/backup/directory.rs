@@ -65,7 +65,7 @@ pub(super) struct BackupDirectory {
     /// Whether the directory is known to have existed at some time.
     has_existed: AtomicBool,
     keys: Keys,
-    /// Caches the cluster and timeline of each backup, so that a listing need not read every file again.
+    /// Caches the cluster and [timeline](crate::raft::timeline) of each backup, so that a listing need not read every file again.
     heads: Heads,
     progress: Progress,
 }

@@ -1,5 +1,5 @@
-//! The states that the backup store offers to a [recovery](crate::recovery): the end of each timeline that has not been replaced by
-//! another. Such a timeline is *open*.
+//! The states that the backup store offers to a [recovery](crate::recovery): the end of each *open* [timeline](crate::raft::timeline),
+//! which is one that no other timeline has replaced.
 //!
 //! `restore --latest` and a self-restore, in which servers without data restore their cluster by themselves, [choose](super::choice) among
 //! the same ends, and refuse if there are several. A recovery compares the ends with the data of the surviving servers.
@@ -42,7 +42,8 @@ pub(crate) struct StoreContent {
 impl StoreContent {
     /// Reads a store, without the backups that are named in `damaged`.
     pub(super) fn read(store: &dyn BackupStore, damaged: &[String]) -> Result<StoreContent> {
-        // These results may only mean that the store changed during the listing. `conclude` then reads it again.
+        // A warning, an empty result or a gap may only mean that the store changed during the listing. `conclude` then reads the store
+        // again.
         let is_fault = |content: &StoreContent| {
             content.warning.is_some() || content.ends.is_empty() || content.ends.iter().any(|(source, _)| !source.gap.is_empty())
         };

@@ -112,7 +112,7 @@ pub fn export(data_dir: impl AsRef<Path>) -> Result<Option<Exported>> {
     // A log directory outside the member is not replaced with it, so for a moment it holds both the log and etcd's new WAL. Each program
     // ignores the other's files.
     let outside = if is_default { linked.clone() } else { Some(wal_dir.clone()) };
-    // Lock the log too: this data directory may be a copy, whose original is running on the same log.
+    // Lock the log too: this data directory may be a copy of one whose member is running on the same log.
     let _log_lock = outside.as_deref().map(|wal| log_dir::lock(&member, wal)).transpose()?;
 
     let source = ExportedMember { data_dir, identity: &identity, wal_dir: &wal_dir };

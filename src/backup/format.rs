@@ -47,7 +47,8 @@ pub(crate) fn header(source: impl Read, path: &Path) -> Result<(u64, i64)> {
     Ok((decoder.header().cluster_id, decoder.header().revision))
 }
 
-/// Reads the beginning of a backup: one frame if its timeline has an id, and otherwise most of its metadata. Errors name `path`.
+/// Reads the beginning of a backup: one frame if its [timeline](crate::raft::timeline) has an id, and otherwise most of its metadata.
+/// Errors name `path`.
 ///
 /// # Errors
 /// The same errors as [`verify`].

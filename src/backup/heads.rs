@@ -1,5 +1,5 @@
-//! The cache of the *heads* of backups: the cluster and timeline that each backup records at its beginning. A listing needs the head of
-//! every backup, and an old store has thousands.
+//! The cache of the *heads* of backups: the cluster and [timeline](crate::raft::timeline) that each backup records at its beginning. A
+//! listing needs the head of every backup, and an old store has thousands.
 //!
 //! # Invariants
 //! - Backups are immutable, so an intact head is read only once. The exception is that each new reader of a bucket checks the newest backup

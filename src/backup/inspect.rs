@@ -115,7 +115,7 @@ pub fn inspect(options: &InspectOptions) -> Result<Inspection> {
     let parent = options.save.as_deref().map_or_else(std::env::temp_dir, |file| files::parent_of(file).to_owned());
     let scratch = scratch_dir(&parent)?;
     let stored = found.unless_damaged(OfflineState::open_copy(&member.join("state"), &scratch.path().join("copy")))?;
-    // Opening the copy may have skipped damage and loaded an older state, so verify the original's checksums too.
+    // Opening the copy of the state may have skipped damage and loaded an older state, so verify the original's checksums too.
     if stored.is_some() {
         found.unless_damaged(Sled::verify_file(&member.join("state")))?;
     }
@@ -154,8 +154,8 @@ pub fn inspect(options: &InspectOptions) -> Result<Inspection> {
     Ok(found)
 }
 
-/// The timeline and the membership in the state of a stopped member. Blocks on disk I/O, and needs space for a copy of the state in
-/// `data_dir`.
+/// The [timeline](crate::raft::timeline) and the membership in the state of a stopped member. Blocks on disk I/O, and needs space for a
+/// copy of the state in `data_dir`.
 pub(crate) fn cluster_in(data_dir: &Path) -> Result<(Timeline, Membership)> {
     let scratch = scratch_dir(data_dir)?;
     let state = OfflineState::open_copy(&data_dir.join("member/state"), &scratch.path().join("copy"))?;

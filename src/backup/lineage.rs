@@ -2,8 +2,8 @@
 //! and the backups of other clusters that rival a running one. This module does no I/O.
 //!
 //! A backup *supersedes* another if it contains all of that backup's writes, or if an operator has chosen it instead. The *end* of a
-//! timeline is its last backup, and an end is *open* if no other timeline has replaced it. Below, A, B and C are clusters, and `r10` is a
-//! backup at revision 10:
+//! [timeline](crate::raft::timeline) is its last backup, and an end is *open* if no other timeline has replaced it. Below, A, B and C are
+//! clusters, and `r10` is a backup at revision 10:
 //!
 //! ```text
 //! A   r10 ── r20 ── r30          A's r20 was restored as B, while the store had r30
@@ -49,7 +49,8 @@ pub(super) fn replaced_by(source: &Lineage, stored: &[BackupInfo], given_up: &[u
 /// deployment ignores their backups. Any other copy counts like an ordinary timeline, because it may be a real restore.
 pub(super) fn bystanders(backups: &[BackupInfo], own_urls: &[String]) -> Vec<u64> {
     let ends = ends(readable(backups));
-    // A copy on a machine that the original was still using is no bystander, because that is where most real restores are made.
+    // A copy of the cluster on a machine that the original was still using is no bystander, because that is where most real restores are
+    // made.
     let is_bystander =
         |copy: &Lineage| ends.iter().any(|(_, end)| is_foreign_copy(copy, end, own_urls) && !copy.has_run_at(&end.peer_urls));
     ends.iter().filter(|(_, end)| is_bystander(end)).map(|(_, end)| end.point.cluster_id).collect()
@@ -76,13 +77,13 @@ pub(super) fn is_claimed(cluster_id: u64, backups: &[BackupInfo]) -> bool {
 pub(super) enum RivalBackup<'a> {
     /// The backup belongs to a successor, or to a predecessor that kept running. A recovery can compare the two clusters.
     Claimed(&'a BackupInfo),
-    /// The backup belongs to a copy, to the original of a copy, or to an unrelated cluster on the same machines. An unrelated cluster can
-    /// arise when the machines start empty because their disks were mounted late.
+    /// The backup belongs to a cluster that was restored as a mere copy, to the original of such a cluster, or to an unrelated cluster on
+    /// the same machines. An unrelated cluster can arise when the machines start empty because their disks were mounted late.
     Unclaimed(&'a BackupInfo),
 }
 
-/// Finds the rival of the running cluster `live` among the backups. `live` describes the cluster's present timeline, whose forks may record
-/// an operator's choice that is in none of its backups yet.
+/// Finds the rival of the running cluster `live` among the backups. `live` describes the cluster's present timeline, whose
+/// [forks](crate::raft::timeline::forks) may record an operator's choice that is in none of its backups yet.
 pub(super) fn rival_of<'a>(live: &Lineage, backups: &'a [BackupInfo]) -> Option<RivalBackup<'a>> {
     let id = live.point.cluster_id;
     let (own, mut others): (Vec<_>, Vec<_>) = ends(readable(backups)).into_iter().partition(|(_, end)| end.point.cluster_id == id);

@@ -54,8 +54,8 @@ pub(crate) type RunsSchedule = Arc<dyn Fn() -> bool + Send + Sync>;
 
 /// The kind of cluster that is backed up.
 pub(super) enum BackupScope {
-    /// A member that has the store to itself. If it runs in this process, `timeline` is the id that its timeline had when the backups
-    /// started.
+    /// A member that has the store to itself. If it runs in this process, `timeline` is the id that its [timeline](crate::raft::timeline)
+    /// had when the backups started.
     Member { timeline: Option<u64> },
     /// A member that shares the store with its peers, and is responsible for it while it leads.
     Leader(Arc<Member>),

@@ -49,7 +49,7 @@ pub fn rehearse(config: &BackupConfig, scratch: impl AsRef<Path>) -> Result<Rehe
         let base_at = plan.chain.base.created;
 
         let destination = Destination { data_dir: dir.path(), is_embedded: false };
-        // Restore as a copy, which claims to replace no cluster.
+        // Restore as a copy of the backup's cluster, which does not claim to replace any cluster.
         let takeover = Takeover::copy();
         let restored = restore_planned(&config.dir, Some(plan), &options, destination, &takeover, &Owner::of(dir.path()))?;
         Ok(Rehearsal {

@@ -1,7 +1,8 @@
 //! A restore from a store. [`RestorePlan`] chooses the backup and the part of the shipped log that the options ask for. It then replays the
 //! log onto the restored backup, with the code that applies entries in a running member.
 //!
-//! The log is stored in *segments*. A *chain* is a backup, called its *base*, and the segments that follow it without a gap.
+//! The log is stored in *segments*. A *chain* is a backup, called its *base*, and the segments that follow it without a gap. Each chain
+//! belongs to one [timeline](crate::raft::timeline).
 //!
 //! # Invariants
 //! - Each entry is applied once, in order. Segments may overlap, because committed entries are equal on all members.

@@ -5,7 +5,7 @@ use std::time::{Duration, SystemTime};
 use super::lineage::readable;
 use super::store::{BackupInfo, BackupKind};
 
-/// The limits on the backups of one timeline.
+/// The limits on the backups of one [timeline](crate::raft::timeline).
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Retention {
     /// The maximum number; 0 for no limit.

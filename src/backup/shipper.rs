@@ -226,8 +226,8 @@ impl Shipper {
         }
     }
 
-    /// Returns when another member takes over, or the timeline forks. After an error the store's content is unknown, so the caller starts
-    /// over.
+    /// Returns when another member takes over, or this member begins a new [timeline](crate::raft::timeline). After an error the store's
+    /// content is unknown, so the caller starts over.
     async fn ship_while_on_duty(&self, backoff: &mut Backoff) -> Result<()> {
         let term = self.member.leadership.term();
         let Some((cursor, mut superseded)) = self.resume().await? else { return Ok(()) };

@@ -1,11 +1,12 @@
-//! Decides whether members that have no data may restore their cluster from its store, without an operator.
+//! Decides whether members that have no data may restore their cluster from its store, without an operator. The decision depends on the
+//! store's [timelines](crate::raft::timeline).
 //!
 //! | the store has | finding |
 //! |---|---|
 //! | nothing | bootstrap an empty cluster |
 //! | timelines that have not diverged | restore the latest state |
 //! | a heartbeat or a log that still changes | wait for the operator, even after the changes stop: another deployment uses the store |
-//! | anything that [`choice`] refuses, or a latest state that belongs to a copy on other machines | wait for the operator |
+//! | anything that [`choice`] refuses, or a latest state from a copy of the cluster on other machines | wait for the operator |
 //! | no answer, or no directory, which may be a missing mount | wait |
 //!
 //! # Invariants

@@ -231,7 +231,7 @@ impl Takeover {
 
     /// Withdraws unintended claims from the `forks` of a timeline that continues the cluster `source`:
     ///
-    /// - A copy claims nothing.
+    /// - A cluster that is restored as a mere copy claims nothing.
     /// - No restore claims one of the `strangers` merely because it supersedes that cluster's backups. The strangers are the clusters in
     ///   the backup store that are unrelated to `source`.
     /// - A rollback without `--rejoin` claims only the directory's own family, if `source` is outside that family.

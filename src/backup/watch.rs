@@ -3,8 +3,8 @@
 //!
 //! A cluster that is merely cut off from the reader still ships its log, and renews its heartbeat. So it counts as stopped only after its
 //! *quiet time*, a little over two heartbeat periods, has passed without a change. Servers that restore by themselves, the `recover`
-//! commands and a restored server all decide by the following rule. A timeline's *watermark* is its last index in the store, and the time
-//! in its heartbeat.
+//! commands and a restored server all decide by the following rule. The *watermark* of a [timeline](crate::raft::timeline) is its last
+//! index in the store, and the time in its heartbeat.
 //!
 //! | a timeline's [`Watermark`] | conclusion |
 //! |---|---|

@@ -157,7 +157,7 @@ fn review_settings(
 
 /// Applies the settings of etcd that affect a conversion: its WAL directory and its learner limit.
 fn apply_etcd_settings(options: &mut RestoreOptions, settings: ServerSettings, etcd_dir: &Path, is_copy: bool) {
-    // etcd's `--wal-dir` names the WAL of the original directory. Ignore it if a copy is checked that has a WAL of its own.
+    // etcd's `--wal-dir` names the WAL of the original directory. Ignore it when checking a copy of that directory that has its own WAL.
     let has_own_wal = is_copy && has_segments(&etcd_dir.join("member/wal"));
     if !has_own_wal && options.etcd_wal_dir.is_none() {
         options.etcd_wal_dir = settings.config.wal_dir;

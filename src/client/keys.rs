@@ -1,6 +1,6 @@
 //! Calls for a borrowed key or prefix.
 //!
-//! The methods of [`Client`] take `impl Into<Bytes>`, which saves a copy but excludes borrowed strings.
+//! The methods of [`Client`] take `impl Into<Bytes>`, which avoids copying the bytes but excludes borrowed strings.
 
 use bytes::Bytes;
 

@@ -11,7 +11,8 @@
 //! unlock                 delete n/7, if its create revision is still 20
 //! ```
 //!
-//! Every key under `n/` counts. One without a lease would be first for ever, so a session that finds it ahead fails with `QueueBlocked`.
+//! Every key under `n/` counts. A key without a lease would be first for ever, so a session that finds such a key ahead of its own fails
+//! with `QueueBlocked`.
 //!
 //! A member's Lock and Election [services] enter the queues on behalf of clients written in other languages. Those clients renew their own
 //! leases, which are called *foreign* here.

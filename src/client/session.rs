@@ -200,8 +200,8 @@ impl Session {
         &self.0.client
     }
 
-    /// Returns when the lease can no longer be relied on. That is a margin before the lease can expire: a quarter of the TTL, from 0.5 s to
-    /// 5 s. Returns earlier on learning that the lease was revoked, the store was restored, or the client has stopped.
+    /// Returns when the lease can no longer be relied on. That moment precedes the earliest possible expiry by a margin: a quarter of the
+    /// TTL, from 0.5 s to 5 s. Returns earlier on learning that the lease was revoked, the store was restored, or the client has stopped.
     pub async fn lost(&self) {
         self.0.validity.lost.cancelled().await;
     }

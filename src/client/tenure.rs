@@ -157,7 +157,7 @@ enum Claim {
 /// The last tenure or permanent error; `None` while an attempt is in progress.
 type State = Option<Result<Tenure>>;
 
-/// The handle of the task that maintains a claim.
+/// The handle of the task that maintains a [`Claim`]: a registration or a candidacy.
 #[derive(Debug)]
 struct Keeper {
     state: watch::Receiver<State>,

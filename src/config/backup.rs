@@ -435,7 +435,8 @@ impl RestoreOptions {
         self.latest || self.to_revision.is_some() || self.to_time.is_some()
     }
 
-    /// All peer URLs that these options name, sorted. They tell this cluster's backups from those of a copy that ran on other machines.
+    /// All peer URLs that these options name, sorted. They tell this cluster's backups from those of a restored copy of the cluster that
+    /// ran on other machines.
     pub(crate) fn peer_urls(&self) -> Vec<String> {
         let config = Config { initial_cluster: self.initial_cluster.clone(), ..Config::default() };
         let listed = config.initial_members().unwrap_or_default().into_iter().flat_map(|(_, urls)| urls);

@@ -37,7 +37,7 @@
 //! cluster when asked*, so one running node is enough for a new node to join, even if their lists differ. If nodes of two clusters respond,
 //! the new node joins neither cluster and reports both, with their JOIN entries. It keeps doing so after a restart, even if one of the
 //! clusters is then unreachable. A node that has joined keeps its cluster, even when it stops being a server. It starts over as a new node
-//! only if another cluster has replaced its own, or if its directory turns out to be a copy.
+//! only if another cluster has replaced its own, or if its directory turns out to be a copy of another node's.
 //!
 //! *After the bootstrap* any number of listed nodes may lose their disks. The remaining nodes announce the cluster to every entry of the
 //! list, and an empty node listens for `KV_BOOTSTRAP_DELAY` before it proposes or promises. The model in `tests/embed/bootstrap/life.rs`

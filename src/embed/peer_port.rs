@@ -139,9 +139,9 @@ async fn serve_poll(
     // A twin is another process with this node's id: one of the two runs on a copy of the other's directory. The session, which is random
     // for each start, tells a twin from this node's own poll.
     let is_twin = who.node == node.me().node && theirs.report.as_ref().is_none_or(|report| report.session != node.driver.session);
-    // `is_checking` means that this server has moved, or has found a twin at its own URL, and has not yet ruled out that it is the copy.
-    // Only then may it have to yield its id to the twin. The twin's request may be old, so ask the twin back: only a response proves that
-    // it is running now.
+    // `is_checking` means that this server has moved, or has found a twin at its own URL, and has not yet ruled out that it runs on a copy
+    // of another node's directory. Only then may it have to yield its id to the twin. The twin's request may be old, so ask the twin back:
+    // only a response proves that it is running now.
     if is_twin
         && node.report().is_checking
         && let Some(twin) = identify(node, &who.peer_url).await.filter(|twin| twin.who.node == who.node)

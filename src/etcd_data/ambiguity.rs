@@ -11,8 +11,8 @@
 //! | a grant of permission on an empty key range | 3.5.8 |
 //! | a password in plain text | 3.5: each member hashed it with its own salt |
 //!
-//! Such an entry makes the conversion refuse the directory, with one exception. A nested put under a NOSPACE alarm is applied if the
-//! cluster has a single member, and no later entry in the WAL could depend on the outcome. This keeps a write that may have been
+//! Any entry from this table makes the conversion refuse the directory, with one exception. A nested put under a NOSPACE alarm is applied
+//! if the cluster has a single member, and no later entry in the WAL could depend on the outcome. This keeps a write that may have been
 //! acknowledged, and breaks no promise: etcd also applies writes that it answers with `database space exceeded`. The exception does not
 //! hold from 3.7 on: only 3.7.0 applied such an entry, so it was most likely rejected.
 

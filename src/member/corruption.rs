@@ -392,8 +392,8 @@ impl CorruptionChecker {
             let answer = client.call(request, limit).await;
             let hash = match answer {
                 Err(status) => Err(status.message().to_owned()),
-                // That member has applied the entries without reaching the revision, so it has diverged. The complement of this member's
-                // hash serves as its hash: that value differs from this member's, and is the same for all such members.
+                // The other member has applied the entries without reaching the revision, so it has diverged. The complement of this
+                // member's hash serves as its hash: that value differs from this member's, and is the same for all such members.
                 Ok(answer) if answer.lacks_revision => Ok(!own.hash),
                 Ok(answer) if !answer.skipped.is_empty() => Err(answer.skipped),
                 Ok(answer) if answer.compacted != own.compacted => {

@@ -267,7 +267,8 @@ impl Proposer {
 
     /// Executes commands forwarded by another member. All are queued before the first outcome is awaited.
     pub async fn serve(&self, request: ProposeRequest) -> Result<ProposeResponse> {
-        // With an unreliable state the outcomes could be wrong or unknown. Such a member leads only until it is replaced.
+        // With an unreliable state the outcomes could be wrong or unknown. A member with an unreliable state leads only until it is
+        // replaced.
         if !self.ctx.leadership.is_leader() || self.ctx.is_state_unreliable() {
             let outcomes = request.commands.iter().map(|_| Proposed { outcome: Some(Reply::NotLeader(Nothing {})) }).collect();
             return Ok(ProposeResponse { index: 0, term: 0, outcomes });

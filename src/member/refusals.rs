@@ -79,8 +79,8 @@ impl Refusals {
                  empty data directory"
             )));
         } else if has_cause(id, DUPLICATE, reason) && !ctx.leadership.has_leader() && has_waited_for_leader {
-            // Two processes run as this member. The one that a leader talks to is the original, even if a restarted peer has met the copy
-            // first. This one has no leader, so it stops.
+            // Two processes run as this member. The one that a leader talks to is the original, even if a restarted peer has met the other
+            // process first. This process has no leader, so it stops.
             ctx.fail(Error::Failed(reason.to_owned()));
         } else {
             return false;

@@ -24,7 +24,7 @@ use crate::storage::wal::{LogEntry, LogId, Wal};
 const EXAMINED_MAX: u64 = 100_000;
 
 impl LogEnd {
-    /// A sort key for logs of the same timeline: the more recent log has the greater rank.
+    /// A sort key for logs of the same [timeline](crate::raft::timeline): the more recent log has the greater rank.
     pub(crate) fn rank(self) -> (u64, u64) {
         (self.term, self.index)
     }

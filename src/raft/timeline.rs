@@ -19,7 +19,7 @@
 //! - its `parent`: the point of the earlier timeline at which it began;
 //! - its `predecessors`: for each earlier timeline, the last point that this one contains or replaces;
 //! - its `forks`: the same ancestry, with what an operator has agreed to lose;
-//! - the peer URLs of its voters, by which a restore tells a deployment's own backups from those of a copy.
+//! - the peer URLs of its voters, by which a restore tells a deployment's own backups from those of a copy of its cluster.
 //!
 //! # Invariants
 //! - The first id that is committed (the timeline's *name*) stays until the timeline forks.

@@ -471,7 +471,8 @@ impl Arbiter {
         activity
     }
 
-    /// Commits an operator's choice of this server's cluster to its log. `forks` are the claims on the rejected timelines.
+    /// Commits an operator's choice of this server's cluster to its log. `forks` are the [claims](crate::raft::timeline::forks) on the
+    /// rejected [timelines](crate::raft::timeline).
     ///
     /// # Errors
     /// As for any write.

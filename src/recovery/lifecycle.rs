@@ -1,7 +1,8 @@
 //! Decides whether a directory with data may start, must wait, is set aside, or is installed. It is pure, and the same for both modes.
 //!
 //! Data is *set aside* when its server joins another cluster: the files are moved to a subdirectory, and kept. A recovery first builds its
-//! new cluster in a separate directory. That *staged* cluster is *installed* when it takes the place of the current server.
+//! new cluster in a separate directory. That *staged* cluster is *installed* when it takes the place of the current server. A server's
+//! [verdicts](crate::recovery::rule) say what it does about the other clusters that it has met.
 //!
 //! The caller starts with the [`Facts`] that it already has, and adds a fact whenever [`next_step`] asks for a [`Check`]. Safety depends on
 //! the order of the checks, and this design keeps that order in one place:

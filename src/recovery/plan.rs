@@ -6,7 +6,7 @@
 //!
 //! A *side* is a source that has writes which the others lack, called its *head*, together with the copies that the head *covers*, or makes
 //! redundant. If there is only one side, the plan chooses it. Otherwise the operator must name a side. [`choice`] then works out the action
-//! and the forks for that side.
+//! and the [forks](crate::raft::timeline::forks) for that side, which record the [timelines](crate::raft::timeline) that it replaces.
 //!
 //! For example, cluster A ran on a, b and c, and only c answers. Its log ends at entry 90, and the backup store has A's log up to entry
 //! 100. The backup has all of c's writes, so there is one side. That side has no quorum, so cluster B is [rebuilt](Action::Rebuild) from
@@ -51,7 +51,7 @@ pub(crate) struct Participant {
     /// Breaks ties between equal sources: the participant with the highest value wins.
     pub suitability: u8,
     pub sources: Vec<Source>,
-    /// The clusters from which its cluster has diverged, according to its stored verdicts.
+    /// The clusters from which its cluster has diverged, according to its stored [verdicts](crate::recovery::rule).
     pub rivals: Vec<Rival>,
 }
 

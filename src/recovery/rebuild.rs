@@ -87,7 +87,7 @@ impl Rebuilder {
     }
 
     /// Accepts an order to rebuild the cluster from an offered source. A repeated order has no further effect. `resolution` is the
-    /// operator's decision, with the timelines to replace. `own` is the profile of this node's server.
+    /// operator's decision, with the [timelines](crate::raft::timeline) to replace. `own` is the profile of this node's server.
     ///
     /// # Errors
     /// `Busy` if the last survey had no such source, or if the source's cluster has a quorum again.

@@ -127,8 +127,8 @@ fn describe(side: &Side, plan: &Plan, sources: &[&Source]) -> RecoverySide {
     let Candidate { log_summary: own, source: head, .. } = &side.head;
     let others = || plan.sides.iter().filter(|other| other.name != side.name).map(|other| &other.head.log_summary);
 
-    // The side's own revisions start after the last fork at which another side branched off this cluster, or else after the cluster's first
-    // revision. Two sides on one timeline have no record of where they diverged, so no range is reported for them.
+    // The side's own revisions start after the last point at which another side branched off this cluster (a *fork*), or else after the
+    // cluster's first revision. Two sides on one timeline have no record of where they diverged, so no range is reported for them.
     let forks = others().flat_map(|other| rule::forks_from(other, own).chain(rule::forks_from(own, other)));
     let last_shared = forks.filter(|fork| fork.cluster_id == own.cluster_id).map(|fork| fork.revision).fold(own.first_revision, i64::max);
     let revision = own.revision.max(head.revision);

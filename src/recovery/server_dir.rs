@@ -1,4 +1,5 @@
-//! Reads and saves the data of a stopped server. All functions do blocking I/O.
+//! Reads and saves the data of a stopped server, including its [verdicts](crate::recovery::rule) on other clusters. All functions do
+//! blocking I/O.
 
 use std::path::{Path, PathBuf};
 
@@ -60,7 +61,8 @@ impl ServerDir {
         Ok((log, is_whole))
     }
 
-    /// The summary of the readable log, with the timeline in the server's verdicts. `None` if the log is empty or unusable.
+    /// The summary of the readable log, with the [timeline](crate::raft::timeline) in the server's verdicts. `None` if the log is empty or
+    /// unusable.
     pub(super) fn stored_summary(&self, file: &VerdictFile) -> Result<Option<LogSummary>> {
         let mut timeline = file.timeline.clone();
         // Release 0.1.4 stored the timeline only in the state, which is costly to open. Cache it in the verdict file for the next survey; a

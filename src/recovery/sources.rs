@@ -1,5 +1,6 @@
 //! The *sources* from which one node or member could rebuild a cluster: its server, its backup store, and the servers that it has *set
-//! aside*. Those are the files of its former servers, which it moved to subdirectories when it joined another cluster.
+//! aside*. A set-aside server consists of the files of a former server, which the node or member moved to a subdirectory when it joined
+//! another cluster.
 //!
 //! The operator's command asks for the sources in a *survey*, and may then send an *order* to rebuild from one of them.
 //!
@@ -275,7 +276,7 @@ impl Sources {
     }
 }
 
-/// The directories that hold a server, each with its verdicts.
+/// The directories that hold a server, each with its [verdicts](crate::recovery::rule) on other clusters.
 fn with_verdicts(dirs: Vec<ServerDir>) -> Result<impl Iterator<Item = (ServerDir, VerdictFile)>> {
     let read: Result<Vec<_>> = dirs.into_iter().map(|dir| Ok(dir.verdicts()?.map(|file| (dir, file)))).collect();
     Ok(read?.into_iter().flatten())

@@ -10,8 +10,8 @@
 //! 3. An operator keeps B. That decision is in B's log, so c [drops](Verdicts::drop_settled) its rival. At the next meeting a and b join B.
 //!
 //! # Invariants
-//! - A rival is dropped only by an operator's decision in the server's own timeline, or once a new member has joined from the address of
-//!   each of the rival's servers. A rival is never dropped just because it is unreachable.
+//! - A rival is dropped only by an operator's decision in the server's own [timeline](crate::raft::timeline), or once a new member has
+//!   joined from the address of each of the rival's servers. A rival is never dropped just because it is unreachable.
 //! - The unreadable part of a log counts as having writes.
 
 use std::collections::BTreeMap;
@@ -45,7 +45,8 @@ pub(super) struct Verdicts {
     /// The voters known to be running. Other voters are tracked only while this server has no leader.
     pub running_voters: Vec<u64>,
     /// For an embedded node: the clusters that this cluster replaces, according to the record that the node keeps of its cluster. Earlier
-    /// releases stored this only there, so the list corrects the forks in the log summary. Unrelated to [`adopt`](Self::adopt).
+    /// releases stored this only there, so the list corrects the [forks](crate::raft::timeline::forks) in the log summary. Unrelated to
+    /// [`adopt`](Self::adopt).
     pub adopted: Option<Vec<u64>>,
 }
 

@@ -73,7 +73,7 @@ impl PartialEq for ThreadHook {
     }
 }
 
-// These keep a configuration that holds a hook unwind safe. The hook's own state is the host's concern.
+// With these two impls, a configuration stays unwind safe although it holds a hook. The hook's own state is the host's concern.
 impl UnwindSafe for ThreadHook {}
 impl RefUnwindSafe for ThreadHook {}
 

@@ -152,9 +152,9 @@ impl ClusterAdmin {
                 return Err(format!("cannot shrink the cluster: {}", obstacle.as_deref().unwrap_or("it makes no progress")));
             }
 
-            // `allows_unreachable` lets the command succeed if no member answers. That is unsafe if an unlisted member is known: the
-            // operator is about to stop it, and it may have the only data. `survey` returns extra answers for the unlisted members that it
-            // has heard of.
+            // `allows_unreachable` lets the command succeed if no member answers. Succeeding is unsafe if an unlisted member is known: the
+            // operator is about to stop that member, which may have the only data. `survey` returns extra answers for the unlisted members
+            // that it has heard of.
             let knows_unlisted = has_ever_had_unlisted || answers.len() != self.listed.len();
             let allows_silence = allows_unreachable && !knows_unlisted;
 

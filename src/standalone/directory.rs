@@ -148,8 +148,8 @@ pub(super) fn install_recovered(config: &Config) -> Result<()> {
     }
     let Some(identity) = dir::identity_in(&staged)? else { return Ok(()) };
 
-    // Replace the current member only if it is missing or removed, or if the staged cluster's forks name its cluster as a predecessor. Any
-    // other member is either the recovered member itself, or the result of an operator's later restore.
+    // Replace the current member only if it is missing or removed, or if the staged cluster's forks (the record of its ancestry) name its
+    // cluster as a predecessor. Any other member is either the recovered member itself, or the result of an operator's later restore.
     let forks = verdict_file::read(&staged, identity.cluster_id)?.timeline.unwrap_or_default().forks;
     let is_replaced = server(config).cluster_id()?.is_none_or(|current| forks.iter().any(|fork| fork.cluster_id == current));
     if is_replaced || dir::is_removed(&member_dir(config)) {

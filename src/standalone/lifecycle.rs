@@ -473,7 +473,8 @@ impl<M: Machine> Lifecycle<'_, M> {
         let reason_to_rejoin = match end {
             End::Failed(error) => return Err(error),
             End::Recovery(order) => return self.recover(*order).await,
-            // A superseded member keeps its directory for now: `resume` checks the verdict against the final log, and sets it aside.
+            // A superseded member keeps its directory for now: `resume` checks the recovery rule's verdict against the final log, and sets
+            // the directory aside.
             End::Shutdown | End::Superseded => None,
             End::Removed => Some("it was removed from its cluster"),
             End::Stranded => is_blank.then_some("its bootstrap or its join was interrupted"),

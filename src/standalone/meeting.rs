@@ -2,8 +2,9 @@
 //! as long as any of those members is not a connected peer.
 //!
 //! A *profile* is a member's description of its cluster and its log. Each call carries the caller's profile, and each response carries the
-//! receiver's, so both apply the [rule](crate::recovery::rule). A member with another token counts as silent. A member with the same token
-//! belongs to the deployment if each lists the other, or if one cluster claims to replace the other, or both claim to replace a third.
+//! receiver's, so both apply the [rule](crate::recovery::rule), and each reaches a *verdict* on the other cluster. A member with another
+//! token counts as silent. A member with the same token belongs to the deployment if each lists the other, or if one cluster claims to
+//! replace the other, or both claim to replace a third.
 //!
 //! [`is_copy`] is a separate check before a start: it detects a data directory that was copied from another deployment.
 

@@ -22,8 +22,8 @@
 //! | any other reason against a restore | a [second listing](Catalog::conclude) has the same backups |
 //!
 //! # Invariants
-//! - Each log is listed from some entry to its end, so the end of every timeline is always known. No part is listed twice, except to
-//!   confirm a gap.
+//! - Each log is listed from some entry to its end, so the end of every [timeline](crate::raft::timeline) is always known. No part is
+//!   listed twice, except to confirm a gap.
 //! - A chain is complete only after [`Catalog::list_after`] for its base, or for an earlier backup.
 
 use std::io::Read;
@@ -81,8 +81,8 @@ impl Catalog {
         for (timeline, refusal) in without_heartbeat {
             let predecessors = readable(&catalog.backups).flat_map(|(_, lineage)| &lineage.predecessors);
             let replaced_at = predecessors.filter(|point| point.key() == timeline).map(|point| point.index).max();
-            // `refusal` is set if the store has denied access to the heartbeat. That is an error unless the cluster has been replaced: the
-            // cluster may still run, and only its heartbeat would show that.
+            // `refusal` is set if the store has denied access to the heartbeat. The denial is an error unless the cluster has been
+            // replaced, because a cluster that was not replaced may still run, and only its heartbeat would show that.
             if let (Some(error), None) = (refusal, replaced_at) {
                 return Err(error);
             }

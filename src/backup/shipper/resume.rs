@@ -1,6 +1,7 @@
 //! Finds the entry after which a member ships its log, when it starts or is elected.
 //!
-//! A *chain* is a full backup, called its *base*, and the log segments that follow it without a gap.
+//! A *chain* is a full backup, called its *base*, and the log segments that follow it without a gap. Each chain belongs to one
+//! [timeline](crate::raft::timeline).
 //!
 //! | the store has | the member |
 //! |---|---|

@@ -481,8 +481,8 @@ impl Engine {
         }
     }
 
-    /// Identifies the watch at its server, if it is open at etcd's proxy or at etcd 3.3. Those ignore progress requests, and are recognised
-    /// because they also ignore requested IDs.
+    /// Identifies the watch at its server, if it is open at etcd's proxy or at etcd 3.3. These two servers ignore progress requests, and
+    /// are recognised because they also ignore requested IDs.
     pub fn opening_without_progress(&self, id: WatchId) -> Option<Opening> {
         let State::Open(open) = &self.watches.get(&id)?.state else { return None };
         (!self.stream.is_pipelined).then_some(Opening { stream: self.stream.number, id: open.stream_id })

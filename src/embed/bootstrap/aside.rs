@@ -81,7 +81,7 @@ pub(super) fn keep_staged(dir: &Path, logs: Option<&Path>, server: &str) -> Resu
 
 /// The former servers of the node `node` from which a cluster can be recovered: those that a quorum, a restore or a successor has replaced.
 /// A server whose directory was cloned from another node or rolled back is left out, because its log may have diverged from the cluster's
-/// without a new timeline.
+/// without a new [timeline](crate::raft::timeline).
 ///
 /// # Errors
 /// `Io`.

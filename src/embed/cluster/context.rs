@@ -60,7 +60,7 @@ pub(in crate::embed) enum Departure {
     Evicted,
     /// The cluster with this id takes the place of the node's. A server still has to [confirm](NodeContext::confirm_superseded) that.
     Superseded(u128),
-    /// Another process has the node's id: this directory is a copy.
+    /// Another process has the node's id: this directory is a copy of that process's.
     Copied,
     /// The directory is too old for the node's member, and the other servers have a quorum without it.
     Outdated,
@@ -285,7 +285,8 @@ impl NodeContext {
 
     /// This node's description of itself.
     pub fn report(&self) -> Report {
-        // Older clusters and claims stop this cluster's writes. Leave out those that an operator has dismissed with `quorate node resume`.
+        // Older clusters, and the claims of older servers without a quorum, stop this cluster's writes. Leave out those that an operator
+        // has dismissed with `quorate node resume`.
         let (mut origin, older_clusters): (_, Vec<Bytes>) =
             self.record.get(|record| (record.origin.clone(), record.undismissed_clusters().cloned().collect()));
         let is_ineligible = self.static_report.is_ineligible || self.is_drained.load(Ordering::Relaxed);

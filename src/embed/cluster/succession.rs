@@ -1,7 +1,7 @@
 //! Holds back the readiness of a node that has started on the machine of a server, until it votes in that server's place.
 //!
-//! Such a node can use the store at once, as a client. But a rolling restart takes readiness as its signal to stop the next server, which
-//! would end the quorum.
+//! The node can use the store at once, as a client. But a rolling restart takes readiness as its signal to stop the next server, and
+//! stopping that server before this node votes would end the quorum.
 
 use std::time::Duration;
 

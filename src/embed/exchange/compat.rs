@@ -13,8 +13,8 @@ const RELEASED_NO_QUORUM: &str = "this server reaches no quorum";
 
 /// The report to record for a node of 0.1.0 or 0.1.1. Its `version` is empty.
 ///
-/// Such a node announces itself only if it accepts a promotion or is a server. A response, for which `view` is set, does not say whether it
-/// accepts a promotion, so the report from its last announcement is kept.
+/// A node of those releases announces itself only if it accepts a promotion or is a server. A response, for which `view` is set, does not
+/// say whether it accepts a promotion, so the report from its last announcement is kept.
 pub(super) fn assumed_report(node: &NodeContext, who: &NodeInfo, view: Option<&ClusterView>) -> Report {
     match node.roster.get(who.node) {
         Some(before) if before.report.version.is_empty() && view.is_some() => before.report,

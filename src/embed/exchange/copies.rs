@@ -2,7 +2,7 @@
 //!
 //! A *run* is one start of a node, and has a random *session* id. If a node's directory is copied, two runs have its id at the same time.
 //! They are *twins*, and the one that keeps the id is the *holder*. A node that names the holder in a response *accuses* the requester of
-//! being a copy.
+//! being a *copy*: the twin that runs on the copied directory.
 
 use std::time::Duration;
 

@@ -1,17 +1,18 @@
-//! Asks the other nodes before a server starts from a directory that may be a copy, or outdated ([`run`]). Also holds back a restored
-//! cluster while the cluster that it replaces may still run ([`confirm_successor`]), and finds another cluster for a node that cannot reach
-//! the one that it was told to join ([`other_successor`]).
+//! Asks the other nodes before a server starts from a directory that may be outdated, or a copy of another node's ([`run`]). Also holds
+//! back a restored cluster while the cluster that it replaces may still run ([`confirm_successor`]), and finds another cluster for a node
+//! that cannot reach the one that it was told to join ([`other_successor`]).
 //!
-//! Two kinds of server get the full check, which polls the other servers and `JOIN`. The first may be a copy, because it has moved, or
-//! another process with its id answers at its own URL; it reports `is_checking`. The second is a sole server, which may have been rolled
-//! back, and needs no vote to accept writes.
+//! Two kinds of server get the full check, which polls the other servers and `JOIN`. The first may run on a copied directory, because it
+//! has moved, or another process with its id answers at its own URL; it reports `is_checking`. The second is a sole server, which may have
+//! been rolled back, and needs no vote to accept writes.
 //!
 //! Any other server only asks whether a recovery has replaced its cluster, because a majority that returns together would accept writes
 //! too. The wait is short, and silence lets the server start: a restart needs no network.
 //!
 //! The [lifecycle](crate::recovery::lifecycle) orders these checks, and adds those of the backup store. The server's *arbiter* runs them,
-//! and decides by the recovery *rule* what to do about other clusters. A node that has to leave its role records a *departure*. A cluster
-//! that was restored to replace another is the *successor*, and the other is its *predecessor*.
+//! and decides by the [recovery rule](crate::recovery::rule) what to do about other clusters; each decision is a *verdict*. A node that has
+//! to leave its role records a *departure*. A cluster that was restored to replace another is the *successor*, and the other is its
+//! *predecessor*.
 
 use std::collections::BTreeSet;
 use std::future::{pending, ready};
@@ -46,8 +47,8 @@ const SUCCESSOR_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a node that has left its cluster waits only for the successor, before it considers other clusters.
 const SUCCESSOR_WAIT: Duration = Duration::from_secs(15);
 
-/// Records a departure if this node is a copy, and stores any newer view of the servers. `is_restart` says that the node already belonged
-/// to its cluster when it opened its directory.
+/// Records a departure if this node runs on a copied directory, and stores any newer view of the servers. `is_restart` says that the node
+/// already belonged to its cluster when it opened its directory.
 pub(in crate::embed) async fn run(node: &NodeContext, config: &EmbedConfig, is_restart: bool) {
     // This node's URL may lead to another machine if it has a DNS name or a forwarded address. Check whether another run of this node, a
     // twin, answers there.
@@ -59,7 +60,8 @@ pub(in crate::embed) async fn run(node: &NodeContext, config: &EmbedConfig, is_r
 
     let Some(known) = node.known() else { return };
     let is_sole = is_restart && node.role() == Role::Server && known.servers.iter().all(|server| server.node == own.who.node);
-    // `wait` is how long addresses that do not answer are retried. It is zero unless this server may be a copy, or is the sole server.
+    // `wait` is how long addresses that do not answer are retried. It is zero unless this server may run on a copied directory, or is the
+    // sole server.
     let mut wait = if node.report().is_checking { CHECK_TIMEOUT } else { Duration::ZERO };
     if is_sole && !config.is_on_loopback() {
         // `JOIN` may list no other server, so this is also the time for their polls to arrive.
@@ -93,7 +95,8 @@ pub(in crate::embed) async fn run(node: &NodeContext, config: &EmbedConfig, is_r
         None => drop(peers.await),
     }
 
-    // A copy keeps reporting `is_checking`. Otherwise it would look like the original, and another process might give up the id to it.
+    // A node on a copied directory keeps reporting `is_checking`. Otherwise it would look like the original, and another process might give
+    // up the id to it.
     if node.departure.borrow().is_none() {
         node.identity.set_checked();
     }

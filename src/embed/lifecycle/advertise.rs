@@ -81,7 +81,8 @@ pub(in crate::embed) fn check_local(config: &EmbedConfig) -> Result<()> {
 /// Waits until the machine has lost the detected address and has another one. Returns the new address.
 ///
 /// While a link is merely down there is no other address, so the node stays as it is. A node that `has_moved` before may have fallen back
-/// to another interface. Such a node also moves if it still has the detected address, but no route to another node uses that address.
+/// to another interface. So a node that has moved also moves if it still has the detected address, but no route to another node uses that
+/// address.
 pub(super) async fn until_changed(detected: Option<IpAddr>, has_moved: bool, node: &NodeContext) -> IpAddr {
     let Some(detected) = detected else { return std::future::pending().await };
     until_confirmed(|| replacement(detected, has_moved, node)).await

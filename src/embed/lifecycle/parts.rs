@@ -244,7 +244,7 @@ impl NodeParts {
         node.log_failure("store the cluster record", updated.await);
         node.apply_record();
 
-        // Ask the other nodes whether this directory is a copy or outdated, or its cluster was replaced.
+        // Ask the other nodes whether this directory is outdated or a copy of another node's, or whether its cluster was replaced.
         exchange::start_check::run(node, config, is_restart).await;
         Ok(())
     }

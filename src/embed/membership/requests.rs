@@ -97,7 +97,7 @@ fn find(server: &Server, node: &NodeContext, port: u16, name: &str) -> Result<u6
 /// Removes a server or a client permanently, or cancels a promotion.
 async fn remove(server: &Server, node: &NodeContext, port: u16, name: &str) -> Result<()> {
     let ban = async |removed: NodeId| credentials::ban(node, &[removed]).await;
-    // If no server has the name, it may be a client's, or the id of credentials. Those only have to be banned.
+    // If no server has the name, it may be a client's, or the id of credentials. In both cases a ban is enough.
     let id = match find(server, node, port, name) {
         Err(Error::Ineligible { reason, what }) if reason == reason::NOT_A_SERVER => {
             let what = format!("{what}; and no client has that name, see `quorate node list`");

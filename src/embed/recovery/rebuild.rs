@@ -1,8 +1,8 @@
 //! The work of the node that an operator has chosen: it builds a new cluster from one of its *sources* (its server's data, a former
 //! server's, or a backup), announces the cluster to the other nodes, and makes its first backup.
 //!
-//! The new cluster is a [restored](crate::embed::backups::restore) one that inherits the CA, the credentials and the revocations. Those are
-//! in the node's *record*, outside the Raft log. The new cluster is only *staged* here: written to a subdirectory. The node's lifecycle
+//! The new cluster is a [restored](crate::embed::backups::restore) one that inherits the CA, the credentials and the revocations. All three
+//! are in the node's *record*, outside the Raft log. The new cluster is only *staged* here: written to a subdirectory. The node's lifecycle
 //! moves it into place once nothing else writes to the directory.
 
 use std::path::{Path, PathBuf};

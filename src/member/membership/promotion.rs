@@ -13,10 +13,11 @@
 //! [a b d]       c, in place of d             [a b d] to [a b c]; then [a b c], and d is removed
 //! ```
 //!
-//! There are two exceptions to waiting for the log: the replacement of a dead server, and a single server that fills a vacancy. Such a
-//! server is promoted as soon as it runs, provided that the other voters can commit without it. If the leader is lost while that server
-//! catches up, its vote can then help to elect another. A server that stalls after its promotion is not removed, because that would leave
-//! its place empty. Instead, [`stalled_voters`](ClusterMembership::stalled_voters) reports the server, so that it can be replaced in turn.
+//! There are two exceptions to waiting for the log: the replacement of a dead server, and a single server that fills a vacancy. In both
+//! cases the new server is promoted as soon as it runs, provided that the other voters can commit without it. If the leader is lost while
+//! that server catches up, its vote can then help to elect another. A server that stalls after its promotion is not removed, because that
+//! would leave its place empty. Instead, [`stalled_voters`](ClusterMembership::stalled_voters) reports the server, so that it can be
+//! replaced in turn.
 //!
 //! The intent is stored in the membership. A learner that was added as a voter has `voter_to_be`. A learner that was added as a server
 //! records its group in `enlisted` (0 for none), and the members it `replaces`. This record is written by the entry that adds the learners,

@@ -368,7 +368,7 @@ impl Link {
     /// its data directory. If its stream ends, the member has simply restarted. Silence proves neither.
     ///
     /// # Errors
-    /// `FailedPrecondition` for a copy; `Unavailable` while neither is proven.
+    /// `FailedPrecondition` if the sender runs on a copied directory; `Unavailable` while neither that nor a restart is proven.
     pub(super) async fn check_session(self: &Arc<Self>, hello: &Hello) -> Result<(), Status> {
         let other = || lock(&self.state).stream(Lane::Control).filter(|stream| stream.hello.session != hello.session).cloned();
         // A simulation can inject this fault to turn the check off.

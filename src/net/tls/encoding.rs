@@ -43,7 +43,7 @@ enum Shape {
 const BOOLEAN: Shape = Value(1, |bytes| matches!(bytes, [0 | 0xff]));
 const INTEGER: Shape = Value(2, is_integer);
 const OCTETS: Shape = Value(4, |_| true);
-/// An object identifier whose arcs fit into 31 bits. Those of a [`POLICY_ID`] may be larger.
+/// An object identifier whose arcs fit into 31 bits. The arcs of a [`POLICY_ID`] may be larger.
 const OID: Shape = Value(6, |bytes| is_oid(bytes) && arcs(bytes).all(|arc| arc.len() < 5 || matches!(arc, [..=0x87, _, _, _, _])));
 const POLICY_ID: Shape = Value(6, is_oid);
 /// A bit string without padding.

@@ -1,9 +1,9 @@
 //! Keeps long entries off Raft's thread, which has to send and answer heartbeats meanwhile.
 //!
-//! Most entries are short, and are applied at once. A long one visits many keys, or its events reach many watches. Its commands run on a
-//! blocking thread, and those that are long by themselves run as [long writes](crate::state::mvcc::long_write). An entry has the same
-//! effect either way, so members may differ in which entries they treat as long. Later entries wait for a long entry, and so do the reads
-//! that must see it.
+//! Most entries are short, and are applied at once. An entry is *long* if it visits many keys, or its events reach many watches. Its
+//! commands run on a blocking thread, and any command that is long by itself runs as a [long write](crate::state::mvcc::long_write). An
+//! entry has the same effect either way, so members may differ in which entries they treat as long. Later entries wait for a long entry,
+//! and so do the reads that must see it.
 //!
 //! ```text
 //! Raft's thread      estimate | heartbeats, appends, serializable reads, renewals ...  | commit the entry, respond

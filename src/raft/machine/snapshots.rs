@@ -19,7 +19,7 @@ const RELEASE_DELAY: Duration = Duration::from_secs(30);
 pub(crate) struct SnapshotStart {
     /// Pins the snapshot's revision, so that no compaction removes it.
     pub pin: Pin,
-    /// Pins the history between the last compaction and `pin`. The store may revoke both pins if space runs out. This one is revoked first,
+    /// Pins the history between the last compaction and `pin`. The store may revoke both pins if space runs out. `floor` is revoked first,
     /// so it is the one to check.
     pub floor: Pin,
     /// The revision of the last compaction.

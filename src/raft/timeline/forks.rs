@@ -182,8 +182,8 @@ impl Timeline {
 
         // A predecessor with this cluster's id and no timeline id is not a fork. It only marks the point at which the timeline was named.
         let is_fork = |point: &&TimelinePoint| point.key() != (cluster_id, 0);
-        // Such a timeline records no consent. A point in another cluster is taken for an operator's restore, and a point in this cluster
-        // for an automatic fork.
+        // A timeline without forks records no consent. A point in another cluster is taken for an operator's restore, and a point in this
+        // cluster for an automatic fork.
         let consent = |point: &TimelinePoint| if point.cluster_id == cluster_id { Consent::None } else { Consent::LostSuffix };
         let parent = self.parent.iter().filter(is_fork).map(|point| Fork::at(*point, 0, consent(point)));
         let others =

@@ -1,6 +1,6 @@
 //! Long writes: requests that visit or change too many keys to hold the store's lock from beginning to end.
 //!
-//! A [`WriteEstimate`] tells whether requests are short. A long one gets a [`Writer`] that works [in steps](Store::begin_in_steps). It
+//! A [`WriteEstimate`] tells whether requests are short. A long request gets a [`Writer`] that works [in steps](Store::begin_in_steps). It
 //! reads under the shared lock, and takes the exclusive lock for at most [`STEP_KEYS`] writes at a time. Otherwise it runs the same code as
 //! any other writer, with the same results, so members need not agree on which requests are long.
 //!

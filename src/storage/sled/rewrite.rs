@@ -2,9 +2,9 @@
 //! Then it copies sled's entries to a new database, the next *generation*. Large values that sled still holds are moved to the value files
 //! on the way.
 //!
-//! The copy proceeds in key order and in bounded steps. A batch that is applied during the rewrite is also applied to the copy, but only
-//! for keys below the cursor. The remaining keys are copied later, with whatever values they have by then. So at any time the copy holds
-//! exactly the live keys below the cursor:
+//! The entries are copied in key order and in bounded steps. A batch that is applied during the rewrite is also applied to the new
+//! database, the *copy*, but only for keys below the cursor. The remaining keys are copied later, with whatever values they have by then.
+//! So at any time the copy holds exactly the live keys below the cursor:
 //!
 //! ```text
 //! live a=1 b=1 c=1 d=1   copied: a b | cursor: c      batch: put a=2, delete b, put c=2, delete d

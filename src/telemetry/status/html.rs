@@ -1,4 +1,4 @@
-//! Renders a status as an HTML page: the verdict first, then each problem with its remedy, then the details.
+//! Renders a status as an HTML page: the *verdict* (a summary for people) first, then each problem with its remedy, then the details.
 //!
 //! # Invariants
 //! - The page has no scripts and loads no external resources. No state is shown by colour alone.

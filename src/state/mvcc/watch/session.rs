@@ -536,7 +536,8 @@ impl Session {
             if !self.copies_events || self.reserve_copy(id, &batches)? {
                 self.answer(id, batches, 0);
             } else if let Some(first) = batches.first() {
-                // There is no memory for the copy. The watch falls behind, and reads these events in a step, which can wait for memory.
+                // There is no memory for the owner's copy of the events. The watch falls behind, and reads these events in a step, which
+                // can wait for memory.
                 lock(&self.queue.state).rewind(id, first.revision);
                 cx.waker().wake_by_ref();
             }
