@@ -139,11 +139,12 @@ impl RestorePlan {
         Ok(RestorePlan { chain: catalog.chain(&base), store, catalog })
     }
 
-    /// Applies the log to the state of the backup, and advances the backup's `header` with it.
+    /// Applies the log to the state of the backup, and advances the backup's `header` with it. Returns the most keys that one entry has
+    /// deleted.
     ///
     /// # Errors
     /// `Corrupt` or `Format`, with the name of an object; `Config` if the log ends before the wanted revision; `Io`.
-    pub fn replay(&self, state: &OfflineState, header: &mut Header, options: &RestoreOptions) -> Result<()> {
+    pub fn replay(&self, state: &OfflineState, header: &mut Header, options: &RestoreOptions) -> Result<usize> {
         if self.chain.base.lineage.is_none() {
             return Err(Error::Config(Refusal::Unreadable(self.chain.base.clone().into()).explain(&*self.store)));
         }
@@ -152,6 +153,7 @@ impl RestorePlan {
         let mut has_reached_time = false;
         let mut previous_end = None;
         let mut compacted_at = 0;
+        let mut largest_delete = 0;
         let replayed = read_ahead(&*self.store, &self.chain.segments, |stored, fetched| {
             // Stop before looking at `fetched`: a segment beyond the wanted revision may be damaged, which may be why the operator chose
             // that revision.
@@ -171,7 +173,9 @@ impl RestorePlan {
             for entry in entries {
                 if entry.log_id.index > header.applied.index && !is_done(header) {
                     let wants_outcomes = false;
+                    let keys_before = state.machine.store().keys();
                     state.machine.apply_until(&entry, wants_outcomes, options.to_revision)?;
+                    largest_delete = largest_delete.max(keys_before.saturating_sub(state.machine.store().keys()));
                     state.write_if_due()?;
                     let written = state.machine.store().history().appended_bytes();
                     if written > compacted_at + COMPACTION_BYTES {
@@ -207,7 +211,7 @@ impl RestorePlan {
         }
         match options.to_revision {
             Some(wanted) if wanted != header.revision => Err(self.unreachable(wanted, header.revision)),
-            _ => Ok(()),
+            _ => Ok(largest_delete),
         }
     }
 

@@ -72,6 +72,9 @@ use crate::storage::verdict_file;
 use crate::telemetry::status::unix_ms;
 use crate::util::unix_time;
 
+/// A replayed delete of fewer keys takes too little memory to matter.
+const LARGE_DELETE_KEYS: usize = 10_000;
+
 /// The result of a restore.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
@@ -451,12 +454,21 @@ impl NewMember<'_> {
         let base_index = backup.header.applied.index;
 
         let state = OfflineState::open(path)?;
-        plan.replay(&state, &mut backup.header, self.options)?;
+        let largest_delete = plan.replay(&state, &mut backup.header, self.options)?;
         self.apply_rest(&state)?;
 
         let mut cluster = self.cluster_of(&backup, backup.header.applied.index - base_index)?;
         cluster.restored.keys = state.machine.store().keys() as u64;
         restored::reset(&state.machine, &cluster.metas, cluster.restored.revision)?;
+
+        // The allocator may keep this thread's memory, which a large delete has raised by half. A member that starts next in this process
+        // would add the index of the deleted keys to that. So carry out the compaction that the member would begin with.
+        if largest_delete >= LARGE_DELETE_KEYS.max(state.machine.store().keys() / 3) {
+            drop(state);
+            let state = OfflineState::open(path)?;
+            state.compact()?;
+            state.machine.store().history().sync()?;
+        }
         Ok(cluster)
     }
 

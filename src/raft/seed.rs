@@ -24,6 +24,9 @@ use crate::util::progress::Progress;
 /// The target size of a batch of records or entries, in bytes. The last item in a batch may exceed it.
 pub(crate) const BATCH_BYTES: usize = 2 << 20;
 
+/// The memory that a record takes in a batch beyond its own bytes, as measured. For small records this is most of a batch's memory.
+const RECORD_MEMORY_BYTES: usize = 200;
+
 /// History options for a single pass, where a cache would only waste memory.
 pub(crate) const UNCACHED: HistoryOptions = HistoryOptions { cache_bytes: 1 << 20, unwritten_bytes: TAIL_BYTES_HIGH, log_barrier: None };
 
@@ -125,7 +128,7 @@ fn copy_items(
                 history.put_meta(&key, Some(value));
             }
             Item::Record { main, sub, tombstone, bytes: record } => {
-                bytes += record.len();
+                bytes += record.len() + RECORD_MEMORY_BYTES;
                 history.append(Revision { main, sub }, Record { bytes: record, tombstone });
             }
         }

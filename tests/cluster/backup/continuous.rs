@@ -13,7 +13,7 @@ use harness::load::Load;
 use harness::{TIMEOUT, eventually, http1, until, until_some};
 use quorate::backup::{self, BUMP_REVISION, BackupConfig, Backups, Listing, RestoreOptions, Soundness, StoreOptions, restore};
 use quorate::proto::KeyValue;
-use quorate::proto::etcdserverpb::RangeRequest;
+use quorate::proto::etcdserverpb::{PutRequest, RangeRequest, TxnRequest};
 use quorate::{Client, Server};
 use serde_json::Value;
 use tempfile::TempDir;
@@ -200,6 +200,34 @@ async fn revision_is_restored_with_its_keys_versions_leases_and_users() {
     assert_eq!(site.restored_keys(None).await.unwrap(), final_keys);
     let error = site.restored_keys(Some(end + 1)).await.unwrap_err();
     assert!(error.contains(&format!("end at revision {end}")), "{error}");
+}
+
+/// After a large delete, a restore compacts the state itself.
+#[tokio::test]
+async fn replay_of_a_large_delete_keeps_the_other_keys_and_any_uncompacted_history() {
+    const BATCH: usize = 125;
+    const KEYS: usize = 96 * BATCH;
+    let site = Site::new();
+    let member = site.start("data").await;
+    for first in (0..KEYS).step_by(BATCH) {
+        let puts = (first..first + BATCH).map(|number| PutRequest { key: format!("old/{number}").into(), ..PutRequest::default() });
+        member.client.txn(puts.fold(TxnRequest::new(), TxnRequest::then)).await.unwrap();
+    }
+    let before_delete = member.save("kept").await;
+    member.client.prefix("old/").delete().await.unwrap();
+    let final_keys = member.stop().await;
+
+    assert_eq!(site.restored_keys(None).await.unwrap(), final_keys);
+
+    // Without a bump, the restore compacts nothing.
+    let mut options = RestoreOptions::new(site.path("unbumped"));
+    options.latest = true;
+    options.bump_revision = 0;
+    options.mark_compacted = false;
+    restore(&site.config.dir, &options).unwrap();
+    let server = Server::start(single_member_config(&options.data_dir)).await.unwrap();
+    assert_eq!(keys(&server.client(), before_delete).await.len(), KEYS + 1);
+    server.shutdown().await.unwrap();
 }
 
 #[tokio::test]
