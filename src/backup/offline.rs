@@ -21,6 +21,7 @@ use crate::server::load_state_machine;
 use crate::storage::sled::Sled;
 use crate::storage::wal::Wal;
 use crate::storage::{Backend, files};
+use crate::util::progress::Progress;
 
 /// Bytes of log entries that are read at a time.
 const READ_BYTES: usize = 1 << 20;
@@ -113,12 +114,14 @@ impl OfflineState {
         Ok(None)
     }
 
-    /// Carries out the compactions that the applied entries have requested.
+    /// Carries out the compactions that the applied entries have requested. Each step counts in `progress`, so that a long compaction is
+    /// not taken for a hung backup store.
     ///
     /// # Errors
     /// `Corrupt` or `Io` if a record cannot be read or written.
-    pub fn compact(&self) -> Result<()> {
+    pub fn compact(&self, progress: Option<&Progress>) -> Result<()> {
         while self.machine.store().compact_step()?.is_some() {
+            progress.into_iter().for_each(Progress::add_response);
             self.write_if_due()?;
         }
         Ok(())

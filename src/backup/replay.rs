@@ -179,7 +179,7 @@ impl RestorePlan {
                     state.write_if_due()?;
                     let written = state.machine.store().history().appended_bytes();
                     if written > compacted_at + COMPACTION_BYTES {
-                        state.compact()?;
+                        state.compact(options.progress.as_ref())?;
                         compacted_at = written;
                     }
                     header.applied.term = *entry.log_id.leader_id;

@@ -462,11 +462,11 @@ impl NewMember<'_> {
         restored::reset(&state.machine, &cluster.metas, cluster.restored.revision)?;
 
         // The allocator may keep this thread's memory, which a large delete has raised by half. A member that starts next in this process
-        // would add the index of the deleted keys to that. So carry out the compaction that the member would begin with.
-        if largest_delete >= LARGE_DELETE_KEYS.max(state.machine.store().keys() / 3) {
+        // would add the index of the deleted keys to that. A bump compacts the whole history, so drop those keys now.
+        if self.options.bump_revision > 0 && largest_delete >= LARGE_DELETE_KEYS.max(state.machine.store().keys() / 3) {
             drop(state);
             let state = OfflineState::open(path)?;
-            state.compact()?;
+            state.compact(self.options.progress.as_ref())?;
             state.machine.store().history().sync()?;
         }
         Ok(cluster)

@@ -20,8 +20,8 @@ impl Progress {
         self.0.bytes.load(Ordering::Relaxed)
     }
 
-    /// The number of responses from the backup store so far. It shows that a slow operation is still alive, even while no bytes are
-    /// counted.
+    /// The number of responses from the backup store so far, and of a restore's steps of compaction. It shows that a slow operation is
+    /// still alive, even while no bytes are counted.
     pub(crate) fn responses(&self) -> u64 {
         self.0.responses.load(Ordering::Relaxed)
     }

@@ -219,7 +219,7 @@ async fn replay_of_a_large_delete_keeps_the_other_keys_and_any_uncompacted_histo
 
     assert_eq!(site.restored_keys(None).await.unwrap(), final_keys);
 
-    // Without a bump, the restore compacts nothing.
+    // Without a bump, the history stays.
     let mut options = RestoreOptions::new(site.path("unbumped"));
     options.latest = true;
     options.bump_revision = 0;
