@@ -211,7 +211,7 @@ async fn replay_of_a_large_delete_keeps_the_other_keys_and_any_uncompacted_histo
     let member = site.start("data").await;
     for first in (0..KEYS).step_by(BATCH) {
         let puts = (first..first + BATCH).map(|number| PutRequest { key: format!("old/{number}").into(), ..PutRequest::default() });
-        member.client.txn(puts.fold(TxnRequest::new(), TxnRequest::then)).await.unwrap();
+        assert!(member.client.txn(puts.fold(TxnRequest::new(), TxnRequest::then)).await.unwrap().succeeded);
     }
     let before_delete = member.save("kept").await;
     member.client.prefix("old/").delete().await.unwrap();
