@@ -1,7 +1,8 @@
 //! A member as the binary runs it: a [`Server`] with backups, a root password, and `initial-cluster-state=auto`.
 //!
 //! With `auto`, a member without usable data asks the *listed* members, those in `initial-cluster`, for their state, and acts on the
-//! answers. No member manages another: each decides only about itself.
+//! answers. No member manages another: each decides only about itself. A new cluster is bootstrapped by the member whose name sorts first,
+//! with ids that the others have [reserved](#reserved-ids).
 //!
 //! ```text
 //!           +-- a leader answers ------------ join, in place of its former member --+
@@ -91,7 +92,7 @@ impl Standalone {
 
         // If root runs the member in a service's directory, the service could not open the new files later. The keeper therefore hands them
         // to the directory's owner while the member runs. It gets only the member's own subdirectories, because the data directory may hold
-        // other programs' files too.
+        // other programs' files too. In each call, the first path tells the owner, and the second is handed over.
         let [member, certificates] = [MEMBER, "fixtures"].map(|name| config.effective_data_dir().join(name));
         let mut keeper = OwnerKeeper::default();
         keeper.add(&member, &member);

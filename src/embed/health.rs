@@ -96,7 +96,7 @@ pub(super) struct NodeFacts {
     /// Sends the calls of the node's client either to its own server or to the other servers.
     pub router: Option<Arc<Router>>,
     pub mirror: Option<Mirror>,
-    /// The warning about a switched backend.
+    /// The warning that `KV_BACKEND` has changed since the last start.
     pub backend_switch: Option<String>,
     /// The last error of a supervised node's server. Cleared when the server runs again.
     pub server_failure: Option<String>,
@@ -171,8 +171,8 @@ impl Report {
         metrics.counters.node.set_expiries(move || report.upgrade().map(|report| report.facts().expiries).unwrap_or_default());
     }
 
-    /// Returns a handle that shares the counters of `metrics`. A scrape of the handle instead shows the metrics of the node's current role,
-    /// for as long as the node exists.
+    /// Returns a handle that the host can register once, although the node's metrics are replaced whenever its role changes. A scrape shows
+    /// the metrics of the current role, or `metrics` once the node is gone. Updates through the handle always go to `metrics`.
     pub fn with_current_metrics(self: &Arc<Self>, metrics: &Metrics) -> Arc<Metrics> {
         // The host's registry may outlive the node, and must not keep its server open.
         let report = Arc::downgrade(self);

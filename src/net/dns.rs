@@ -35,9 +35,9 @@ pub(crate) const REFUSED: io::ErrorKind = io::ErrorKind::PermissionDenied;
 /// How long to wait for a name server before also querying the next one.
 const STAGGER: Duration = Duration::from_millis(500);
 
-/// How long to wait for a silent name server once a later server has denied an address or a name. It is short because the check of a peer's
-/// certificate allows only a few seconds for the whole search list. Lookups of SRV records instead wait for the timeout in
-/// `/etc/resolv.conf`.
+/// The time from the start of a query after which a silent name server is ignored, if a later server has denied the address or name. It is
+/// short because the check of a peer's certificate allows only a few seconds for the whole search list. Lookups of SRV records instead wait
+/// for the timeout in `/etc/resolv.conf`.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A resolver with a snapshot of the system's name configuration.

@@ -72,13 +72,14 @@ impl Shipper {
         }
     }
 
-    /// Returns false if the chain has turned out to be lost.
+    /// Checks that the store still has the chain's base and newest segments. Returns false if this call has found one of them missing.
     pub(super) async fn check_chain(&self) -> Result<bool> {
         let Some(ChainEnds { base, last, checked }) = self.state().chain.clone() else { return Ok(true) };
         let mut names: Vec<String> = [Some(base.clone()), checked, last.clone()].into_iter().flatten().collect();
         names.dedup();
 
-        // Only a "not found" answer proves a loss; a store that fails or denies access may still have the chain.
+        // Only a "not found" answer proves a loss; a store that fails or denies access may still have the chain. `find` stops at the
+        // first missing name or the first error.
         let store = self.maker.store.clone();
         let find = move || names.into_iter().find_map(|name| store.exists(&name).map(|exists| (!exists).then_some(name)).transpose());
         let missing = environment::blocking(find).await.map_err(Error::of_task)?.transpose()?;
@@ -119,7 +120,8 @@ impl Shipper {
         self.state().chain.as_ref().map(|ends| ends.base.clone())
     }
 
-    /// Sets whether too many other servers could not restore the chain. If so, no revision is reported as saved.
+    /// Sets whether the chain is *disputed*: at least half of the servers lack its base or its key, so after the loss of this server they
+    /// might be unable to restore it. No revision is then reported as saved.
     pub fn set_disputed(&self, is_disputed: bool) {
         self.state().is_disputed = is_disputed;
         self.report_saved();

@@ -52,8 +52,8 @@ const FOLLOW_INTERVAL: Duration = Duration::from_secs(2);
 /// The poll interval for all addresses, while a client reaches no server or has no certificate, or a server knows no leader.
 const SEARCH_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A client that may replace a server announces itself at least three times within [`EmbedConfig::replace_after`]. A restarted leader thus
-/// hears of the client in time, even if a message is lost. This constant is the lower bound on the announcement interval.
+/// A client that may replace a server announces itself three times within [`EmbedConfig::replace_after`], but no more often than this. A
+/// restarted leader knows no clients. It thus hears of this one before it has to choose a replacement, even if a message is lost.
 const ANNOUNCE_INTERVAL_MIN: Duration = Duration::from_secs(2);
 
 /// Maximum addresses polled; any more are ignored. This allows for a full JOIN list, the same number of DNS records, and servers at old and
