@@ -173,6 +173,7 @@ pub(crate) fn restore_as(file: &Path, options: &RestoreOptions, destination: Des
             }
         }
 
+        // If root runs the restore, give the new parent directories, the member and the log to the users who own those places.
         parent.give_created();
         for path in restored.aside.iter().chain([&member]) {
             owner.give(path);
@@ -218,8 +219,8 @@ pub(super) fn restore_planned(
     let source = Restorable::open(file, options)?;
 
     // The takeover may be a rollback: a restore over a cluster's data directory, which gives up all later writes of that cluster. With
-    // `--latest` the operator may not mean to give them up, so `of_latest` can cancel the rollback. It needs to know whether the cluster
-    // has shipped its log, which only the store can tell.
+    // `--latest` and a shipped log, the operator asks for all writes, so it becomes an ordinary restore that gives up none. Only the store
+    // can tell whether the cluster has shipped its log.
     let takeover = &match &plan {
         Some(RestorePlan { chain, catalog, .. }) if options.latest && options.to_revision.is_none() && options.to_time.is_none() => {
             takeover.of_latest(chain.end.cluster_id, catalog.logs.contains_key(&chain.end.key()))
@@ -461,8 +462,9 @@ impl NewMember<'_> {
         cluster.restored.keys = state.machine.store().keys() as u64;
         restored::reset(&state.machine, &cluster.metas, cluster.restored.revision)?;
 
-        // The allocator may keep this thread's memory, which a large delete has raised by half. A member that starts next in this process
-        // would add the index of the deleted keys to that. A bump compacts the whole history, so drop those keys now.
+        // A large delete takes much memory, and the allocator may keep it after the restore. A member that starts next in this process
+        // would need as much again to index the deleted keys, and might pass its ceiling. A bump compacts the whole history anyway, so drop
+        // those keys now. A delete of less than a quarter of all keys leaves enough room.
         if self.options.bump_revision > 0 && largest_delete >= LARGE_DELETE_KEYS.max(state.machine.store().keys() / 3) {
             drop(state);
             let state = OfflineState::open(path)?;
@@ -530,6 +532,9 @@ impl NewMember<'_> {
     }
 
     /// The timeline of the new cluster, which begins at `first_revision`.
+    ///
+    /// The timeline has a *fork* for each earlier timeline that it knows. A fork may *claim* that the new cluster replaces the earlier one,
+    /// whose servers then join the new cluster. [`Takeover::limit_claims`] decides which claims remain.
     fn timeline(&self, backup: &Summary, first_revision: i64) -> Option<Timeline> {
         // Data in etcd's format records no timeline to fork from, so all of it counts as the new cluster's own.
         if matches!(self.source, Restorable::Etcd(_)) {

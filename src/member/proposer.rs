@@ -47,7 +47,7 @@ const RESPONSE_BYTES: usize = MESSAGE_BYTES_MAX / 2;
 pub(super) enum Pending<'a> {
     /// The command is queued, and its outcome is awaited until the deadline.
     Queued(oneshot::Receiver<Outcome>, Instant),
-    /// The command needs more than a wait for the queue's outcome, for example because the queue is full or there are other voters. Boxed
+    /// The command has further steps: it must wait for room in the queue, or be routed to the leader because there are other voters. Boxed
     /// to keep the future of a sole voter small.
     Slow(BoxFuture<'a, Result<Reply>>),
 }

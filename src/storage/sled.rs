@@ -85,8 +85,8 @@ mod watched;
 
 pub(crate) use salvage::DamagedStore;
 
-/// The limits of a chunk, in entries and bytes. A scan reads one chunk at a time and then calls its visitor; a rewrite copies one chunk per
-/// batch.
+/// The limits of a chunk, in entries and bytes. A scan reads one chunk at a time and then calls its visitor; a rewrite shares only the limit
+/// in bytes.
 const CHUNK_ENTRIES: usize = 64;
 const CHUNK_BYTES: usize = 512 * 1024;
 
@@ -119,7 +119,7 @@ pub struct Sled {
     rewritten_bytes: AtomicU64,
     /// Held while the store is modified, copied or closed; serializes batches and rewrite steps.
     changing: Mutex<()>,
-    /// Read-locked for get, scan, flush, fsync, and all of a rewrite except the final switch. Write-locked, as briefly as possible, to
+    /// Read-locked for get, scan, flush, fsync, and while a rewrite reads a chunk. Write-locked, as briefly as possible, to
     /// change the content or the generation.
     state: RwLock<SledState>,
     /// A copy of the files as they were before opening, kept until the content is [accepted](Backend::accept).

@@ -24,8 +24,9 @@
 //! - The store passes the old revision again.
 //! - The differing revisions are compacted, or become more than [`REPLAY_REVISIONS_MAX`] revisions old.
 //!
-//! A watch may continue from a *listing*: a read of all keys in its range at one revision. A listing hides deletions. So once the store has
-//! passed a listing's revision, the checks also miss differences between the listing's newest put and that revision.
+//! A watch may continue from a *listing*: a read of all keys in its range at one revision. A listing shows no deletions, so the watch does
+//! not know which events followed its newest put. Once a restored store has passed the listing's revision, the checks therefore miss any
+//! difference in the revisions after that put.
 
 use bytes::Bytes;
 
@@ -226,8 +227,8 @@ pub(in crate::client) struct HistoryCheck {
 #[derive(Clone, Debug)]
 struct ExpectedWrite {
     write: Write,
-    /// The revision to read first: that of the write or, if the key is known to be unchanged since, `quiet_after`, where the replay takes
-    /// over.
+    /// The revision to read first. This is the write's own revision, or `quiet_after` if the key is known to be unchanged until then. The
+    /// replay covers the revisions after `quiet_after`, so the read and the replay together leave no gap.
     read_at: i64,
     /// The last revision that the watch knows, if `write` was still the key's last write at that revision. It is read if `read_at` was
     /// compacted.

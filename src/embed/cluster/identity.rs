@@ -6,11 +6,12 @@
 //! these cases apart. The URL may be the same, because a copy advertises the DNS name of its original. In the example, n2' is a new run of
 //! the node n2, and .2 and .9 are addresses:
 //!
-//! ```text
-//! n2' to n1: "I am n2, at .9"    n1 asks .2, where it knows n2      another run of n2: n1 ignores n2', and names the holder
-//!                                                                   no answer, or another node: n2 has moved
-//! n2' has moved, or finds n2 at its own URL; it first asks the servers and JOIN, and starts its server only if it is not a copy
-//! ```
+//! 1. n2' tells n1: "I am n2, at .9".
+//! 2. n1 calls .2, where it last knew n2.
+//! 3. If another run of n2 answers, n1 ignores n2', and tells it who the holder is. If nothing or another node answers, n2 has moved.
+//!
+//! n2' checks too, if its address has changed, or if another run of n2 answers at the URL that n2' advertises. It then asks the servers and
+//! JOIN first, and starts its server only if it is not a copy.
 //!
 //! A copy notes on disk that it is one, moves its data out of use, and joins as a new node. Here *copy* always means a copied directory.
 //! Members guard their links in the same way; see [`crate::net::peer`].

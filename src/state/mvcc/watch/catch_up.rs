@@ -216,7 +216,8 @@ impl CatchUpStep {
                 if main < *from || !watches_behind.options[group].0.passes(lazy.tombstone) {
                     continue;
                 }
-                // The group collects nothing more in this step. Only keep counting the events of its omitted revision, if it has one.
+                // The group collects nothing more in this step. If it has stopped at a revision that is too large to hold, count the
+                // remaining events of that revision, which the session will read again.
                 if cut.is_some() {
                     omitted.entry(group).and_modify(|(large, count)| *count += usize::from(*large == main));
                     continue;
