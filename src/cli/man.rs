@@ -34,7 +34,7 @@ pub(super) fn page() -> String {
     page.replace(",\"", ",\\:\"") + ".SH SEE ALSO\n.BR etcdctl (1)\n"
 }
 
-/// The descendants of a command that have no subcommands, except for `help`.
+/// The descendants of a command that have no subcommands. The command `help` is left out.
 fn runnable(parent: &Command) -> Vec<&Command> {
     let commands = parent.get_subcommands().filter(|command| command.get_name() != "help");
     commands.flat_map(|command| if command.has_subcommands() { runnable(command) } else { vec![command] }).collect()

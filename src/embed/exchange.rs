@@ -9,7 +9,8 @@
 //! The [prober](crate::embed::probe::nodes) sends the requests, and the [peer port](super::peer_port) serves them.
 //!
 //! A *report* is a node's description of itself, and a *view* lists the cluster's servers. The *record* holds the facts that each node
-//! stores outside the Raft log, such as the CA and the removed nodes. A node without a cluster is *unbound*.
+//! stores outside the Raft log, such as the CA and the removed nodes. A node without a cluster is *unbound*. A report also has the
+//! node's *verdicts* on other clusters, and the *claims* of those that would replace its own; see the [rule](crate::recovery::rule).
 //!
 //! A *run* is one start of a node. If a node's directory is copied, two runs have its id at the same time. They are *twins*, and the one
 //! that keeps the id is the *holder*.
@@ -95,14 +96,14 @@ pub(in crate::embed) async fn absorb(node: &NodeContext, Reply { response, exten
         node.apply_record();
     }
 
-    // A restore over this directory must know which clusters this one has replaced. The *forks*, which describe a cluster's ancestry, say
-    // that. A server has them in its own files, so only a client stores them with its record.
+    // Store the cluster's *forks*, which name the earlier clusters that it has replaced. An operator may later restore a backup into this
+    // node's directory, and that restore needs them. A server has them in its own files, so only a client stores them with its record.
     if node.role() == Role::Client
         && let Some(log_summary) = extension.report.as_ref().and_then(|report| report.profile.as_ref()?.log_summary.as_ref())
         && !log_summary.forks.is_empty()
     {
-        // For release 0.1.5, a sender also lists in `separate` the earlier clusters that its own cluster does not replace. Move that
-        // information into the forks.
+        // For release 0.1.5, a sender also lists in `separate` the earlier clusters that its own cluster does not replace.
+        // `without_separate` empties that list, and marks those forks instead.
         let received = log_summary.clone().without_separate().forks;
         let merge = |file: &mut RecordFile| file.forks = forks::merged(&[&file.forks, &received]);
         node.log_failure("store the cluster record", node.record.update_file(merge).await);
@@ -113,8 +114,8 @@ pub(in crate::embed) async fn absorb(node: &NodeContext, Reply { response, exten
     if extension.has_leader && node.server.is_outdated() {
         node.depart(Departure::Outdated);
     }
-    // A server whose member was removed becomes a client. If its data is outdated, it must depart as `Outdated` instead, so that the data
-    // is never deleted.
+    // A server whose member was removed becomes a client. That departure may delete its data. It is therefore skipped if the responder's
+    // view shows that the data is outdated, which leads to the departure as `Outdated`.
     if extension.is_member_removed && node.role() == Role::Server && !is_outdated_by(node, known) {
         node.depart(Departure::Replaced);
     }

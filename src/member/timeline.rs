@@ -2,7 +2,8 @@
 //!
 //! To *name* the timeline is to commit an id for it, which happens before its first backup. Until then the id is 0. A timeline that an
 //! earlier release has named lacks the voters' peer URLs; proposing its name a second time fills them in. To *fork* is to begin a new
-//! timeline, whose `parent` is a point on the current one.
+//! timeline, whose `parent` is a point on the current one. A timeline also describes its more distant ancestors: `predecessors` has the
+//! last point that it includes of each, and each [`Fork`] in `forks` says where it has left one, and whether it replaces that one.
 //!
 //! # Invariants
 //! - A backup never fails because the id is missing: it may be needed most when the cluster cannot commit.
@@ -55,6 +56,7 @@ impl Member {
     /// # Errors
     /// Those of a write.
     pub async fn fork_timeline(&self, forks: Vec<Fork>) -> Result<()> {
+        // The command is the one that `force-new-cluster` uses. Here the cluster keeps its id, so it names itself as the former cluster.
         self.proposer.propose_own(command(Change::ForcedFrom(self.identity.cluster_id), forks)).await.map(drop)
     }
 

@@ -3,8 +3,10 @@
 //!
 //! A *profile* is a member's description of its cluster and its log. Each call carries the caller's profile, and each response carries the
 //! receiver's, so both apply the [rule](crate::recovery::rule), and each reaches a *verdict* on the other cluster. A member with another
-//! token counts as silent. A member with the same token belongs to the deployment if each lists the other, or if one cluster claims to
-//! replace the other, or both claim to replace a third.
+//! `initial-cluster-token` counts as silent. Two members with the same token belong to the same deployment in each of these cases:
+//! - Each member lists the other.
+//! - The cluster of one member claims to replace the cluster of the other.
+//! - Both clusters claim to replace the same third cluster.
 //!
 //! [`is_copy`] is a separate check before a start: it detects a data directory that was copied from another deployment.
 

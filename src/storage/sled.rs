@@ -85,8 +85,8 @@ mod watched;
 
 pub(crate) use salvage::DamagedStore;
 
-/// The limits of a chunk, in entries and bytes. A scan reads one chunk at a time and then calls its visitor; a rewrite shares only the limit
-/// in bytes.
+/// The limits of a chunk, in entries and bytes. A scan reads one chunk at a time and then calls its visitor; a rewrite shares only the
+/// limit in bytes.
 const CHUNK_ENTRIES: usize = 64;
 const CHUNK_BYTES: usize = 512 * 1024;
 

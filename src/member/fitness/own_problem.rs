@@ -18,7 +18,7 @@ use super::{Disks, Fitness, outcome_problem};
 use crate::proto::stream::Problem;
 use crate::util::sync::lock;
 
-/// The number of election timeouts without progress after which a disk counts as stalled. A shorter delay may just be a slow sync.
+/// The number of election timeouts without progress after which a stall is *long*. A shorter delay may just be a slow sync.
 const STALL_TIMEOUTS: u32 = 3;
 
 impl Fitness {
@@ -46,15 +46,17 @@ impl Fitness {
         problem.unwrap_or(Problem::None)
     }
 
-    /// The most serious reason why this member cannot serve right now. A disk that is slow but makes progress does not count.
+    /// The most serious reason why this member cannot serve right now. A disk that is slow but makes progress does not count, so
+    /// the state disk is judged by its single steps, not by whole batches.
     pub fn serving_problem(&self) -> Option<Problem> {
         let Disks { log, state_steps, .. } = *lock(&self.disks);
         let limit = STALL_TIMEOUTS * self.ctx.options.election_timeout;
         let is_log_stalled = log.current() >= limit;
         let is_state_stalled = state_steps.current() >= limit;
 
-        // `problem` returns only the most serious reason not to lead. So the rows that test `leading_problem` miss a problem while this
-        // member also has a more serious one.
+        // `problem` returns only the most serious reason not to lead. So the rows that test `leading_problem` do not match while this
+        // member also has a more serious problem, which its health reports instead. Damage yields to a stall, because a damaged member may
+        // still serve, and a stalled one cannot.
         let leading_problem = self.problem();
         let own = first_that_holds([
             (leading_problem == Problem::Rebuilding, Problem::Rebuilding),
