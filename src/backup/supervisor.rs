@@ -146,6 +146,7 @@ impl Supervisor {
                     backups.stand_down();
                 }
                 ListingMode::ByShipper(shipper) => self.take_listing(shipper),
+                // The two remaining modes list the store here, but only if the last listing is outdated.
                 _ if last.as_ref().is_some_and(|last| last.is_current(attempts)) => {}
                 ListingMode::AfterBackups | ListingMode::Periodic(_) => {
                     self.list().await;
@@ -174,7 +175,7 @@ impl Supervisor {
     }
 
     /// Passes the schedule to the leader's health, which then warns of missed backups. Call this after a listing, so that the backups of
-    /// earlier leaders are known.
+    /// earlier leaders are known. An embedded node's `Expectation` gives that warning itself, so nothing is passed then.
     fn expect_schedule(&self) {
         if self.subject.expectation().is_none() {
             self.counters.backups.expect(self.maker.config.timetable().unwrap_or_default(), self.maker.config.jitter);
@@ -269,7 +270,8 @@ impl Supervisor {
             // A timeline with a parent began with that parent's data, so the cluster did not start empty.
             Subject::Member(member) if member.timeline().parent.is_some() => return None,
             // Standalone members do not record when their cluster was created, and an empty start repeats the cluster id. So the first
-            // backup of the current timeline stands in for the start.
+            // backup of the current timeline stands in for the start. Another timeline counts only if it reaches a higher revision than
+            // that backup, which shows that this cluster lacks its writes.
             Subject::Member(member) => {
                 let timeline = Some(member.timeline().id);
                 let first = stored.iter().find(|backup| backup.timeline == timeline);

@@ -1,7 +1,7 @@
 //! The `feature-gates` flag, with the gates of etcd 3.7.
 //!
-//! `InitialCorruptCheck`, `CompactHashCheck` and `SetMemberLocalAddr` map to settings. The other gates control behaviour that is always on
-//! or has no counterpart here; `docs/configuration.md` lists them.
+//! `InitialCorruptCheck`, `CompactHashCheck` and `SetMemberLocalAddr` map to settings. The other gates control behaviour that is always on,
+//! is always off, or has no counterpart here; `docs/configuration.md` lists them.
 
 use super::flag::{Parsed, boolean};
 use super::settings::ServerSettings;

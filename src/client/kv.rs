@@ -23,8 +23,9 @@ impl Client {
     /// # Errors
     /// etcd's errors as [`Error::Apply`](crate::Error::Apply). After an error of the kind
     /// [`OutcomeUnknown`](crate::ErrorKind::OutcomeUnknown) the key may have been written, or may be written later. It may also have been
-    /// written after `NoSpace` from etcd, which applies the write that exceeds its quota. After any other error the key was not written,
-    /// and will not be. A remote client retries a write only if it certainly was not executed.
+    /// written after `NoSpace` from etcd, which applies the write that exceeds its quota. The kinds `Corrupt` and `Other` prove nothing
+    /// either. After any other error the key was not written, and will not be. A remote client retries a write only if it certainly was not
+    /// executed.
     pub async fn put(&self, key: impl Into<Bytes>, value: impl Into<Bytes>) -> Result<PutResponse> {
         self.put_with(PutRequest { key: key.into(), value: value.into(), ..PutRequest::default() }).await
     }

@@ -161,7 +161,7 @@ impl Rebuilder {
 
     async fn build(&self, order: Order, staging: Arc<dyn Staging>) -> Result<ServerDir> {
         let hung = || Error::Failed("the backup store hangs. Repeat the command when it answers, or after a restart of this server".into());
-        // The lock is still taken if the thread of an earlier order is stuck in a read of the store.
+        // If the lock is still held, the thread of an earlier order is stuck in a read of the store.
         let job = self.job.clone().try_lock_owned().map_err(|_| hung())?;
         let name = order.offer.source.name.clone();
         let reads_store = matches!(order.offer.location, Location::Store(_));

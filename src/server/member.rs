@@ -70,7 +70,7 @@ pub(crate) struct MemberParts {
     pub clock: Clock,
     /// Where snapshots are stored while they are received; `None` for a member in memory.
     pub member_dir: Option<PathBuf>,
-    /// The data directory; `None` in a simulation.
+    /// The data directory; `None` in a simulation, and for a member in memory.
     pub dir: Option<DataDir>,
     pub tls: Tls,
     pub tokens: Arc<TokenProvider>,
@@ -130,8 +130,8 @@ impl OpenMember {
         let Storage { clock, wal, history, metrics, machine } =
             Box::pin(open_storage(config, origin, &dir, &identity, connector.clone(), cancellation)).await?;
 
-        // The state has passed its checks. Until `accept`, closing it would restore its original files. Also clear the marker that says
-        // that a damaged state is being rebuilt.
+        // The state has passed its checks. sled changes the files that it opens, so the originals were kept in case of damage; `accept`
+        // discards them. Also clear the marker that says that a damaged state is being rebuilt.
         machine.store().history().backend().accept()?;
         dir.set_rebuilt()?;
         // Mark the log as this member's. If the disk is full, the next start does that instead.
@@ -153,7 +153,7 @@ impl OpenMember {
             // `leave_others` has stored a new cluster id.
             identity = dir.identity().cloned().ok_or(Error::Removed)?;
         } else if !config.force_new_cluster {
-            // A start without the flag lets it take effect again.
+            // `force-new-cluster` takes effect only once. A start without the flag lets it take effect again.
             dir.set_forced(false)?;
         }
 
@@ -300,7 +300,8 @@ impl OpenMember {
         let raft = raft.map_err(|err| wal.failed().unwrap_or(Error::failed(err)))?;
 
         // A new log gets the initial membership, unless the member joins an existing cluster. There is one exception: with
-        // `initial-cluster-state=auto`, the member that bootstraps is marked as `joined` too, and is recognized by having `member_ids`.
+        // `initial-cluster-state=auto`, the member that bootstraps is marked as `joined` too, and is recognized by having `member_ids`:
+        // the ids that it has collected from all initial members.
         let initialized = Box::pin(raft.is_initialized()).await.map_err(Error::failed)?;
         if !initialized && (!identity.joined || !config.member_ids.is_empty()) {
             let members = initial_membership(config, &identity)?;

@@ -10,7 +10,7 @@ use crate::server::Server;
 /// How long connections to the node's own ports may take to finish.
 pub(super) const DRAIN: Duration = Duration::from_millis(200);
 
-/// Timeout for the leadership transfer at shutdown. After that the other servers hold an election, which takes a little longer.
+/// Timeout for the transfer of the leadership to one voter at shutdown. If no voter takes over, the other servers hold an election.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The deadline of a shutdown, and the operations that were cut off to meet it.

@@ -1,5 +1,11 @@
 //! `KV_RESTORE=auto`: nodes that would bootstrap an empty cluster restore the latest state in their backup store instead.
 //!
+//! *The store* is the backup store here, and a node is *listed* if it is in `JOIN`.
+//!
+//! To *stage* a cluster is to restore it into a subdirectory. The node that does so is the *builder*, and becomes the *founder*: the
+//! cluster's first server. A node *offers* its staged cluster by passing it to the bootstrap's driver, which then proposes it. A node that
+//! reports a *doubt*, a reason to wait, holds up the bootstrap on all nodes.
+//!
 //! ```text
 //! each listed node   surveys the store, and reports its finding to the others
 //! one of them        stages a restored cluster in its directory, as for a recovery; see `bootstrap::restoration` for the choice
@@ -10,15 +16,10 @@
 //! The restore runs before the bootstrap's decision, so no node is bound to a cluster during the slow part. If the builder dies, another
 //! takes over. If a node of the old cluster returns, all join that cluster, and the work is discarded.
 //!
-//! *The store* is the backup store here, and a node is *listed* if it is in `JOIN`.
-//!
-//! To *stage* a cluster is to restore it into a subdirectory. The node that does so is the *builder*, and becomes the *founder*: the
-//! cluster's first server. A node *offers* its staged cluster by passing it to the bootstrap's driver, which then proposes it. A node that
-//! reports a *doubt*, a reason to wait, holds up the bootstrap on all nodes.
-//!
 //! # Invariants
 //! - Only a chosen cluster is moved into place, so the [guarantees of the bootstrap](crate::embed::bootstrap) hold unchanged.
-//! - The founder's id exists only in the staged directory, beside the data. So no node of any release can start the cluster empty.
+//! - Only the founder may start a chosen cluster, and its id exists only in the staged directory, beside the data. So no node of any
+//!   release can start the cluster empty.
 //! - A staged cluster that may have been chosen survives a restart: see [`restore::finish_interrupted`].
 //! - The new cluster is the successor of all clusters in its ancestry, so the [rule](crate::recovery::rule) applies when they return.
 //!

@@ -279,7 +279,7 @@ impl Controller {
         }
     }
 
-    /// The bytes that were written while a read has blocked a compaction. They may be in use only because of that read.
+    /// The bytes that were written while a read has blocked a compaction. Without that read, the compaction might have freed as many.
     pub fn blocked_bytes(&self) -> u64 {
         if self.observed.is_blocked { self.compaction_lag() } else { 0 }
     }

@@ -45,8 +45,8 @@ impl Sled {
         {
             entries = self.prepare(batch, LargeValues::InFiles);
         }
-        // As a last resort, store the large values in sled, which needs no new file. For small batches, sled also has space of its own,
-        // allocated past the end of its file. The next rewrite moves these values to the value files.
+        // As a last resort, store the large values in sled, which needs no new file. That also works for a small batch on a full disk,
+        // because we keep some space preallocated for sled's file. The next rewrite moves these values to the value files.
         if entries.as_ref().is_err_and(|err| err.is_out_of_descriptors() || (err.is_disk_full() && bytes <= SMALL_BATCH_BYTES)) {
             entries = self.prepare(batch, LargeValues::InSled);
         }
