@@ -7,7 +7,7 @@
 //! |---|---|---|
 //! | a node | it has joined another cluster | |
 //! | a write, or a linearizable Range | another cluster ID; a lower revision than in a response that preceded the call | |
-//! | a watch | the store lacks a [change or revision](super::resume) that it has delivered | ends with `Compacted` |
+//! | a watch | the store lacks a [change or revision](super::resume) that the watch has delivered | ends with `Compacted` |
 //! | a session | the store has undone one of its [locks, releases or values](super::session) | is lost |
 //! | a login | its token has a lower log index than the previous one | is repeated |
 //! | a mirror | any proof that its reads and watches find | lists its keys again |
@@ -43,8 +43,9 @@ pub(crate) struct Epochs(Arc<Mutex<State>>);
 #[derive(Debug, Default)]
 struct State {
     baseline: Baseline,
+    /// Cancelled at the end of the current epoch, and then replaced with a new token.
     ended: CancellationToken,
-    /// The cluster of the node that owns the client. Responses of other clusters are then ignored.
+    /// The cluster of the node that owns the client, if a node does. Responses of other clusters are then ignored.
     own_cluster: Option<u64>,
     /// See [`Epochs::is_in_doubt`].
     is_in_doubt: bool,
@@ -66,6 +67,7 @@ impl Baseline {
         (!self.is_other_cluster(header) && !self.is_ahead_of(header)).then_some(self.epoch)
     }
 
+    /// Whether both cluster IDs are known (not 0), and differ.
     fn is_other_cluster(&self, header: &ResponseHeader) -> bool {
         self.cluster != 0 && ![0, self.cluster].contains(&header.cluster_id)
     }
@@ -128,6 +130,7 @@ impl Epochs {
         } else if before.is_ahead_of(header) {
             state.end_epoch("its revision has fallen");
         }
+        // Record the response in the current baseline. If the epoch has just ended, that is the baseline of the new epoch.
         if state.baseline.cluster == 0 {
             state.baseline.cluster = header.cluster_id;
         }

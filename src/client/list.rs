@@ -15,8 +15,8 @@ use crate::proto::KeyValue;
 use crate::proto::etcdserverpb::range_request::{SortOrder, SortTarget};
 use crate::proto::etcdserverpb::{RangeRequest, RangeResponse, WatchCreateRequest};
 
-/// Maximum keys and bytes per page, unless the request has a limit. A larger page is abandoned, and requested again with fewer keys; only
-/// a single pair may exceed the size.
+/// Maximum keys and bytes per page, unless the request has a limit. A page with more bytes is abandoned, and requested again with fewer
+/// keys; only a page with a single pair may exceed the size.
 const PAGE_KEYS_MAX: i64 = 1000;
 const PAGE_BYTES_MAX: usize = 4 << 20;
 
@@ -87,6 +87,7 @@ impl Pages {
                 let request = request.clone();
                 async move { client.range_within(request, if is_limited { PAGE_BYTES_MAX } else { usize::MAX }).await }
             };
+            // `finish` continues the read that a cancelled call has left in flight, or else starts one with `read`.
             match self.read.finish(read).await {
                 Err(Error::Apply(ApplyError::ResponseTooLarge)) if is_limited => request.limit = (request.limit / 8).max(1),
                 // A proxy receives a whole page before it sends any of it, so a page of unexpectedly large values can time out.
@@ -302,13 +303,15 @@ impl ListWatchState {
             let Some(watcher) = &mut self.watcher else {
                 let list = || {
                     let client = self.client.clone();
+                    // An empty key in a watch request stands for the smallest possible key.
                     let key = first_key(&self.request.key);
                     let range_end = self.request.range_end.clone();
                     async move { client.list_range(RangeRequest { key, range_end, ..RangeRequest::default() }).await }
                 };
                 let listing = self.listing.finish(list).await?;
 
-                // Give the watch the listing's newest pair, under its full key. If the store later lacks that write, it was restored.
+                // Tell the watch which listed pair was written last, with the namespace added back to its key. If the watch later finds
+                // that the store lacks that write, the store was restored from a backup.
                 let newest = listing.kvs.iter().max_by_key(|kv| kv.mod_revision).map(|kv| match &self.client.namespace {
                     Some(namespace) => KeyValue { key: namespace.prefixed(&kv.key), ..kv.clone() },
                     None => kv.clone(),

@@ -1,6 +1,7 @@
 //! The connection of in-process clients to their member, which does not keep the member alive.
 //!
-//! A host may keep a client, a watcher, a mirror or a backup long after the shutdown. None of them owns anything of the member:
+//! A *host*, the program that embeds the member, may keep a client, a watcher, a mirror or a backup long after the shutdown. None of them
+//! owns anything of the member. They reach it through a [`LocalBackend`], and reach their own state through a `Kept` handle:
 //!
 //! ```text
 //! Server --owns--> Anchor --owns--> the member, and the state of each watch and backup
@@ -26,7 +27,8 @@ use crate::error::{Error, Result};
 use crate::proto::etcdserverpb::ResponseHeader;
 use crate::util::sync::lock;
 
-/// A mirror that reads a member's store. It is a trait because the mirror depends on this module, which therefore cannot name it.
+/// A mirror that reads a member's store. It is a trait because the mirror's module depends on this one, so this module cannot name the
+/// mirror's type.
 pub(super) trait StoreReader: Send + Sync {
     /// Stops reading the store of a stopped member. It may block.
     fn release(&self, member: &LocalBackend);
@@ -34,6 +36,7 @@ pub(super) trait StoreReader: Send + Sync {
 
 /// Keeps a member reachable for the host's clients. Once it is dropped, their calls fail with `Stopped`.
 pub(crate) struct Anchor {
+    /// The member, together with the state of its watches and backups.
     anchored: Arc<Anchored>,
     backend: LocalBackend,
 }
@@ -138,7 +141,7 @@ impl LocalBackend {
         readers.push(reader);
     }
 
-    /// Returns when the member begins to shut down.
+    /// Waits until the member begins to shut down.
     pub async fn stopping(&self) {
         self.link.stopping.cancelled().await;
     }

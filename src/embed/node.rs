@@ -39,10 +39,12 @@ pub struct Node {
     running: RunningNode,
     relays: Box<Relays>,
     control: Arc<Control>,
+    /// How long [`drain`](Self::drain) waits for the node to stop being a server.
     drain_timeout: Duration,
-    /// The limits of a [channel](Self::channel).
+    /// The server's settings, from which a [channel](Self::channel) takes its limits.
     server_config: Box<Config>,
     thread: Mutex<Option<JoinHandle<()>>>,
+    /// Receives the node's final result, which its thread sends just before it exits.
     done: Mutex<Option<oneshot::Receiver<Result<()>>>>,
 }
 
@@ -106,6 +108,7 @@ impl Node {
         Node::start_boxed(config, is_supervised).await
     }
 
+    // Boxed and not inlined, so that the large future is not compiled again in each crate that awaits a start.
     #[inline(never)]
     fn start_boxed(config: EmbedConfig, is_supervised: bool) -> futures_util::future::BoxFuture<'static, Result<Node>> {
         Box::pin(Node::start_thread(config, is_supervised))
@@ -128,7 +131,7 @@ impl Node {
         let server_config = Box::new(config.member());
         let hook = config.thread_hook.clone().or_else(|| config.server.thread_hook.clone());
         let thread = crate::runtime::threads::spawn_with_hook(&format!("quorate-embed-{}", config.hostname), hook, move || {
-            // `lifecycle::run` takes this sender once the node has started.
+            // `lifecycle::run` takes this sender out of the `Option` once the node has started, and sends the running node with it.
             let mut started = Some(started);
             let runtime = crate::runtime::threads::runtime("quorate-pool", BLOCKING_THREADS + backups::THREADS);
             let ended = match runtime {
@@ -349,8 +352,10 @@ impl Node {
             stopped = self.stopped() => match stopped {
                 // An unsupervised node stops like this once its server has been removed.
                 Err(Error::Removed) => Ok(()),
+                // Return the node's error. If the node was shut down instead, the outcome of the drain is unknown (`in_flight`).
                 stopped => stopped.and(Err(Error::Stopped.in_flight())),
             },
+            // The outcome is unknown after the timeout, and also if the sleep fails because the node stops.
             slept = self.client().sleep(self.drain_timeout) => {
                 slept.map_err(Error::in_flight).and(Err(Error::OutcomeUnknown(format!("this node is still a server after {:?}", self.drain_timeout))))
             }
@@ -392,6 +397,7 @@ impl Node {
             biased;
             failed = failed.wait_for(Option::is_some) => match failed.map(|why| why.clone()) {
                 Ok(Some(why)) => Err(why),
+                // The channel was closed without an error, so the node's thread has exited. That is expected only after a stop request.
                 _ if self.control.stop.is_cancelled() => Ok(()),
                 _ => Err(Error::Failed("the node's thread exited unexpectedly".into())),
             },

@@ -6,9 +6,9 @@
 //! push f, g          queued until a batch completes and its permit is dropped
 //! ```
 //!
-//! On a high-latency link, waiting for a batch to complete would delay a request by up to one extra round trip. Additional batches are
-//! therefore *paced*: they are dispatched at intervals that are a small fraction of the round trip. The number of paced batches in flight
-//! is limited too, so a stalled receiver is sent only a few round trips' worth of batches.
+//! On a high-latency link, waiting for a batch to complete would delay a request by up to one extra round trip. Batches beyond the limit
+//! are therefore dispatched too, but *paced*: at intervals that are a small fraction of the round trip. The number of paced batches in
+//! flight has its own limit, so a stalled receiver is sent only a few round trips' worth of batches.
 //!
 //! # Invariants
 //! - Requests are dispatched in arrival order, each once.
@@ -26,15 +26,16 @@ use crate::error::ApplyError;
 use crate::runtime::environment;
 use crate::util::sync::lock;
 
-/// The shortest round trip for which batches are paced, and the shortest interval between paced batches.
+/// The shortest round trip for which batches are paced.
 const PACED_ROUND_TRIP_MIN: Duration = Duration::from_millis(1);
+/// The shortest *pace*, which is the time from the previous dispatch to that of a paced batch.
 const PACE_MIN: Duration = Duration::from_micros(500);
 
 /// Maximum number of paced batches in one round trip. Up to two round trips' worth of paced batches may be in flight.
 const PACED_PER_ROUND_TRIP_MAX: u32 = 64;
 
-/// The total number of permits for paced batches. Each batch takes the fraction `interval / (2 * round_trip)` of them, so they run out
-/// after two round trips without a response.
+/// The total number of permits for paced batches. Each batch takes the fraction `pace / (2 * round_trip)` of them, so they run out after
+/// two round trips without a response.
 const PACED_PERMITS: u32 = 1 << 16;
 
 pub(super) struct BatchLimits {
@@ -54,7 +55,9 @@ pub(super) struct Batcher<T, R> {
     limits: BatchLimits,
     waiting: Mutex<Vec<(T, ReplySender<R>)>>,
     pushed: Notify,
+    /// One permit for each byte of `limits.queue_bytes` that is not reserved.
     free_bytes: Arc<Semaphore>,
+    /// A batch in flight holds either one permit of `in_flight` or, if it is paced, a share of the [`PACED_PERMITS`] in `paced`.
     in_flight: Arc<Semaphore>,
     paced: Arc<Semaphore>,
     /// When the last batch was dispatched.
@@ -199,7 +202,7 @@ impl<T, R> Batcher<T, R> {
         let permit = self.paced.clone().acquire_many_owned(share).await.ok()?;
 
         let due = *lock(&self.dispatched) + pace;
-        // Skip the timer if the batch is already due, because it would still wait for the next millisecond.
+        // Skip the timer if the batch is already due: even with a deadline in the past, the timer waits for the next millisecond.
         if Instant::now() < due {
             tokio::time::sleep_until(due).await;
         }

@@ -16,7 +16,7 @@
 //! | reader | gets | and then |
 //! |---|---|---|
 //! | replication | no entries | the follower gets them from the next leader, or gets a snapshot |
-//! | the applier | blank entries, which the now paused state skips | the member fetches a peer's state that includes the real ones |
+//! | the applier | blank entries; the state machine is paused, and skips them | the member fetches a peer's state with the real ones |
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt::Debug;
@@ -80,6 +80,7 @@ impl RecentEntries {
         }
     }
 
+    /// Removes the entries after index `last`, or all of them for `None`, which compares as less than any `Some`.
     fn truncate_after(&mut self, last: Option<u64>) {
         while self.entries.back().is_some_and(|(entry, _)| Some(entry.log_id.index) > last) {
             self.bytes -= self.entries.pop_back().map_or(0, |(_, bytes)| bytes);
@@ -137,10 +138,10 @@ impl LogStore {
         cached.map_or_else(|| read_entries(&self.wal, indexes, max_bytes), Ok)
     }
 
-    /// Reads committed entries for the applier. If they are damaged, pauses the state and returns blank ones.
+    /// Reads committed entries for the applier. If they are damaged, pauses the state machine, and returns blank entries with the same ids.
     fn read_to_apply(&self, indexes: Range<u64>) -> Result<Vec<RaftEntry>> {
         self.read(indexes.clone(), usize::MAX).or_else(|error| {
-            // This returns the error unless it is damage that a peer's state can repair.
+            // `pause_through` returns the error instead of pausing, unless the error is damage that a peer's state can repair.
             self.machine.pause_through(indexes.end.saturating_sub(1), error.clone())?;
 
             let blank = |index| Some(RaftEntry { log_id: from_wal(self.wal.log_id(index)?), payload: EntryPayload::Blank });
@@ -168,6 +169,7 @@ fn from_wal(id: wal::LogId) -> LogId {
     log_id(id.term, id.index)
 }
 
+/// Our log ids identify a leader by its term alone: `leader_id` holds the term, and `node` is unused.
 pub(super) fn to_wal(id: LogId) -> wal::LogId {
     wal::LogId { term: *id.leader_id, node: 0, index: id.index }
 }
@@ -231,13 +233,14 @@ pub(crate) fn newest_membership(wal: &Wal, from: u64) -> Result<Option<(u64, Mem
 }
 
 /// For `--force-new-cluster`: makes member `id` the only member, and the leader of a new term. Appends that membership, and then the
-/// command `first`. Waits until both entries are durable.
+/// command `first` as the next entry. Waits until both entries are durable.
 ///
 /// # Errors
 /// As [`Wal::append`], or a failed write.
 pub(crate) async fn append_forced(wal: &Wal, id: u64, member: internal::Member, first: internal::Command) -> Result<()> {
     let state = wal.log_state();
     let voted = vote(wal).map_err(Error::failed)?;
+    // The new term is above both the term of the stored vote and that of the last entry.
     let term = 1 + voted.map_or(0, |vote| vote.leader_id.term).max(state.last.map_or(0, |last| last.term));
     durable(|done| wal.save_vote(encode_vote(&Vote::new_committed(term, id)), done)).await?;
     let membership = Membership::new(vec![[id].into()], BTreeMap::from([(id, member)])).map_err(Error::failed)?;
@@ -295,8 +298,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> io::Result<()> {
-        // If the term and the candidate are already on disk, the new vote only adds that the candidate has won, which is harmless to
-        // forget. Not waiting saves two syncs per election.
+        // A vote's `leader_id` is its term and candidate. If both are on disk, the new vote only adds that the candidate has won, which
+        // is harmless to forget. So do not wait for the write, which saves two syncs per election.
         if self::vote(&self.wal)?.is_some_and(|saved| saved.leader_id == vote.leader_id) {
             return self.wal.save_vote(encode_vote(vote), Box::new(drop)).map_err(to_io);
         }

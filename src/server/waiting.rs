@@ -2,7 +2,7 @@
 //!
 //! | port | serves |
 //! |---|---|
-//! | peer | the caller's service, so that the other members can count this one |
+//! | peer | the gRPC service that is passed to `serve_peers`, so that the other members can see that this one is up |
 //! | metrics, client HTTP | health checks, metrics and the status page, with the reason for waiting |
 //! | client | the same, over HTTP/1 only: a gRPC client must not take this member for a usable endpoint |
 
@@ -56,7 +56,7 @@ impl Waiting {
         let current = reason.clone();
         metrics.set_write_source(Arc::new(move || WriteGauges { conversion: lock(&current).label, ..WriteGauges::default() }));
 
-        // The shared reason also answers the health checks; see `impl Checks` below.
+        // The first argument of `Http::new` answers the health checks. Here that is the shared reason; see `impl Checks` below.
         let status = Arc::new(WaitingStatus { name: config.name.clone(), reason: reason.clone(), notes, since: environment::now() });
         let http = |hosts: &[String]| {
             let versions = Versions { server: ETCD_VERSION, cluster: STORAGE_VERSION, storage: STORAGE_VERSION };
@@ -105,7 +105,7 @@ impl Waiting {
         self.serving.extend(listeners.into_iter().map(|listener| Serving::start(listener, limits.clone(), app.clone())));
     }
 
-    /// Returns whether the reason has changed.
+    /// Replaces the reason for waiting, and returns whether it differs from the previous one.
     pub fn set_reason(&self, reason: &Reason) -> bool {
         std::mem::replace(&mut *lock(&self.reason), reason.clone()) != *reason
     }
@@ -115,7 +115,8 @@ impl Waiting {
     }
 }
 
-/// The page needs no login: a waiting member has no users, and shows only the reason that `/readyz` gives too.
+/// The source of the status page. The page needs no login: a waiting member has no users, and shows only the reason that `/readyz` gives
+/// too.
 struct WaitingStatus {
     name: String,
     reason: Arc<Mutex<Reason>>,

@@ -85,8 +85,8 @@ mod watched;
 
 pub(crate) use salvage::DamagedStore;
 
-/// The limits of a chunk, in entries and bytes. A scan reads one chunk at a time and then calls its visitor; a rewrite shares only the
-/// limit in bytes.
+/// The limits of a chunk, in entries and bytes. A scan reads one chunk at a time and then calls its visitor. A rewrite uses the same limit
+/// in bytes, but has its own limit in entries.
 const CHUNK_ENTRIES: usize = 64;
 const CHUNK_BYTES: usize = 512 * 1024;
 
@@ -154,6 +154,7 @@ struct SledState {
 }
 
 impl SledState {
+    /// The live generation. Fails if there is none, or if the generation has recorded a failure.
     fn live(&self) -> Result<&Generation> {
         let live = self.live.as_ref().map_err(Clone::clone)?;
         live.check()?;
@@ -221,7 +222,7 @@ impl Sled {
             current: Mutex::new(Some(live.number)),
             reserve: Reserve::open(dir),
         });
-        // Version 1 names no directory of value files, so that directory is numbered after the generation.
+        // A `CURRENT` of format version 1 names no directory of value files, so that directory is numbered after the generation.
         let values_number = current.values.unwrap_or(live.number);
         let store = Sled::new(dir, fsync, live, values_number, copy, shared);
         store.values.open_files()?;
@@ -235,7 +236,8 @@ impl Sled {
     pub(crate) fn verify_file(dir: &Path) -> Result<()> {
         let path = dir.join(directory_name(GENERATION, current_generation(dir)?)).join("db");
         let found = if path.exists() { log_check::check_log(&path, generation::SEGMENT_BYTES)? } else { Default::default() };
-        // Opening takes a bad last message for the end of the log, but this check reports it too.
+        // `suspect` is the first damaged place in sled's log, and `damaged_end` is a damaged or torn last message. Opening takes such a
+        // message for the end of the log, but this check reports it too.
         let at_end = found.damaged_end.map(|offset| (offset, "the last message does not match its checksum"));
         let Some((offset, what)) = found.suspect.or(at_end) else { return Ok(()) };
         Err(Error::Corrupt { path, offset: Some(offset), what: format!("{what}; a crash during a write can also cause this") })
@@ -268,7 +270,7 @@ impl Sled {
         Current { generation, values: Some(self.values_number) }
     }
 
-    /// Makes `CURRENT` name the store `id`, unless it does already.
+    /// Makes the store `id` the current one by writing `content` to `CURRENT`, unless that store is current already.
     fn set_current(&self, id: u64, content: Current) -> Result<()> {
         let mut current = lock(&self.shared.current);
         if *current == Some(id) {
@@ -293,7 +295,8 @@ impl Sled {
     fn load_pointers(&self, live: &Generation) -> Result<()> {
         self.values.ledger().clear_pointers();
         let mut entry_bytes = 0;
-        // `start` is the key at which the next chunk begins. Without value files there are no pointers, so the scan is skipped.
+        // `start` is the key at which the next chunk begins; an empty end key means no bound. Without value files there are no pointers, so
+        // the scan is skipped, and the estimate is 0, which stands for unknown.
         let mut start = (!self.values.is_empty()).then(Vec::new);
         while let Some(from) = start {
             let Chunk { entries, next, .. } = live.chunk(&from, &[], usize::MAX, CHUNK_BYTES)?;
@@ -428,7 +431,8 @@ impl Backend for Sled {
     fn reopen(&self) -> Result<()> {
         let _changing = lock(&self.changing);
         self.abort_rewrite(None);
-        // Without fsync, a write may have failed after its `apply` returned. Only a flush reveals that.
+        // A generation that is still usable need not be reopened. Without fsync, a write may have failed after its `apply` returned, and
+        // only a flush reveals that.
         let usable = self.read().live().and_then(|live| if self.fsync { Ok(()) } else { live.flush() });
         let Err(cause) = usable else { return Ok(()) };
 
@@ -464,6 +468,7 @@ impl Backend for Sled {
             old => drop(old),
         }
         self.values.close(!is_current);
+        // A copy that is still retained means that the content was never accepted, so put back the files from before opening.
         if let Some(Err(error)) = lock(&self.copy).take().map(RetainedCopy::restore) {
             tracing::warn!(%error, "failed to restore the state from its retained copy; the next start will retry");
         }
@@ -490,7 +495,8 @@ impl Backend for Sled {
     fn discard(&self) -> Result<()> {
         {
             let _changing = lock(&self.changing);
-            // Release the whole reserve first, because writing `CURRENT` needs space too.
+            // Release the whole reserve first, because writing `CURRENT` needs space too. `true` includes the part that is kept for
+            // operations that free space.
             self.shared.reserve.release(self.shared.reserve.bytes() as usize, true);
             // No store has the id 0, so this store is no longer current, and `close` removes its files.
             self.set_current(0, Current { generation: 0, values: None })?;

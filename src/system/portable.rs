@@ -73,7 +73,7 @@ pub(crate) fn open_for_direct_writes(_path: &Path) -> io::Result<File> {
     Err(Errno::OPNOTSUPP.into())
 }
 
-/// The device, which is enough on a system without bind mounts.
+/// The device number, which identifies a mount on a system without bind mounts.
 pub(crate) fn mount_id(path: &Path) -> Option<impl Eq + use<>> {
     path.metadata().ok().map(|meta| meta.dev())
 }
@@ -97,11 +97,11 @@ pub(crate) fn stop_listening(_socket: impl AsFd) {}
 
 /// Both ends of an idle connection that originates from the reserved port.
 ///
-/// On macOS, a socket that is merely bound keeps listeners off its address, and makes connections time out instead of refusing them. A
-/// connected socket does neither.
+/// On Linux, a port is reserved by merely binding a socket to it. On macOS, such a socket keeps listeners off its address, and makes
+/// connections time out instead of refusing them. A connected socket does neither.
 #[cfg(feature = "testing")]
 pub(crate) struct PortReservation {
-    // Dropped first, so that `TIME_WAIT` does not fall on the reserved port.
+    // Dropped first, because the end that closes first enters `TIME_WAIT`, and that must not be the reserved port.
     _accepted: std::net::TcpStream,
     _socket: tokio::net::TcpSocket,
 }

@@ -56,7 +56,7 @@ fn main() -> ExitCode {
     let mut args = std::env::args_os().skip(1).peekable();
     args.next_if(|first| first.to_str().is_some_and(|first| first == "etcd" || (first.starts_with('/') && first.ends_with("/etcd"))));
     let invocation = logging::while_parsing(|| cli::parse_invocation(args, std::env::vars_os(), cli::read_config_file));
-    // Servers install the log that their settings describe.
+    // An invocation that runs a server installs its logger later, from its own settings. All others get the logger for commands here.
     let is_server =
         matches!(invocation, Ok(Invocation::Action(Action::Run(_)) | Invocation::Embed | Invocation::Proxy(_) | Invocation::TestServer(_)));
     if is_server {
@@ -126,6 +126,7 @@ fn usage(error: &Error) -> ExitCode {
 
 /// Runs a node in embedded mode.
 fn embed() -> ExitCode {
+    // Reads the log settings from the environment. The inner closure only validates a log filter.
     let log = || embedding::log_config(|text| logging::parse_filter(text).map(drop));
     let (config, log) = match EmbedConfig::from_env().and_then(|config| Ok((config, log()?))) {
         Ok(both) => both,
@@ -181,6 +182,7 @@ async fn run_server(run: Run, shutdown_signal: oneshot::Receiver<&'static str>) 
     let signal = tokio::select! {
         biased;
         result = &mut running => return result,
+        // The two systemd futures never complete. They are here so that they run alongside the member.
         never = systemd::report(|| member.readiness()) => match never {},
         never = systemd::feed_watchdog(async || member.ping().await) => match never {},
         signal = shutdown_signal => signal.unwrap_or("none"),

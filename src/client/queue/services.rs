@@ -4,7 +4,7 @@
 //!
 //! # Abandoned keys
 //! The key of a cancelled or failed call must be deleted, even if that has to wait for a leader. But its caller may meanwhile have called
-//! again at another member, and hold the lock with the same key. So a call that finds its key writes it again, and each deletion is
+//! again at another member, and hold the lock with the same key. So a call that finds its key writes it again, and the deletion is
 //! conditional on the key's mod revision:
 //!
 //! ```text
@@ -13,10 +13,13 @@
 //! member A   deletes n/7 if its mod revision is still 20: nothing happens.
 //! ```
 //!
+//! If that condition fails, the key is still deleted on another condition: that an older key is ahead of it, so that it cannot hold the
+//! lock.
+//!
 //! A key is *granted* when a call returns it as the holder. No deletion is pending for the mod revision of a granted key, so a later call
 //! need not write the key again. Each member therefore remembers the mod revisions that it has granted, and a holder that calls the same
-//! member again writes nothing, as in etcd. In the example, B cannot skip its write: it cannot tell A's abandoned key from a granted one,
-//! and A would delete the key while B's caller holds the lock.
+//! member again writes nothing, as in etcd. In the example, B has not granted revision 20, so it cannot tell whether A has granted or
+//! abandoned the key. If B skipped its write, A would delete the key while B's caller holds the lock.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
@@ -50,7 +53,8 @@ pub(crate) struct FirstKey {
 /// The state that the Lock and Campaign calls of one member or proxy share.
 #[derive(Clone, Default)]
 pub(crate) struct QueueCalls {
-    /// The keys in use. If a call is cancelled and retried with the same lease, the retry waits until the first has tried to leave.
+    /// The keys in use. If a call is cancelled and retried with the same lease, the retry waits until the cancelled call has made its first
+    /// attempt to delete the key.
     keys: Arc<KeyLocks>,
     /// The mod revisions of the keys that were granted last.
     granted: Arc<Mutex<BTreeSet<i64>>>,
@@ -87,6 +91,7 @@ impl Client {
             // Read before writing, so that the call fails here if there is no quorum. A write might instead stay in the log, and create
             // the key long after the call.
             let existing = self.get(queue_key_of(name, lease)).await?.map(|kv| kv.mod_revision);
+            // The existing key is rewritten unless `granted` is its mod revision; 0 matches no existing key.
             let granted = existing.filter(|modified| lock(&calls.granted).contains(modified)).unwrap_or(0);
             SessionQueue { granted, ..SessionQueue::new(&session, name) }.lead(value).await
         };
@@ -96,8 +101,9 @@ impl Client {
             entry = lead => entry?,
         };
 
-        // The caller may have lost the permission to write while it waited, because waiting only reads. A local check is enough: the last
-        // read of the wait has brought this member's users and roles up to date.
+        // `first_at > entered_at` means that the call has waited. The caller may have lost the permission to write meanwhile without any
+        // error, because waiting only reads. A local check is enough: the last read of the wait has brought this member's users and roles
+        // up to date.
         if entry.first_at > entry.entered_at
             && let ClientBackend::InProcess(member) = &self.backend
         {
@@ -142,15 +148,18 @@ impl Client {
     }
 }
 
-/// Deletes the key of a call that has ended, unless the key may have been granted to another call since its mod revision was `modified`.
-/// Retries until the store answers.
+/// Deletes the key `own` of a call that has ended, unless the key may have been granted to another call since its mod revision was
+/// `modified`. The deletion at that mod revision is retried after transient errors, if [`is_late_deletion_safe`] allows it. `prefix` is
+/// that of the queue, and `guard` keeps other calls in this process from using the key.
 pub(super) async fn delete_abandoned(client: &Client, own: &QueueKey, prefix: &Bytes, modified: i64, guard: KeyGuard) -> Result<()> {
+    // Every deletion also requires that the key still has its create revision (`held_condition`).
     let delete_if = |condition| TxnRequest::new().when(own.held_condition()).when(condition).then(DeleteRangeRequest::key(&own.key));
     let txn = delete_if(Compare::mod_revision_is(own.key.clone(), modified));
     let mut outcome = client.txn(txn.clone().otherwise(first_in(prefix))).await;
 
-    // The comparison has failed, so another call may have rewritten the key. But the key cannot have been granted while an older key is
-    // ahead of it. So delete it on the condition that the older key still exists.
+    // If the comparison has failed, the key is gone, or another call has rewritten it. The transaction has then read `head`, the first key
+    // of the queue. If `head` is older than our key, our key has never been first, so no call can have been granted it. That holds for as
+    // long as `head` exists, so delete our key on that condition, whatever its mod revision.
     if let Ok(response) = &outcome
         && !response.succeeded
         && let Some(head) = first_of(response, 0)?.filter(|head| head.create_revision < own.revision)
@@ -158,7 +167,7 @@ pub(super) async fn delete_abandoned(client: &Client, own: &QueueKey, prefix: &B
         return client.txn(delete_if(Compare::create_revision_is(head.key, head.create_revision))).await.map(drop);
     }
     // The retries may take long, so let the next call with this key proceed. That call rewrites the key, so the retries can no longer
-    // delete it.
+    // delete the key.
     drop(guard);
 
     let mut backoff = RETRY_BACKOFF;
@@ -173,8 +182,11 @@ pub(super) async fn delete_abandoned(client: &Client, own: &QueueKey, prefix: &B
     outcome.map(drop)
 }
 
-/// Whether a failed deletion may be retried; `None` if that is not known yet. A retry is unsafe if any member runs a release before 0.1.7,
-/// which grants an existing key without writing it. On a client node it is safe, because the node's callers have no other endpoint.
+/// Whether a failed deletion may be retried; `None` if that is not known yet.
+///
+/// By the time of a retry, the caller may have been granted the key at another member. The retry spares that key only if the other member
+/// has rewritten it. Releases before 0.1.7 grant an existing key without writing it, so a retry is unsafe if any member runs one of them.
+/// On a client node, which has no member in its process, a retry is safe, because the node's callers have no other endpoint to call.
 fn is_late_deletion_safe(client: &Client) -> Option<bool> {
     let Target::InProcess(local) = client.backend.nearest() else { return Some(true) };
     local.inspect(|api| api.member.do_peers_rewrite_queue_keys(), |_| None)

@@ -9,8 +9,8 @@
 //! `write_within` also carries idempotent calls, such as LeaseTimeToLive. The client may repeat such a call after a broken response, but
 //! never a write.
 //!
-//! The caller's [`ResponseMemory`] is a task-local value, so that it need not be passed through all layers of the client. The channel picks
-//! it up, and [gates](ResponseMemory::gate) the response with it.
+//! The caller's [`ResponseMemory`] is a task-local value, so that it need not be passed through all layers of the client. The gRPC channel
+//! picks the value up, and passes the response's body through its [`gate`](ResponseMemory::gate).
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -38,8 +38,10 @@ tokio::task_local! {
     static CURRENT: Option<Arc<ResponseMemory>>;
 }
 
+/// The memory for the response to one call.
 pub(super) enum ResponseMemory {
-    /// `ticket` holds the memory that was granted. If it is denied more, it remembers the amount, and `is_short` is notified.
+    /// `ticket` holds the memory that was granted. If the response needs more and that is denied, the ticket remembers the amount, and
+    /// `is_short` is notified.
     Read { ticket: Mutex<Ticket>, is_short: Notify },
     /// `charge` holds the memory of the response until the call returns.
     Write { account: Account, charge: Mutex<Option<Charge>> },
@@ -65,6 +67,7 @@ pub(crate) async fn read_within<T: Message, F: Future<Output = Result<T>>>(accou
         if let Some(response) = response.filter(|response| covers(&mut ticket, response.encoded_len())) {
             return Ok((response, ticket));
         }
+        // The memory was denied. Wait until the amount that the ticket has remembered is granted, and read again.
         ticket = Box::pin(ticket.wait_as_call()).await?;
     }
 }
@@ -95,6 +98,7 @@ impl ResponseMemory {
         // gRPC's message prefix, which may span frames: one byte of flags, and then the length.
         let mut prefix = Vec::new();
         let frames = BodyStream::new(body).then(move |frame| {
+            // `len` is `Some` only for the frame that completes the prefix. That frame is held back if the message is large.
             let data = frame.as_ref().ok().and_then(|frame| frame.data_ref()).filter(|_| prefix.len() < PREFIX);
             let len = data.and_then(|data| {
                 prefix.extend(data.iter().take(PREFIX - prefix.len()));

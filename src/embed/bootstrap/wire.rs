@@ -6,7 +6,14 @@
 //!
 //! A message for a specific node carries that node's id. A wiped node has a new id, so a recorded message cannot be replayed against it.
 //! Only `Hello` and `Present` need no recipient id. A request that must not take effect twice carries a single-use value: a change of the
-//! membership has a ticket, and a promotion has an index of the Raft log.
+//! membership (`Order`) has a ticket from the server's last response to `Present`, and a promotion (`Enlist`) has an index of the Raft log.
+//!
+//! Each message also carries an [`Extension`], with data that is not part of Paxos, such as the sender's public key and its *report* about
+//! itself.
+//!
+//! The protobuf types have their own names: `Question` is a request, `Reply` a response, `Candidate` a [`NodeInfo`], and `Known` a
+//! [`ClusterView`]. The empty `Hello` also serves as the body of responses without fields. The functions `x_to` convert to protobuf, and
+//! `x_from` convert back, with `None` for an invalid value.
 
 use bytes::Bytes;
 use prost::Message;
@@ -272,6 +279,7 @@ fn server_from(candidate: proto::Candidate) -> Option<NodeInfo> {
     (fits && are_urls).then_some(NodeInfo { node: NodeId(from_id(&node)?), name, peer_url, client_url })
 }
 
+/// Decodes a list of nodes, each with `one_from`. The list must be neither empty nor too long.
 fn all_from(candidates: Vec<proto::Candidate>, one_from: fn(proto::Candidate) -> Option<NodeInfo>) -> Option<Vec<NodeInfo>> {
     if !(1..=SERVERS_MAX.min(JOIN_MAX)).contains(&candidates.len()) {
         return None;

@@ -23,7 +23,7 @@ const LAG_MAX: u64 = 1000;
 pub(super) struct MemberStatus {
     /// Whether the member is a voter, or will be promoted automatically.
     pub voter: bool,
-    /// Whether the member has started at least once.
+    /// Whether the member has started at least once. A member publishes its name when it starts.
     pub started: bool,
     /// Whether the leader has heard from the member within an election timeout. Always true for the leader.
     pub active: bool,
@@ -67,8 +67,8 @@ impl MembershipView {
         self.membership.nodes().map(|(&id, member)| (id, member.clone())).collect()
     }
 
-    /// Whether some voter may be up although the checks do not count it yet. Either it responds but has yet to publish its name, or it has
-    /// acknowledged nothing to this leader, which may just have been elected.
+    /// Whether some voter may be up although the checks do not yet count it as both active and started. There are two cases: an active
+    /// voter has yet to publish its name, or an inactive voter has acknowledged nothing to this leader, which may just have been elected.
     pub fn is_settling(&self) -> bool {
         self.count_voters(|member| if member.active { !member.started } else { member.matched == 0 }) > 0
     }
@@ -80,12 +80,12 @@ impl MembershipView {
         absent.map(|(id, member)| format!("{id:x} at {}", member.peer_urls.join(","))).collect::<Vec<_>>().join("; ")
     }
 
-    /// Whether another member has one of these peer URLs.
+    /// Whether a member other than `own` has one of these peer URLs.
     fn has_peer_url(&self, urls: &[String], own: u64) -> bool {
         self.membership.nodes().any(|(&id, member)| id != own && member.peer_urls.iter().any(|url| urls.contains(url)))
     }
 
-    /// Whether a member has (nearly) all of the log.
+    /// Whether a member has nearly all of the log: at least nine tenths, and all but at most [`LAG_MAX`] entries.
     pub fn is_in_sync(&self, id: u64) -> bool {
         let matched = self.members.get(&id).map_or(0, |member| member.matched);
         matched.saturating_mul(10) >= self.last.saturating_mul(9) && self.last.saturating_sub(matched) <= LAG_MAX
@@ -141,6 +141,7 @@ impl MembershipView {
                 if strict {
                     self.check_remove(*id)?;
                 }
+                // Fails if there is no such member.
                 self.member(*id)?;
                 if is_only_voter(&self.membership, *id) {
                     // There would be no voter left.
@@ -178,7 +179,7 @@ impl MembershipView {
                     return Err(ApplyError::LearnerNotReady.into());
                 }
 
-                // The promoted member counts as started.
+                // Each `1 +` is the promoted member, which counts as a voter that is started and active.
                 let needed = quorum(1 + self.count_voters(|_| true));
                 if strict && 1 + self.count_voters(|member| member.started) < needed {
                     return Err(ApplyError::NotEnoughStarted.into());
@@ -207,7 +208,8 @@ impl MembershipView {
     fn check_add(&self, learner: bool) -> Result<(), ApplyError> {
         let voters = self.count_voters(|_| true);
         let started = self.count_voters(|member| member.started);
-        // Any second voter raises the quorum above the voters that exist, so the checks below would keep a single member from growing.
+        // With two voters the quorum is two, which the one existing voter cannot provide. The checks below would therefore keep a single
+        // member from ever growing.
         if voters == 1 {
             return if learner || started == 1 { Ok(()) } else { Err(ApplyError::NotEnoughStarted) };
         }
@@ -238,6 +240,7 @@ impl MembershipView {
             return Ok(());
         }
 
+        // Count the voters that would remain. If `id` is no member, nothing is subtracted, and the caller rejects the id afterwards.
         let voters = self.count_voters(|_| true) - usize::from(member.is_some());
         let started = self.count_voters(|member| member.started) - usize::from(member.is_some_and(|member| member.started));
         if started < quorum(voters) {
@@ -248,6 +251,7 @@ impl MembershipView {
         if id != self.leader && !self.is_active(id) {
             return Ok(());
         }
+        // The member is up, so its removal leaves one active voter fewer.
         if self.count_voters(|member| member.active).saturating_sub(1) < quorum(voters) {
             return Err(ApplyError::UnhealthyCluster);
         }

@@ -174,13 +174,14 @@ impl MembershipView {
             let urls = checked_urls(peer_urls)?;
 
             // A node must not be a member twice, unless it replaces its own dead member. That happens if the node's machine was rolled back
-            // to a time when it was a client.
+            // to a time when it was a client. So the node's existing member is a conflict unless it is both replaced and inactive.
             let is_same_node = |(id, member): &(&u64, &Member)| member.node == *node && (!replaces.contains(id) || self.is_active(**id));
             if let Some((&id, _)) = members.iter().find(is_same_node) {
                 return Err(ineligible(reason::ALREADY_MEMBER, format!("the node at {} is {}", urls.join(", "), self.name(id))));
             }
 
-            // The address of a dead server may have been reused by another node, or by the same machine with a new disk.
+            // The address of a dead server may have been reused by another node, or by the same machine with a new disk. A server that is
+            // being replaced counts as dead too. The servers that this loop has added are not in `self.members`, so they do not.
             let is_dead = |id: &u64| replaces.contains(id) || self.members.contains_key(id) && !self.is_active(*id);
             let holds_address = |(id, member): &(&u64, &Member)| !is_dead(id) && member.peer_urls.iter().any(|url| urls.contains(url));
             if let Some((&id, _)) = members.iter().find(holds_address) {
@@ -246,6 +247,7 @@ impl MembershipView {
         // A server may vote before it has the log (`may_lag`) on two conditions. It must not replace a working server. And the voters that
         // stay must be able to commit without it. `has_fault` is true only in a simulation that injects a bug here on purpose.
         let staying: BTreeSet<u64> = voters.difference(&replaced).copied().collect();
+        // The number of voters stays the same, and none of the replaced ones is up.
         let replaces_dead_voters = goal.len() == voters.len() && self.count_active(&replaced) == 0;
         let fills_vacancy = replaced.is_empty() && added.len() == 1;
         let may_lag =
@@ -274,8 +276,8 @@ impl MembershipView {
             return up.first().or(down.first()).copied();
         }
 
-        // Without a learner that has the log, promote one of two running learners; the other follows in the next step. That needs all
-        // voters to be up, or every commit would wait for the promoted learner to catch up.
+        // Prefer a running learner that has the log. Otherwise promote the second running learner, if there are two; the first follows in
+        // the next step. That needs all voters to be up, or every commit would wait for the promoted learner to catch up.
         let second = if self.count_active(&voters) == voters.len() { up.get(1) } else { None };
         up.iter().find(|id| self.is_in_sync(**id)).or(second).copied()
     }
@@ -309,7 +311,8 @@ impl StallTimers {
 
 impl ClusterMembership {
     /// As the leader, waits long enough to hear from all live members. A new leader has not heard from any member yet, and would otherwise
-    /// consider them dead. Returns the final result of `leads`.
+    /// consider them dead. The wait is one election timeout, or [`DEAD_TIMEOUTS`] of them if `servers` replaces a server as dead. `leads`
+    /// tells whether this member still leads, and its last result is returned.
     pub(super) async fn wait_for_contact(&self, servers: &Enlist, leads: impl Fn() -> bool) -> Result<bool> {
         let timeouts = if servers.replaces.is_empty() || servers.even_alive { 1 } else { DEAD_TIMEOUTS };
         for _ in 0..timeouts {
@@ -334,6 +337,7 @@ impl ClusterMembership {
             self.ctx.next_tick(POLL_INTERVAL).await;
             if !self.ctx.leadership.is_leader() || !is_changing(self.ctx.raft.metrics().borrow_watched().membership_config.membership()) {
                 timers = StallTimers::default();
+                // Sleep while this member does not lead, or has no peers. Otherwise this returns at once.
                 self.ctx.leadership.leads().await;
                 continue;
             }
@@ -360,6 +364,7 @@ impl ClusterMembership {
         let Some(step) = view.added_servers_step() else { return Ok(()) };
         let added: Vec<u64> = added_servers(&view.membership).into_keys().collect();
         let stalled = self.find_stalled(timers, &view, &added);
+        // Find the reason for removing the group, or return. A stalled learner takes precedence over `Wait` and `Promote`.
         let reason = match step {
             Step::Remove(reason) => reason,
             _ if !stalled.is_empty() => format!("{} has made no progress for {:?}", hex_list(&stalled), self.promotion_timeout()),
@@ -435,6 +440,8 @@ impl ClusterMembership {
             (*now.membership_config.log_id(), without_joint(now.membership_config.membership()))
         };
         let Some(next) = next else { return Ok(()) };
+        // If this leader is among the voters that leave, this tries to hand over the leadership. It returns false if another member leads
+        // now, and that member then completes the change.
         if !self.prepare_departures(&next).await {
             return Ok(());
         }

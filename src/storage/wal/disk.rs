@@ -266,6 +266,7 @@ impl DirectFile {
         if buffer.len() < len + BLOCK {
             buffer.resize(len + BLOCK, 0);
         }
+        // Direct I/O needs aligned memory, so skip to the first address in the buffer that is a multiple of `BLOCK`.
         let at = buffer.as_ptr().align_offset(BLOCK);
         let Some(blocks) = buffer.get_mut(at..at.saturating_add(len)) else { return Ok(false) };
         let (head, rest) = blocks.split_at_mut(before);
@@ -277,7 +278,8 @@ impl DirectFile {
             return Ok(false);
         }
 
-        // Keep the written part of the last block for the next write.
+        // Keep the written part of the last block for the next write. `last` is the offset of that block in `blocks`. If `end` is on a
+        // block boundary, the part is empty.
         self.end = end;
         self.tail.clear();
         let last = end - end % BLOCK as u64 - from;
@@ -291,7 +293,7 @@ impl DirectFile {
         if !from.is_multiple_of(BLOCK as u64) || !len.is_multiple_of(BLOCK) || !self.can_write(len, from)? {
             return Ok(false);
         }
-        // The copy of the last block may become stale.
+        // The zeros may overwrite bytes that `tail` has copied, so mark the copy as stale.
         self.end = u64::MAX;
         let zeros = vec![0; len + BLOCK];
         let at = zeros.as_ptr().align_offset(BLOCK);
@@ -321,7 +323,7 @@ impl DiskFile for RealFile {
         if let Some(direct) = &mut *lock(&self.direct)
             && offset < direct.end
         {
-            // The copy of the last block may be stale.
+            // This write may change bytes that `tail` has copied, so mark the copy as stale.
             direct.end = u64::MAX;
         }
         self.file.write_all_at(buf, offset)

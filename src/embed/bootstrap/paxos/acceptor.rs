@@ -1,6 +1,8 @@
 //! The acceptor: a node's responses to proposers and to all other nodes.
 //!
-//! A node is *unbound* until it belongs to a cluster, and *bound* from then on. `Enlisted` is a bound client that was promoted to a server.
+//! A node is *unbound* until it belongs to a cluster, and *bound* from then on. `Enlisted` is a bound client that was promoted to a server
+//! by an `Enlist` request. The Paxos value, a *decision*, is the id of a new cluster with its founders. `known` is a node's view of its
+//! cluster.
 
 use super::proposer::ATTEMPT_TICKS;
 use super::{Ballot, Decision, Effect, NodeRequest, NodeResponse, NodeState, PaxosNode};
@@ -12,8 +14,10 @@ impl PaxosNode {
         match &self.state {
             NodeState::Removed { .. } => vec![Effect::Answer(NodeResponse::Removed { who })],
             NodeState::Bound { known, .. } | NodeState::Enlisted { known, .. } => match request {
+                // `Present` asks for this node's identity, its standing, and its view of the cluster.
                 NodeRequest::Present { .. } => self.present_member(),
                 NodeRequest::Enlist { known, grant } => self.promote(known, grant),
+                // Any other request is answered with this node's cluster. The announcement of another cluster is also a conflict.
                 _ => {
                     let mut effects = vec![Effect::Answer(NodeResponse::Bound { who, known: known.clone() })];
                     let ours = known.decision.cluster;
@@ -26,11 +30,13 @@ impl PaxosNode {
                 }
             },
             NodeState::Unbound(unbound) => match request {
-                // A node that belongs to no cluster cannot become a server of one.
+                // `Hello` and `Present` ask for this node's state. `Enlist` and `Order` (a change of the membership) are declined, because
+                // they need a node that belongs to a cluster.
                 NodeRequest::Hello | NodeRequest::Present { .. } | NodeRequest::Enlist { .. } | NodeRequest::Order { .. } => {
                     vec![self.present_unbound()]
                 }
-                // Decline if the proposer has another JOIN list, or if this node's policy keeps it out of the ballot.
+                // Decline if the proposer has another JOIN list, or if this node may not support the ballot: for example, it knows of an
+                // existing cluster, or waits for another proposer to restore a backup.
                 NodeRequest::Prepare { list, ballot } | NodeRequest::Accept { list, ballot, .. }
                     if *list != self.list.id || !self.may_support(*ballot) =>
                 {
@@ -38,9 +44,11 @@ impl PaxosNode {
                 }
                 NodeRequest::Prepare { ballot, .. } => self.prepare(*ballot),
                 NodeRequest::Accept { ballot, decision, .. } => self.accept(*ballot, decision),
+                // `Decided` announces a cluster, which this node joins unless one of the next two arms declines. `may_join` is false if the
+                // node is restricted to another cluster, or if the announced cluster is read-only because it has found an older one.
                 NodeRequest::Decided { decision } if !self.may_join(decision.cluster) => vec![self.present_unbound()],
-                // A node that knows of another cluster does not choose between the two, unless it has itself accepted the announced
-                // decision.
+                // A node that has heard of another cluster (in `clusters()`) does not choose between the two, unless it has itself accepted
+                // the announced decision.
                 NodeRequest::Decided { decision }
                     if !unbound.has_accepted(decision) && self.clusters().keys().any(|heard| *heard != decision.cluster) =>
                 {
@@ -103,10 +111,12 @@ impl PaxosNode {
         effects
     }
 
-    /// Delays this node's next proposal, so that another node's proposal has time to succeed.
+    /// Records the ballot's round. If the ballot is another node's, also delays this node's next proposal, so that the other proposal has
+    /// time to succeed.
     fn yield_to(&mut self, ballot: Ballot) {
         self.round = self.round.max(ballot.round);
         if ballot.by != self.me.node {
+            // Half of a proposal's timeout, plus jitter. `stretch` scales timeouts with the length of the JOIN list.
             let pause = ATTEMPT_TICKS * self.stretch() / 2 + self.jitter(ATTEMPT_TICKS / 2);
             self.quiet_until = self.quiet_until.max(self.now + pause);
         }
