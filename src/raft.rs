@@ -128,7 +128,7 @@ impl Proposal {
         self.0.encoded.get_or_init(|| self.encode()).clone()
     }
 
-    /// Encodes the kind byte, followed by the commands in the format of an `internal::Entry`, without constructing that message.
+    /// Encodes the kind byte, followed by the commands as field 1 of an `internal::Entry`, without constructing that message.
     fn encode(&self) -> Bytes {
         let mut out = BytesMut::with_capacity(1 + prost::encoding::message::encoded_len_repeated(1, self.commands()));
         out.put_u8(kind::COMMANDS);

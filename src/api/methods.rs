@@ -64,8 +64,8 @@ pub(crate) struct Method {
     pub service: &'static str,
     pub name: &'static str,
     pub path: &'static str,
-    /// The kind of some methods depends on the request; a Txn, for example, may only read. This is then the kind that is safe to assume for
-    /// any request.
+    /// The kind that is safe to assume for any request. For some methods a particular request has another kind; a Txn, for example, may
+    /// only read. See the `of_*` functions of [`CallKind`].
     pub kind: CallKind,
 }
 
@@ -181,7 +181,8 @@ pub(super) struct OnlyReads;
 
 impl Interceptor for OnlyReads {
     fn intercept(&self, path: &str, request: Option<&[u8]>) -> Option<Interference> {
-        // `/grpc.` covers health checks and reflection. `None` means an unknown method or an undecodable request, and both are refused.
+        // `/grpc.` covers health checks and reflection. `request` is `None` for a stream of requests. `kind` is `None` for an unknown
+        // method or an undecodable request, and both are refused.
         let kind = match request {
             _ if path.starts_with("/grpc.") => Some(READ),
             Some(request) if path == TXN.path => TxnRequest::decode(request).ok().map(|request| CallKind::of_txn(&request)),

@@ -60,8 +60,8 @@ enum Kind {
     /// An operator's restore with `--rejoin`, into a directory that belongs to no cluster. It claims the backup's cluster, whose lost
     /// suffix is accepted.
     Rejoin,
-    /// An operator's restore over a cluster's data directory. It also claims that cluster, inherits that cluster's claims, and gives up all
-    /// of its later writes.
+    /// An operator's restore over a cluster's data directory. Besides the backup's cluster, it claims the directory's cluster, inherits the
+    /// claims of that cluster, and gives up all of that cluster's later writes.
     Rollback(Directory),
     /// Like `Rollback`, but restores the latest state of the cluster `source`. The operator does not mean to undo writes of `source`, so
     /// only its lost suffix is accepted.
@@ -141,7 +141,7 @@ impl Takeover {
 
     fn rollback(previous: &Previous, directory: Directory) -> Takeover {
         // Inherit the previous cluster's claims: this may be a second rollback to another revision, before all servers have heard of the
-        // first.
+        // first. In the fork from the previous cluster itself, timeline 0 stands for all of its timelines.
         let inherited = previous.forks.iter().filter(|fork| fork.is_claim()).map(Fork::inherited);
         let forks: Vec<Fork> = [Fork::replacing(previous.cluster_id, 0, Consent::All)].into_iter().chain(inherited).collect();
         let given_up = forks.iter().filter(|fork| fork.consent() == Consent::All).map(|fork| fork.cluster_id).collect();
@@ -152,6 +152,7 @@ impl Takeover {
     pub(super) fn of_member(member: &Path, options: &RestoreOptions) -> Result<Takeover> {
         // A damaged identity must not prevent a restore.
         let identity = if_usable(dir::identity_in(member))?.flatten();
+        // Even without `--rejoin`, this is a rollback if the member was not removed, and the options describe its cluster.
         let is_rollback = match &identity {
             Some(identity) if !dir::is_removed(member) => {
                 has_own_list(&verdict_file::read(member, identity.cluster_id)?, identity, options)
@@ -171,7 +172,7 @@ impl Takeover {
     /// Adjusts this takeover for a restore of the latest state of the cluster `source`. `has_log` says whether that cluster shipped its
     /// log.
     ///
-    /// A [`Kind::Rollback`] stays a rollback only if the directory is a server's, and `source` has no shipped log. Otherwise it becomes
+    /// A [`Kind::Rollback`] stays a rollback only if `source` has no shipped log and the directory is not a client's. Otherwise it becomes
     /// [`Kind::Latest`], which does not give up the writes of `source`.
     pub(super) fn of_latest(&self, source: u64, has_log: bool) -> Takeover {
         let mut adjusted = self.clone();
@@ -214,6 +215,7 @@ impl Takeover {
     /// [`limit_claims`](Self::limit_claims) may then withdraw some of their claims.
     pub(crate) fn forks(&self, parent: TimelinePoint, term: u64, replaced: &[TimelinePoint]) -> Vec<Fork> {
         let consent = if self.kind == Kind::SelfRestore { Consent::None } else { Consent::LostSuffix };
+        // `covers_later_terms` extends the accepted suffix to writes of terms after `term`: a backup may predate any number of elections.
         let parent = Fork { covers_later_terms: self.kind != Kind::RecoveryFromServer, ..Fork::at(parent, term, consent) };
         let replaced = replaced.iter().map(|point| Fork::replacing(point.cluster_id, point.timeline, Consent::None));
         [parent].into_iter().chain(self.resolution.forks.iter().copied()).chain(replaced).collect()
@@ -223,6 +225,7 @@ impl Takeover {
     /// claims that the data directory does not know yet.
     pub(super) fn inherit<'a>(&mut self, stored: impl Iterator<Item = (u64, &'a [Fork])>) {
         let of_given_up = stored.filter(|(cluster_id, _)| self.given_up.contains(cluster_id)).flat_map(|(_, forks)| forks);
+        // `Latest` inherits no claim on its `source`, because such a claim could give up all writes of `source`.
         let claims =
             of_given_up.filter(|fork| fork.is_claim() && !matches!(self.kind, Kind::Latest { source, .. } if source == fork.cluster_id));
         let inherited: Vec<Fork> = claims.map(Fork::inherited).collect();
@@ -236,20 +239,22 @@ impl Takeover {
     ///   the backup store that are unrelated to `source`.
     /// - A rollback without `--rejoin` claims only the directory's own family, if `source` is outside that family.
     pub(crate) fn limit_claims(&self, forks: &mut [Fork], source: u64, strangers: &[u64]) {
-        // Whether a cluster belongs to the directory's own family.
+        // The directory's own family: its cluster, and the clusters whose claims were inherited.
         let is_in_family = |id: u64| self.given_up.contains(&id) || self.resolution.forks.iter().any(|fork| fork.cluster_id == id);
         let is_rollback_without_rejoin =
             matches!(self.kind, Kind::Rollback(Directory::ListedMember) | Kind::Latest { directory: Directory::ListedMember, .. });
         let is_source_foreign = is_rollback_without_rejoin && !is_in_family(source);
+        // `Automatic` is a claim without an operator's consent or decision, such as one for a timeline whose backups are superseded.
         let is_on_stranger = |fork: &Fork| strangers.contains(&fork.cluster_id) && fork.kind() == ForkKind::Automatic;
         let is_outside_family = |fork: &Fork| is_source_foreign && !is_in_family(fork.cluster_id);
         forks::disclaim(forks, |fork| self.kind == Kind::Copy || is_on_stranger(fork) || is_outside_family(fork));
     }
 
-    /// The conditions for the first start of the cluster with this timeline: the watermarks that must not have advanced by then. `stores`
-    /// are the backup stores that the restore has read.
+    /// The conditions for the first start of the cluster with this timeline: the watermarks that must not have advanced by then. A
+    /// *watermark* is a timeline's last sign of life in a backup store. `stores` are the backup stores that the restore has read.
     pub(super) fn confirmation(&self, timeline: &Timeline, stores: &[Catalog]) -> Confirmation {
-        // A claimed cluster must have stopped, unless the operator has given up all its writes.
+        // A claimed cluster must have stopped, unless the operator has given up all its writes. The strongest consent counts, in the order
+        // `Unclaimed`, `None`, `LostSuffix`, `All`.
         let must_have_stopped = |cluster_id: u64| {
             let consents = timeline.forks.iter().filter(|fork| fork.cluster_id == cluster_id).map(Fork::consent);
             matches!(consents.max(), Some(Consent::None | Consent::LostSuffix))
@@ -263,8 +268,8 @@ impl Takeover {
     }
 }
 
-/// Whether the options describe the same cluster as that of the member in the directory. They must keep the member's peer URL, and also
-/// either its name or one of its peers. Only `auto` members store these URLs; for other members the name alone decides.
+/// Whether the restore's options describe the cluster of the member in the directory. They must keep the member's peer URL, and also either
+/// its name or one of its peers. Only `auto` members have these URLs in `stored`; for other members the name alone decides.
 fn has_own_list(stored: &VerdictFile, identity: &dir::Identity, options: &RestoreOptions) -> bool {
     let Ok(config) = options.bootstrap_config() else { return false };
     let own_urls: Vec<String> = config.advertised_peer_urls(&[]).iter().map(ToString::to_string).collect();

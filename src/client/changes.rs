@@ -1,7 +1,8 @@
 //! Streams of changes: the keys that were added, updated and removed, each with its previous value.
 //!
-//! A stream remembers the pairs that it has reported. When its source lists the keys again, after a compaction, a restore or a change of a
-//! node's role, the stream reports the difference between that listing and those pairs.
+//! A stream is fed by a listing of the keys, followed by watch events. It remembers the key-value pairs that it has reported. After a
+//! compaction, a restore or a change of a node's role, the keys are listed again, and the stream reports the difference between that
+//! listing and the remembered pairs.
 //!
 //! # Invariants
 //! - Applying the batches in order to an empty map yields, after each batch, the keys at one revision. The exception is a value that cannot
@@ -37,8 +38,8 @@ pub enum Change<T> {
     },
     /// The key was deleted. This is the state that was reported last.
     Removed(T),
-    /// The key holds a value that is not a record of this type, for example one from a newer release. It is not reported as removed: its
-    /// last valid state, if any, is the `old` one of its next change.
+    /// The key holds a value that is not a record of this type, for example one from a newer release. The key is not reported as removed.
+    /// If it had a valid state before, its next `Updated` or `Removed` carries that state.
     Invalid {
         /// The key.
         key: Bytes,
@@ -171,7 +172,7 @@ impl<T> Reflector<T> {
             Some(known) if known.create_revision != kv.create_revision => changes.extend(self.remove(&kv.key)),
             _ => {}
         }
-        // A slice would keep the whole response in memory.
+        // Copy the key and the value, because they are slices that would keep the whole response in memory.
         let kv = KeyValue { key: Bytes::copy_from_slice(&kv.key), value: Bytes::copy_from_slice(&kv.value), ..*kv };
         changes.push(match (self.decode)(&kv) {
             Ok(new) => match self.known.insert(kv.key.clone(), kv).and_then(|old| (self.decode)(&old).ok()) {

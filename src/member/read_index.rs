@@ -26,7 +26,8 @@ use crate::proto::stream::{ReadIndexRequest, ReadIndexResponse};
 use crate::raft::{LogId, log_id};
 use crate::runtime::environment;
 
-/// All waiting reads share one confirmation. Their number is bounded by the connections' request limits.
+/// All waiting reads share one confirmation. Their number is bounded by the connections' request limits. A read is queued with size 0 and
+/// reserves no bytes, so the two limits of 0 never apply.
 const LIMITS: BatchLimits = BatchLimits { queue_len: usize::MAX, queue_bytes: 0, batch_len: usize::MAX, batch_size: 0, in_flight: 1 };
 
 /// Confirms linearizable reads in batches.
@@ -48,6 +49,7 @@ impl ReadIndex {
     /// `NotSupportedForLearner`: learners do not serve linearizable reads.
     pub async fn barrier(&self) -> Result<()> {
         if !self.ctx.leadership.is_sole_voter() {
+            // Fails while this member is about to be removed, with an error that makes the client try another member.
             self.ctx.admission.check()?;
             self.ctx.leadership.check_voter()?;
         }
@@ -61,7 +63,8 @@ impl ReadIndex {
             return Ok(());
         }
 
-        // A member that has fallen behind, or is about to be removed, sends its clients to other members.
+        // A member sends its clients to other members if it has fallen behind (it is *shedding*), or is about to be removed (`admit`
+        // fails). The removal waits for the calls that were admitted.
         self.ctx.check_not_shedding()?;
         let _call = self.ctx.admission.admit()?;
         // `has_fault` is true only in a simulation that injects this bug on purpose.
@@ -77,11 +80,12 @@ impl ReadIndex {
         if matches!(confirmed, Err(Error::Timeout)) {
             self.ctx.counters().slow_read_indexes.inc();
         }
-        // `confirm_batch` drops a read without an answer if the member stops, or does not apply the log in time.
+        // The inner error means that `confirm_batch` has dropped the read: the member stops, or has not applied the log in time.
         confirmed?.map_err(|_| self.ctx.check_running().err().unwrap_or(Error::Timeout))
     }
 
-    /// Confirms all waiting reads, one round per batch.
+    /// Confirms all waiting reads, one round per batch. On a slow link the batcher starts further rounds before the first has ended, at
+    /// intervals that it derives from the round trip.
     pub(super) async fn run(self: Arc<Self>) {
         let mut rounds = FuturesUnordered::new();
         loop {
@@ -117,6 +121,7 @@ impl ReadIndex {
         // The next batch can be confirmed while this one waits for the apply.
         drop(in_flight);
 
+        // Stop waiting for the apply once all callers have given up.
         let all_gone = async {
             for (_, caller) in &mut reads {
                 caller.until_gone().await;
@@ -132,7 +137,8 @@ impl ReadIndex {
         }
     }
 
-    /// Returns the entry to apply for reads that started before this call; `None` if no leader confirms it.
+    /// Returns the entry that this member must apply before it serves reads that started before this call; `None` if no leader confirms its
+    /// leadership.
     async fn confirm(&self) -> Option<LogId> {
         if self.ctx.leadership.is_leader() {
             return self.check.read_entry(None).await;
@@ -140,7 +146,7 @@ impl ReadIndex {
 
         // The leader may take two election timeouts to confirm. Allow extra time for its response to cross a slow link.
         let limit = 4 * self.ctx.options.election_timeout;
-        // The request names this member's term, so that the leader can count the request itself as one confirmation.
+        // The request names this member's term, so that the leader can count this member towards the quorum that confirms its leadership.
         let request = ReadIndexRequest { member: self.ctx.id(), term: self.ctx.vote().map_or(0, |vote| vote.leader_id.term) };
         let response = self.leader.response(self.leader.send(request, limit)).await?;
         (!response.not_leader).then(|| log_id(response.term, response.index))

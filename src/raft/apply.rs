@@ -12,8 +12,8 @@
 //! ```
 //!
 //! A command's `id` is usually 0. The values [`BY_QUOTA`], [`TTL_IS_FINAL`] and [`FROM_ETCD`] are markers. Any other id means that the
-//! proposing member has [claimed](crate::state::mvcc::claims) the response: that member keeps its own copy, so the others need not build a
-//! large one.
+//! proposing member has [claimed](crate::state::mvcc::claims) the response: that member builds the response itself when it applies the
+//! command, so the other members can skip building it if it is large.
 //!
 //! # Invariants
 //! - A command's outcome depends only on the state and the command. An [`ApplyError`] is an outcome. Any other error, such as an unreadable
@@ -93,7 +93,8 @@ impl StateMachine {
 
     /// As [`apply_entry`](Self::apply_entry), but drops the commands after the one that writes `last_revision`. Only a restore may do that.
     pub(crate) fn apply_until(&self, entry: &RaftEntry, wants_outcomes: bool, last_revision: Option<i64>) -> Result<Vec<Outcome>> {
-        // A reader may see the entry's effects before it counts as applied, so the read index must cover it from now on.
+        // A reader may see the entry's effects before the entry counts as applied. `expose` makes the read index of linearizable reads
+        // cover the entry from now on.
         self.expose(entry.log_id);
         let began = self.now();
 
@@ -179,12 +180,13 @@ impl StateMachine {
         let bytes = stored_membership_to_proto(&stored).encode_to_vec();
         self.store().history().put_meta(META_MEMBERSHIP, Some(bytes.into()));
         let before = lock(&self.applied).membership.clone();
+        // Record the members that this change removes, and the new voters' URLs in the timeline.
         let changes = lock(&self.members).follow(before.membership(), membership);
         self.save(changes);
         lock(&self.applied).membership = stored;
     }
 
-    /// Applies one command from an entry of `term`, and adds its work to the tally.
+    /// Applies one command from an entry of `term`, and adds its work to the tally. For `pause`, see [`write`](Self::write).
     fn apply(&self, command: &internal::Command, term: u64, tally: &mut Tally, pause: Pause<'_>) -> Result<Outcome> {
         if let Err(refused) = self.check_permission(command) {
             return Ok(Err(refused));
@@ -237,6 +239,7 @@ impl StateMachine {
                 self.save(change);
                 Ok(Reply::MemberAttributes(Nothing {}))
             }
+            // Commands about users are in a field of their own, and have no `op`.
             None => match &command.users {
                 Some(command::Users::AuthChange(internal::AuthChange { change: Some(change) })) => self.change_users(change),
                 Some(command::Users::Login(login)) => self.log_in(login),
@@ -275,7 +278,7 @@ impl StateMachine {
         let mut auth = write(&self.auth);
         let stored = auth.change(change)?;
         self.is_auth_enabled.store(auth.is_enabled(), Ordering::Release);
-        // Revoke under the lock, so that no thread accepts a revoked token at the new revision.
+        // Revoke under the lock, so that no thread sees the changed users and still accepts a revoked token. `None` revokes all tokens.
         match change {
             Change::Disable(_) => self.tokens.revoke(None),
             Change::UserDelete(request) => self.tokens.revoke(Some(&request.name)),
@@ -295,6 +298,7 @@ impl StateMachine {
         if auth.user(&login.user).is_none_or(has_no_password) {
             return Err(ApplyError::AuthFailed.into());
         }
+        // The users or roles have changed since the proposing member checked the login.
         if auth.revision() != login.revision {
             return Err(ApplyError::AuthOldRevision.into());
         }
@@ -340,6 +344,7 @@ impl StateMachine {
         // published in steps.
         let mut writer = pause.map_or_else(|| store.begin(), |pause| store.begin_in_steps(pause)).sparing();
         let response = request(&mut writer, &|id| lock(&self.lessor).contains(id));
+        // For the metrics, every request counts as one transaction of the storage layer, as in etcd.
         writer.tally.end_txn();
         tally.add(&writer.tally);
         // On an error, the writer is dropped before it has written anything.
@@ -356,7 +361,7 @@ impl StateMachine {
 
     /// As [`write`](Self::write), for the command with this id. If another member has [claimed](crate::state::mvcc::claims) a large
     /// response, this member executes the write but builds no response. It returns `TimeoutLeaderFail` instead, which means that the
-    /// outcome is unknown. When the claiming member receives that error from the leader, it uses its own copy of the response.
+    /// outcome is unknown. When the claiming member receives that error from the leader, it uses the response that it has built itself.
     fn write_claimable<T>(
         &self,
         id: u64,
@@ -364,6 +369,7 @@ impl StateMachine {
         pause: Pause<'_>,
         request: impl FnOnce(&mut Writer<'_>, &dyn Fn(i64) -> bool) -> Result<T>,
     ) -> Result<T> {
+        // No marker id gets here, so an id other than 0 is some member's claim.
         let is_claimed_elsewhere = id != 0 && !self.claims.contains(id);
         let bytes_max = if is_claimed_elsewhere { UNCLAIMED_BYTES_MAX } else { usize::MAX };
         let before = tally.pair_bytes;
@@ -435,7 +441,7 @@ impl StateMachine {
                 last = step.pop();
             }
 
-            // Revoke under the store's lock, so that no reader sees the keys without their lease.
+            // Revoke under the store's exclusive lock, so that no reader finds the keys still present and their lease gone.
             writer.exclude_readers();
             Ok(lock(&self.lessor).revoke(id)?)
         })?;
@@ -535,7 +541,8 @@ impl RaftStateMachine<TypeConfig> for Applier {
         let mut inline_ops = 0;
         while let Some(next) = entries.next().await {
             let (entry, responder) = next?;
-            // openraft notices an error at once, but a panic only with its next command.
+            // `receive` applies the entry, unless a repair has paused applying. Turn a panic into an error: openraft notices an error at
+            // once, but a panic only when it next sends a command to the state machine.
             let received = AssertUnwindSafe(self.machine.receive(&entry, responder.is_some(), &mut inline_ops)).catch_unwind().await;
             let outcomes = received.unwrap_or_else(|_| Err(Error::Failed("applying an entry has panicked".into()))).map_err(to_io)?;
             if let Some(responder) = responder {
@@ -562,8 +569,8 @@ impl RaftStateMachine<TypeConfig> for Applier {
         let revision = prepared.store().revision();
         let index = meta.last_log_id.map_or(0, |id| id.index);
 
-        // The snapshot is not installed if the member has meanwhile fetched a newer state from a peer, to repair its own. Raft's position
-        // advances either way.
+        // The snapshot is not installed if the member has meanwhile fetched a newer state from a peer, to repair its own. The position that
+        // openraft regards as applied advances either way.
         let is_from_raft = true;
         let is_installed = self.machine.install(*prepared, is_from_raft).await.map_err(to_io)?;
         self.machine.set_raft_position(Position { log_id: meta.last_log_id, membership: meta.last_membership.clone() });

@@ -13,8 +13,8 @@
 //! the backup.
 //!
 //! Later it turns out that a and b were only cut off, and that A and B have both taken writes. Neither has all writes of the other, so
-//! there are two sides. The operator names c. B has a quorum, so it is [kept](Action::Keep): it commits a fork from A with the consent to
-//! lose all of A's later writes. By the [rule], a and b then join B.
+//! there are two sides. The operator names c, which now runs B. B has a quorum, so it is [kept](Action::Keep): it commits a fork from A
+//! with the consent to lose all of A's later writes. By the [rule], a and b then join B.
 //!
 //! # Invariants
 //! - Unless the operator names a side, the chosen source has every write of every other source, except those whose loss an operator has
@@ -96,8 +96,8 @@ pub(crate) enum Action {
 pub(crate) struct Choice {
     pub side: Side,
     pub action: Action,
-    /// The record of the choice: a fork from each timeline that the side replaces, and the watermarks of the timelines that are presumed to
-    /// have stopped.
+    /// The record of the choice: a fork from each timeline that the side replaces, and the *watermarks* (last signs of life in the backup
+    /// store) of the timelines that are presumed to have stopped.
     pub resolution: Resolution,
 }
 
@@ -133,6 +133,8 @@ impl Candidate {
     fn covers(&self, other: &Candidate) -> bool {
         let own = &self.log_summary;
         let theirs = &other.log_summary;
+        // What is lost if this copy replaces `other`. An operator has accepted a `Chosen` loss by choosing a side, and a `Suffix` loss, the
+        // last writes before a disaster, without seeing those writes.
         let loss = rule::loss(own, theirs);
 
         // A rival whose data is unreachable cannot stand in for data that a participant has.
@@ -149,8 +151,9 @@ impl Candidate {
             return false;
         }
 
-        // A successor that exists only in the backup store may come from a trial restore. It does not replace a predecessor that still has
-        // a quorum, or whose own backups the store still lists as current.
+        // A *successor* is a cluster that claims the place of another, its predecessor. One that exists only in the backup store may come
+        // from a trial restore. It does not replace a predecessor that still has a quorum, or whose own backups the store still lists as
+        // current.
         let is_successor = rule::succeeds(own, theirs);
         let is_successor_in_store = is_successor && self.source.kind() == Kind::Backup;
         let other_has_gone_on = other.has_quorum || other.source.kind() == Kind::Backup;
@@ -158,8 +161,8 @@ impl Candidate {
             return false;
         }
 
-        // A restored cluster that has never served and has no quorum does not replace a cluster with a quorum: the operator may have
-        // restored a single server by mistake.
+        // A restored cluster that has no quorum and has never had a leader (`has_served`) does not replace a cluster with a quorum: the
+        // operator may have restored a single server by mistake.
         if other.has_quorum && !self.has_quorum && !own.has_served() {
             return false;
         }
@@ -212,8 +215,8 @@ fn candidates(participants: &[Participant]) -> Vec<Candidate> {
         };
         for source in &participant.sources {
             // Release 0.1.4, or a member without `auto`, sends no log summary. Assume then that the last entry is a write, and that the
-            // cluster has none of the writes of its former clusters. Release 0.1.5 lists the clusters that it does not claim in a field of
-            // their own, which `without_separate` converts into unclaimed forks.
+            // cluster has none of the writes of its former clusters. Release 0.1.5 has a separate field for the clusters that a cluster
+            // does not claim, which `without_separate` converts into unclaimed forks.
             let assumed = || LogSummary::assumed(*cluster_id, source.end, former_clusters);
             let log_summary = source.log_summary.clone().map_or_else(assumed, LogSummary::without_separate);
             let has_quorum = participant.is_in_majority && source.kind() == Kind::Server;
@@ -262,13 +265,14 @@ fn candidates(participants: &[Participant]) -> Vec<Candidate> {
 /// Drops the candidates that are unrelated to the participants' clusters: backups of copies, backups of other clusters that share the
 /// store, and leftovers from a directory's earlier uses.
 fn retain_related(candidates: &mut Vec<Candidate>, participants: &[Participant]) {
+    // The clusters that the participants name: their own, and those that their own clusters claim.
     let mut named: Vec<u64> =
         participants.iter().flat_map(|participant| participant.former_clusters.iter().copied().chain([participant.cluster_id])).collect();
     named.sort_unstable();
     named.dedup();
 
-    // The named clusters and the rivals, which have no holder, may claim further clusters, which are related too. `family` yields the id of
-    // a cluster and the ids of those that it claims.
+    // The named clusters and the rivals, which have no holder, may claim further clusters. A candidate is related if its family (its
+    // cluster, and those that it claims) includes a named cluster, a rival, or one of those further clusters.
     let is_named = |copy: &&Candidate| copy.holder.is_none() || named.contains(&copy.log_summary.cluster_id);
     let claimed: Vec<u64> = candidates.iter().filter(is_named).flat_map(|copy| copy.log_summary.family()).collect();
     candidates.retain(|copy| copy.log_summary.family().any(|id| named.contains(&id) || claimed.contains(&id)));
@@ -293,9 +297,9 @@ fn sides(candidates: &[Candidate]) -> Vec<Side> {
     }
 
     // A server that has joined a successor may have set aside writes that the successor lacks. If the cluster's health warns of that loss,
-    // the source has `is_reported` set. Make such a source a side, so that the operator can either accept the loss by keeping the serving
-    // side, or choose those writes instead. These writes must never delay a rebuild. So add the side only if there is exactly one side so
-    // far, and that side is serving.
+    // the source has `is_reported` set. Unless an operator has acknowledged the loss, make such a source a side. The operator can then
+    // either accept the loss by keeping the serving side, or choose those writes instead. A further side would make a rebuild wait for the
+    // operator, so add it only if there is exactly one side so far, and that side is serving.
     if let [only] = heads[..]
         && only.is_serving
     {
@@ -320,6 +324,7 @@ fn sides(candidates: &[Candidate]) -> Vec<Side> {
 }
 
 fn side(head: &Candidate, candidates: &[Candidate]) -> Side {
+    // A head with a quorum stands for its whole cluster, so it need not cover the other servers on its timeline.
     let is_on_side = |copy: &&Candidate| {
         copy.is_server() && copy.log_summary.shares_timeline(&head.log_summary) && (head.has_quorum || head.covers(copy))
     };
@@ -327,6 +332,7 @@ fn side(head: &Candidate, candidates: &[Candidate]) -> Side {
     servers.sort();
 
     let name = servers.first().cloned().unwrap_or_else(|| match head.source.kind() {
+        // A server would have been listed in `servers`, so this is a rival, whose default source has this kind.
         Kind::Server => format!("absent-{:x}", head.log_summary.cluster_id),
         Kind::SetAside => format!("{}/{}", head.holder_name, head.source.name),
         Kind::Backup => {
@@ -358,6 +364,7 @@ fn find_side<'a>(sides: &'a [Side], name: &str) -> Result<&'a Side, Refusal> {
 fn gaps(candidates: &[Candidate], participants: &[Participant]) -> Vec<String> {
     let mut gaps: Vec<String> = candidates.iter().map(|copy| copy.source.gap.clone()).filter(|gap| !gap.is_empty()).collect();
 
+    // Whether a candidate has data of this cluster, or has a fork from it.
     let is_continued = |id: u64| {
         candidates.iter().any(|copy| copy.log_summary.cluster_id == id || copy.log_summary.forks.iter().any(|fork| fork.cluster_id == id))
     };

@@ -17,8 +17,8 @@ use crate::storage::files::remove_tree;
 /// Supervised [`Node`]s on loopback, numbered from 0. The first three nodes are servers, and the others are clients. With fewer than three
 /// nodes, only the first is a server.
 ///
-/// It dereferences to the servers' [`Controls`]. Faults apply only to the requests of client nodes, because a server calls its own member
-/// in-process. Dropping the set stops the nodes, blocks until they have stopped, and removes their data.
+/// It dereferences to the servers' [`Controls`], which inject faults. Faults apply only to the requests of client nodes, because a server
+/// calls its own member in-process. Dropping the set stops the nodes, blocks until they have stopped, and removes their data.
 pub struct TestNodes {
     controls: Arc<Controls>,
     slots: Vec<Slot>,

@@ -1,8 +1,8 @@
 //! The copies of data that a node has set aside, in `removed-<time>/`.
 //!
 //! A node *sets data aside* when it must stop using it: it moves the data into such a directory, called a *copy* here, instead of deleting
-//! it. If a quorum has merely replaced the node's server, the copy holds only the server's data. If the node has left its cluster or its
-//! server was outdated, the copy also has the node's state file.
+//! it. If a quorum has merely replaced the node's server, the copy holds only the server's data. If the node has left its cluster, or its
+//! server's data was rolled back or lost, the copy also has the node's [state file](super::state_file).
 //!
 //! # Invariants
 //! - A copy is deleted only after a quorum of the same cluster has replaced this node's server several more times.
@@ -46,12 +46,13 @@ pub(super) fn move_to_staging(dir: &Path, entries: &[&str]) -> Result<()> {
 }
 
 /// Turns the staged data, if there is any, into the newest copy, and deletes the copies that it makes obsolete. Returns the new copy.
-/// `logs` is `KV_WAL_DIR`, if set: each copy then keeps its log in a directory of the same name there. `server` is the name of the server's
-/// directory within a copy.
+/// `logs` is `KV_WAL_DIR`, if set. It then has a staging directory too, and each copy keeps its log in `logs/removed-<time>/`. `server` is
+/// the name of the server's directory within a copy.
 pub(super) fn keep_staged(dir: &Path, logs: Option<&Path>, server: &str) -> Result<Option<PathBuf>> {
     if !dir.join(STAGING).exists() {
         return Ok(None);
     }
+    // `dir` comes last, because its staging directory marks the work as unfinished.
     let roots = || logs.into_iter().chain([dir]);
 
     let times = list_with_prefix(dir, ASIDE)?.into_iter().filter_map(|(time, _)| NaiveDateTime::parse_from_str(&time, TIME_FORMAT).ok());
@@ -67,7 +68,7 @@ pub(super) fn keep_staged(dir: &Path, logs: Option<&Path>, server: &str) -> Resu
         rename_within(&root.join(STAGING), &root.join(name(&time)))?;
     }
 
-    // Delete only the oldest copies of servers that the same cluster has replaced.
+    // If the new copy is of a server that a quorum has replaced, keep only the newest `ASIDE_MAX` such copies of its cluster.
     let cluster_of = |time: &NaiveDateTime| replacing_cluster(&dir.join(name(time)), server);
     if let Some(cluster) = cluster_of(&time) {
         let newest_first = older.iter().rev().filter(|time| cluster_of(time) == Some(cluster));
@@ -79,9 +80,9 @@ pub(super) fn keep_staged(dir: &Path, logs: Option<&Path>, server: &str) -> Resu
     Ok(Some(dir.join(name(&time))))
 }
 
-/// The former servers of the node `node` from which a cluster can be recovered: those that a quorum, a restore or a successor has replaced.
-/// A server whose directory was cloned from another node or rolled back is left out, because its log may have diverged from the cluster's
-/// without a new [timeline](crate::raft::timeline).
+/// The former servers of the node `node` from which a cluster can be recovered: those that were replaced by a quorum, by a restore, or by a
+/// *successor*, a cluster that has taken the place of theirs. A server whose directory was cloned from another node or rolled back is left
+/// out, because its log may have diverged from the cluster's without a new [timeline](crate::raft::timeline).
 ///
 /// # Errors
 /// `Io`.
@@ -92,15 +93,16 @@ pub(crate) fn former_servers(dir: &Path, logs: Option<&Path>, node: NodeId) -> R
         restored_over.map(|(time, copy)| ServerDir { name: format!("{OLD}{time}"), path: copy.join(NODE_SERVER), wal_dir: None }).collect();
 
     for (time, copy) in list_with_prefix(dir, ASIDE)? {
+        // Skip a copy whose state file is unreadable. `state` is `None` if the copy has no such file.
         let Some(state) = if_usable(state_file::read(&copy))? else { continue };
         let name = format!("{ASIDE}{time}");
-        // A separate log is named after its node's id, which changes when the node starts over.
+        // A separate log is named after its node's id, which changes when the node starts over. A state file has the id of that time.
         let owner = state.as_ref().map_or(node, |(owner, _)| *owner);
         let wal_dir = logs.map(|logs| logs.join(&name).join(owner.to_string()));
 
         let server = ServerDir { name, path: copy.join(NODE_SERVER), wal_dir };
-        // A copy without a state file is from a server that a quorum has replaced. `has_yielded` means that the server has left its cluster
-        // to join a successor.
+        // A copy without a state file is from a server that a quorum has replaced. Any other copy counts only if its verdict file, the
+        // record of the server's meetings with other clusters, says that the server has left to join a successor (`has_yielded`).
         if state.is_none() || server.verdicts()?.is_some_and(|file| file.has_yielded) {
             servers.push(server);
         }

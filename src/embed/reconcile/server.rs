@@ -32,6 +32,8 @@ pub(in crate::embed) struct ServerCluster<'a> {
 }
 
 fn stage(listed: &MemberInfo) -> Stage {
+    // A non-voter that is not being promoted was added by hand. `published` means that a member has started, and has announced its name
+    // through the log.
     match listed {
         MemberInfo { votes: true, .. } => Stage::Voter,
         _ if !listed.is_being_promoted() => Stage::Learner,
@@ -58,6 +60,7 @@ impl ServerCluster<'_> {
     /// changed.
     pub(super) async fn observe(&self) -> (Desired, Observed) {
         let member = self.server.member();
+        // `as_of` is the log index of this membership.
         let (as_of, members) = member.membership.members();
         // `None` unless this server leads.
         let leading = member.membership.voter_contact();
@@ -66,13 +69,14 @@ impl ServerCluster<'_> {
         let names = self.server.client().last_members();
         let own = self.server.member_id();
 
-        // A promoted member (`enlisted` is not 0) may vote before it has the data. It publishes itself once it has caught up.
+        // A promoted member (`enlisted` is not 0) may vote before it has the data. It is `published` only once it has caught up.
         let is_lagging = |listed: &MemberInfo| listed.votes && listed.member.enlisted != 0 && !listed.published;
         let lagging: Vec<u64> = members.iter().filter(|(_, listed)| is_lagging(listed)).map(|(id, _)| *id).collect();
         let stalled = member.membership.stalled_voters(&lagging);
 
-        // A server whose address has changed counts as having a problem until the membership has the new address. If it lost its data
-        // before then, the new node on its machine would not be recognised as its replacement.
+        // A server whose address has changed counts as having a problem until the membership has the new address. If the server lost its
+        // data before then, the new node on its machine would not be recognised as its replacement. A node's current address is in the
+        // `roster` of known nodes, and counts only if that node reports that it runs this member.
         let has_moved = |id: u64, listed: &MemberInfo| {
             let contact = nodes.get(&id).and_then(|node| self.node.roster.get(*node)).filter(|contact| contact.report.member == id);
             let url = if id == own { Some(self.node.me().peer_url.clone()) } else { contact.map(|contact| contact.who.peer_url) };
@@ -85,6 +89,7 @@ impl ServerCluster<'_> {
             let contact = leading.as_ref().and_then(|leading| leading.voters.get(&id).copied());
             let placement = reports.get(&id).map(Placement::from).unwrap_or_default();
             let lag = is_lagging(listed).then(|| if stalled.contains(&id) { Lag::Stalled } else { Lag::Fetching });
+            // Only the first problem that applies is reported.
             let problem = match member.fitness.problem_of(id) {
                 Some(problem) => Some(problem.description()),
                 None if id == own && own_problem.is_some() => own_problem,
@@ -122,8 +127,8 @@ impl ServerCluster<'_> {
         let voters = observed.voters().count() - replacing;
 
         // The desired number of servers follows from `KV_SERVERS` and the `stored` target; see `cluster::target`. `changed` is a new target
-        // if the voters have just reached that number, or have grown beyond it. All servers compute it, but only the leader stores it.
-        // With `KV_SERVERS=auto`, the number is never below that of the founders, the cluster's first servers.
+        // if the voters have just reached that number, or have grown beyond it, and otherwise `None`. All servers compute it, but only the
+        // leader stores it. With `KV_SERVERS=auto`, the number is never below that of the founders, the cluster's first servers.
         let setting = self.node.server_setting;
         let founders = self.node.known().map_or(1, |known| known.decision.founders.len());
         let auto = self.auto_servers().max(founders);
@@ -175,22 +180,24 @@ impl ServerCluster<'_> {
         self.config.servers_for(listed.len().max(node.join.len()))
     }
 
-    /// The clients that are up. Also returns, for each entry of `JOIN` without a usable node of this cluster, the reason.
+    /// Returns the clients that are up, and the reason for each *vacant* entry of `JOIN`: one without a usable node of this cluster.
     fn observe_clients(&self) -> (Vec<ObservedClient>, Vec<String>) {
         let node = self.node;
         let mut listed = BTreeSet::new();
         let mut vacant_entries = Vec::new();
         for (url, answer) in self.prober.answers(&node.join_urls()) {
             match answer {
+                // This node, or a node of this cluster that it knows.
                 Ok(NodeResponse::Present { who, .. }) if node.roster.get(who.node).is_some() || who.node == node.me().node => {
                     listed.insert(who.node);
                 }
+                // `eligible` fails with the reason why the entry's node cannot be promoted. If it can be, the entry is not vacant.
                 answer => vacant_entries.extend(eligible(node, host_port(&url), answer).err().map(describe)),
             }
         }
 
         let mut contacts = node.roster.select(|contact| contact.report.member == 0 && contact.is_recent());
-        // A member id of 0 marks a client. But early releases, whose `version` is empty, report no member id, so leave out their servers.
+        // A member id of 0 marks a client. But early releases, whose `version` is empty, report 0 on servers too, so leave those out.
         contacts.retain(|contact| !contact.report.version.is_empty() || !node.is_server(contact.who.node));
         contacts.retain(|contact| !node.is_removed(contact.who.node) && node.dialer.can_dial(&contact.who.peer_url));
         let clients = contacts.into_iter().map(|contact| ObservedClient {
@@ -229,7 +236,7 @@ impl ServerCluster<'_> {
             }
         }
 
-        // The last argument allows replacing a member that is alive.
+        // The arguments are the clients, the members that they replace, and whether those members may still be alive. See `Purpose`.
         let change = match *purpose {
             Purpose::Grow => promotion(clients.clone(), Vec::new(), false),
             Purpose::Replace(member) | Purpose::Succeed(member) => promotion(clients.clone(), vec![member], false),
@@ -265,6 +272,7 @@ impl ServerCluster<'_> {
             (Ok(true), Purpose::Move(member)) => tracing::info!(server = %format_args!("{member:x}"), ?nodes, "moving a server"),
         }
 
+        // Record the attempt for the statistics of replacements, even if its outcome is unknown. A `Move` does not count as one.
         if let (Purpose::Replace(_) | Purpose::Succeed(_) | Purpose::Relieve(_), [client]) = (purpose, &clients[..]) {
             self.status.attempted(client.node);
         }

@@ -73,6 +73,7 @@ pub(crate) struct EtcdSnapshotWriter {
     metadata: VecDeque<Bucket>,
     /// Pins the snapshot's revision, so that no compaction removes it.
     pin: Pin,
+    /// The revision of the last compaction; not positive if there was none.
     compacted: i64,
     /// Pins the history from the last compaction on, until the writer is dropped.
     floor: Pin,
@@ -87,6 +88,7 @@ pub(crate) struct EtcdSnapshotWriter {
 enum Progress {
     Metadata,
     Records,
+    /// All buckets are written. The file's padding and its root page remain.
     End,
     Finished,
 }
@@ -102,8 +104,8 @@ impl EtcdSnapshotWriter {
     pub fn new(start: SnapshotStart, raft: &RaftMetadata<'_>) -> Result<EtcdSnapshotWriter> {
         let buckets = metadata_buckets(&start.metas, raft.members, raft.removed).map_err(Error::Failed)?;
         let stats = start.pin.store().history().stats();
-        // The file's size must be fixed up front, so compute an upper bound for each bucket. In bbolt, each record has a revision key in
-        // place of the history's own overhead.
+        // The file's size must be fixed up front, so compute an upper bound for each bucket. `live_bytes` includes `RECORD_OVERHEAD` for
+        // each record; in bbolt, a record has a revision key instead.
         let history = BucketSize {
             entries: stats.live_records,
             bytes: stats.live_bytes + (REVISION_BYTES as u64) * stats.live_records - RECORD_OVERHEAD * stats.live_records,
@@ -152,6 +154,7 @@ impl EtcdSnapshotWriter {
         match self.progress {
             Progress::Metadata => self.put_metadata(),
             Progress::Records => self.put_records()?,
+            // The guard does the work: `finish_step` writes a part of the remainder, and returns whether the file is complete.
             Progress::End if self.bolt.finish_step(STEP_BYTES)? => self.progress = Progress::Finished,
             Progress::End | Progress::Finished => {}
         }
@@ -218,6 +221,7 @@ impl EtcdSnapshotWriter {
 
 /// The entries of the `meta` bucket, in key order.
 fn meta(start: &SnapshotStart, raft: &RaftMetadata<'_>) -> Vec<(&'static str, Vec<u8>)> {
+    // A snapshot has no `raft.position`. It gets the position of its own state, and no `confState` (etcd's voters and learners).
     let (term, index) = raft.position.or(start.position.log_id.map(|id| (*id.leader_id, id.index))).unwrap_or_default();
     let ids = |is_learner| raft.members.iter().filter(|member| member.is_learner == is_learner).map(|member| member.id).collect::<Vec<_>>();
     let configuration =
@@ -254,6 +258,7 @@ fn metadata_buckets(
             // remaining time.
             leases.push((id.to_be_bytes().to_vec(), StoredLease { id, ttl, remaining_ttl: 0 }.encode_to_vec()));
         } else if name.starts_with(META_ALARM) {
+            // etcd stores the encoded alarm as the key, with an empty value.
             alarms.push((value.to_vec(), Vec::new()));
         } else if name.starts_with(META_AUTH) {
             auth.load(name, value)?;

@@ -234,6 +234,8 @@ impl<T> Intervals<T> {
             return ControlFlow::Continue(());
         }
 
+        // Visit the left subtree in order: follow its right edge, and visit each node on that edge together with its own left subtree. Stop
+        // once no remaining range ends after the key.
         let mut at = node.child[LEFT];
         while at != NIL && self.ends_after(self.node(at).reach, key) {
             let below = self.node(at);
@@ -281,6 +283,7 @@ impl<T> Intervals<T> {
     /// Inserts node `new`, whose range is not yet in the tree, into the subtree of `at`. Returns the new root of the subtree.
     fn link(&mut self, at: u32, new: u32) -> u32 {
         if at == NIL {
+            // For a leaf, `balance` only computes the height, `lower` and `reach`.
             return self.balance(new);
         }
         let side = side(self.order(at, new));
@@ -356,6 +359,7 @@ impl<T> Intervals<T> {
         }
         let high = if heights[LEFT] > heights[RIGHT] { LEFT } else { RIGHT };
         let below = self.node(child[high]).child;
+        // If the inner grandchild is the higher one, a single rotation would only move the imbalance to the other side.
         if self.height(below[high]) < self.height(below[1 - high]) {
             self.node_mut(at).child[high] = self.raise(child[high], 1 - high);
         }

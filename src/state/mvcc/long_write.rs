@@ -38,10 +38,10 @@ const COMPACTION_POLLS_MAX: usize = 10;
 /// The state that long writes share with readers and with the compaction.
 #[derive(Default)]
 pub(super) struct LongWrites {
-    /// Held during a compaction step, and to set `is_running`. Long writes and compaction steps therefore alternate.
+    /// Held during a compaction step, and to set `is_running`. A long write therefore cannot begin during a compaction step.
     turn: Mutex<()>,
     is_running: AtomicBool,
-    /// The revision of the last long write. It changes only under the store's exclusive lock.
+    /// The revision that the last long write has created, or is still creating. It changes only under the store's exclusive lock.
     revision: AtomicI64,
 }
 
@@ -117,7 +117,8 @@ impl Writer<'_> {
         }
     }
 
-    /// Downgrades a long write to the shared lock, and pauses if its step is full. Call it before any work that may be long.
+    /// Downgrades a long write to the shared lock, and pauses if it has done [`STEP_KEYS`] units of work since its last pause. Call it
+    /// before any work that may be long.
     pub(super) fn admit_readers(&mut self) {
         let Some(steps) = &mut self.steps else { return };
         if matches!(self.state, LockedState::Exclusive(_)) {
@@ -130,7 +131,7 @@ impl Writer<'_> {
         }
     }
 
-    /// Counts a record that was just written, and ends the step if it is full.
+    /// Counts a record that was just written at revision `self.main`, and ends the step if that has done enough work.
     pub(super) fn count_record(&mut self, bytes: usize) {
         let Some(steps) = &mut self.steps else { return };
         steps.shared.revision.store(self.main, Ordering::Relaxed);
@@ -174,6 +175,7 @@ impl WriteEstimate<'_> {
             && txn.compare.iter().all(|compare| self.add_visit(&compare.key, &compare.range_end, compare.target == value))
             && txn.success.iter().chain(&txn.failure).all(|op| match &op.request {
                 Some(Request::RequestRange(range)) => {
+                    // `fits` charges the keys and records that the Range would read to the budget.
                     self.add_op(&range.range_end) && read_txn::scan(range, self.revision).fits(&mut self.reads)
                 }
                 Some(Request::RequestPut(put)) => self.add_put(put),
@@ -184,12 +186,13 @@ impl WriteEstimate<'_> {
     }
 
     fn add_op(&mut self, range_end: &[u8]) -> bool {
-        // A range may also cover the keys of all earlier puts, which are not in the index yet.
+        // An empty `range_end` means a single key. A range may also cover the keys of all earlier puts, which are not in the index yet.
         self.add(if range_end.is_empty() { 1 } else { 1 + self.puts })
     }
 
     /// Adds an operation that visits the keys of a range, and also reads their records if `reads_records` is set.
     fn add_visit(&mut self, key: &Bytes, range_end: &Bytes, reads_records: bool) -> bool {
+        // One key without its record costs no reads. Otherwise charge the budget for all keys of the range (`usize::MAX`: no limit).
         let is_trivial = range_end.is_empty() && !reads_records;
         self.add_op(range_end)
             && (is_trivial || self.reads.visit(&KeyRange::new(key, range_end), self.revision, usize::MAX, |_| reads_records))

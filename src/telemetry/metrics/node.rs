@@ -50,7 +50,7 @@ pub struct ReplacementFigures {
 pub(crate) struct WriteAccess {
     /// The reason why writes are refused, if they are.
     pub refusal: Option<String>,
-    /// When the store last became writable or unwritable.
+    /// The time at which the store last became writable or unwritable.
     pub since: SystemTime,
 }
 
@@ -123,7 +123,8 @@ impl NodeFigures {
         lock(&self.write_access).clone()
     }
 
-    /// Copies the write access from the metrics of the node's former role, so that it stays known until the next probe of the servers.
+    /// Copies the write access from the metrics of the node's former role (client or server), so that it stays known until the next probe
+    /// of the servers.
     pub(crate) fn inherit_write_access(&self, former: &Self) {
         let access = former.write_access();
         *lock(&self.write_access) = access;

@@ -59,6 +59,7 @@ fn abridged(items: &[String]) -> String {
     }
 }
 
+/// The `result` line: what is lost, and what the operator should do next.
 fn advice(found: &Inspection, is_saved: bool, has_tried_salvage: bool) -> String {
     if found.damage.is_empty() {
         return "intact".into();
@@ -72,6 +73,7 @@ fn advice(found: &Inspection, is_saved: bool, has_tried_salvage: bool) -> String
         let later = if salvage.may_lack_later_writes { ", and later writes may be lost" } else { "" };
         format!("{keys} at revision {revision}{later}")
     } else if found.is_complete {
+        // The remedy that is appended below completes this sentence.
         "nothing is lost. Start the member; if that fails".into()
     } else {
         format!("writes after revision {revision} may be lost")

@@ -41,7 +41,8 @@ use crate::net::peer::{CallError, MESSAGE_BYTES_MAX, Method, stopping};
 use crate::proto::stream::{Failure, Hello, Lane, Ping};
 use crate::util::sync::lock;
 
-/// Ping intervals of silence after which the control lane is closed. The member's other lanes are then replaced if they are quiet too.
+/// Ping intervals of silence after which the control lane is closed. The link's other lanes are then replaced if they too are quiet; see
+/// [`QUIET_INTERVALS`].
 const SILENCE_INTERVALS: u32 = 4;
 
 /// Ping intervals of silence after which a log lane is closed. The limit is higher because this lane carries much more
@@ -77,7 +78,7 @@ const SMALL_WRITES_MAX: usize = 16;
 type Reply = Result<Bytes, CallError>;
 
 pub(crate) struct Stream {
-    /// The peer's hello.
+    /// The peer's message from the handshake, which names the lane.
     pub(super) hello: Hello,
     /// Whether this member dialed the stream.
     pub(super) is_outbound: bool,
@@ -99,10 +100,10 @@ struct State {
     goodbye: Option<Status>,
     has_peer_goodbye: bool,
     is_closed: bool,
-    /// `quiet` counts the ping intervals since the last received byte. `waited` does the same, but also restarts in each interval in which
-    /// this side expects no data. The control lane always expects data; the others do only while a call is pending or the stream is
-    /// closing.
+    /// Ping intervals since the last received byte.
     quiet: u32,
+    /// Like `quiet`, but also reset in each interval in which this side expects no data. The control lane always expects data; the others
+    /// do only while a call is pending or the stream is closing.
     waited: u32,
     /// Ping intervals since the stream was opened.
     age: u32,
@@ -134,7 +135,7 @@ impl State {
     }
 
     fn finish_call(&mut self, id: u32) -> Option<oneshot::Sender<Reply>> {
-        // This may be the last call of a closing stream, and the writer is the one that notices.
+        // This may be the last call of a closing stream. Wake the writer, which checks whether the stream is drained.
         if self.has_peer_goodbye {
             self.wake_writer();
         }
@@ -191,6 +192,7 @@ impl Stream {
     pub(super) fn call(self: &Arc<Self>, method: Method, request: &impl Message, limit: Duration) -> Result<PendingCall, CallError> {
         let mut state = lock(&self.state);
         if state.is_closed || state.goodbye.is_some() {
+            // `Unserved` tells the caller that the call had no effect, unlike `Failed`.
             return Err(CallError::Unserved(Status::unavailable("the stream was closed")));
         }
         if state.output.len() > OUTPUT_BYTES_MAX || request.encoded_len() > MESSAGE_BYTES_MAX {
@@ -318,7 +320,8 @@ impl Driver<'_> {
                 self.receive_ping(frame::decode(message)?);
                 return Ok(());
             }
-            // The goodbye's reason may be that the peer refuses this member. Answer with a goodbye, and stop routing calls here.
+            // If the goodbye's reason is that the peer refuses this member, tell the local member. `retire` then answers with a goodbye,
+            // and stops routing calls to this stream.
             kind::GOODBYE => {
                 self.link.report_refusal(&frame::status(frame::decode(message)?));
                 self.link.retire(self.stream, Status::unavailable("the stream is closing"));
@@ -339,7 +342,8 @@ impl Driver<'_> {
     fn receive_ping(&self, ping: Ping) {
         let mut state = lock(&self.stream.state);
         state.last_ping = Some((ping.clock_us, Instant::now()));
-        // The peer echoes this side's clock, advanced by the time that it has held the value, so the echo lags by one round trip.
+        // `echo_us` is the clock value from a ping of this side, plus the time for which the peer has held that value. It therefore lags
+        // this side's clock, the time since `epoch`, by one round trip.
         if let Some(echo_us) = ping.echo_us {
             state.round_trips.record(self.link.local.epoch.elapsed().saturating_sub(Duration::from_micros(echo_us)));
         }
@@ -348,7 +352,7 @@ impl Driver<'_> {
             state.transferred = Some(Instant::now());
         }
         drop(state);
-        // The peer lists the lanes for which it has no stream. If this side still has one, it is probably dead.
+        // The peer lists the lanes for which it has no stream. If this side still has a stream for such a lane, it is probably dead.
         self.link.replace_quiet_streams(ping.missing());
         if let Some(condition) = ping.condition {
             self.link.set_condition(condition.into_received());
@@ -362,6 +366,7 @@ impl Driver<'_> {
             metrics.received_bytes.add(request.len() as u64);
         }
 
+        // The flag of `frame::failure` says whether the call had no effect. That is certain only for a refusal, before the handler runs.
         let reply = |kind| Header { id, ..Header::of(kind) };
         let handling = self.admit_call(method).and_then(|method| Ok(self.link.local.handler()?.serve(method, request)));
         let handling = match handling {
@@ -450,6 +455,7 @@ impl Driver<'_> {
         let mut routes = self.link.route_changes();
         let mut is_draining = false;
         let is_control = self.stream.lane() == Lane::Control;
+        // Each wake-up may send a ping: this member begins to stop, its condition or its routes change, or an interval has passed.
         loop {
             let mut is_idle_ping_due = false;
             tokio::select! {

@@ -1,4 +1,4 @@
-//! An inner node: finds the child for a key, and stores the number of live entries below each child.
+//! An inner node of the [B+ tree](super): finds the child for a key, and stores the number of live (not deleted) entries below each child.
 //!
 //! Child `i` holds the keys from separator `i - 1` (included) to separator `i` (excluded); the first child has no lower limit, and the last
 //! child has no upper limit. Separators are byte strings, as short as possible, that need not be keys.
@@ -46,6 +46,7 @@ pub(super) struct Inner {
     deeper: [u64; SLOTS],
     /// For separators that share their head with a neighbour: the number of bytes that all separators with this head share.
     depth: [usize; SLOTS],
+    /// The index of each child in the tree's pool of leaves or of inner nodes.
     children: [u32; SLOTS],
     live: [usize; SLOTS],
     separators: Vec<Box<[u8]>>,
@@ -128,9 +129,11 @@ impl Inner {
     pub(super) fn route(&self, key: &[u8]) -> usize {
         let separators = &*self.separators;
         let Some(rest) = self.strip_prefix(key) else {
+            // A key without the prefix sorts before all separators, or after all of them.
             return if *key < *self.prefix() { 0 } else { separators.len() };
         };
 
+        // The separators `low..high` have the same head as the key. Only they need a closer comparison.
         let sought = head(rest);
         let heads = &self.heads[..separators.len()];
         let low = heads.partition_point(|head| *head < sought);
@@ -176,7 +179,8 @@ impl Inner {
         }
     }
 
-    /// Removes child `i`, which is not the only one. The caller moves or drops its keys.
+    /// Removes child `i`, which is not the only one. Its key range goes to the child before it, or to the next child if `i` is 0. The
+    /// caller moves or drops its keys.
     pub(super) fn remove(&mut self, i: usize) {
         let len = self.len();
         self.children.copy_within(i + 1..len, i);
