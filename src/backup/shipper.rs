@@ -51,7 +51,7 @@ const SEGMENT_BYTES: usize = 4 << 20;
 /// The longest time between two checks of the leadership and of the log's end.
 const POLL_INTERVAL_MAX: Duration = Duration::from_secs(1);
 
-/// A follower retains its log for the interval plus this, so that it can resume without a new base if it is elected.
+/// A follower retains its log for the shipping interval plus this time, so that it can resume without a new base if it is elected.
 const TAKEOVER_TIME: Duration = Duration::from_secs(10);
 
 /// The minimum time between two bases that replace purged entries. A nearly full disk retains no log. Without this limit it would cause one
@@ -61,23 +61,25 @@ const BASE_SPACING: Duration = Duration::from_secs(60);
 /// Shutdown waits this long for the last entries to be shipped.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// If a leader stops right after its election: how long it waits for the shipper to [resume], and how often it polls.
+/// If a leader stops right after its election, the shipper may not have [resumed](resume) yet. These are how long the stop waits for that,
+/// and how often it polls.
 const RESUME_TIMEOUT: Duration = Duration::from_secs(2);
 const RESUME_POLL: Duration = Duration::from_millis(20);
 
 /// The last entry that the store has. Its index is 0 until there is a base.
 #[derive(Clone, Copy, Debug, Default)]
 struct Cursor {
+    /// The cluster id and the timeline's id.
     timeline: TimelineKey,
     index: u64,
     /// A lower bound of the revision at that entry.
     revision: i64,
     /// The entry's [`fingerprint`]; `None` if the entry is the last of a base.
     fingerprint: Option<u32>,
-    /// The index and the revision that earlier leaders have shipped. The heartbeat never reports less, because a heartbeat that is ahead of
-    /// the stored log reveals that the last segments were lost.
+    /// The highest index and revision that had been shipped when this shipper resumed, even if their segments are missing now. The
+    /// heartbeat never reports less, because a heartbeat that is ahead of the stored log reveals that the last segments were lost.
     shipped_before: (u64, i64),
-    /// When earlier leaders last had all writes saved. The heartbeat repeats this time until the current leader has caught up.
+    /// The last time at which earlier leaders had all writes saved. The heartbeat repeats this time until the current leader has caught up.
     saved_before: Option<SystemTime>,
 }
 
@@ -99,6 +101,7 @@ struct State {
     /// of backups that this member had made by then, so that the supervisor can tell an outdated listing.
     listed: Option<(u64, Catalog)>,
     heartbeat_failure: Option<String>,
+    /// The amount of log shipped since this counter last triggered a round of maintenance.
     growth: maintenance::Growth,
 }
 
@@ -127,6 +130,7 @@ pub(super) struct Shipper {
 
 impl Shipper {
     pub fn new(maker: Arc<BackupMaker>, member: Arc<Member>, interval: Duration) -> Result<Arc<Shipper>> {
+        // If this member has used the store before, a missing store is a loss, and must not be created again.
         if presence::has_used(&member, &maker.config.dir)? {
             maker.store.expect_present();
         }
@@ -170,8 +174,8 @@ impl Shipper {
         }
 
         let mut cursor = position()?;
-        // Ask the server to keep its log open for one last read. It grants that after it has answered its last call, and then waits until
-        // the grant is dropped.
+        // Ask the server to keep its log open for one last read. The server grants that after it has answered its last call, and then waits
+        // until the grant is dropped.
         let last_read = self.member.controls().request_last_read();
         Some(async move {
             // The store's directory may have been unmounted. Check now, because the member forgets its chain once it hands over its
@@ -182,8 +186,10 @@ impl Shipper {
 
             let Some(Ok(_grant)) = self.maker.stop.run_until_cancelled(last_read).await else { return };
             let _uploading = self.uploading.lock().await;
+            // Prefer the shared cursor, which may have advanced meanwhile. It is gone if the leadership has been handed over.
             cursor = self.cursor().unwrap_or(cursor);
             let (end, revision) = self.committed();
+            // The last three conditions are those under which `upload` ships too.
             while cursor.index < end && cursor.timeline == self.timeline() && self.is_log_current() && !self.member.controls().is_fenced() {
                 match self.upload_segment(cursor, end, revision).await {
                     Ok(Some(next)) => cursor = next,
@@ -226,8 +232,8 @@ impl Shipper {
         }
     }
 
-    /// Returns when another member takes over, or this member begins a new [timeline](crate::raft::timeline). After an error the store's
-    /// content is unknown, so the caller starts over.
+    /// Ships until another member takes over, the term changes, this member begins a new [timeline](crate::raft::timeline), or the shipper
+    /// has to resume. The caller then starts over, also after an error, which leaves the store's content unknown.
     async fn ship_while_on_duty(&self, backoff: &mut Backoff) -> Result<()> {
         let term = self.member.leadership.term();
         let Some((cursor, mut superseded)) = self.resume().await? else { return Ok(()) };
@@ -236,6 +242,7 @@ impl Shipper {
         self.heartbeat_due.notify_one();
 
         let mut is_first_upload = true;
+        // The earliest time for another base; see `BASE_SPACING`.
         let mut next_base = Instant::now();
         while self.is_resumed() && cursor.timeline == self.timeline() {
             let next_round = Instant::now() + self.interval;
@@ -294,7 +301,8 @@ impl Shipper {
     /// Uploads all entries that are committed now. Returns false if a new base is needed first.
     async fn upload(&self) -> Result<bool> {
         let _uploading = self.uploading.lock().await;
-        // A fenced cluster has stopped its writes because of another cluster, and must upload nothing, not even a base.
+        // A fenced cluster has stopped its writes because of another cluster, and must upload nothing. Return true, so that the caller does
+        // not make a base either.
         if self.member.controls().is_fenced() {
             return Ok(true);
         }
@@ -317,7 +325,8 @@ impl Shipper {
             self.advance(cursor);
         }
 
-        // Update the revision even if nothing was uploaded: in the previous round, the last entry may have been only partly applied.
+        // Update the revision even if nothing was uploaded: the previous round may have read it while the last entry was only partly
+        // applied. Clear `saved_before`, because this leader has caught up now.
         self.advance(Cursor { revision: revision.max(cursor.revision), saved_before: None, ..cursor });
         // All writes from before `began` are saved now, so any unsaved write is at most that old.
         let has_more = self.committed().0 > end;
@@ -327,8 +336,8 @@ impl Shipper {
         Ok(true)
     }
 
-    /// Uploads the next segment of the entries up to `end`. `revision` is a lower bound of the revision at `end`. Returns the cursor after
-    /// it, or `None` if the log lacks the entries.
+    /// Uploads the next segment of the entries up to `end`. `revision` is a lower bound of the revision at `end`. Returns the cursor at the
+    /// segment's last entry, or `None` if the log lacks the entries.
     async fn upload_segment(&self, mut cursor: Cursor, end: u64, revision: i64) -> Result<Option<Cursor>> {
         let entries = self.entries(cursor.index + 1, end).await?;
         let Some(last) = entries.last() else { return Ok(None) };
@@ -341,6 +350,7 @@ impl Shipper {
 
         let created_unix_s = unix_ms(environment::now()) / 1000;
         let bytes = self.put(Segment { timeline: cursor.timeline, revision: cursor.revision, created_unix_s, previous, entries }).await?;
+        // `add` returns true once enough log has been shipped for another round of maintenance.
         if self.state().growth.add(bytes) {
             self.maintenance_due.notify_one();
         }
@@ -388,6 +398,7 @@ impl Shipper {
                 continue;
             }
             let (Some(cursor), true) = (self.cursor(), self.is_resumed()) else { continue };
+            // Report whichever position has the higher index; see `Cursor::shipped_before`.
             let (index, revision) = cursor.shipped_before.max((cursor.index, cursor.revision));
 
             // `at_ms`, the heartbeat's timestamp, must keep rising. So it is ahead of `now_ms` after the clock was set back.
@@ -405,6 +416,7 @@ impl Shipper {
             let failure = written.err().map(|error| format!("{error}; without its heartbeat, the cluster looks lost to a self-restore"));
             let has_failed = failure.is_some();
             let had_failed = std::mem::replace(&mut self.state().heartbeat_failure, failure).is_some();
+            // At the first of a series of failures, have the store read again.
             if has_failed && !had_failed {
                 self.start_over();
                 self.maintenance_due.notify_one();
@@ -416,7 +428,7 @@ impl Shipper {
         let backups = &self.member.counters().backups;
         let mut last_poll = Instant::now();
         // A follower needs the unshipped entries if it is elected, but does not know how far the leader has shipped. So it samples its
-        // committed index periodically, and retains the entries after the older of the last two samples, which are in `marks`.
+        // committed index periodically. `marks` holds the last two samples, the older first, and the log is retained from the older one on.
         let mut marks = [0, self.committed().0];
         let mut next_mark = last_poll + self.interval + TAKEOVER_TIME;
         loop {
@@ -429,6 +441,7 @@ impl Shipper {
                 let mut shipping = backups.shipping();
                 let state = shipping.get_or_insert_with(|| Shipping::new(self.interval));
                 if end > saved || !is_restorable {
+                    // Count from the previous poll, because a write may have come right after it.
                     state.unsaved_since.get_or_insert(last_poll);
                 }
             } else {
@@ -447,8 +460,8 @@ impl Shipper {
 
     /// The index of the last entry that is known to be committed, and a lower bound of the revision at that entry.
     fn committed(&self) -> (u64, i64) {
-        // `exposed` is the newest committed entry that this member has begun to apply, or has announced to a peer. It never lags the
-        // revision, so the revision is a lower bound if it is read first.
+        // `exposed` is the newest committed entry that this member has begun to apply, or has announced to a peer. So no later entry has
+        // contributed to the store's revision. Read the revision first: it is then at most the revision at `exposed`.
         let revision = self.member.store().revision();
         let exposed = self.member.machine.exposed().map_or(0, |id| id.index);
         (exposed, revision)
@@ -458,6 +471,7 @@ impl Shipper {
     /// ahead of a log that still ends with uncommitted entries, which must not be shipped.
     fn is_log_current(&self) -> bool {
         let exposed = self.member.machine.exposed();
+        // openraft's `leader_id` is the entry's term.
         exposed.is_some_and(|id| self.member.wal().log_id(id.index).is_some_and(|own| own.term == *id.leader_id))
     }
 

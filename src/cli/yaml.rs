@@ -74,6 +74,7 @@ pub(super) fn assignments(text: &str) -> Result<(Vec<Assignment>, Vec<Note>)> {
                 }
             }
         } else {
+            // A `Command` flag (`version`, `config-file`) is an instruction, not a setting. In a file it counts as an unknown key.
             let flag = server_flags::find(&name).filter(|(flag, _)| !matches!(flag.effect, FlagEffect::Command));
             // Warn if YAML has dropped or changed the value of a root password or a backup key file.
             notes.extend(protections::of_key(&name, &value, scalar(value.clone()).as_deref(), text));
@@ -86,6 +87,7 @@ pub(super) fn assignments(text: &str) -> Result<(Vec<Assignment>, Vec<Note>)> {
 /// Splits a file before the marker that ends its first document. A marker (`---` or `...`) begins a line, and cannot be part of a value.
 fn split_first_document(text: &str) -> (&str, &str) {
     let mut at = 0;
+    // Whether the first document has begun. A marker before any content opens that document instead of ending it.
     let mut has_begun = false;
     for line in text.split_inclusive('\n') {
         let word = line.trim_start_matches('\u{feff}').split([' ', '\t', '\r', '\n']).next();
@@ -126,6 +128,7 @@ fn options() -> serde_saphyr::Options {
     }
 }
 
+/// Only [`plain_entries`] passes a whole file to the parser, and so refuses a second document. [`assignments`] cuts that document off.
 fn parse_error(error: serde_saphyr::Error) -> Error {
     Error::Config(match error {
         serde_saphyr::Error::MultipleDocuments { .. } => {
@@ -192,6 +195,7 @@ impl<'de> Visitor<'de> for TypedValues<'_> {
     fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> std::result::Result<Vec<String>, A::Error> {
         let mut values = Vec::new();
         while map.next_key::<String>()?.is_some() {
+            // Both passes see the keys in the same order, so `values.len()` is the index of this key in the first pass.
             values.push(match self.0.get(values.len()) {
                 Some((_, Value::Null)) | None => map.next_value::<IgnoredAny>().map(|_| String::new())?,
                 Some((_, Value::Array(_))) => map.next_value::<Vec<String>>()?.join(","),
@@ -202,6 +206,7 @@ impl<'de> Visitor<'de> for TypedValues<'_> {
     }
 }
 
+/// A string, number or boolean as text; `None` for any other value.
 fn scalar(value: Value) -> Option<String> {
     match value {
         Value::String(text) => Some(text),
@@ -212,7 +217,7 @@ fn scalar(value: Value) -> Option<String> {
     }
 }
 
-/// Adds the assignment for a key. `flag` is the result of [`server_flags::find`]; if it is `None`, adds a warning instead.
+/// Adds the assignment for the key named `source`. `flag` is the result of [`server_flags::find`]; if it is `None`, adds a warning instead.
 fn push(
     flag: Option<(&'static Flag<ServerSettings>, bool)>,
     source: String,
@@ -221,6 +226,7 @@ fn push(
     notes: &mut Vec<Note>,
 ) -> Result<()> {
     let Some((flag, is_deprecated)) = flag else {
+        // The nearest flag is the key itself if that flag is not allowed in a file. Suggest nothing then.
         let suggestion =
             server_flags::nearest(&source).filter(|name| *name != source).map(|name| format!("; did you mean {name}?")).unwrap_or_default();
         // The key may be a pasted `NAME=value`. Omit the value, which may be a secret.
@@ -239,6 +245,8 @@ fn flag_text(kind: ValueKind, value: Value) -> std::result::Result<Option<String
     /// Integral floats up to this value are exact.
     const EXACT_FLOAT_MAX: f64 = 9_007_199_254_740_992.0;
     let is_integer = |number: &Number| number.is_i64() || number.is_u64();
+    // For each kind, the accepted forms come before the arm that takes all other values. An `Amount` is a quantity such as `5m` or `1000`,
+    // and `Any` is the kind of a flag that etcd ignores too.
     let text = match (kind, value) {
         (_, Value::Null) => return Ok(None),
         (_, Value::String(text)) if text.is_empty() => return Ok(None),

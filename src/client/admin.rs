@@ -1,7 +1,8 @@
 //! Administration: members, leadership, users and roles.
 //!
-//! Once authentication is enabled, these calls need the role `root`. They fail with etcd's errors, and otherwise as [`Client::put`] or
-//! [`Client::get`]. The servers of the [embedded mode](crate::embed) are changed through their [`Node`](crate::embed::Node) instead.
+//! Once authentication is enabled, these calls need the role `root`. Besides etcd's errors for each call, a change can fail like
+//! [`Client::put`], and a query like [`Client::get`]: a node's client, for example, refuses them at once while the store cannot serve them.
+//! The servers of the [embedded mode](crate::embed) are changed through their [`Node`](crate::embed::Node) instead.
 
 use super::{Client, Secret};
 use crate::config::Url;
@@ -141,7 +142,7 @@ impl Client {
         self.change_auth(Change::RoleGrantPermission(AuthRoleGrantPermissionRequest { name: name.into(), perm: Some(permission) })).await
     }
 
-    /// Revokes a role's permission for exactly these keys, whatever access it grants.
+    /// Revokes a role's permission for exactly the key range of `permission`. The type of access in `permission` is ignored.
     pub async fn role_revoke_permission(&self, name: &str, permission: Permission) -> Result<()> {
         let request = AuthRoleRevokePermissionRequest { role: name.into(), key: permission.key, range_end: permission.range_end };
         self.change_auth(Change::RoleRevokePermission(request)).await

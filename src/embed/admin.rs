@@ -61,10 +61,11 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// How long the names in `JOIN` may take to resolve. After that they are dialed by name.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long the servers must report redundancy without a break. They need this long to notice a failure and to tell each other.
+/// How long the servers must report redundancy without a break before [`Admin::wait_until_redundant`] believes it. They need this long to
+/// notice a failure and to tell each other.
 const REDUNDANCY_HOLD: Duration = Duration::from_secs(3);
 
-/// Servers poll each other every second, so an older report is from a server that is down.
+/// A server whose last report is at least this old counts as down, because servers poll each other every second.
 const REPORT_AGE_MAX: Duration = Duration::from_secs(3);
 
 /// One node of the cluster, as a server sees it.
@@ -101,7 +102,8 @@ impl NodeSummary {
         let report = listed.report.unwrap_or_default();
         Some(NodeSummary {
             id: NodeId(wire::from_id(&who.node)?).to_string(),
-            // An id of 0 means that the field was not set. Releases up to 0.1.4 have the id only in the report.
+            // Only a server has a member id: the first of these two that is set, that is, not 0. Releases up to 0.1.4 have the id only in
+            // the report.
             member_id: [listed.member, report.member].into_iter().find(|id| listed.is_member && *id != 0),
             name: who.name,
             role: if listed.is_member { Role::Server } else { Role::Client },
@@ -129,6 +131,7 @@ enum Request {
 /// [`membership`](super::membership) for the reasons.
 pub struct Admin {
     dialer: Dialer,
+    /// The peer URLs at which the search for a server begins: normally the entries of `JOIN`.
     addresses: Vec<String>,
     /// The peer URL of the node on this machine, as derived from the configuration. `None` if it cannot be derived.
     local: Option<String>,
@@ -171,13 +174,14 @@ impl Admin {
         }
         let admin = Admin::with(security.dialer, config.join_urls(), None);
 
-        // If the address cannot be derived from `JOIN`, use the listening address, or else the source address of the default route.
+        // If the configuration does not yield this machine's peer URL, use the listening address, or else the source address of the default
+        // route.
         let detected = || {
             let ip = config.listen_ip.filter(|ip| !ip.is_unspecified()).or_else(|| source_ip(INTERNET))?;
             config.clone().with_advertise_ip(ip).peer_url().ok()
         };
-        // Each node reports this digest of its `JOIN`, so it identifies the nodes of this deployment. The number of servers is fixed at 0,
-        // so that only the entries count.
+        // Each node reports this digest of its `JOIN`, so it identifies the nodes of this deployment. A list's id also hashes the number of
+        // servers; pass 0 for that, so that only the entries count.
         let join_digest = wire::id(JoinList::new(config.join.clone(), 0).id);
         let local = config.peer_url().ok().or_else(detected).map(|url| url.to_string());
         Ok(Admin {
@@ -376,11 +380,12 @@ impl Admin {
 
             let mut client = self.dialer.client(url.clone());
             let failure = match client.request(None, &NodeRequest::Present { from: None }).await.map(|reply| reply.response) {
-                // If no cluster is expected, the first node that has a cluster determines it.
+                // If no cluster is expected yet, the first node that has a cluster sets `cluster`, and so never matches this arm.
                 Ok(NodeResponse::Present { known, .. }) if *cluster.get_or_insert(known.decision.cluster) != known.decision.cluster => {
                     "it belongs to another cluster".to_owned()
                 }
                 Ok(NodeResponse::Present { who, standing, known, ticket }) => {
+                    // Queue the servers that this node knows, each only once.
                     let servers = known.servers.into_iter().map(|server| server.peer_url);
                     next.extend(servers.filter(|server| seen.len() < ADDRESSES_MAX && seen.insert(server.clone())));
                     match standing {
@@ -390,6 +395,7 @@ impl Admin {
                             Err(Error::Ineligible { reason, what }) if reason == reason::NOT_READY => what,
                             outcome => return outcome,
                         },
+                        // An `Enlisted` node was promoted, but runs no server before its next start.
                         NodeStanding::Client | NodeStanding::Enlisted => "it is a client".to_owned(),
                     }
                 }
@@ -460,6 +466,7 @@ async fn send(client: &mut NodeClient, to: NodeId, ticket: u128, request: &Reque
     let Reply { response, extension, .. } =
         reply.map_err(|status| Error::OutcomeUnknown(format!("{}: {}", client.url(), status.message())))?;
 
+    // A change is answered in `response`, and a command in `extension.outcome`. The arms that do not return are failures.
     let (reason, what) = match (response, extension.outcome) {
         (NodeResponse::Ordered { outcome: Ok(()), .. }, _) => return Ok(Outcome::default()),
         (NodeResponse::Ordered { outcome: Err(Refusal { reason, what }), .. }, _)

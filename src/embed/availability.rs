@@ -1,7 +1,8 @@
 //! Whether metadata can be written and read: a single signal, derived from many probes, that does not flap.
 //!
 //! Twice a second the node performs a linearizable read, which needs a quorum like a write but changes nothing, and checks the alarms. A
-//! concurrent serializable read shows whether data can be read without a quorum. [`Tracker`] derives a state from the outcomes; it takes
+//! concurrent serializable read shows whether data can be read without a quorum. A probe is *good* if a write would have succeeded, a
+//! *refusal* if writes are definitely refused, and *bad* after any other failure. [`Tracker`] derives a state from these outcomes; it takes
 //! the time as an argument, so that its rules can be tested without waiting.
 //!
 //! ```text
@@ -12,6 +13,7 @@
 //!      +--------- no good one for 5 s, or a definite refusal (no space, no login, removed) ---+
 //! ```
 //!
+//! - A definite refusal causes `ReadOnly` at once, from any state.
 //! - A change of leader takes less than [`OUTAGE_TIMEOUT`], so it causes `Degraded` but never `ReadOnly`.
 //! - A flapping network leaves the state unchanged: an occasional good probe prevents `ReadOnly`, and an occasional bad probe prevents
 //!   `ReadWrite`.
@@ -171,13 +173,13 @@ pub(crate) struct Tracker {
     pub reason: String,
     /// The number of good probes in a row.
     good: u32,
-    /// Measures the time between two updates, without most of any pause of the process. The result is the *observed* time.
+    /// Measures the *observed* time between two updates: the elapsed time, but at most a second. So a pause of the process hardly counts.
     stopwatch: Stopwatch<Duration>,
     /// The observed time since the last good probe; initially, since the start of tracking.
     since_good: Duration,
     /// The observed time since the last probe with a definite answer, whether success or refusal.
     since_certain: Duration,
-    /// Whether the last probe had no definite answer.
+    /// Whether the last probe was [`Probe::Bad`], that is, had no definite answer. Also true before the first probe.
     has_failed: bool,
 }
 

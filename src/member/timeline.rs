@@ -2,11 +2,14 @@
 //!
 //! To *name* the timeline is to commit an id for it, which happens before its first backup. Until then the id is 0. A timeline that an
 //! earlier release has named lacks the voters' peer URLs; proposing its name a second time fills them in. To *fork* is to begin a new
-//! timeline, whose `parent` is a point on the current one. A timeline also describes its more distant ancestors: `predecessors` has the
-//! last point that it includes of each, and each [`Fork`] in `forks` says where it has left one, and whether it replaces that one.
+//! timeline, whose `parent` is a point on the current one.
+//!
+//! A timeline also describes all its earlier timelines, in two lists. `predecessors` has, for each earlier timeline, the last point that
+//! the present one contains or replaces. Each [`Fork`] in `forks` says where the present timeline has left an earlier one, and whether it
+//! replaces that earlier one.
 //!
 //! # Invariants
-//! - A backup never fails because the id is missing: it may be needed most when the cluster cannot commit.
+//! - A backup never fails because the timeline has no id: a backup may be needed most when the cluster cannot commit an id.
 //! - No id is proposed while a member is seen to run an earlier release, which would ignore the command. A silent member is not waited for.
 //! - An id that a peer has is adopted, not replaced.
 
@@ -77,13 +80,14 @@ impl Member {
             return Ok(());
         };
 
-        // This member has missed a fork if it ran an earlier release at the time. It then adopts the timeline of a peer.
+        // If a peer's timeline has a parent and this member's has none, this member has missed a fork, because it ran an earlier release at
+        // the time. It then adopts that peer's timeline.
         if own.parent.is_none()
             && let Some(forked) = others.iter().find(|other| other.parent.is_some())
         {
             own = forked.clone();
         }
-        // Ignore peers that have not applied the fork yet.
+        // Ignore peers with a different parent, such as those that have not applied the fork yet.
         others.retain(|other| other.parent == own.parent);
 
         // Merge the peers' records of earlier timelines (`predecessors` and `forks`). They may differ, because only a member that was
@@ -93,7 +97,9 @@ impl Member {
             own.forks = forks::merged(&[&own.forks, &other.forks]);
         }
 
-        // If a peer's timeline already has an id, propose that timeline unchanged. Otherwise give `own` a new random id.
+        // If a peer's timeline already has an id, propose that timeline unchanged. Otherwise give `own` a new random id other than 0. `now`
+        // is recorded as the last point without an id. The incarnations identify the members' data directories, and through them the
+        // backups that were made without an id.
         others.retain(|other| other.id != 0);
         let now = self.applied_point().await?;
         let named = others.pop().unwrap_or_else(|| {
@@ -124,6 +130,7 @@ impl Member {
             async move { client.call(MembersRequest::default(), PEER_TIMEOUT).await.ok() }
         });
         let responses = join_few(requests).await.into_iter().flatten();
+        // One response without a timeline makes the whole result `None`.
         responses.map(|response| response.timeline).collect()
     }
 }

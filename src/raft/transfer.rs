@@ -5,10 +5,10 @@
 //! | a member needs entries that were purged | the leader [sends](send) | `PutSnapshot`, `InstallSnapshot` | the running Raft |
 //! | a member's state is lost or unusable | that member [fetches](fetch), from any other | `GetSnapshot` | that member, without Raft |
 //!
-//! Both cases use chunks with a checksum. The leader keeps several in flight. A fetching member cannot know the offsets of later chunks, so
-//! it requests one at a time, and is sent larger ones instead. The number or size of the chunks adapts to the link, so that each is
-//! answered within [`CHUNK_LATENCY`]. A SHA-256 of the whole snapshot is computed only for a receiver that runs 0.1.5 or earlier, which
-//! requires it.
+//! Both cases use chunks with a checksum. The leader keeps several in flight, and adapts their number to the link. A fetching member cannot
+//! know the offsets of later chunks, so it requests one at a time, and the sender adapts their size instead. Either way the aim is that
+//! each chunk is answered within [`CHUNK_LATENCY`]. A SHA-256 of the whole snapshot is computed only for a receiver that runs 0.1.5 or
+//! earlier, which requires it.
 //!
 //! ```text
 //! SnapshotStart ── SnapshotWriter ──> chunks ── network ──> SnapshotFile ── StateBuilder ──> PreparedState
@@ -40,7 +40,7 @@ pub(crate) mod fetch;
 mod send;
 pub(crate) mod write;
 
-/// The usual size of a chunk. A chunk exceeds its target size by at most one [step](write).
+/// The usual size of a chunk. The [writer](write) fills a chunk in small steps, so a chunk exceeds its target size by at most one step.
 const CHUNK_BYTES: usize = 512 << 10;
 
 /// The maximum bytes in flight: enough for 160 MB/s at a round trip of 100 ms.
@@ -56,8 +56,8 @@ const CHUNK_TIMEOUT: Duration = Duration::from_secs(10);
 pub(crate) struct OutgoingSnapshot {
     /// The last entry that the snapshot includes.
     pub last: Option<LogId>,
-    /// The latest chunk, its offset, and whether it is the last. The writer calls it a [piece](SnapshotWriter::piece), because it joins
-    /// many of the writer's own, smaller chunks.
+    /// The latest chunk, its offset, and whether it is the last. [`SnapshotWriter::piece`] calls this unit a *piece*, because in the writer
+    /// a "chunk" is one of the smaller buffers that are joined into a piece.
     pub piece: Bytes,
     pub offset: u64,
     pub end: bool,
@@ -88,7 +88,8 @@ impl OutgoingSnapshot {
         self.writer.is_none() && !self.end
     }
 
-    /// Produces the next chunk for a member that fetches one at a time, given the `round_trip` of the previous chunk.
+    /// Produces the next chunk for a member that fetches one at a time. The size doubles if the previous chunk's `round_trip` was below
+    /// [`CHUNK_LATENCY`], and halves otherwise.
     ///
     /// # Errors
     /// As [`advance`](Self::advance).
@@ -119,7 +120,7 @@ impl OutgoingSnapshot {
 pub(crate) struct SnapshotFile {
     path: PathBuf,
     file: File,
-    /// Set if the file is outside the data directory, and disappears by itself.
+    /// Set for an [`in_memory`](Self::in_memory) file. Such a file disappears when the fields are dropped, so `drop` need not remove it.
     transient: Option<TransientPath>,
 }
 

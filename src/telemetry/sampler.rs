@@ -29,10 +29,11 @@ const SAMPLES_MAX: usize = 4;
 /// Maximum duration of a sample. This limit also ends a sample whose client has vanished without closing the connection.
 pub(crate) const DURATION_MAX: Duration = Duration::from_secs(300);
 
-/// Maximum rows in each table of a sample. Beyond it, the lighter half is evicted, and counts only in the total.
+/// Maximum rows in each table of a sample. Beyond it, the half of the rows with the lowest weight is evicted. Their load remains in the
+/// sample's total.
 const TRACKED_MAX: usize = 4096;
 
-/// Maximum bytes of long prefixes that a sample keeps whole. Beyond it, further ones are shortened.
+/// Maximum bytes of long prefixes that a sample keeps whole. Beyond it, further long prefixes are kept only in their shortened form.
 const WHOLE_PREFIX_BYTES_MAX: usize = 8 << 20;
 
 /// The weight of a request, a watch, an event or a deleted key, in addition to its bytes.
@@ -173,6 +174,7 @@ impl Drop for Sample {
 
 /// The sums of one sample.
 pub(crate) struct LoadTables {
+    /// The maximum number of segments, each ending in `/`, that make up a key's prefix.
     depth: u32,
     began: Instant,
     total: Load,
@@ -180,8 +182,10 @@ pub(crate) struct LoadTables {
     /// Like `clients`, but by *source*: the client without its port. A client that reconnects for each request has many light rows in
     /// `clients`, which get evicted. This table still has their sum.
     sources: HeavyHitters<ClientId, Load>,
-    /// The load by method and key prefix. A long prefix is shortened in the row's key, and the row's value then also has the whole prefix.
+    /// The load by method and key prefix. In a row's key, a long prefix is shortened. The `Bytes` in the row's value then hold the whole
+    /// prefix, as far as [`WHOLE_PREFIX_BYTES_MAX`] allows; otherwise they are empty.
     methods: HeavyHitters<(&'static str, Vec<u8>), (Load, Bytes)>,
+    /// The total size of the whole prefixes that were put into `methods`.
     whole_prefix_bytes: usize,
 }
 
@@ -222,8 +226,8 @@ impl LoadTables {
     pub fn to_response(&self) -> SampleResponse {
         let mut response = SampleResponse { total: Some(self.total), ..SampleResponse::default() };
 
-        // The load of each source, minus that of its remaining client rows, is the load of its evicted rows. It is reported as one more
-        // row.
+        // The load of each source, minus that of its remaining rows in `clients`, is the load of its evicted rows. That difference is
+        // reported as one more row, under the source's address, such as `10.0.0.1:*`.
         let mut evicted: BTreeMap<ClientId, Load> = self.sources.rows().map(|(source, load)| (source.clone(), *load)).collect();
         for (client, load) in self.clients.rows() {
             evicted.entry(client.without_port()).and_modify(|rest| rest.combine(load, u64::saturating_sub));

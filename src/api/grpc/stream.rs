@@ -1,7 +1,7 @@
 //! Server streams, and bidirectional streams with one response per request.
 //!
 //! A client that renews a thousand leases per second sends small messages on one stream, where a framework's per-message overhead would
-//! cost more than the renewal:
+//! cost more than the renewal. In the diagram, `DATA` is an HTTP/2 frame, and each `[..]` is a gRPC message with its five-byte prefix:
 //!
 //! ```text
 //! DATA [prefix id=7][prefix id=9]  -> handler(7) -> DATA [prefix 7, ttl]
@@ -12,7 +12,7 @@
 //! # Invariants
 //! - The next response is produced, or the next request handled, only after the previous response has been handed to h2. If a client stops
 //!   reading responses, the server therefore stops reading its requests.
-//! - An incomplete message is counted and subject to a timeout.
+//! - A request that has arrived only in part is charged to the memory limits, and must be complete within a timeout.
 
 use std::future::Future;
 use std::pin::pin;
@@ -41,8 +41,8 @@ use crate::telemetry::metrics::InFlight;
 /// The responses of a server stream. Each is produced once the peer has accepted the previous one.
 pub(crate) type Responses<M> = BoxStream<'static, Result<M, Error>>;
 
-/// Serves one request with a stream of responses, until they end or `end` resolves to an error. `stall` is set for a finite read, which is
-/// reset if its client reads nothing for that long.
+/// Serves one request with a stream of responses, until they end or `end` resolves to an error. `stall` is set for a *finite read*: a
+/// stream that pins the history until it has sent all its responses. Such a stream is reset if its client reads nothing for that long.
 pub(super) fn serve_responses<Resp: prost::Message + 'static>(
     mut call: ServerCall,
     in_flight: InFlight,
@@ -71,7 +71,7 @@ pub(super) fn serve_responses<Resp: prost::Message + 'static>(
             loop {
                 // Produce a response only if the connection has room for it, that is, if the memory limits allow another unread message.
                 let next = match stall {
-                    // A finite read holds up compaction, so its wait for room has a timeout, and it waits only once per response.
+                    // A finite read holds up compaction, so its wait for room has a timeout. One check before each response is enough.
                     Some(stall) => {
                         wait_for_room(&mut send, Payload::Message, stall, usage).await?;
                         Either::Left(responses.next())
@@ -121,7 +121,8 @@ where
         let Ok(mut send) = call.respond.send_response(head(), false) else { return };
         let deadline = call.deadline;
         let usage = call.open.usage.clone();
-        // Only a test server has a tap, which observes the requests and injects responses.
+        // Only a test server has a tap, which observes the requests and injects responses. `intercepted` is the interceptor and the
+        // method's path.
         let tap = call.intercepted.take().and_then(|intercepted| intercepted.0.tap(&intercepted.1));
         let served = async {
             let mut buf = BytesMut::new();
@@ -154,6 +155,7 @@ where
                 // return `Pending`.
                 tokio::task::coop::consume_budget().await;
             }
+            // The client has ended its stream. Any bytes left in `buf` are a truncated message.
             if buf.is_empty() { Ok(()) } else { Err(Status::unknown("unexpected EOF").into()) }
         };
 
@@ -184,6 +186,8 @@ async fn send_message(
     // The peer may be slow: keep only the encoded copy while waiting.
     drop(message);
     let len = bytes.len() - PREFIX;
+    // Until the bytes are sent, they count as unread towards the connection's limit. A small message is exempt while the socket is
+    // writable.
     send_unless_stalled(send, usage.counted_unless_small(Payload::Message, bytes), stall, usage).await?;
     in_flight.sent(len);
     Ok(())

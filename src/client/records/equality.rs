@@ -5,7 +5,7 @@
 //! changes the order of an object or an array, the type does not keep that order, and the comparison ignores it. Any other order counts.
 //!
 //! # Invariants
-//! - In any doubt the values differ. That costs one write, whereas the opposite mistake would lose one.
+//! - In any doubt the values count as different. That costs a needless write, whereas the opposite mistake would lose an update.
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -45,7 +45,7 @@ pub(super) fn is_equal<T: Serialize + DeserializeOwned>(old: &[u8], new: &[u8]) 
 /// The nesting of a JSON text. Unlike serde_json's `Value`, it keeps the order of members and the digits of numbers.
 #[derive(Default, PartialEq, Eq, PartialOrd, Ord)]
 struct Tree<'a> {
-    /// The name of a member, if any, followed by a scalar or an opening bracket.
+    /// The member's name, if the parent is an object, followed by a scalar or an opening bracket: `"a":1`, `"a":[`, `1` or `{`.
     head: &'a [u8],
     children: Vec<Tree<'a>>,
 }
@@ -53,6 +53,8 @@ struct Tree<'a> {
 impl<'a> Tree<'a> {
     /// Splits an object or an array that serde_json has written. Returns `None` for a scalar, which has no order.
     fn parse(json: &'a [u8]) -> Option<Tree<'a>> {
+        // `open` is the stack of unclosed objects and arrays, above a placeholder that receives the outermost one as its child. `start` is
+        // the offset at which the current head begins.
         let mut open = vec![Tree::default()];
         let mut start = 0;
         let mut is_in_string = false;
@@ -69,6 +71,7 @@ impl<'a> Tree<'a> {
                     start = at + 1;
                 }
                 b',' | b']' | b'}' => {
+                    // A scalar ends here, unless this byte directly follows a bracket.
                     if start < at {
                         open.last_mut()?.children.push(Tree { head: &json[start..at], children: Vec::new() });
                     }
@@ -112,6 +115,7 @@ fn is_equivalent<'a>(old: &Tree<'a>, new: &Tree<'a>, copies: &[&Tree<'a>], allow
         return true;
     }
     let may_be_unordered = allows_sets || new.head.ends_with(b"{");
+    // A reordering at this level is excused only if this level may be unordered, and a round trip has reordered it too.
     if old.is_reordered(new) && !(may_be_unordered && copies.iter().any(|copy| copy.is_reordered(new))) {
         return false;
     }
@@ -119,8 +123,9 @@ fn is_equivalent<'a>(old: &Tree<'a>, new: &Tree<'a>, copies: &[&Tree<'a>], allow
     let old = old.children_by_content();
     let new = new.children_by_content();
     let copies: Vec<_> = copies.iter().map(|copy| copy.children_by_content()).collect();
-    // Children are paired by content, so two with the same content may be paired wrongly. In the set {[1,2],[2,1]}, the lists would then
-    // seem to have been reordered, as if they were sets. So in that case the order of the arrays below this level always counts.
+    // Children are paired by content, so two with the same content may be paired wrongly. In the set {[1,2],[2,1]}, one list may be paired
+    // with the other, and would seem to have been reordered, as if it were a set. So if any two children have the same content, the order
+    // of all arrays below this level counts.
     let is_unambiguous = new.windows(2).all(|pair| pair[0].sorted() != pair[1].sorted());
     (0..new.len()).all(|at| {
         let copies: Vec<_> = copies.iter().map(|copy| copy[at]).collect();

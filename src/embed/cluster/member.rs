@@ -70,7 +70,8 @@ pub(in crate::embed) fn promotion(config: &EmbedConfig, grant: &PromotionGrant, 
     Promotion { member: grant.member, cluster: grant.cluster, peer_urls }
 }
 
-/// The member id of a node whose role is server; `None` if it was promoted and its data is unreadable.
+/// The member id of a node whose role is server. It comes from `promotion`, or else from the server's data, or else, for a founder, from
+/// the decision. `None` for a promoted node if `promotion` is absent and its data is unreadable.
 ///
 /// # Errors
 /// A shortage of file descriptors or threads.
@@ -103,14 +104,15 @@ pub(in crate::embed) fn server_config(
     let names = names(&known.decision);
     let wrong = |what| Err(Error::Format { path: dir.server(), what });
     let others: Vec<&NodeInfo> = known.servers.iter().filter(|server| server.node != me.node).collect();
-    // A sole founder needs no other vote to start empty. If the cluster has grown since the bootstrap, an empty start would create a second
-    // cluster. The founder must then not start without its data.
+    // A sole founder is a quorum by itself, so without data it would bootstrap again. If the cluster has grown since the first bootstrap,
+    // that would create a second cluster. The founder must then not start without its data.
     let needs_data = known.decision.founders.len() == 1 && !others.is_empty() && promotion.is_none();
 
     // `stored` is `Ok(None)` if the server has no data. `joined_as` is the member's name, if the data shows that it joined a running
     // cluster.
     let stored = identity_in(&dir.server().join("member"));
     let joined_as = stored.as_ref().ok().and_then(Option::as_ref).filter(|found| found.joined).map(|found| found.name.clone());
+    // Refuse data of another cluster. Refuse missing data if the server once had some; the two arms for that differ only in their remedy.
     match (stored, raft_cluster_id(&known.decision)) {
         (Ok(Some(found)), Some(cluster)) if found.cluster_id != cluster => {
             return wrong(format!(
@@ -125,6 +127,7 @@ pub(in crate::embed) fn server_config(
         (Ok(None), _) if has_run || needs_data => {
             return wrong(format!("{}, and the cluster has other servers: put the data back, or start them", StartFailure::DataGone));
         }
+        // Unreadable data is no better than missing data for a sole founder that must not start empty.
         (Err(err), _) if needs_data => return Err(err),
         // The server itself reports any other unreadable data.
         _ => {}
@@ -141,7 +144,8 @@ pub(in crate::embed) fn server_config(
     member.initial_cluster_token = token(&known.decision);
 
     let initial_cluster;
-    // A founder that was replaced may have been promoted since. It then has a new member id, and is configured like any promoted node.
+    // A founder that was replaced may have been promoted again since. It then has a new member id, and is configured like any promoted
+    // node. So the first branch is only for a founder that is still its original member.
     let is_promoted = promotion.is_some() || joined_as.is_some();
     if let Some((own, name)) = names.iter().find(|(founder, _)| founder.node == me.node && !is_promoted) {
         member.name.clone_from(name);

@@ -8,7 +8,7 @@
 //! # Invariants
 //! - Only a CA may sign certificates. A trusted version 1 certificate counts as a CA. A certificate that is itself trusted needs no issuer.
 //! - Every certificate in a chain, including the trusted certificate, must be within its validity period and allow the requested purpose.
-//! - An extension that restricts a certificate is enforced in full, or the chain is refused.
+//! - An extension that restricts a certificate is never ignored in part: if it cannot be enforced in full, the chain is refused.
 //! - A verification checks at most [`SIGNATURES_MAX`] signatures. A chain that presents an oversized RSA key is refused before any
 //!   signature is checked.
 //! - Certificates must be strict DER, and may have only the critical extensions that Go knows.
@@ -183,13 +183,15 @@ impl GoRules<'_> {
         }
         for (at, certificate) in chain.iter().enumerate() {
             check_validity(certificate, self.now)?;
-            // Every certificate but the leaf is an issuer, and the last one is the trusted one.
+            // Every certificate but the leaf is an issuer, and the last one is the trusted one. `below` counts the intermediates between
+            // this issuer and the leaf.
             if let Some(below) = at.checked_sub(1) {
                 check_issuer(certificate, below, at + 1 == chain.len())?;
             }
 
             let usage = certificate.extended_key_usage().map_err(|_| CertificateError::BadEncoding)?.map(|usage| usage.value);
-            // An empty list of usages is treated like a missing extension.
+            // Without the extension for extended key usage, a certificate allows any purpose. The same holds if the extension's list is
+            // empty, which is tested on its raw value.
             if let Some(usage) = usage
                 && let Ok(Some(extension)) = certificate.get_extension_unique(&oids::OID_X509_EXT_EXTENDED_KEY_USAGE)
                 && extension.value != EMPTY_SEQUENCE
@@ -220,6 +222,7 @@ fn check_issuer(certificate: &X509Certificate<'_>, intermediates: usize, is_trus
     let usage = certificate.key_usage().map_err(|_| CertificateError::BadEncoding)?.map(|extension| extension.value);
     // Certificates before version 3 have no basic constraints. Such a certificate counts as a CA only if it is trusted.
     let is_ca = constraints.map_or(is_trusted && certificate.version() != X509Version::V3, |constraints| constraints.ca);
+    // A key usage without any bit set restricts nothing, like a missing one.
     if !is_ca || usage.is_some_and(|usage| usage.flags != 0 && !usage.key_cert_sign()) {
         return Err(refused(&format!("{} is not authorized to sign other certificates", certificate.subject())));
     }

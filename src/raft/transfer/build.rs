@@ -6,9 +6,9 @@
 //! ```text
 //! incoming-<id>  --StateBuilder::step, a bounded amount at a time-->  a new store in the state directory, synced
 //!                --finish: read back in full, as at startup-------->  PreparedState
-//! PreparedState  --openraft, between two entries------------------->  CURRENT names it: a restart uses it from now on
+//! PreparedState  --openraft, between two applied entries----------->  CURRENT names it: a restart uses it from now on
 //!                                                                     StateMachine::replace: requests use it from now on
-//!                --openraft, after that---------------------------->  the log up to it is purged
+//!                --openraft, after that---------------------------->  the log is purged up to the snapshot's last entry
 //! ```
 //!
 //! # Invariants
@@ -16,8 +16,8 @@
 //!   at a different entry than its sender claims, yields an error that names the file. The new store's files are then removed.
 //! - The data is checked three times. The decoder verifies the file's checksums and item counts. Reading the new store back verifies the
 //!   store's own checksums. Finally, the store's revision must equal the one in the file's header.
-//! - The new store records the snapshot's last entry ([`META_INSTALLED`]). If the log is older than that at startup, the installation was
-//!   interrupted, and startup [finishes](StateMachine::installed) the purge. In no other case may the state be ahead of the log.
+//! - The new store records the snapshot's last entry ([`META_INSTALLED`]). If the log ends before that entry at startup, the installation
+//!   was interrupted, and startup [finishes](StateMachine::installed) the purge. In no other case may the state be ahead of the log.
 
 use std::fs::File;
 use std::io::BufReader;
@@ -47,9 +47,12 @@ const READ_BYTES: usize = 256 << 10;
 pub(crate) struct StateBuilder {
     path: PathBuf,
     decoder: Decoder<BufReader<File>>,
+    /// The new store's files, to which `history` writes.
     backend: Arc<dyn Backend>,
     history: History,
+    /// The encoded position of the finished state: `last`, and the revision in the file's header. Each step's commit stores it.
     applied: Bytes,
+    /// The last log entry that the snapshot includes.
     last: LogId,
 }
 
@@ -119,6 +122,8 @@ impl StateBuilder {
         history.sync()?;
         drop(history);
 
+        // Read the store back. `attached` collects the keys that have a lease. `prepare` checks the store's revision against the one in the
+        // stored `applied`, which came from the file's header.
         let mut attached = Vec::new();
         let (store, saved) = Store::open(backend, options, &mut |lease, key| attached.push((lease, key)))?;
         let prepared = machine.prepare(Arc::new(store), saved, attached)?;

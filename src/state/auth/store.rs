@@ -42,9 +42,9 @@ pub(crate) const META_ENABLED: &[u8] = b"auth/enabled";
 const META_REVISION: &[u8] = b"auth/revision";
 const META_USER: &[u8] = b"auth/user/";
 const META_ROLE: &[u8] = b"auth/role/";
-/// A user or role that is too large for one entry is stored in parts. The first part has the usual name, and this is the prefix of the
-/// others, the *continuation parts*. The prefix is followed by the four-byte part number and the name of the first part. Continuation parts
-/// sort before the first part.
+/// A user or role that is too large for one entry is stored in parts. The first part has the usual name. Each further part, a *continuation
+/// part*, is named with this prefix, the four-byte part number, and the name of the first part. `auth/part/` sorts before `auth/role/` and
+/// `auth/user/`, so a load in name order reads the continuation parts first, each value's in the order of their numbers.
 const META_PART: &[u8] = b"auth/part/";
 
 /// Size of one part of an oversized value. A part and its name must fit within the storage's limit for one value.
@@ -99,7 +99,7 @@ pub(crate) struct AuthStore {
     roles: BTreeMap<String, Role>,
     /// Each role's keys, derived from `roles`.
     keys: BTreeMap<String, RoleKeys>,
-    /// During loading: the continuation parts of users and roles whose first part has not been read yet.
+    /// During loading: the joined continuation parts of each user or role whose first part has not been read yet, by that part's name.
     parts: BTreeMap<Vec<u8>, Vec<u8>>,
 }
 
@@ -123,8 +123,8 @@ impl AuthStore {
     pub fn load(&mut self, name: &[u8], value: &Bytes) -> Result<bool, String> {
         let text = |name: &[u8]| String::from_utf8(name.to_vec()).map_err(|err| err.to_string());
         if name == META_FENCE {
-            // This marker only makes release 0.1.0, which ignores users, reject the state. There is nothing to load: it exists exactly when
-            // the revision is above its initial value.
+            // This marker only makes release 0.1.0, which ignores users, reject the state. There is nothing to load, because the marker can
+            // be derived: it exists exactly when the auth revision is above `FIRST_REVISION`.
         } else if name == META_ENABLED {
             self.is_enabled = true;
         } else if name == META_REVISION {
@@ -158,6 +158,7 @@ impl AuthStore {
     /// # Errors
     /// A description of the data that cannot be stored here.
     pub fn stored(is_enabled: bool, revision: u64, users: Vec<User>, roles: Vec<Role>) -> Result<Vec<StoredPair>, String> {
+        // Leave room for further changes. The revision must never reach `u64::MAX`, which marks a caller with an invalid token.
         if revision > u64::MAX / 2 {
             return Err(format!("the auth revision {revision} is too large"));
         }
@@ -186,6 +187,7 @@ impl AuthStore {
         let revision = (!self.is_unused()).then(|| [self.stored_revision(), (META_FENCE.to_vec(), Bytes::new())]);
         let users = self.users.iter().flat_map(|(name, user)| in_parts(&stored_name(META_USER, name), user, 0));
         let roles = self.roles.iter().flat_map(|(name, role)| in_parts(&stored_name(META_ROLE, name), role, 0));
+        // With an `old_len` of 0, `in_parts` yields no deletions, so this only unwraps the values.
         let parts = users.chain(roles).filter_map(|(name, value)| Some((name, value?)));
         enabled.into_iter().chain(revision.into_iter().flatten()).chain(parts)
     }
@@ -233,7 +235,7 @@ impl AuthStore {
         self.is_enabled
     }
 
-    /// The auth revision, which increases with each change.
+    /// The auth revision, which increases with each change except the enabling of authentication.
     pub fn revision(&self) -> u64 {
         self.revision
     }
@@ -294,6 +296,7 @@ impl AuthStore {
     pub fn change(&mut self, change: &Change) -> Result<Vec<StoredChange>, ApplyError> {
         let before = self.revision;
         let mut stored = match change {
+            // Enabling leaves the revision unchanged, so the code after the match has nothing to add.
             Change::Enable(_) => return self.enable(),
             Change::Disable(_) if !self.is_enabled => return Ok(Vec::new()),
             Change::Disable(_) => {
@@ -394,6 +397,7 @@ impl AuthStore {
 
     fn grant_role(&mut self, request: &AuthUserGrantRoleRequest) -> Result<Vec<StoredChange>, ApplyError> {
         let mut user = self.users.get(&request.user).ok_or(ApplyError::UserNotFound)?.clone();
+        // The role `root` can be granted without having been added.
         if request.role != ROOT && !self.roles.contains_key(&request.role) {
             return Err(ApplyError::RoleNotFound);
         }
@@ -480,7 +484,8 @@ fn permitted(is_permitted: bool) -> Result<(), ApplyError> {
 }
 
 impl AuthStore {
-    /// Whether checks are skipped: authentication is disabled, or the caller is the host.
+    /// Whether checks are skipped: authentication is disabled, or the caller is the host, that is, the embedding program or the member
+    /// itself.
     fn is_open_to(&self, caller: &Caller) -> bool {
         !self.is_enabled || caller.is_host
     }
@@ -494,6 +499,7 @@ impl AuthStore {
             return Ok(());
         }
         caller.check_token()?;
+        // `check_token` has refused a caller with an invalid token. The default caller is one that has sent no credentials.
         if *caller == Caller::default() { Err(ApplyError::UserEmpty) } else { Ok(()) }
     }
 

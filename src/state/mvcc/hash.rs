@@ -3,9 +3,12 @@
 //! # What is hashed
 //! The hash is a CRC-32C over the literal string `"key"`, and then over each record up to the hashed revision, in order. Each record
 //! contributes its revision in etcd's storage encoding (main and sub as 8 bytes each, separated by `_`, and followed by `t` for a
-//! tombstone), followed by its bytes. A record at or below the last compaction's revision may or may not have been removed yet. The hash
-//! must not depend on that. So such a record is included only if a compaction at the hashed revision would also keep it. There is one
-//! exception, as in etcd: if no key is live at the hashed revision, the hash includes all records that the last compaction keeps.
+//! tombstone), followed by its bytes.
+//!
+//! A record at or below the last compaction's revision is called *compacted* here, whether or not it has been removed yet. The hash must
+//! not depend on the progress of that removal. So a compacted record is included only if a compaction at the hashed revision would also
+//! keep it. There is one exception, as in etcd: if no key is live at the hashed revision, the hash includes all records that the last
+//! compaction keeps.
 //!
 //! In this example, `2 {a}` is a put of `a` at revision 2, and `+` marks a deletion:
 //!
@@ -80,7 +83,8 @@ enum Keep {
 }
 
 impl Keep {
-    /// The one revision of a key that a hash up to `upto` includes even if that revision is at or below the last compaction.
+    /// The one revision of a key that a hash up to `upto` includes even if that revision is at or below `compacted`, the last compaction.
+    /// `entry.at(r)` is the key's live version at `r`. `entry.kept_at(r)` is the same, but also finds a tombstone written at exactly `r`.
     fn revision(self, entry: &KeyIndex, upto: i64, compacted: i64) -> Option<Revision> {
         match self {
             Keep::Live => entry.at(upto).map(|found| found.revision),
@@ -173,7 +177,7 @@ impl HashScan {
             encoded[17] = b't';
             let with_revision = crc32c_append(crc, &encoded[..if lazy.tombstone { 18 } else { 17 }]);
 
-            // Hash the record's bytes. Only a large record has a stored checksum to use in their place.
+            // Hash the record's bytes. Only a large record has a stored checksum to use in their place; any other is in memory.
             if let Some(extended) = lazy.append_to_crc(with_revision) {
                 crc = extended;
             } else if let Some(record) = lazy.read()? {
@@ -184,6 +188,7 @@ impl HashScan {
         })?;
 
         self.crc = crc;
+        // `resume_at` is `None` once the scan has passed `upto`. The hash is then complete, and `next` is not used again.
         self.next = resume_at.unwrap_or(from);
         Ok(resume_at.is_some())
     }
@@ -239,8 +244,8 @@ impl Store {
     }
 
     /// Starts a hash that the caller computes in steps, and pins the history. This function ignores the hashes that compactions have
-    /// cached. A cached hash selects its records by a slightly different [`Keep`] rule, so it differs from this hash if revision `at`
-    /// deletes the last live key. Members must therefore never compare the two kinds.
+    /// cached. A cached hash never uses [`Keep::AllRemaining`], so it differs from this hash if revision `at` deletes the last live key.
+    /// Members must therefore never compare the two kinds.
     ///
     /// # Errors
     /// The same errors as [`hash`](Self::hash).

@@ -40,7 +40,7 @@ impl Published {
             detail: text(&found["detail"]),
             action: text(&found["action"]),
             server: optional(&found["server"]),
-            // Releases up to 0.1.7 do not publish this.
+            // Releases up to 0.1.7 do not publish `local`. Of their problems, only an expired certificate counts as local to the node.
             is_local: found["local"].as_bool().unwrap_or(found["id"] == "certificate-expired"),
         };
 
@@ -48,7 +48,7 @@ impl Published {
         Some(Published {
             name: text(&document["name"]),
             refusal: (document["writable"] != true).then(|| text(&document["reason"])),
-            // Releases up to 0.1.3 publish no verdict.
+            // Releases up to 0.1.3 publish no verdict; their `state` stands in for it.
             verdict: optional(&document["verdict"]).unwrap_or(optional(&document["state"])?),
             problems: document["problems"].as_array()?.iter().map(problem).collect(),
             cluster_id: optional(&document["etcdClusterId"]),
@@ -63,8 +63,9 @@ impl Published {
         self.problems.iter().any(|problem| problem.id == id)
     }
 
-    /// Orders statuses by how much their nodes know of the cluster. The leader ranks above other servers, because only it knows why a
-    /// scheduled backup has failed.
+    /// Orders statuses by how much their nodes know of the cluster; the highest becomes the basis. An earlier criterion outweighs all later
+    /// ones. A server that was removed or replaced (`leaving`) ranks lowest. The leader ranks above other servers, because only it knows
+    /// why a scheduled backup has failed.
     fn rank(&self) -> impl Ord + use<> {
         (!self.has_problem("leaving"), self.refusal.is_none(), self.is_server, self.leads, self.answering)
     }
@@ -102,9 +103,9 @@ impl Combined {
         let mut problems: Vec<_> = basis.problems.iter().map(|problem| (problem.clone(), None)).collect();
         let has_server_problem = basis.problems.iter().any(Problem::is_about_server);
         for other in others {
-            // For a node of another cluster, report only the mismatch. Its own remedies could do harm: a former member would advise forcing
-            // yet another cluster. The exception is a node that has abandoned its restored cluster because the old cluster still runs. That
-            // node's own remedy is right.
+            // For a node of another cluster, report only the mismatch. That node's remedies could do harm: a former member would advise
+            // forcing yet another cluster. The exception is a node that has abandoned its restored cluster because the old cluster still
+            // runs. Its remedy is right, so its problems are merged below like those of any other node.
             if let Some(problem) = other.other_cluster(&basis).filter(|_| !other.has_problem("restore-abandoned")) {
                 // Omit the mismatch too if the basis reports a divergence, in which each of two clusters has writes that the other lacks.
                 // The remedy for that needs the servers of both clusters.
@@ -112,8 +113,9 @@ impl Combined {
                 continue;
             }
 
-            // If the basis reports a problem with a server, and only one of the two nodes can write, assume a partition between them. The
-            // other node's problems then describe the same outage from its side, and are left out unless they are local to that node.
+            // If the basis reports that a server is down, lagging or unfit, and only one of the basis and `other` can write, assume a
+            // partition between these two. The problems of `other` then describe the same outage from its side, and are left out unless
+            // they are local, that is, lie with that node itself.
             let is_cut_off = other.refusal.is_some() != basis.refusal.is_some() && has_server_problem;
             for mut problem in other.problems {
                 // A new node that has yet to find the cluster is not critical while the cluster accepts writes.
@@ -135,6 +137,7 @@ impl Combined {
         // Report causes instead of their effects.
         let causes = problems.clone();
         problems.retain(|(found, _)| !causes.iter().any(|(cause, _)| found.is_effect_of(cause)));
+        // `Critical` sorts first.
         problems.sort_by_key(|(problem, _)| problem.severity);
 
         let is_only_elsewhere = basis.problems.is_empty() && !problems.is_empty();
@@ -142,8 +145,9 @@ impl Combined {
         Some(Combined { basis, verdict, problems })
     }
 
-    /// Adds a warning for each of the operator's endpoints that has not answered. Members check only each other's peer ports, so they do
-    /// not notice a blocked client port. Does nothing if there is any problem already, because that problem may be the cause.
+    /// Adds a warning for each of the operator's endpoints that has not answered; `failures` has each endpoint and its error. Members check
+    /// only each other's peer ports, so they do not notice a blocked client port. Does nothing if there is any problem already, because
+    /// that problem may be the cause.
     pub fn warn_of_endpoints(&mut self, failures: &[(String, String)]) {
         if failures.is_empty() || !self.problems.is_empty() {
             return;

@@ -18,11 +18,11 @@ pub(super) fn size_of_events(events: &[WatchEvent]) -> usize {
     events.iter().map(|event| size_of::<WatchEvent>() + size_of_kv(&event.kv) + event.prev_kv.as_ref().map_or(0, size_of_kv)).sum()
 }
 
-/// Unread events may take `1 / POOL_SHARE` of the memory pool's limit for events, which comes to 256 MiB without `memory-limit`. The rest
-/// is for one further message of each watch, and for the events of a member in the same process.
+/// Unread events may take `1 / POOL_SHARE` of the memory pool's limit for events. Without `memory-limit`, that part is 256 MiB. The rest is
+/// for one further message of each watch, and for the events of a member in the same process.
 const POOL_SHARE: usize = 2;
 
-/// The copies of a revision's events that a proxy holds: as they arrive, as it sends them, and encoded.
+/// The number of copies of a revision's events that a proxy holds at once: as they arrive, as it sends them, and encoded.
 const REVISION_COPIES: usize = 3;
 
 /// The size of the unread events of all watches.
@@ -54,8 +54,9 @@ impl Unread {
         }
     }
 
-    /// Whether the unread events of all watches are beyond their limit, and one watch's `bytes` exceed its share: the limit divided by the
-    /// number of `watches`. Only a watch over its share is paused, so that one stalled caller does not slow the others.
+    /// Whether the events in the pool exceed the limit for unread events (see [`POOL_SHARE`]), and one watch's `bytes` exceed its share:
+    /// that limit divided by the number of `watches`. Only a watch over its share is paused, so that one stalled caller does not slow the
+    /// others.
     pub fn exceeds_share(&self, bytes: usize, watches: usize) -> bool {
         let pool = self.0.pool();
         let bytes_max = pool.limit(Buffer::Events) / POOL_SHARE;
@@ -69,7 +70,7 @@ impl Unread {
     }
 }
 
-/// The unread messages of a watch. Its owner limits their size.
+/// The unread messages of a watch. The inbox only counts their size; the code that fills it enforces the limits.
 #[derive(Default)]
 pub(in crate::client) struct Inbox {
     messages: VecDeque<Result<WatchMessage>>,
@@ -82,7 +83,7 @@ impl Inbox {
         self.bytes
     }
 
-    /// Appends a message. A progress notification replaces one directly before it.
+    /// Appends a message. If it and the last queued message are both progress notifications, it replaces that message.
     pub fn push(&mut self, message: Result<WatchMessage>) {
         match &message {
             Ok(WatchMessage::Events(events)) => self.bytes += size_of_events(events),
@@ -132,6 +133,7 @@ impl Fragments {
         self.bytes += size_of_events(&events);
         self.events.append(&mut events);
 
+        // `complete` is the number of leading events whose revisions are complete. `events` is empty now, and receives them.
         let complete = match self.events.last().map(|last| last.kv.mod_revision) {
             // The events are sorted by revision.
             Some(last) if is_continued => self.events.partition_point(|event| event.kv.mod_revision < last),
