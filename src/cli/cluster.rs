@@ -4,6 +4,9 @@
 //! 2. The nodes of the embedded mode, if `--data-dir` or one of [`NODE_VARIABLES`] is set.
 //! 3. The member at `localhost:2379`.
 //!
+//! If 1 and 2 both apply, and an `https` endpoint has no CA file to be verified with, the command connects to the endpoints with the nodes'
+//! credentials.
+//!
 //! Each flag takes precedence over etcdctl's variable of the same name.
 
 use std::collections::BTreeMap;
@@ -39,7 +42,7 @@ pub enum ClusterSource {
     },
     /// By the environment variables of an embedded node.
     Nodes {
-        /// A node's data directory, whose servers take the place of `JOIN`.
+        /// A node's data directory. The servers that it lists take the place of `JOIN`.
         data_dir: Option<PathBuf>,
         /// The client URLs to connect to, with the credentials that the nodes' variables provide. If empty, the nodes are asked for their
         /// URLs.

@@ -12,8 +12,9 @@
 //! ```
 //!
 //! A certificate from a file must list each address of its node as a subject alternative name: `ADVERTISE_IP`, by which the nodes know each
-//! other, and the node's names and addresses in `JOIN`. On the peer port a client's certificate has to match its address, too, unless it is
-//! for a wildcard name or has no name. A node acts as TLS server and client, so its certificate must allow both usages.
+//! other, and the node's names and addresses in `JOIN`. On the peer port a client's certificate has to match the address that the client
+//! connects from, unless the certificate lists no name or address. A node acts as TLS server and client, so its certificate must allow both
+//! usages.
 //!
 //! # Invariants
 //! - A node with certificates never talks to another node in plain text, except with `KV_TLS_MODE=prepare`. That mode is the only way for a
@@ -52,7 +53,8 @@ pub(super) struct Security {
     pub own_key: Option<KeyUse>,
 }
 
-/// How a node uses its key. When this changes, the clients and ports that were created before must be replaced.
+/// How a node uses its private key, for which the cluster's own CA issues certificates. When this changes, the clients and ports that were
+/// created before must be replaced.
 #[derive(Clone, Copy, PartialEq)]
 pub(super) struct KeyUse {
     pub node: NodeId,
@@ -84,7 +86,7 @@ impl Security {
                 ETCD
             }
         };
-        // Opening the files here produces errors that name the variables.
+        // `options.tls` has only the paths. Open the files here, so that errors name the variables.
         options.connector = if options.tls.is_empty() { None } else { Some(tls::connector(names, &options.tls)?) };
 
         // The rest is for the peer port. With the cluster's own CA, `use_own_ca` fills in its TLS later, once the node has read its key.
@@ -145,7 +147,7 @@ pub(super) fn ignore_stale_tls_mode(config: &mut EmbedConfig, security: &mut Sec
         tracing::warn!("ignored KV_TLS_MODE=prepare, because the cluster has finished its move to TLS; unset it, and KV_PLAINTEXT");
         config.tls_mode = TlsMode::Required;
         config.plaintext = false;
-        // Once TLS is required, short tokens are no longer accepted.
+        // Recompute the tokens that are accepted beside the current one: once TLS is required, short ones are left out.
         security.dialer.older_tokens = older_tokens(config);
     }
     is_stale
@@ -156,6 +158,7 @@ pub(super) fn ignore_stale_tls_mode(config: &mut EmbedConfig, security: &mut Sec
 /// # Errors
 /// `Config` if the node could not reach any of the servers that it knows.
 pub(super) fn check_transport(config: &EmbedConfig, state: &NodeState, has_key: bool) -> Result<()> {
+    // The servers that the node knows: those of its cluster or, during the bootstrap, the founders in the proposal that it has accepted.
     let servers = match state {
         NodeState::Bound { known, .. } | NodeState::Enlisted { known, .. } => &known.servers,
         NodeState::Unbound(unbound) => match &unbound.accepted {
@@ -174,12 +177,13 @@ pub(super) fn check_transport(config: &EmbedConfig, state: &NodeState, has_key: 
     let is_client = matches!(state, NodeState::Bound { role: Role::Client, .. });
     let has_files = !config.tls.is_empty();
     // `is_tls(url)` is the transport of the cluster. A cluster with TLS has its own CA if this node has a key, and otherwise uses
-    // certificate files.
+    // certificate files. `config.is_tls()` means that this node requires TLS, by either means.
     Err(Error::Config(match (is_tls(url), has_key) {
         (false, _) if has_files => format!(
             "KV_TLS_CA is set, but this node's cluster was bootstrapped in plain text ({url}), and cannot switch to certificate files; unset \
              KV_TLS_CA, KV_TLS_CERT and KV_TLS_KEY, or bootstrap another cluster in empty directories"
         ),
+        // Without a key, the node has skipped `KV_TLS_MODE=prepare`. Only a client node may do that.
         (false, false) if config.is_tls() && !is_client => format!(
             "this node's cluster uses plain text ({url}), and KV_TOKEN without KV_PLAINTEXT asks for TLS; restart every node with \
              KV_TLS_MODE=prepare first, or set KV_PLAINTEXT=true"

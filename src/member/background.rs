@@ -1,8 +1,8 @@
 //! The background writer: one thread that writes applied state to the storage and frees space there.
 //!
-//! Clients do not wait for this thread. Applied state is held in memory, and the entries that produced it are in the Raft log on disk. The
-//! thread's [loop](worker) writes the state to the storage, and syncs it so that the log can be purged up to the synced entry. It also runs
-//! compactions and frees their space. One iteration of the loop is a *turn*.
+//! Clients do not wait for this thread. Applied state is held in memory, in the *tail*, and the entries that produced it are in the Raft
+//! log on disk. The thread's [loop](worker) writes the state to the storage, and syncs it so that the log can be purged up to the synced
+//! entry. It also runs compactions and frees their space. One iteration of the loop is a *turn*.
 //!
 //! ```text
 //! apply -> tail (memory) --write_out--> storage --sync--> durable up to entry 900 -> the log before 900 can be purged
@@ -80,10 +80,11 @@ struct Control {
     is_room_used_up: AtomicBool,
     /// Whether the last turn has left work that it could continue at once.
     is_busy: AtomicBool,
+    /// Whether the storage is being rewritten into new files, for a defragmentation or because it wastes too much space.
     rewriting: AtomicBool,
     /// Incremented before and after each turn, so it is odd during a turn.
     turns: AtomicU64,
-    /// The number of tasks that the turns have completed.
+    /// The number of tasks that the turns have run. A task is one step of a turn.
     tasks: AtomicU64,
     /// Skip the final write when stopping.
     skip_last_write: AtomicBool,
@@ -187,8 +188,8 @@ impl BackgroundWriter {
         lock(&self.shared.requests).log_bytes = Some(bytes);
     }
 
-    /// Admits a write of `bytes` to the log, or returns the time that it has to wait at the present rate. If `is_following` is set, the
-    /// member tolerates twice as many unwritten bytes as a leader.
+    /// Admits a write of `bytes` to the log, or returns how long the write has to wait at the present rate. With `is_following`, the member
+    /// is paced as a follower, which tolerates twice as many unwritten bytes as a leader.
     pub fn admit(&self, bytes: u64, is_following: bool) -> Result<(), Duration> {
         if self.shared.current.get().history().appended_bytes() >= self.shared.appended_max.load(Ordering::Relaxed) {
             self.shared.is_room_used_up.store(true, Ordering::Relaxed);
@@ -200,7 +201,7 @@ impl BackgroundWriter {
         let is_write_due = controller.debt(Debt::Unwritten) >= WRITE_BYTES;
         drop(controller);
 
-        // Start a write that is due now, instead of at the thread's next poll.
+        // If enough bytes are unwritten and the thread is idle, make it write them now, instead of at its next poll.
         if is_write_due && self.current_turn().is_none() && !self.shared.full.load(Ordering::Relaxed) {
             self.poll();
         }
@@ -215,7 +216,8 @@ impl BackgroundWriter {
     /// Whether the space quota has room for a request that costs `cost` bytes.
     pub fn check_quota(&self, cost: u64) -> Quota {
         let store = self.shared.current.get();
-        // Read this before the bytes in use. Otherwise a compaction could complete in between, and the old size would be taken as final.
+        // Read the completed compaction before the bytes in use. In the other order, a compaction could complete in between: the size from
+        // before that compaction would then be judged with no compaction pending that could reduce it.
         let compacted = *self.shared.compacted.borrow();
         let needed = store.history().live_bytes().saturating_add(cost);
         let (_, requested_compaction) = store.revisions();
@@ -258,8 +260,8 @@ impl BackgroundWriter {
         if turns % 2 == 1 { Some(turns) } else { None }
     }
 
-    /// Like [`current_turn`](Self::current_turn), but the number also grows with each task and each written batch of a turn. If it stops
-    /// growing, the disk has stalled.
+    /// Like [`current_turn`](Self::current_turn), but the number also grows during a turn, with each task and with the bytes written. If it
+    /// stops growing, the disk has stalled.
     pub fn progress(&self) -> Option<u64> {
         let turn = self.current_turn()?;
         Some(turn + self.shared.tasks.load(Ordering::Relaxed) + self.shared.current.get().history().written_bytes())

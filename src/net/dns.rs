@@ -35,9 +35,9 @@ pub(crate) const REFUSED: io::ErrorKind = io::ErrorKind::PermissionDenied;
 /// How long to wait for a name server before also querying the next one.
 const STAGGER: Duration = Duration::from_millis(500);
 
-/// The time from the start of a query after which a silent name server is ignored, if a later server has denied the address or name. It is
-/// short because the check of a peer's certificate allows only a few seconds for the whole search list. Lookups of SRV records instead wait
-/// for the timeout in `/etc/resolv.conf`.
+/// Once a name server has denied a query, the silent servers that are listed before it are awaited only until this time after the start of
+/// the query. The time is short because the check of a peer's certificate allows only a few seconds for the whole search list. Lookups of
+/// SRV records instead wait for the timeout in `/etc/resolv.conf`.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A resolver with a snapshot of the system's name configuration.
@@ -83,7 +83,7 @@ impl Resolver {
         Ok(records.into_iter().filter_map(name).collect())
     }
 
-    /// Returns a fully qualified name, and the shorter names that expand to it through the search domains.
+    /// Returns `name`, which is fully qualified, and the shorter names that expand to it through the search domains.
     #[cfg_attr(not(feature = "tls"), allow(dead_code, reason = "for the certificates of peers"))]
     pub fn spellings<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a str> {
         let shorter =
@@ -123,6 +123,7 @@ impl Resolver {
         if !known.is_empty() {
             return Ok(known.into_iter().filter(|ip| ip.is_ipv4() == is_ipv4).collect());
         }
+        // The first name with records wins. If there is none, a failure for any name takes precedence over the denials of the others.
         let mut outcome = Ok(Vec::new());
         for name in self.search_list(host) {
             match self.lookup(&name, if is_ipv4 { RecordType::A } else { RecordType::AAAA }).await {
@@ -174,7 +175,7 @@ impl Resolver {
             });
         }
 
-        // A server that has not responded yet is `None`; a denial is `Ok`.
+        // One outcome for each server: `None` while it is silent, `Some(Ok(()))` for a denial, and `Some(Err(_))` for a failure.
         let mut outcomes: Vec<Option<Result<(), NetError>>> = vec![None; self.servers.len()];
         let may_skip_silent = query.query_type() != RecordType::SRV;
         let mut silence = std::pin::pin!(tokio::time::sleep(SILENCE_TIMEOUT));
@@ -220,7 +221,7 @@ impl Resolver {
             return match client.lookup(query.clone(), request).first_answer().await {
                 Ok(response) => Ok(response.answers.iter().filter(|record| record.record_type() == query.query_type()).cloned().collect()),
                 Err(err) if err.is_no_records_found() => Ok(Vec::new()),
-                // The server does not support EDNS.
+                // The server does not support EDNS, so repeat the query without it. Nothing else repeats this loop.
                 Err(NetError::Dns(DnsError::ResponseCode(ResponseCode::FormErr))) if request.use_edns => {
                     request.use_edns = false;
                     continue;

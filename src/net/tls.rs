@@ -144,7 +144,7 @@ pub(crate) fn names_issuer(chain: &std::path::Path, authorities: &std::path::Pat
     chain.iter().any(|issued| authorities.iter().any(|authority| authority.subject() == issued.issuer()))
 }
 
-/// Whether the certificate in a file lists the name `localhost`, but not this loopback address.
+/// Whether the file `chain` has a certificate that is valid for the name `localhost`, but none that is valid for the loopback `address`.
 pub(crate) fn lists_only_localhost(chain: &std::path::Path, address: std::net::IpAddr) -> bool {
     let blocks = pem_file::blocks(&std::fs::read(chain).unwrap_or_default());
     let lists = |name: rustls::pki_types::ServerName<'_>| {
@@ -161,6 +161,7 @@ pub(crate) fn lists_only_localhost(chain: &std::path::Path, address: std::net::I
 /// `Config`, if a file is missing, unreadable or invalid.
 pub(crate) fn peers(names: FileNames, config: &Config) -> Result<(Acceptor, Connector)> {
     let settings = Settings::new("peer-", &config.peer_transport_security, config).with_names(names);
+    // With `check_address`, a peer must connect from an address that its certificate is issued for.
     let check_address = !config.peer_transport_security.skip_client_san_verification;
     Ok((Acceptor::open("peer", settings.clone(), check_address)?, Connector::open(settings)?))
 }
@@ -195,6 +196,7 @@ impl Tls {
             ("client", serves_clients, clients, config.client_listeners().find(|url| !url.is_tls())),
             ("peer", serves_peers, peers, config.listen_peer_urls.iter().find(|url| !url.is_tls())),
         ] {
+            // `is_generated` is false if a certificate or key file is set, because the files take precedence over `auto_tls`.
             if files.auto_tls && !files.is_generated() {
                 tracing::warn!("ignoring {plane} auto TLS since certs given");
             }
@@ -251,6 +253,7 @@ impl Tls {
     pub fn peer_connector(config: &Config) -> Result<Option<Connector>> {
         let files = &config.peer_transport_security;
         let settings = Settings::new("peer-", files, config);
+        // The members' generated certificates cannot be verified. The command then accepts any certificate, and presents none.
         let settings = if files.is_generated() { settings.for_generated_peers() } else { settings };
         config.has_tls_peers().then(|| Connector::open(settings)).transpose()
     }

@@ -51,7 +51,7 @@ const ELECTION: &str = "v3electionpb.Election";
 /// How long a read waits for the mirror to catch up with an earlier write through the same proxy. After that it is forwarded.
 const OWN_WRITE_TIMEOUT: Duration = Duration::from_millis(100);
 
-/// The memory of a forwarded *transfer*, which is a Snapshot or a RangeStream: its flow control window, and a response of the usual maximum
+/// The memory that a forwarded *transfer* (a Snapshot or a RangeStream) takes: its flow control window, and a response of the usual maximum
 /// size in the decoder's buffer.
 const TRANSFER_BYTES: usize = STREAM_WINDOW as usize + (2 << 20);
 
@@ -69,8 +69,8 @@ pub(super) fn router(proxy: &Arc<Proxy>, config: &Config) -> Router {
     // Do not log slow requests: Lock and Campaign calls may wait indefinitely, and the store logs slow requests itself.
     let mut router = Router::new(limit, Duration::MAX, proxy.metrics.clone())
         .guard(|_, headers, _| match headers.contains_key(CLUSTER_HEADER) {
-            // The caller is a node that mistakes this node for a server. Refuse the call, or two former servers could forward it to each
-            // other forever.
+            // The header marks the call of a node that mistakes this node for a server. Refuse the call, or two former servers could
+            // forward it to each other forever.
             true => Err(Status::failed_precondition(format!("{OTHER_CLUSTER}: this node is not a server"))),
             false => Ok(Admission::Admitted(Default::default())),
         })
@@ -115,7 +115,8 @@ pub(super) fn router(proxy: &Arc<Proxy>, config: &Config) -> Router {
     router = health::add_methods(router, &proxy.stop, Arc::new(|| health::constant(ServingStatus::Serving)));
 
     router = if proxy.client.is_of_embedded_node() {
-        // A forwarded call would end with the server at which it waits. Here it fails over, as the host's own locks do.
+        // A forwarded Lock, Campaign or Observe call would fail together with the server at which it waits. A call that waits here moves to
+        // another server, as the locks of the embedding program do.
         add_waiting_methods(router, proxy.clone(), &proxy.queue_calls)
     } else {
         router.server_stream(ELECTION, "Observe", None, proxy, |proxy, call, request| async move {
@@ -150,6 +151,7 @@ async fn forward_transfer(
 ) -> Result<Responses<RawMessage>> {
     let charge = call.account().admit_read(TRANSFER_BYTES).await?;
     let responses = client.forward_stream(method, request, metadata).await?;
+    // The closure owns `charge`, so the memory stays reserved until the stream is dropped.
     let keep_charge = move |response| {
         let _held = &charge;
         response
@@ -237,7 +239,7 @@ impl Proxy {
         client.txn(request).await.inspect(|response| self.note_write(&response.header))
     }
 
-    /// Serves a Range once there is memory for its response.
+    /// Serves a Range once there is memory for its response. The ticket holds that memory.
     async fn range_within(&self, call: &CallInfo, request: &RangeRequest) -> Result<(RangeResponse, Ticket)> {
         read_within(call.account(), || self.range(self.caller(call), request.clone())).await
     }
@@ -263,7 +265,7 @@ impl Proxy {
             Some(local) if revision(&local) >= written || client.is_store_lost() => local,
             local => match (self.forward_range_from(&client, request, written.max(shown)).await, local) {
                 // The store has not answered, so the mirror will not get the last write soon. Forget the write, so that later reads do not
-                // wait for it.
+                // wait for it. If there was a newer write meanwhile, `written` stays as it is.
                 (Err(err), Some(local)) if err.is_transient() => {
                     let _ = self.written.compare_exchange(written, 0, Ordering::Relaxed, Ordering::Relaxed);
                     local
@@ -293,10 +295,12 @@ impl Proxy {
         Ok(response)
     }
 
+    /// Forwards a read. With `orders_reads`, every read is made linearizable, so that none goes back in time.
     async fn forward_range(&self, client: &Client, request: RangeRequest) -> Result<RangeResponse> {
         let serializable = request.serializable && !self.orders_reads;
         client.range(RangeRequest { serializable, ..request }).await.map_err(|err| match err {
-            // etcd's Go client would retry a read for seconds after `Unavailable`, instead of showing the error.
+            // The node has refused the read at once, because its probes find no quorum. Change the code: after `Unavailable`, etcd's Go
+            // client would retry the read for seconds, instead of showing the error.
             Error::Unavailable(ref message) if err.is_read_only() => {
                 Error::Refused { code: Code::FailedPrecondition as i32, message: message.clone() }
             }
@@ -331,6 +335,7 @@ impl Proxy {
         let client = self.caller(&call);
         let method = methods::MEMBER_LIST.with_kind(methods::MEMBER_LIST.kind.linearizable(request.linearizable));
         let forwarded = client.forward(method, RawMessage::of(&request));
+        // The answer is the store's list, the list of the registered proxies, or the store's list with this proxy's `url` in it.
         let url = match &self.member_list {
             MemberList::Members => return forwarded.await,
             MemberList::Proxies(proxies) => return Ok(RawMessage::of(&proxies.list().await)),
@@ -347,8 +352,8 @@ impl Proxy {
         } else if let Some(member) = serving.min_by_key(|member| member.id != answering)
             && !member.client_urls.contains(url)
         {
-            // Tools such as `etcdctl defrag --cluster` need the servers' URLs, so add the proxy's URL to just one member. Prefer the
-            // member that has answered, because a Status call through the proxy reaches that member.
+            // Tools such as `etcdctl defrag --cluster` need the servers' URLs, so add the proxy's URL to just one member. `min_by_key`
+            // prefers the member that has answered, because a Status call through the proxy reaches that member.
             member.client_urls.push(url.clone());
         }
         Ok(RawMessage::of(&list))

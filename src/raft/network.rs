@@ -51,7 +51,7 @@ pub(crate) struct Acknowledged {
     pub term: u64,
     /// When the last reply arrived.
     pub replied: Instant,
-    /// The highest entry that the member has acknowledged.
+    /// The highest entry that the follower has acknowledged.
     pub entry: Option<LogId>,
 }
 
@@ -98,20 +98,22 @@ impl Network {
     /// Gives up on members that still need an entry up to index `upto`: their replication and their snapshots fail, so that those entries
     /// can be purged.
     pub fn abandon_entries(&self, upto: u64) {
+        // Raise the index to `upto`, and wake the waiters only if it has risen.
         self.abandoned.send_if_modified(|before| std::mem::replace(before, upto.max(*before)) < upto);
     }
 
     /// Waits until the entry after `last` is [abandoned](Self::abandon_entries). Returns the error with which to fail an append or a
     /// snapshot for a member that needs this entry next.
     pub(super) async fn until_abandoned(&self, last: Option<LogId>) -> Status {
-        // The sender lives as long as `self`.
+        // `wait_for` cannot fail, because the sender lives as long as `self`. If `last` is `None`, this waits forever.
         let _ = self.abandoned.subscribe().wait_for(|upto| last.is_some_and(|last| last.index < *upto)).await;
         Status::aborted("the member lags further than the log is retained")
     }
 
-    /// When a member last showed that it follows this leader in `term`, by a reply or by progress on a large append. `None` until it has
-    /// replied in that term.
+    /// The last time at which a member showed that it follows this leader in `term`, by a reply or by progress on a large append. `None`
+    /// until the member has replied in that term.
     pub fn last_contact(&self, id: u64, term: u64) -> Option<Instant> {
+        // The later of the two times. Without a large append the second is `None`, which compares below every `Some`.
         Some(self.acknowledged(id, term)?.replied).max(self.transport.get(id).and_then(|link| link.entries_transferred()))
     }
 

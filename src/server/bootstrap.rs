@@ -96,7 +96,7 @@ impl IdScheme {
 }
 
 /// Returns the id, name and peer URLs of each initial member of a new cluster, sorted by id. The ids are derived from the peer URLs and the
-/// token, unless they are given.
+/// token, unless `config.member_ids` has them. Without `initial-cluster`, this member is the only one, at `peer_urls`.
 pub(crate) fn initial_members(config: &Config, peer_urls: &[Url], ids: IdScheme) -> Result<Vec<(u64, String, Vec<Url>)>> {
     let mut members = config.initial_members()?;
     if members.is_empty() {
@@ -135,8 +135,9 @@ pub(crate) fn bootstrap_identity(config: &Config, peer_urls: &[Url], ids: IdSche
         cluster_id: ids.cluster_id(members.iter().map(|(id, ..)| *id).collect()),
         member_id: *member_id,
         name: config.name.clone(),
-        // With `initial-cluster-state=auto` the ids are given instead of derived, and are not stored. If the first start were interrupted,
-        // the next one would derive different ids, and bootstrap from those. A member that is marked as `joined` never does so.
+        // With `initial-cluster-state=auto` the ids come from `member_ids` instead of being derived, and are not stored. If the first start
+        // were interrupted, the next one would derive different ids, and bootstrap from those. Marking the member as `joined` prevents
+        // that, because a later start of such a member never bootstraps a cluster.
         joined: !config.member_ids.is_empty(),
         incarnation: 0,
     })
@@ -265,7 +266,8 @@ fn find_member(config: &Config, configured: &[(String, Vec<Url>)], reply: &Membe
     }
 
     // Pair each member with an entry of `initial-cluster`. A host name may resolve to any address, so several entries may fit a member.
-    // The similarity is `None` if the URLs cannot match, and otherwise (identical URLs, same name). The best matches are paired first.
+    // The similarity is `None` if the URLs cannot match, and otherwise the pair (the URLs are identical, the name is the same), so
+    // identical URLs outrank the name. The members with the best matches are paired first.
     let similarity = |member: &ListedMember, (name, configured): &(String, Vec<Url>)| {
         let urls: Vec<Url> = member.peer_urls.iter().filter_map(|url| url.parse().ok()).collect();
         Url::may_be_same_set(configured, &urls).then(|| (urls.iter().all(|url| configured.contains(url)), *name == member.name))
@@ -294,7 +296,8 @@ fn find_member(config: &Config, configured: &[(String, Vec<Url>)], reply: &Membe
 
 /// The identity of a process that joins as `member`.
 fn joined(config: &Config, reply: &MembersResponse, member: &ListedMember) -> Result<Identity> {
-    // A member publishes its name when it first runs, and gets its vote only after it has started. Either shows that it has run before.
+    // `published` is set once a member has run with its own data. `votes` is set for a voter, except one that was added as a voter and may
+    // not have started yet. So either shows that the member has run before.
     if member.published || member.votes {
         return Err(bootstrapped(member.id));
     }
@@ -333,14 +336,15 @@ pub(super) async fn initial_identity(config: &Config, ids: IdScheme, connector: 
     let mut identity = &preferred;
     let mut has_leader = false;
     for reply in answers.into_iter().filter_map(|(_, answer)| answer.ok()) {
+        // The reply's cluster id shows which scheme that member uses. A reply from an unrelated cluster is ignored.
         let Some(ours) = [&preferred, &legacy].into_iter().find(|ours| ours.cluster_id == reply.cluster_id) else { continue };
         let found = reply.members.iter().find(|member| member.id == ours.member_id);
         match found {
             Some(member) if member.published => return Err(bootstrapped(ours.member_id)),
             // An initial member is listed from the beginning, unless it was removed.
             None if !reply.members.is_empty() => return Err(removed(ours.member_id)),
-            // Prefer the response of a member that has a leader. A member without one may have been started by the first release and never
-            // have had a quorum.
+            // Adopt the scheme of this reply, unless a member with a leader (`newest`) has settled the scheme already. A member without a
+            // leader may have been started by the first release and never have had a quorum.
             _ if !has_leader => {
                 identity = ours;
                 has_leader = reply.newest;

@@ -92,6 +92,8 @@ struct ClientApps {
 
 impl OpenMember {
     /// Opens the listeners and begins to serve. Peers are served first, and clients only after the check for corruption.
+    ///
+    /// `node` is set for the server of an embedded node, and `standalone` for a standalone member of the binary. At most one is set.
     pub(super) async fn listen(
         &self,
         config: &Config,
@@ -104,6 +106,7 @@ impl OpenMember {
         if node.is_some() {
             self.member.controls().set_embedded();
         }
+        // A startup delay is a reason to serve no client yet. It applies until the server's owner clears it.
         self.member.controls().set_startup_delay(standalone.and_then(|hooks| hooks.startup_delay));
 
         // A configured port may be 0, so the addresses and the advertised URLs take their ports from the listeners.
@@ -150,8 +153,8 @@ impl OpenMember {
         for listener in client_http {
             serving.push(Serving::start_on(threads.clone(), listener, limits.client.clone(), apps.client_http.clone()));
         }
-        // Do not serve the monitoring port on `threads`. That pool runs one connection on the member's own thread, and a scraper's
-        // permanent connection would take that place from the first client.
+        // Do not serve the monitoring port on `threads`. That pool gives a connection to the member's own thread only if that thread has
+        // none, so a scraper's permanent connection would push every client to another thread.
         for listener in monitoring {
             serving.push(Serving::start(listener, limits.monitoring.clone(), apps.monitoring.clone()));
         }
@@ -176,6 +179,7 @@ impl OpenMember {
     /// Binds all configured URLs. An error names the setting of its URL.
     async fn bind(&self, config: &Config, node: Option<&NodeHooks>, origin: &Origin) -> Result<Sockets> {
         let shared = config.socket_reuse_port;
+        // If a node's cluster has its own CA, the `http` listeners accept TLS too.
         let offers_tls = node.is_some_and(|node| node.tls.is_some());
         let bind = async |urls, tls, setting| bind_all(urls, tls, shared, offers_tls).await.map_err(|error| error.of_setting(setting));
         let for_clients = if node.is_some() { "KV_CLIENT_PORT" } else { "listen-client-urls" };
@@ -229,6 +233,7 @@ impl OpenMember {
             _ => limits_of(Port::Client, &options),
         };
         let uncertified = limits_of(Port::Uncertified, &options);
+        // The setting `max-concurrent-streams` applies only to the two kinds of callers above.
         let options = ServeOptions { max_concurrent_streams: u32::MAX, ..options };
         PortLimits { client, uncertified, peer: limits_of(Port::Peer, &options), monitoring: limits_of(Port::Monitoring, &options) }
     }
@@ -277,6 +282,7 @@ impl OpenMember {
     /// The HTTP paths that all ports have. `hosts` are the host names that requests may use; an empty list allows all.
     fn http(&self, config: &Config, node: Option<&NodeHooks>, hosts: &[String]) -> Http {
         let versions = Versions { server: ETCD_VERSION, cluster: STORAGE_VERSION, storage: STORAGE_VERSION };
+        // A client port that is also the node's local etcd endpoint refuses requests from web pages, unless `cors` names their origin.
         let refuses_pages = node.is_some_and(|node| node.is_local_endpoint);
         let access = Access { origins: config.cors.clone(), hosts: hosts.to_vec(), refuses_pages };
         Http::new(self.member.clone(), self.metrics.clone(), versions).with_access(access)

@@ -44,8 +44,8 @@ pub(super) mod client_port;
 pub(super) mod memory;
 
 /// Where a member without data gets its identity. `Founder` and `Promoted` are servers of embedded nodes. Their [`OtherVotersAt`] is the
-/// node's record that the cluster has had other voters. It reveals a data directory that was rolled back to a time when this member was the
-/// only voter, and would elect itself.
+/// node's record that the cluster has had other voters. That record reveals a data directory that was rolled back to a time when this
+/// member was the only voter. With such a directory, the member would elect itself.
 #[derive(Clone, Debug)]
 pub(crate) enum Origin {
     /// The identity is derived from the configuration.
@@ -150,7 +150,7 @@ impl OpenMember {
         }
 
         if config.force_new_cluster && super::force_new_cluster::leave_others(&mut dir, &wal, &membership, &connector).await? {
-            // `leave_others` has stored a new cluster id.
+            // This member is now alone in a new cluster, whose id `leave_others` has stored.
             identity = dir.identity().cloned().ok_or(Error::Removed)?;
         } else if !config.force_new_cluster {
             // `force-new-cluster` takes effect only once. A start without the flag lets it take effect again.
@@ -158,7 +158,8 @@ impl OpenMember {
         }
 
         if discovered.is_none() && !identity.joined && wal.log_state().last.is_none() {
-            // The first start was interrupted, and the cluster has yet to be bootstrapped.
+            // A member with an empty log that has not `joined` an existing cluster has yet to bootstrap. If its first start was
+            // interrupted after it had stored its identity, the initial members have to be discovered again.
             discovered = discover(config, given_up).await?;
         }
 
@@ -172,8 +173,8 @@ impl OpenMember {
         .await
     }
 
-    /// Returns the directory's identity, after storing one if it is new. Also returns the configuration with the initial members, if they
-    /// had to be discovered for that.
+    /// Returns the directory's identity, after storing one if the directory is new. If a new identity needed a discovery of the initial
+    /// members, also returns the configuration with those members.
     async fn establish_identity(
         config: &Config,
         origin: &Origin,
@@ -218,12 +219,13 @@ impl OpenMember {
         wal: &Wal,
         machine: &StateMachine,
     ) -> Result<Membership> {
+        // Take the newest membership among the entries that are not applied yet, or else the applied one. `index` is that of its entry.
         let applied = machine.applied().membership;
         let logged = newest_membership(wal, machine.applied_log_id().map_or(0, |id| id.index + 1))?;
         let (index, membership) = logged.unwrap_or_else(|| (applied.log_id().map_or(0, |id| id.index), applied.membership().clone()));
 
         if let Origin::Founder(others) | Origin::Promoted(_, others) = origin {
-            // An empty log is about to get the initial membership.
+            // A member that bootstraps has no membership yet, so check the initial one, which its log is about to get.
             let is_new = membership.nodes().next().is_none() && !identity.joined;
             let effective = if is_new { initial_membership(config, identity)?.into() } else { membership.clone() };
             others.check(identity.member_id, index, &effective)?;
@@ -277,6 +279,7 @@ impl OpenMember {
             return Err(Error::Removed);
         }
 
+        // The term and index of an entry that this member has acknowledged, but that its log no longer holds.
         let lost_entries = member_dir.as_deref().map(lost_entries).transpose()?.flatten();
         let compacted_at = Arc::new(AtomicU64::new(0));
         let health = watch::Sender::new(Health::Running);
@@ -438,10 +441,11 @@ async fn open_storage(
     Ok(Storage { clock, wal, history, metrics, machine })
 }
 
-/// Whether a member is *blank*: it was given its id instead of deriving it, and has yet to receive an entry that could hold a write. Entry
-/// 0 is the initial membership. Entry 1 is either the first leader's empty entry or the state from an automatic restore, and such a restore
-/// can be repeated.
+/// Whether a member is *blank*: it was given its id instead of deriving it (`joined`), and has yet to receive an entry that could hold a
+/// write. Entry 0 is the initial membership. Entry 1 is either the first leader's empty entry or the state from an automatic restore, and
+/// such a restore can be repeated.
 pub(crate) fn is_blank(identity: &Identity, wal: &Wal, machine: &StateMachine) -> bool {
+    // The highest index in the log or the state. `None`, for no entry at all, compares below every `Some`.
     let last = wal.log_state().last.map(|id| id.index).max(machine.applied_log_id().map(|id| id.index));
     identity.joined && last <= Some(1)
 }
@@ -454,7 +458,7 @@ fn initial_membership(config: &Config, identity: &Identity) -> Result<BTreeMap<u
     let mut members = initial_members_with(config, &config.advertised_peer_urls(&config.listen_peer_urls), identity.member_id)?;
     let is_alone = members.len() == 1;
     if let [(id, name, _)] = &mut members[..] {
-        // Use the directory's identity: an interrupted first start may be repeated with other settings.
+        // A sole member uses the directory's identity, because an interrupted first start may be repeated with other settings.
         *id = identity.member_id;
         name.clone_from(&identity.name);
     } else if !members.iter().any(|(id, ..)| *id == identity.member_id) {

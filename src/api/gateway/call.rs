@@ -74,8 +74,8 @@ pub(super) struct Reply {
 }
 
 impl Call {
-    /// Calls a method. `send` gets the request stream and the pipe's resource counters, and returns a future that sends the request. That
-    /// future runs concurrently with the call.
+    /// Calls a method. `usage` has the resource counters of the HTTP client's connection. `send` gets the request stream and the pipe's own
+    /// counters, and returns a future that sends the request. That future runs concurrently with the call.
     ///
     /// # Errors
     /// Unavailable, if the server has too many gateway calls.
@@ -129,8 +129,8 @@ impl Call {
         Ok(Some(reply))
     }
 
-    /// Waits for the next message, and returns its size if it is large. Serializing a message takes several times its size, so the caller
-    /// must [`read`](Self::read) a large one in pieces, beginning with its prefix.
+    /// Waits for the next message, and returns its size if it is *large*: above [`PIECE_BYTES`]. Serializing a message takes several times
+    /// its size, so the caller must [`read`](Self::read) a large one in pieces, beginning with its gRPC [`PREFIX`].
     ///
     /// # Errors
     /// The status of a call that has failed.
@@ -158,7 +158,8 @@ impl Call {
         }
     }
 
-    /// The length of the next message, from its prefix, which stays in the buffer. `None` once the call has succeeded.
+    /// The length of the next message, from its prefix: one byte of flags, then four of length. The prefix stays in the buffer. `None` once
+    /// the call has succeeded.
     async fn next_len(&mut self) -> Result<Option<usize>, Status> {
         Ok(self.fill(PREFIX).await?.map(|replies| (&replies.buf[1..]).get_u32() as usize))
     }

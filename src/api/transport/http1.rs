@@ -40,10 +40,12 @@ const HEAD_TIMEOUT: Duration = Duration::from_secs(300);
 const HEADERS_MAX: usize = 64;
 const HEAD_BYTES_MAX: usize = 64 << 10;
 
-/// The number of checks into which [`STREAM_STALL`] is divided. A pause of this process counts as only one.
+/// The number of checks into which [`STREAM_STALL`] is divided. Counting checks instead of elapsed time means that a long pause of this
+/// process counts as only one check, and is not blamed on the client.
 const STALL_CHECKS: u32 = 6;
 
-/// The interim response that probes a client after the end of its input, and the delay before each of the first two. Later delays double.
+/// The interim response that probes a client after the end of its input, and the delay before each of the first two probes. Each later
+/// delay is twice the previous one.
 const PROBE: &[u8] = b"HTTP/1.1 100 Continue\r\n\r\n";
 const PROBE_DELAY: Duration = Duration::from_millis(500);
 
@@ -61,7 +63,7 @@ struct Shared {
 
 /// Serves an HTTP/1 connection until it closes.
 pub(super) async fn serve(io: ConnectionIo, usage: Arc<ConnectionUsage>, app: App, stop: CancellationToken) {
-    // The app can be replaced while the connection is open. If the new one serves no HTTP, the first one's handler stays in use.
+    // The app can be replaced while the connection is open. If the new app serves no HTTP, requests go to the handler `first`.
     let Some(first) = app.current().http.clone() else { return };
     let is_tls = io.is_tls();
     let io = SharedIo(Arc::new(Mutex::new(io)));
@@ -80,7 +82,7 @@ pub(super) async fn serve(io: ConnectionIo, usage: Arc<ConnectionUsage>, app: Ap
             shared.may_probe.store(request.version() == Version::HTTP_11, Ordering::Relaxed);
             let mut response = http.serve(request, is_tls, &usage).await;
             shared.may_probe.store(false, Ordering::Relaxed);
-            // Count a body against the memory limits until it is sent, unless it is already counted.
+            // Count a complete body against the memory limits until it is sent. If `held` is set, the body is already counted.
             if let ResponseBody::Whole { bytes, held: None } = response.body_mut() {
                 *bytes = usage.counted_unless_small(Payload::Response, std::mem::take(bytes));
             }
@@ -147,7 +149,8 @@ async fn until_broken(io: &SharedIo, shared: &Shared, usage: &ConnectionUsage) -
         let delay = waited.max(PROBE_DELAY);
         tokio::time::sleep(delay).await;
         waited = waited.saturating_add(delay);
-        // A probe must not land inside an earlier response. hyper has written all of that response, unless the socket is full.
+        // A probe must not land inside the previous response. hyper has written all of that response, unless the socket is full
+        // (`is_blocked`).
         if shared.may_probe.load(Ordering::Relaxed)
             && !usage.is_blocked()
             && let Err(err) = poll_fn(|cx| Poll::Ready(probe(io, cx))).await
@@ -175,6 +178,7 @@ async fn until_stalled(usage: &ConnectionUsage, is_pinned: &AtomicBool) {
     let mut checks = 0;
     while checks < STALL_CHECKS {
         tokio::time::sleep(STREAM_STALL / STALL_CHECKS).await;
+        // Stalled: the client has shown no sign of life since the last check, and the socket is full.
         let is_stalled = !usage.take_progress() && usage.is_blocked() && is_pinned.load(Ordering::Relaxed);
         checks = if is_stalled { checks + 1 } else { 0 };
     }

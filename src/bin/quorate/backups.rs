@@ -42,6 +42,7 @@ pub fn backup(command: BackupCommand) -> ExitCode {
         BackupCommand::Key { file, .. } => backup::create_key_file(&file)
             .map(|()| (format!("created {}; keep a copy outside the cluster, because a restore needs it\n", file.display()), true)),
         BackupCommand::Inspect { options, json } => backup::inspect(&options).map(|found| {
+            // The file of `--save` is written only if a consistent store can be built from the directory.
             let saved = if found.recoverable.is_some() { options.save.as_deref() } else { None };
             (
                 if json { inspection::as_json(&found, saved) } else { inspection::as_text(&found, saved, options.salvage) },
@@ -84,7 +85,7 @@ fn store_config(dir: PathBuf, key_file: Option<PathBuf>) -> BackupConfig {
     config
 }
 
-/// The last line of `list` and `check`.
+/// The last line of `list` and `check`. `restorable` is the revision that a restore would reach, or the reason why it would fail.
 fn verdict(restorable: &Result<i64, String>) -> String {
     match restorable {
         Ok(revision) => format!("restorable: `quorate restore --latest` reaches revision {revision}\n"),
@@ -115,6 +116,7 @@ fn save(source: &ClusterSource, dir: PathBuf, keep: usize, key_file: Option<Path
     let cluster = Cluster::find(source)?;
     let mut config = store_config(dir, key_file);
     config.keep = keep;
+    // A variable that is set, but has yielded no key file, is empty.
     for name in ["KV_BACKUP_KEY_FILE", "ETCD_BACKUP_KEY_FILE"] {
         if config.key_file.is_none() && std::env::var_os(name).is_some() {
             tracing::warn!("{name} is empty, so it does not encrypt the backup");
@@ -138,7 +140,8 @@ fn save(source: &ClusterSource, dir: PathBuf, keep: usize, key_file: Option<Path
 }
 
 pub fn restore(mut command: RestoreCommand) -> ExitCode {
-    // A directory is a backup store if the flags choose a state from it, and otherwise an etcd data directory.
+    // A directory is a backup store if the flags choose a state from it (the latest, or by revision or time), and otherwise an etcd data
+    // directory.
     let is_from_store = command.options.chooses_state();
     let is_import = command.file.is_dir() && !is_from_store;
     command.options.key_file = key_file_or_default(command.options.key_file);
@@ -249,6 +252,7 @@ fn as_table(listing: &Listing) -> String {
         let cluster = cluster(backup).unwrap_or_else(|| "unknown".into());
         let created = time(*created);
         let soundness = soundness(&backup.soundness);
+        // A missing cluster id means that the header is unreadable. With a readable header, the cluster had no timeline yet.
         let timeline = timeline(backup).unwrap_or_else(|| if backup.cluster_id.is_some() { "none" } else { "unknown" }.into());
         let _ =
             writeln!(text, "{name}  {created}  cluster {cluster}  revision {revision}  {bytes} bytes  timeline {timeline}  {soundness}");

@@ -1,7 +1,7 @@
 //! Issues, lists and revokes the credentials of operators and of other etcd clients.
 //!
 //! *Credentials* are a client certificate from the cluster's CA. The *ledger* lists them, and their revocations. It is a part of the
-//! cluster *record*, which each node stores outside the Raft log.
+//! cluster *record*, which each node stores outside the Raft log. `node.certificates` is set exactly if the cluster has its own CA.
 //!
 //! The *sender* is the process that has sent the request to this server. Its `identity` is the public key and the id that it presented in
 //! the TLS handshake. A *derived* id is computed from a hash of the public key, so only the key's owner can use it. Credentials always have
@@ -64,11 +64,13 @@ pub(super) async fn issue(node: &NodeContext, request: &CredentialsRequest) -> R
     if lifetime_ms < 1000 {
         return Err(Error::Failed("the lifetime of credentials is at least 1s".into()));
     }
+    // `ISSUED_MAX` is below the ledger's capacity, `ENTRIES_MAX`, so that room remains for revocations.
     check_room(node, ISSUED_MAX)?;
 
     let id = NodeId(tls::derived_id(&key));
-    // Read the CA's generation before the certificate is issued. After a rotation in between, the entry would otherwise name a newer CA
-    // than the certificate, and stay listed when the certificate is no longer trusted.
+    // Each rotation of the CA begins a new generation. Read the generation before the certificate is issued. In the other order, a rotation
+    // in between would make the entry name a newer CA than the certificate, and stay listed when the certificate is no longer trusted.
+    // `authority_time` is the clock by which the cluster activates and retires CAs.
     let authority_time = node.record.authority_time();
     let generation = node.record.get(|record| record.signing_authority(authority_time).map_or(0, |authority| authority.generation));
     let subject = Subject { node: id.0, key: key.to_vec(), server: None, is_read_only };
@@ -106,7 +108,7 @@ pub(super) fn list(node: &NodeContext) -> Outcome {
     Outcome { credentials, ..Outcome::default() }
 }
 
-/// Revokes the unexpired credentials with a name, or those with an id. Returns them.
+/// Revokes the credentials whose id is `name`, and all unexpired credentials that are called `name`. Returns the revoked credentials.
 pub(super) async fn revoke(node: &NodeContext, Revocation { name, force }: &Revocation) -> Result<Outcome> {
     // Credentials that expired before `expired_ms` need no revocation. The margin is for servers whose clocks are behind, and still accept
     // them. If this server's own clock is wrong, none count as expired.
@@ -145,6 +147,7 @@ fn has_wrong_clock(node: &NodeContext) -> bool {
     others > 1 && warnings::clock_offsets(node, CLOCK_OFFSET_MAX).len() >= others
 }
 
+/// Fails if the ledger already has `limit` unexpired entries.
 fn check_room(node: &NodeContext, limit: usize) -> Result<()> {
     node.record.get(|record| record.ledger.iter().try_for_each(|ledger| ledger.check_room(limit, SystemTime::now())))
 }
@@ -157,6 +160,7 @@ pub(super) async fn ban(node: &NodeContext, ids: &[NodeId]) -> Result<()> {
         check_room(node, ENTRIES_MAX)?;
     }
 
+    // The lifetime of the nodes' certificates, which the revocation of a node has to outlast.
     let lifetime = node.certificates.as_ref().map_or(Duration::ZERO, |certificates| certificates.lifetime);
     let now = SystemTime::now();
     let may_drop_expired = !has_wrong_clock(node);

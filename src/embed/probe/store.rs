@@ -1,5 +1,8 @@
 //! Probes the servers' client ports, and derives the node's [`Availability`] and the servers' latencies.
 //!
+//! Here *the client* is the node's handle to the store, which its *host* (the embedding program) uses. A node without a server is a *client
+//! node*. The first kind of read below is a *probe*, and the second a *measurement*.
+//!
 //! ```text
 //! every 0.5 s   a linearizable read of one server; of the others, too, if it fails or takes long    -> Tracker -> host, metrics, client
 //! every 2 s     a serializable read of every server                                                 -> ServerTable -> health, metrics, log
@@ -12,9 +15,6 @@
 //!
 //! Among the other servers, the one that the client uses is probed first. If another answers in its place, the client switches to that
 //! server.
-//!
-//! Here *the client* is the node's handle to the store, which its *host* (the embedding program) uses. A node without a server is a *client
-//! node*.
 
 use std::collections::BTreeMap;
 use std::future::ready;
@@ -59,7 +59,7 @@ const FIRST_TIMEOUT: Duration = Duration::from_millis(400);
 /// How long all servers have to answer after [`FIRST_TIMEOUT`]. The sum of the two timeouts is within [`PROBE_TIMEOUT`].
 const OTHERS_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// An alarm request makes an external etcd write to its log, so alarms are checked only once per this many probes.
+/// An alarm request makes an external etcd write to its log, so its alarms are checked only once per this many probes.
 const ALARMS_EVERY: u32 = 10;
 
 /// The client nodes of a large cluster check the alarms once per this many probes.
@@ -99,7 +99,8 @@ impl AvailabilityPublisher {
 
 /// The outcome of one probe.
 struct ProbeOutcome {
-    /// The fastest server that has answered the linearizable read, or the reason that no server answered.
+    /// The endpoint of the fastest server that has answered the linearizable read, with the read's duration and the server's alarms if they
+    /// were asked for. Otherwise the reason that no server answered.
     found: Result<(String, ReadAnswer), Probe>,
     /// Whether a server has answered a read, at least a serializable one.
     can_read: bool,
@@ -159,7 +160,8 @@ pub(in crate::embed) struct StoreProber {
 
 impl StoreProber {
     pub fn new(targets: ProbeTargets) -> StoreProber {
-        // A local server that is already in use starts as healthy, so that the first probe skips the other servers.
+        // `uses_member` means that the client is routed to the local server. That server then starts with one healthy probe, so that the
+        // first real probe skips the other servers.
         let healthy_probes = u32::from(targets.router.uses_member());
         StoreProber { targets, connections: Vec::new(), probes: 0, healthy_probes, last: None, alarms: None }
     }
@@ -194,7 +196,8 @@ impl StoreProber {
 
         loop {
             // Set only on a client node of a large cluster, while the store is healthy. The timers keep their rate under a slowdown, and
-            // the ticks that are not due are skipped.
+            // the ticks that are not due are skipped. `align` moves the next tick to an instant that all such nodes share, so that a server
+            // wakes up once for many of them.
             let slowdown = if tracker.access == Access::ReadWrite { self.slowdown() } else { None };
             tokio::select! {
                 // Handle a pending response before accounting for elapsed time, which may be long if this process was suspended.
@@ -215,6 +218,7 @@ impl StoreProber {
                     if let Some(slowdown) = slowdown {
                         slowdown.align(&mut measurements);
                     }
+                    // Without a slowdown every tick is due, and so is the first measurement.
                     let is_due =
                         slowdown.zip(measured_at).is_none_or(|(slowdown, at)| tick - at >= slowdown.stretch(SPARSE_MEASURE_INTERVAL));
                     if is_due {
@@ -247,6 +251,7 @@ impl StoreProber {
                     let outcome = match found {
                         Ok((endpoint, (took, alarms))) => {
                             latencies.retain(|server, _| *server == endpoint || self.targets.endpoints.borrow().contains(server));
+                            // `note` returns the 99th percentile only if that exceeds the limit, and was not logged recently.
                             if let Some(p99) = latencies.entry(endpoint.clone()).or_default().note(began.elapsed(), took, PROBE_TIMEOUT / 2) {
                                 tracing::warn!(server = %endpoint, ?p99, "a server responds slowly: the store may soon appear unavailable");
                             }
@@ -258,6 +263,7 @@ impl StoreProber {
 
                     *kv = can_read;
                     *kv_write = outcome == Probe::Good;
+                    // Under a slowdown, stay connected to only one server, unless the store is unhealthy or a measurement uses the others.
                     if slowdown.is_some() && *kv_write && measurement.is_terminated() {
                         self.close_unused();
                     }
@@ -299,7 +305,7 @@ impl StoreProber {
                 Ok(url) => router.destinations_of(&url).into_iter().map(|destination| destination.address).collect(),
                 Err(_) => vec![None],
             };
-            // The connection in use may be older than the last change of the name's records.
+            // Also probe the address that the client uses, even if the name no longer resolves to it.
             let used = in_use.as_ref().filter(|in_use| endpoint.parse().ok().as_ref() == Some(&in_use.url));
             addresses.extend(used.map(|used| used.address).filter(|address| !addresses.contains(address)));
 
@@ -311,7 +317,7 @@ impl StoreProber {
         self.connections.clone()
     }
 
-    /// Closes the connections to all servers but the one that is probed.
+    /// Closes the connections to all servers except the one that has answered the last probe.
     fn close_unused(&self) {
         self.connections.iter().filter(|connection| Some(&connection.endpoint) != self.last.as_ref()).for_each(|unused| unused.close());
     }
@@ -330,6 +336,7 @@ impl StoreProber {
         }
 
         let local = self.targets.local.clone().map(|client| in_time(probe_local(client)));
+        // Skip the other servers only while the client uses the local server, and the last probe has found that server healthy.
         let needs_others = local.is_none() || self.healthy_probes == 0 || !self.targets.router.uses_member();
         let remote = needs_others.then(|| {
             self.probes = self.probes.wrapping_add(1);
@@ -338,6 +345,7 @@ impl StoreProber {
                 (None, _) => self.probes % ALARMS_EVERY == 1,
                 (Some(_), slowdown) => slowdown.is_none() || self.probes % SPARSE_ALARMS_EVERY == 1,
             };
+            // Put the server that the client uses first. If it uses none, take the server that has answered the last probe.
             let mut servers = self.connect();
             let in_use = self.targets.router.remote_destination();
             let is_used = |server: &Arc<ServerProbe>| match &in_use {
@@ -421,6 +429,7 @@ fn best_of_each_endpoint(mut answers: Vec<(String, Result<Duration, String>)>) -
 /// The reason, if any, why a responsive member should not serve its own node's client.
 fn reason_to_avoid(member: &Member) -> Option<String> {
     let own = member.identity.member_id;
+    // A member that is being added lists the voters that it `replaces`.
     let is_leaving = member.membership.members().1.values().any(|other| other.member.replaces.contains(&own));
     let obstacle = member.local_health().obstacle(Check::Routing).map(|obstacle| obstacle.to_string());
     obstacle.or_else(|| is_leaving.then(|| "it is being replaced".into()))
@@ -465,8 +474,9 @@ async fn probe_servers(servers: Vec<Arc<ServerProbe>>, with_alarms: bool, router
         }
     };
 
-    // An answer to the linearizable read counts even if the serializable read has failed. That happens if permission is denied, which
-    // counts as an answer, or if the linearizable read succeeded only after the token was renewed.
+    // Each answer pairs the outcome of the linearizable read with whether the serializable read has succeeded. The store is readable even
+    // if only the linearizable read has an answer. That happens if permission is denied, which counts as an answer for that read alone, or
+    // if that read succeeded only after the token was renewed.
     let can_read = answers.iter().any(|(answer, can_read)| *can_read || answer.is_ok());
     let mut found = Vec::new();
     let mut failures = Vec::new();

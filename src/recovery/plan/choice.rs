@@ -3,8 +3,9 @@
 //! - the forks that record the decision;
 //! - the timelines that must have stopped writing to the backup store.
 //!
-//! A *candidate* is one copy of data that the survey of all nodes or members has found. It *covers* another if it may take that copy's
-//! place without an operator's choice. A side's *head* is the candidate that has all its writes.
+//! A *participant* is a node or a member that has answered the survey. A *candidate* is one copy of data that the survey has found. A
+//! candidate *covers* another if it may take the other's place without an operator's choice. A side's *head* is the candidate that has all
+//! writes of the side.
 //!
 //! A [*fork*](crate::raft::timeline::forks) is a timeline's record of an earlier timeline that it continues or replaces. The fork is a
 //! *claim* if the later timeline takes the place of the earlier one. A cluster's *family* is the cluster and those that it claims.
@@ -53,6 +54,8 @@ impl Survey<'_> {
         let is_own = |backup: &Candidate| backup.log_summary.cluster_id == kept.log_summary.cluster_id;
         let is_store_ambiguous = backups().any(is_own) && !backups().all(is_own);
 
+        // `has_quorum` means that `kept` is the most up-to-date server of a cluster with a quorum. `is_serving` adds that this cluster has
+        // not diverged from another. `Keep` commits the decision in that cluster, and `Rebuild` builds a new cluster from `kept`.
         match kept.has_quorum {
             true if kept.is_serving && all_join && !is_store_ambiguous => Action::None,
             true => Action::Keep,
@@ -60,7 +63,7 @@ impl Survey<'_> {
         }
     }
 
-    /// The clusters of the participants, except that of `kept`.
+    /// The cluster ids of the participants, except that of `kept`. A participant without a cluster reports id 0, and is skipped.
     fn other_clusters(&self, kept: &Candidate) -> impl Iterator<Item = u64> {
         let kept_id = kept.log_summary.cluster_id;
         self.participants.iter().map(|it| it.cluster_id).filter(move |id| *id != 0 && *id != kept_id)
@@ -97,9 +100,10 @@ impl Survey<'_> {
     /// Whether the operator, by keeping `side`, consents to losing all writes of `other` that `side` lacks.
     fn is_given_up(&self, other: &Candidate, side: &Side) -> bool {
         let kept = &side.head;
-        // A source `is_reported` if a server left it behind on joining a successor, and the successor's health warns that it lacks the
-        // source's last writes. If the operator keeps such a source, the rebuilt cluster has those writes. But the directory remains, and
-        // the warning ends only once the fork from its timeline has `Consent::All`. So the kept source itself counts as given up.
+        // A candidate's `source` is where its data lies. `is_reported` marks data that a server set aside on joining a successor cluster,
+        // whose health warns that it lacks the last writes of that data. If the operator keeps such data, the rebuilt cluster has those
+        // writes. But the set-aside directory remains, and the warning ends only once the fork from its timeline has `Consent::All`. So the
+        // kept data itself counts as given up.
         if kept.source.is_reported && other.log_summary == kept.log_summary {
             return true;
         }
@@ -110,7 +114,8 @@ impl Survey<'_> {
         self.sides.len() > 1 && (heads_other_side || !kept.covers(other))
     }
 
-    /// Adds a claim on a timeline to `decided`, unless `decided` already has a fork from that timeline.
+    /// Adds `claim` to `decided`, unless `decided` already has a fork from the claimed timeline. A claim on [`ANY_TIMELINE`] is matched by
+    /// any fork from its cluster.
     fn add_claim(&self, decided: &mut Vec<Fork>, claim: &Fork, kept: &Candidate) {
         let Fork { cluster_id, timeline, revision, .. } = *claim;
         let is_in =
@@ -119,8 +124,8 @@ impl Survey<'_> {
             return;
         }
 
-        // `inherited` keeps consent to lose all writes. It drops consent to lose only a suffix, because the kept side may lack more than
-        // that.
+        // The claim is new to the kept side. `inherited` keeps the claim's consent to lose all writes. It drops consent to lose only a
+        // suffix of the log, because the kept side may lack more than that suffix.
         if !is_in(&kept.log_summary.forks) {
             decided.push(Fork { surveyed_revision: revision, ..claim.inherited() });
         } else if self.participants.iter().any(|it| it.cluster_id == cluster_id) {

@@ -33,7 +33,7 @@ const TRACKED_MAX: usize = 16_384;
 const PREFIX_ROWS_MAX: usize = 20;
 const KEY_ROWS_MAX: usize = 5;
 
-/// A step ends once its records have this size.
+/// A [step](UsageScan::step) of the scan ends once the records that it has read have this size.
 const STEP_BYTES: u64 = 1 << 20;
 
 type SpaceTable = HeavyHitters<Vec<u8>, Row>;
@@ -104,6 +104,7 @@ impl UsageScan {
 
     /// Whether a compaction has to wait for the end of this scan.
     pub fn delays_compaction(&self) -> bool {
+        // The pin is at the last compaction before the scan began, so a higher revision is that of a later compaction.
         self.pin.store().state().compacted > self.pin.at()
     }
 
@@ -112,6 +113,7 @@ impl UsageScan {
     /// # Errors
     /// `Compacted` if the pin was revoked. Also fails if a record cannot be read.
     pub fn step(&mut self) -> Result<Option<UsageResponse>> {
+        // `validate` passes the result through, unless the pin was revoked during the read.
         let next = self.read();
         if let Some(next) = self.pin.validate(next)? {
             self.pass.next = next;
@@ -173,8 +175,9 @@ impl UsageScan {
             read_bytes += bytes;
 
             if let Some(key) = key_of(&store, revision, record)?.filter(|key| key.starts_with(&self.request.prefix)) {
-                // A compaction keeps the current records, and the tombstones of its own revision. Skip the records that the last compaction
-                // is still removing. Of the others, those that a compaction at `at` would remove are compactable.
+                // `is_kept_at(r)` says whether a compaction at revision `r` keeps this record. It keeps the records that are current at
+                // `r`, and the tombstones written at `r`. Skip the records that the last compaction is still removing. Of the others, those
+                // that a compaction at the newest revision would remove are compactable.
                 let is_kept_at = |at| store.state().index.get(&key).is_some_and(|entry| entry.kept_at(at) == Some(revision));
                 if revision.main <= self.compacted && !is_kept_at(self.compacted) {
                     return Ok(true);
@@ -196,6 +199,7 @@ impl UsageScan {
             true => Space { keys: 1, current_bytes: bytes, ..Space::default() },
             false => Space { history_revisions: 1, history_bytes: bytes, ..Space::default() },
         };
+        // `add(n)` is the update of a row whose name is the first `n` bytes of `key`. `bounded` shortens a name for a table.
         let add = |name_len| {
             move |row: &mut Row| {
                 row.space.combine(&space, u64::saturating_add);
