@@ -211,8 +211,9 @@ pub fn parse_invocation(
     read_file: impl FnOnce(&Path) -> io::Result<Vec<u8>>,
 ) -> Result<Invocation> {
     let args = args.into_iter().map(|arg| utf8(arg, "argument")).collect::<Result<Vec<_>>>()?;
+    // The deprecated `experimental-` names of flags are declared to clap only if they occur in `args`.
     let matches = match match_args(commands::tree().args(ServerArgs::deprecated_flags(&args)), &args)? {
-        // `quorate -h` gets the short help. The `-h` of a subcommand gets clap's.
+        // `quorate -h` gets the short help. If the first argument is a subcommand instead of a flag, `-h` gets clap's help.
         Matched::Help(_) if args.iter().any(|arg| arg == "-h") && args[0].starts_with('-') => {
             return Ok(Invocation::Action(Action::Print(commands::short_help())));
         }
@@ -270,6 +271,7 @@ fn load_settings(
     // Replace the values that etcd accepts but that cannot work, with a warning for each.
     corrections::correct(settings, notes);
     settings.configure_rotation(notes)?;
+    // With `--restore=auto`, warn if the backups are too weak for an automatic restore. The flags' names are for the message.
     if settings.standalone.restores {
         notes.extend(
             settings.standalone.backup.self_restore_warning(["restore", "backup-continuous", "backup-schedule"]).map(Note::warning),
@@ -304,7 +306,8 @@ fn read_settings(
                 "loaded server configuration, other configuration command line flags and environment variables will be ignored if provided: {path}"
             )));
 
-            // The file replaces all flags and variables, except those for the root password: ignoring them would leave the store open.
+            // The file replaces all flags and variables, except those for the root password: ignoring them would leave the store without
+            // authentication.
             let (password_variables, variables): (BTreeMap<_, _>, _) =
                 variables.into_iter().partition(|(name, _)| name.starts_with("ETCD_ROOT_PASSWORD"));
             let (password_flags, assignments): (Vec<_>, _) =

@@ -1,7 +1,8 @@
 //! A backup's place among the [timelines](crate::raft::timeline), and the relations between two backups. This module does no I/O.
 //!
-//! A *point* is one state of a timeline: a revision and a log index. A *rollback* is an operator's restore over a cluster's data directory,
-//! which gives up all later writes of that cluster.
+//! A *point* is one state of a timeline: a revision and a log index. The `order` of points compares the revision, then the index, and then,
+//! between backups of the same state, the time. A *rollback* is an operator's restore over a cluster's data directory, which gives up all
+//! later writes of that cluster.
 //!
 //! A timeline has a [fork](crate::raft::timeline::forks) for each timeline that it continues or replaces. The fork says whether the later
 //! cluster *claims* the earlier one, that is, declares itself its replacement. A mere copy claims nothing. A cluster and the clusters that
@@ -10,8 +11,8 @@
 //! # Invariants
 //! - Removing a backup needs proof that it is an [ancestor](Lineage::descends_from) of a newer one. Choosing a backup to restore destroys
 //!   nothing, so the weaker relation [`supersedes`](Lineage::supersedes) is enough for that.
-//! - A later timestamp is never a reason to prefer a state. Timestamps can only cast doubt on an order, and do so in two cases: for backups
-//!   without a timeline id, and after a rollback.
+//! - A later timestamp is never a reason to prefer a different state. Timestamps can only cast doubt on an order, and do so in two cases:
+//!   for backups without a timeline id, and after a rollback.
 
 use crate::proto::internal::fork::Consent;
 use crate::proto::internal::{Fork, TimelinePoint};
@@ -59,11 +60,13 @@ impl Lineage {
                 return self.shares_member(earlier) && other.order() <= own.order();
             }
             if own.timeline == 0 {
-                // A later backup with a lower revision suggests that the cluster started again.
+                // If `other` has a lower revision but was made later, the cluster has probably started again, so require both orders.
                 return other.order() <= own.order() && other.created_ms <= own.created_ms;
             }
+            // Only `earlier` lacks a timeline id. The general rule below decides.
         }
-        // This timeline contains or replaces the point `other`, or an operator has rejected that point in a recovery or by a rollback.
+        // Three cases: `other` is at or before this backup's point or one of its predecessors, on the same timeline (`reaches`); a recovery
+        // has rejected `other`; or a rollback has given it up.
         self.points().any(|point| point.reaches(other)) || is_decided_over(&self.forks, other) || self.rolls_back(earlier)
     }
 
@@ -100,6 +103,7 @@ impl Lineage {
 
     /// Whether this backup's cluster was restored from the family of `original`, without a claim to replace that family.
     pub fn is_copy_of(&self, original: &Lineage) -> bool {
+        // `is_ancestor` means that this backup's timeline began with the state of the fork's cluster.
         let is_copied = |fork: &Fork| fork.is_ancestor && !fork.is_claim() && original.family().any(|id| id == fork.cluster_id);
         self.forks.iter().any(is_copied) && !self.is_of_family(original)
     }
@@ -125,6 +129,7 @@ impl Lineage {
 /// the last revision that the recovery saw. `decision` is 0 in a fork that no recovery has made.
 pub(super) fn is_decided_over(forks: &[Fork], other: &TimelinePoint) -> bool {
     forks.iter().any(|fork| {
+        // A point without a timeline id (0) matches any fork from its cluster.
         let is_same_timeline = fork.cluster_id == other.cluster_id && [0, fork.timeline].contains(&other.timeline);
         is_same_timeline && fork.decision > 0 && (fork.consent() == Consent::All || other.revision <= fork.surveyed_revision)
     })

@@ -74,7 +74,7 @@ pub(super) fn parse(matches: &ArgMatches) -> Result<Invocation> {
         return Ok(Invocation::Action(Action::Print(GO_HELPER.into())));
     }
 
-    // Parse the member's flags as a server's, after defaults for tests that they may override.
+    // Parse the member's flags as a server's. The defaults for tests come first, so that the same flag in `flags` overrides them.
     let cost = format!("--bcrypt-cost={}", BCRYPT_COSTS.start());
     let flags: Vec<&str> = values(matches, "MEMBER_FLAGS").collect();
     let args = ["--threads=1", "--log-level=error", &cost].into_iter().chain(flags.iter().copied()).map(Into::into);
@@ -96,6 +96,8 @@ pub(super) fn parse(matches: &ArgMatches) -> Result<Invocation> {
         command.addresses =
             addresses.ok_or_else(|| Error::Config(format!("--port is {first}, which leaves too few ports for the members")))?;
     }
+    // Ignore the default of --listen-client-urls, unless it was given explicitly. A value that differs from the default although the flag
+    // is absent comes from --config-file.
     if named.contains(&"listen-client-urls") || run.config.listen_client_urls != Config::default().listen_client_urls {
         command.listen_at(&run.config.listen_client_urls);
     }
@@ -123,7 +125,8 @@ fn has_no_effect(flag: &str) -> bool {
 }
 
 impl TestServerCommand {
-    /// Gives each URL to the next member that has no address yet.
+    /// Gives each URL to the next member that has no address yet. Skips an address that is already assigned, and adds a warning for any
+    /// other URL that cannot be used.
     fn listen_at(&mut self, urls: &[Url]) {
         for url in urls {
             let why = match url.listen_ip().zip(url.port()).map(SocketAddr::from) {

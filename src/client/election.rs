@@ -33,8 +33,8 @@ impl Session {
 }
 
 impl Election {
-    /// Campaigns with the given value, and waits until elected. Dropping the future leaves the queue in the background, on a best-effort
-    /// basis. A session and its clones count as one candidate: a second call waits until the first has resigned.
+    /// Campaigns with the given value, and waits until elected. If the future is dropped, the session leaves the queue in the background,
+    /// on a best-effort basis. A session and its clones count as one candidate: a second call waits until the first has resigned.
     ///
     /// # Errors
     /// As [`Session::lock`].
@@ -93,7 +93,7 @@ impl Leadership {
         self.entry.first_at
     }
 
-    /// A transaction condition that holds only while this is the leader.
+    /// A transaction condition that holds only while this candidate is the leader.
     pub fn held_condition(&self) -> Compare {
         self.entry.own.held_condition()
     }
@@ -169,6 +169,7 @@ struct ObserverState {
     read: InFlight<Result<(Option<KeyValue>, i64)>>,
     /// Watches the leader's key or, while there is no leader, the whole queue. `None` if the queue must be read first.
     watcher: Option<Watcher>,
+    /// Which of the two the watcher watches: true for the leader's key.
     has_leader: bool,
     /// Events of the watcher's last message that were not handled yet.
     events: VecDeque<WatchEvent>,
@@ -219,7 +220,8 @@ impl ObserverState {
                 } else {
                     let revision = event.kv.mod_revision;
                     if !self.has_leader {
-                        // The first key in an empty queue is the leader's. The new watch redelivers any later events of that key.
+                        // The first key in an empty queue is the leader's. Replace the watch of the queue with a watch of that key. The
+                        // remaining events can be dropped, because the new watch redelivers those of that key.
                         self.events.clear();
                         self.watch_leader(&event.kv, revision);
                     }
@@ -264,7 +266,8 @@ impl ObserverState {
         self.watcher = Some(self.client.watch_after_read(WatchCreateRequest::key(&leader.key), revision, Some(leader)));
     }
 
-    /// Records the leader that is about to be returned; false if it was already returned.
+    /// Whether `leader` is another leader than the one that was returned last, or has proclaimed since. Also records it in `last`, so the
+    /// caller must return it if the result is true.
     fn is_new(&mut self, leader: &KeyValue) -> bool {
         let now = Some((leader.create_revision, leader.mod_revision));
         std::mem::replace(&mut self.last, now) != now

@@ -115,7 +115,8 @@ impl Url {
         self.scheme.is_socket()
     }
 
-    /// This URL, with an unspecified address such as 0.0.0.0 replaced by a reachable address.
+    /// This URL, with an unspecified address such as 0.0.0.0 replaced by the source address of this machine's route to the internet, or by
+    /// `localhost` if there is no such route.
     pub(super) fn reachable(&self) -> Url {
         match self.listen_ip() {
             Some(ip) if ip.is_unspecified() => {
@@ -126,7 +127,8 @@ impl Url {
         }
     }
 
-    /// Whether binding both URLs would conflict. Port 0 never conflicts.
+    /// Whether two listen URLs have the same socket path, or the same [IP address](Self::listen_ip) and port. Port 0 never matches, because
+    /// the system chooses a free port for each listener.
     pub(crate) fn is_same_address(&self, other: &Url) -> bool {
         match (self.socket_path(), other.socket_path()) {
             (Some(a), Some(b)) => a == b,
@@ -136,7 +138,7 @@ impl Url {
     }
 
     /// Whether two lists can be the URLs of the same member: each URL has to have a counterpart in the other list. Host names are not
-    /// resolved, so a host name is assumed to match any address.
+    /// resolved, so any host name but `localhost` is assumed to match any host.
     pub(crate) fn may_be_same_set(a: &[Url], b: &[Url]) -> bool {
         let all_in = |some: &[Url], others: &[Url]| some.iter().all(|url| others.iter().any(|other| url.may_be_same_address(other)));
         all_in(a, b) && all_in(b, a)
@@ -179,7 +181,7 @@ impl FromStr for Url {
     }
 }
 
-/// Redacts a URL or URL list for an error message: hides everything before an `@`, which may be a password.
+/// Redacts a URL or URL list for an error message: hides the text before the last `@`, which may hold a password, except for the scheme.
 pub(crate) fn without_user(text: &str) -> Cow<'_, str> {
     let Some((hidden, rest)) = text.rsplit_once('@') else { return text.into() };
     // A comma may separate two URLs or be part of the password, so everything between the first scheme and the last @ is hidden.
@@ -193,7 +195,7 @@ pub(crate) fn parse_url(text: &str) -> std::result::Result<Url, String> {
     let text = text.trim();
     let wrong = |why: &str| Err(format!("{:?} {why}", without_user(text)));
     let known = |scheme: &str| Scheme::ALL.into_iter().find(|known| known.as_str().eq_ignore_ascii_case(scheme));
-    // etcd also accepts unix:path.
+    // etcd also accepts `unix:path`, without the slashes. So if there is no `://`, split at the colon after a socket's scheme.
     let socket = || text.split_once(':').filter(|(scheme, _)| known(scheme).is_some_and(Scheme::is_socket));
     let Some((scheme, rest)) = text.split_once("://").or_else(socket).and_then(|(scheme, rest)| Some((known(scheme)?, rest))) else {
         return wrong("is not a URL of the form http://host:port, https://host:port, unix://path or unixs://path");

@@ -27,8 +27,8 @@ const ROWS_MAX: usize = 15;
 /// How long a member may take to respond after the end of its sample.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A script that runs etcdctl in a loop has a new port each time. So connections with at most [`BRIEF_REQUESTS_MAX`] requests share a row,
-/// if at least [`BRIEF_CONNECTIONS_MIN`] of them have the same IP address and name.
+/// A script that runs etcdctl in a loop has a new port each time. So *brief* connections, those with no watch and at most
+/// [`BRIEF_REQUESTS_MAX`] requests, share a row if at least [`BRIEF_CONNECTIONS_MIN`] of them have the same IP address and name.
 const BRIEF_REQUESTS_MAX: u64 = 3;
 const BRIEF_CONNECTIONS_MIN: usize = 3;
 
@@ -87,6 +87,7 @@ impl TopReport {
         }
 
         for row in sample.methods {
+            // The member shortens a long `prefix`, and then also sends it in `whole_prefix` if the sample has room for that.
             self.methods.include([row.method, escaped(&row.whole_prefix, &row.prefix)], row.load);
         }
         self.total.include(&sample.total.unwrap_or_default());
@@ -100,6 +101,7 @@ impl TopReport {
             return;
         }
 
+        // Group the rows by their *source*, the labels that they would have once merged: `ip:*` replaces the address of a small row.
         let mut sources: BTreeMap<[String; 3], Vec<_>> = BTreeMap::new();
         for (labels, load) in std::mem::take(&mut self.clients.0) {
             let mut source = labels.clone();
@@ -109,6 +111,7 @@ impl TopReport {
             sources.entry(source).or_default().push((labels, load));
         }
 
+        // Rebuild the table. A row that is alone in its group keeps its port.
         for (source, connections) in sources {
             let is_merged = connections.len() > 1;
             for (labels, load) in connections {
@@ -168,6 +171,7 @@ fn brief_source(client: &ClientLoad) -> Option<(&str, &str)> {
     (load.requests <= BRIEF_REQUESTS_MAX && load.watches == 0).then_some((ip, &client.name))
 }
 
+/// The load of each row, by the row's labels.
 #[derive(Default)]
 struct LoadTable<const LABELS: usize>(BTreeMap<[String; LABELS], Load>);
 
@@ -176,7 +180,7 @@ impl<const LABELS: usize> LoadTable<LABELS> {
         self.0.entry(labels).or_default().include(&load.unwrap_or_default());
     }
 
-    /// The heaviest rows in descending order, and the rest of the total.
+    /// The [`ROWS_MAX`] rows with the largest [share], in descending order, and the part of `total` that they do not account for.
     fn ranked(&self, total: Load) -> (Vec<(&[String; LABELS], &Load)>, Load) {
         let mut rows: Vec<_> = self.0.iter().collect();
         rows.sort_by_key(|(_, load)| Reverse(share(load, &total)));

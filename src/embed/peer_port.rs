@@ -2,7 +2,8 @@
 //!
 //! An exchange begins with a *poll*: a `Present` request in which a node names itself and its cluster. If the nodes share a token, each
 //! message has a *seal*, an HMAC that proves knowledge of the token. The *record* is the cluster record: the CAs, the removed nodes, and
-//! other facts that each node stores outside the Raft log.
+//! other facts that each node stores outside the Raft log. A message may also have an *extension* with optional fields, among them the
+//! sender's *report* on its own state.
 //!
 //! # Invariants
 //! - Nothing is acted on before the seal is verified. With the cluster's own CA, the sealed message must also carry the key and the id that
@@ -41,6 +42,7 @@ pub(in crate::embed) fn handler(node: &Arc<NodeContext>) -> BootstrapHandler {
 }
 
 /// Checks that a request was created by the node that authenticated the connection, and that it does not claim another node's id.
+/// `extension.key` is the key of the node that created the request.
 fn check_sender(identity: &NodeIdentity, request: &NodeRequest, extension: &Extension) -> Result<(), Status> {
     let claimed = match request {
         NodeRequest::Present { from: Some((_, who)) } => Some(who.node),
@@ -67,6 +69,7 @@ fn check_not_removed(node: &NodeContext, sender: NodeId, request: &NodeRequest, 
 /// Handles one request. `identity` is the sender's id and key from the TLS handshake; `None` unless the connection uses TLS with the
 /// cluster's own CA.
 async fn serve(node: &NodeContext, envelope: &Envelope, identity: Option<NodeIdentity>) -> Result<Envelope, Status> {
+    // During a rotation this node accepts several tokens. The response is sealed with the same token as the request.
     let token = node.dialer.token_of(envelope);
     let admitted = wire::open_request(token, node.me().node, envelope).and_then(|(request, extension)| {
         if let Some(identity) = &identity {
@@ -76,13 +79,13 @@ async fn serve(node: &NodeContext, envelope: &Envelope, identity: Option<NodeIde
         Ok((request, extension))
     });
     let (request, theirs) = admitted.inspect_err(|status| {
-        // A request for another node is routine after a change of addresses.
+        // `FailedPrecondition` means that the request is for another node. That is routine after a change of addresses.
         if status.code() != tonic::Code::FailedPrecondition {
             log_refusal(node, identity.as_ref().map(|identity| NodeId(identity.node)), status.message());
         }
     })?;
 
-    // An extension holds the optional fields of a message. `theirs` came with the request, and `extension` goes out with the response.
+    // `theirs` came with the request, and `extension` goes out with the response.
     let mut extension = Extension { key: node.dialer.key(), ..Extension::default() };
     if let NodeRequest::Present { from: Some((cluster, who)) } = &request {
         serve_poll(node, who, *cluster, &theirs, identity.as_ref(), &mut extension).await;
@@ -91,7 +94,8 @@ async fn serve(node: &NodeContext, envelope: &Envelope, identity: Option<NodeIde
         extension.outcome = Some(commands::execute(node, command, identity.as_ref()).await);
     }
 
-    // An `Order` is an operator's change of the membership. The bootstrap's driver answers all other requests, even after the bootstrap.
+    // An `Order` is an operator's change of the membership. All other requests go to the *driver*, the task that runs the bootstrap's
+    // Paxos, even after the bootstrap.
     let mut response = match request {
         NodeRequest::Order { ticket, order } => {
             let outcome = async {
@@ -135,13 +139,14 @@ async fn serve_poll(
         return log_refusal(node, Some(who.node), &format!("node {} ({}) was removed from the cluster", who.node, who.name));
     }
 
+    // The *view* is what the sender knows of its cluster, such as the list of servers.
     let view = theirs.view.clone().and_then(wire::known_from).filter(|view| view.decision.cluster == cluster);
     // A twin is another process with this node's id: one of the two runs on a copy of the other's directory. The session, which is random
     // for each start, tells a twin from this node's own poll.
     let is_twin = who.node == node.me().node && theirs.report.as_ref().is_none_or(|report| report.session != node.driver.session);
     // `is_checking` means that this server has moved, or has found a twin at its own URL, and has not yet ruled out that it runs on a copy
-    // of another node's directory. Only then may it have to yield its id to the twin. The twin's request may be old, so ask the twin back:
-    // only a response proves that it is running now.
+    // of another node's directory. Only then may this server have to yield its id to the twin. The twin's request may be old, so first send
+    // a request to the twin (`identify`): only a response proves that the twin is running now.
     if is_twin
         && node.report().is_checking
         && let Some(twin) = identify(node, &who.peer_url).await.filter(|twin| twin.who.node == who.node)
@@ -149,6 +154,7 @@ async fn serve_poll(
         meet_twin(node, &twin.who, twin.report.as_ref());
     }
 
+    // Classify the sender and, if it is a peer, store its view and its report.
     let sender = observe(node, who, cluster, view.as_ref(), theirs.report.as_ref()).await;
     response.has_leader = node.server.has_leader();
     match sender {
@@ -166,6 +172,7 @@ async fn serve_poll(
     let (Role::Server, Some(report)) = (node.role(), &theirs.report) else { return };
     response.nodes = node.roster.count_recent() as u32;
     response.authority_time_ms = unix_ms(node.record.authority_time());
+    // `report.member` is the sender's member id; 0 if the sender is a client.
     response.is_member_removed = node.member().is_some_and(|member| lock(&member.machine.members).is_removed(report.member));
 
     // The rest may hand out private keys or a certificate. So from here on, `identity` is set only if its key is entitled to its node id.
@@ -175,7 +182,8 @@ async fn serve_poll(
         None => None,
     };
 
-    // Send the record if the sender's copy differs. Only a current server that TLS has identified gets the CA's private keys.
+    // Send the record if the digest in the sender's report shows that its record differs. Only a current server that TLS has identified
+    // gets the CA's private keys.
     if !node.record.digest().is_reported(report) {
         let gets_keys = identity.is_some() && report.member != 0 && !response.is_member_removed && node.is_server(who.node);
         response.record = Some(node.record.get(|record| if gets_keys { record.clone() } else { record.public() }));

@@ -167,11 +167,12 @@ pub(super) struct MemberContext {
     pub leadership: Arc<LeaderTracker>,
     pub runtime: Handle,
     pub health: watch::Sender<Health>,
-    /// Marked as changed once the member has stopped or failed. Checking the mark takes no lock, so reader threads do not contend.
+    /// A receiver of `health` whose `has_changed` is true once the member has stopped or failed. Unlike reading `health`, that check takes
+    /// no lock, so reader threads do not contend.
     ended: watch::Receiver<Health>,
     /// Whether this member's state is known to be corrupt, in which case it serves no clients.
     pub quarantined: AtomicBool,
-    /// See [`set_shedding`](Self::set_shedding). The flag mirrors the channel, so that requests take no lock.
+    /// See [`set_shedding`](Self::set_shedding). `is_shedding` mirrors this channel, so that requests can check it without a lock.
     pub shedding: watch::Sender<bool>,
     is_shedding: AtomicBool,
     /// Counts the calls in flight, and refuses new ones while this member is about to be removed.
@@ -245,7 +246,8 @@ impl MemberContext {
         is_only_voter(self.raft.metrics().borrow_watched().membership_config.membership(), self.id())
     }
 
-    /// The name of any member, for an operator.
+    /// The label of any member, for an operator. For another member, the name that it has published takes precedence over its name in the
+    /// membership.
     pub fn label(&self, id: u64) -> String {
         let stored = self.raft.metrics().borrow_watched().membership_config.clone();
         let listed = stored.membership().get_node(&id);
@@ -345,12 +347,14 @@ impl MemberContext {
     /// The shortage of file descriptors or threads that affects this member now, if any.
     pub fn shortage(&self) -> Option<Shortage> {
         let cause = self.wal.shortage().or_else(|| self.counters().shortage().current())?;
-        // The cause may also be a port that has reached its connection limit, which holds up no write.
+        // The cause may also be a port that has reached its connection limit (`is_shortage` is false), which holds up no write. A real
+        // shortage blocks writes if log entries wait for it to end, or if the history's background writer has fallen behind.
         let blocks_writes = cause.is_shortage() && (self.wal.is_starved() || self.store().history().is_behind());
         Some(Shortage { cause: cause.to_string(), blocks_writes })
     }
 
-    /// Whether this member's state is wrong or out of date, so that it must not answer as the leader.
+    /// Whether this member's state is corrupt (*quarantined*), or out of date because committed entries are not being applied (*paused*).
+    /// The member must then not answer as the leader.
     pub fn is_state_unreliable(&self) -> bool {
         self.is_quarantined() || self.machine.is_paused()
     }
@@ -377,6 +381,7 @@ impl MemberContext {
             tracing::info!("this member serves its clients again");
         }
 
+        // While shedding, the watch hub fails all watch streams, including new ones.
         self.machine.hub.set_error(self.check_not_shedding().err());
         self.shedding.send_replace(is_shedding);
     }
@@ -385,8 +390,8 @@ impl MemberContext {
         if self.is_shedding.load(Ordering::Relaxed) { Err(Error::behind()) } else { Ok(()) }
     }
 
-    /// Rejects writes if this member's state is corrupt, if its node is read-only, or if it is unknown which members have the correct
-    /// state.
+    /// Rejects writes if this member's node is read-only or its cluster has diverged (`controls`), if its state is corrupt or halted, or if
+    /// CORRUPT alarms leave it unknown which members have the correct state.
     pub fn check_writable(&self) -> Result<()> {
         self.controls.check_writable()?;
         self.check_not_quarantined()?;
@@ -418,7 +423,8 @@ impl MemberContext {
     /// `Timeout` and `Stopped`.
     pub async fn within<T>(&self, limit: Duration, future: impl Future<Output = T>) -> Result<T> {
         let timer = || {
-            // Connection threads use their own timers, to avoid contending on one lock.
+            // Create the timer on the server's runtime, except on a thread that serves connections. Such a thread has its own runtime,
+            // whose timers avoid contention on one lock.
             let _entered = environment::connection_runtime().is_none().then(|| self.runtime.enter());
             tokio::time::sleep(limit)
         };

@@ -30,8 +30,9 @@ pub(super) enum Sent<T> {
 /// The calls of one kind since the previous poll.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct CallActivity {
-    /// Whether a call is in flight, or the last one has failed.
+    /// Whether this member still needs an answer: a call is in flight, or the call that ended last has failed.
     pub is_waiting: bool,
+    /// Whether any call was answered.
     pub has_answer: bool,
 }
 
@@ -56,6 +57,7 @@ impl Drop for RecordedCall<'_> {
         let mut calls = lock(self.calls);
         if calls.generation == self.generation {
             calls.in_flight -= 1;
+            // `is_waiting` reflects only this call, the latest to end, whereas `has_answer` stays set until the next poll.
             calls.ended = CallActivity { is_waiting: !self.is_answered, has_answer: self.is_answered || calls.ended.has_answer };
         }
     }
@@ -71,7 +73,7 @@ impl LeaderClient {
         Arc::new(LeaderClient { ctx, calls: Default::default() })
     }
 
-    /// The activity of each kind of call since this was last called.
+    /// Returns the activity of each kind of call since the previous poll, and resets it. Writes are at index 0.
     pub fn take_activity(&self) -> [CallActivity; CALL_KINDS] {
         self.calls.each_ref().map(|calls| {
             let mut calls = lock(calls);
@@ -80,7 +82,7 @@ impl LeaderClient {
         })
     }
 
-    /// Leaves all calls so far out of the activity, including those in flight.
+    /// Discards the recorded activity. The calls that are in flight now will not count either.
     pub fn forget_calls(&self) {
         for mut calls in self.calls.iter().map(lock) {
             *calls = Calls { generation: calls.generation + 1, ..Calls::default() };
@@ -158,7 +160,7 @@ impl LeaderClient {
     }
 }
 
-/// Converts the text of an error that another member has sent back into that error. An unknown text becomes `Internal`.
+/// Parses the text of an [`ApplyError`] that another member has sent. An unknown text becomes `Internal`.
 pub(super) fn refusal(text: &str) -> ApplyError {
     ApplyError::ALL.iter().find(|err| err.to_string() == text).copied().unwrap_or(ApplyError::Internal)
 }

@@ -53,7 +53,7 @@ impl Members {
         Members { attributes, removed, timeline: Timeline::default() }
     }
 
-    /// Loads a metadata entry. Returns whether it concerned a member.
+    /// Loads a metadata entry. Returns false, and ignores the entry, if it is not about attributes, a removal or the timeline.
     ///
     /// # Errors
     /// Returns a message if the entry is malformed.
@@ -112,7 +112,8 @@ impl Members {
         self.attributes.keys().filter_map(|id| self.incarnation(*id)).collect()
     }
 
-    /// Records a member's attributes, if it belongs to the cluster and they can be stored.
+    /// Records a member's attributes, if the member belongs to the cluster and they are small enough to be stored. An incarnation that is
+    /// already known is kept. Returns the metadata entry to store.
     pub(super) fn publish(&mut self, attributes: &MemberAttributes, membership: &Membership) -> Option<StoredChange> {
         if membership.get_node(&attributes.id).is_none() || attributes.encoded_len() > MEMBERS_BYTES_MAX {
             return None;
@@ -127,7 +128,8 @@ impl Members {
         Some(stored)
     }
 
-    /// Records the removals in a membership change, and the timeline's new voters.
+    /// Records the removals in a membership change, and the timeline's new voters. Returns the metadata entries to store, or to delete if
+    /// their value is `None`.
     pub(super) fn follow(&mut self, before: &Membership, after: &Membership) -> Vec<StoredChange> {
         let mut stored = Vec::from_iter(self.timeline.follow(before, after));
         for (&id, _) in before.nodes().filter(|(id, _)| after.get_node(id).is_none()) {

@@ -108,9 +108,9 @@ pub(super) fn check_log_exists(dir: &DataDir, log: &LogState) -> Result<()> {
 /// The two degrees to which a start can be cancelled.
 #[derive(Clone, Copy)]
 pub(super) struct Cancellation<'a> {
-    /// Whether to stop waiting for other members.
+    /// Returns whether to stop waiting for other members. A transfer that is under way continues.
     pub given_up: &'a (dyn Fn() -> bool + Sync),
-    /// Whether to end even a transfer that makes progress.
+    /// Returns whether to end even a transfer that makes progress.
     pub is_aborted: &'a (dyn Fn() -> bool + Sync),
 }
 
@@ -130,6 +130,8 @@ pub(super) async fn replace_state(
     cancellation: Cancellation<'_>,
 ) -> Result<()> {
     let explain = |err| explain_lost_log(err, opener.config, opener.is_embedded, peers, identity);
+    // `State` means that the state is damaged or incomplete, and `Other` is any failure that a new state would not fix. Continue only for
+    // `State`, and only if there are peers.
     let err = match err {
         OpenError::State(err) if !peers.is_empty() => err,
         OpenError::State(Error::Corrupt { path, offset, what }) if had_state => {
@@ -220,7 +222,7 @@ async fn fetch(
     }
 }
 
-/// Returns the other members, as reported by the peers that respond.
+/// Returns the other members, as reported by the peers that respond. For each peer that fails, adds the reason to `failures`.
 async fn members(peers: &[String], identity: &Identity, opener: &StateOpener<'_>, failures: &mut Vec<String>) -> BTreeMap<u64, Member> {
     let mut members = BTreeMap::new();
     let mut answers = members_at_each(peers.iter().cloned(), &opener.connector);
@@ -251,7 +253,8 @@ async fn fetch_from(
 ) -> Result<(), FetchError> {
     let (file, last) = client.fetch_snapshot(dir.member(), purged, is_aborted).await?;
 
-    // Set the old state aside only once. If this attempt fails later, the next finds only the empty state that `read` creates.
+    // Set the old state aside only once: `take` clears the flag. `opener.read` then creates an empty state in its place, and if this
+    // attempt fails, the next one reuses that empty state.
     set_aside(dir, std::mem::take(has_old_state))?;
     let cluster = identity.cluster_id;
     let state = opener.read()?;
@@ -275,7 +278,8 @@ async fn fetch_from(
     }
 }
 
-/// Builds a state from a snapshot's file, and replaces the empty state with it.
+/// Builds a state from a snapshot's file, and makes it the current state on disk in place of `empty`. The new state is closed again,
+/// because the caller of [`replace_state`] opens it.
 fn build(path: &Path, empty: &Arc<StateMachine>, cluster: u64, last: LogId, history: HistoryOptions) -> Result<()> {
     let mut builder = StateBuilder::begin(path, empty, cluster, last)?;
     while builder.step()? {}

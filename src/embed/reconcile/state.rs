@@ -1,4 +1,6 @@
 //! The inputs and the output of the [reconciler](super::reconciler).
+//!
+//! A *server* is a node that runs a member, and a *client* is any other node. To *promote* a client is to make it a server.
 
 use std::time::Duration;
 
@@ -11,14 +13,14 @@ use crate::member::Contact;
 use crate::proto::node::Assessment;
 use crate::util::member_ids::member_label;
 
-/// The desired state. Zones, eligibility and priorities are a part of it too, but each node reports its own.
+/// The desired state. Zones, eligibility and priorities belong to it too, but each node reports its own, as its [`Placement`].
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Desired {
-    /// One, three or five.
+    /// The number of servers to keep: one, three or five.
     pub servers: usize,
     /// How long a server may be silent or missing before a client is promoted. `None` leaves that to an operator.
     pub replace_after: Option<Duration>,
-    /// Whether a recovery has created the cluster, and it has not had all its servers since.
+    /// Whether the cluster was created by a recovery, and has not yet grown to `servers` servers.
     pub is_recovering: bool,
 }
 
@@ -36,7 +38,7 @@ pub(super) struct Observed {
     pub servers: Vec<ObservedServer>,
     /// The clients that are up.
     pub clients: Vec<ObservedClient>,
-    /// For each entry of `JOIN` without a server or a client, the reason.
+    /// For each entry of `JOIN` at which there is neither a server nor a client, the reason.
     pub vacant_entries: Vec<String>,
 }
 
@@ -48,15 +50,17 @@ pub(super) struct ObservedServer {
     pub name: String,
     pub peer_url: String,
     pub stage: Stage,
-    /// On a follower, a server counts as heard from while its link is up.
+    /// When the leader last heard from this server. If the observer is a follower, the contact counts as recent while the observer's link
+    /// to this server is up.
     pub contact: Contact,
     /// Set for a promoted server that votes already, and is still fetching the data.
     pub lag: Option<Lag>,
     /// The reason that a responsive server cannot be relied on.
     pub problem: Option<&'static str>,
     pub placement: Placement,
+    /// Whether its node changes between client and server by itself.
     pub is_supervised: bool,
-    /// Whether it has a higher priority than this leader, and is equally fit. Always false on a follower.
+    /// Whether it has a higher priority than the observing leader, and is equally fit. Always false if the observer is a follower.
     pub is_fit_to_lead: bool,
 }
 
@@ -83,6 +87,7 @@ pub(super) enum Lag {
 pub(super) struct ObservedClient {
     pub who: NodeInfo,
     pub placement: Placement,
+    /// Whether the node changes between client and server by itself.
     pub is_supervised: bool,
     /// Whether it may be promoted without an operator.
     pub accepts_promotion: bool,
@@ -114,10 +119,11 @@ impl ObservedServer {
         self.stage == Stage::Voter && self.lag.is_none()
     }
 
-    /// Whether a client runs on this server's machine: the machine was reinstalled, or rolled back to a time when it was no server.
+    /// Whether `client` runs on this server's machine: the machine was reinstalled, or rolled back to a time when it was no server. After a
+    /// rollback the client has the server's node id; after a reinstallation only the name and the address match.
     pub fn is_succeeded_by(&self, client: &ObservedClient) -> bool {
         let who = &client.who;
-        // A promoted server has no name until it has caught up.
+        // A promoted server (one with a `node`) has no name until it has caught up. Until then any name matches.
         let has_name = who.name == self.name || (self.name.is_empty() && self.node.is_some());
         let has_address = host_port(&who.peer_url) == host_port(&self.peer_url);
         self.node == Some(who.node) || (has_name && has_address)
@@ -131,7 +137,7 @@ pub(super) struct Plan {
     pub step: Option<Step>,
     /// The work that remains, and whether the cluster is at risk, for the health report.
     pub assessment: Assessment,
-    /// The server that is due for replacement, and the reasons that no client can take its place.
+    /// The server that is due for replacement, and the reasons that no client has taken its place.
     pub wanted: Option<(String, Vec<String>)>,
 }
 
@@ -140,7 +146,7 @@ pub(super) enum Step {
     /// Tells the nodes of these members that they were promoted.
     Inform(Vec<u64>),
     Promote(Promotion),
-    /// Removes a dead or drained voter that the cluster does not need, while this server still leads in this term.
+    /// Removes a dead or drained voter that the cluster does not need, but only if the observer still leads in `term`.
     Remove {
         member: u64,
         term: u64,
@@ -159,6 +165,7 @@ pub(super) struct Promotion {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Purpose {
+    /// To add servers without replacing any.
     Grow,
     /// To replace this member, which is dead.
     Replace(u64),
@@ -170,7 +177,7 @@ pub(super) enum Purpose {
     Relieve(u64),
 }
 
-/// The outcome of a step.
+/// The outcome of a step. A string is the reason why nothing was changed.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) enum Outcome {
     /// The step was taken, or may have been.
@@ -179,7 +186,7 @@ pub(super) enum Outcome {
     Informed(Vec<u64>),
     /// Nothing was changed, because this client is gone, or no longer a client.
     ClientGone(NodeId, String),
-    /// Nothing was changed, because of a lasting conflict between these clients and the membership.
+    /// Nothing was changed, because of a lasting conflict between the promotion's clients and the membership.
     Conflict(String),
     /// Nothing was changed, and the step may succeed later.
     Postponed(String),

@@ -1,5 +1,6 @@
-//! The work of the node that an operator has chosen: it builds a new cluster from one of its *sources* (its server's data, a former
-//! server's, or a backup), announces the cluster to the other nodes, and makes its first backup.
+//! The work of the node that an operator has chosen to recover a cluster: it builds a new cluster from one of its *sources* (its server's
+//! data, a former server's, or a backup), announces the cluster to the other nodes, and makes its first backup. The operator learns of the
+//! sources from a *survey* of the nodes.
 //!
 //! The new cluster is a [restored](crate::embed::backups::restore) one that inherits the CA, the credentials and the revocations. All three
 //! are in the node's *record*, outside the Raft log. The new cluster is only *staged* here: written to a subdirectory. The node's lifecycle
@@ -37,7 +38,7 @@ const INVITATIONS_IN_FLIGHT: usize = 32;
 /// Accepts an operator's order to rebuild the cluster. The node's lifecycle carries it out later.
 ///
 /// # Errors
-/// `Ineligible`.
+/// `Ineligible` if the node is not supervised; `Busy` if the last survey had no such source, or the source's cluster has a quorum again.
 pub(in crate::embed) fn accept(node: &NodeContext, order: &RecoveryOrder) -> Result<()> {
     if !node.report().is_supervised {
         return Err(ineligible(NOT_SUPERVISED, "this node cannot change its role by itself"));
@@ -52,6 +53,8 @@ pub(in crate::embed) async fn stage(node: &NodeContext, config: &EmbedConfig, di
     let recovery = &node.recovery;
     let inherited = inherited_record(node, recovery.ordered_servers.load(Ordering::Relaxed));
     let staging = Arc::new(NodeStaging { config: config.clone(), dir, inherited });
+    // The rebuilder confirms the new cluster before it is installed. For that it gets the `arbiter`, which stands for this node's own
+    // server, if any, and a future that asks the other servers for their `profiles`: the facts about their clusters.
     recovery.rebuilder.stage(order, staging, recovery.arbiter(), Box::pin(start_check::profiles(node))).await
 }
 
@@ -69,6 +72,7 @@ impl Staging for NodeStaging {
     }
 
     fn restore(&self, file: &Path, point: Option<&RestorePoint>, options: RestoreOptions, takeover: &Takeover) -> Result<ServerDir> {
+        // `point` is set only for a backup from the backup store. So the fold applies `with_former_clusters` once, or not at all.
         let inherited = point.into_iter().fold(self.inherited.clone(), with_former_clusters);
         restore::stage(file, &self.config, &options, inherited, takeover)?;
         Ok(restore::staged_server(self.dir.path()))
@@ -79,7 +83,7 @@ impl Staging for NodeStaging {
     }
 }
 
-/// The part of this node's record that the new cluster takes over.
+/// The part of this node's record that the new cluster takes over. `servers` is the number of servers that the new cluster should have.
 pub(super) fn inherited_record(node: &NodeContext, servers: u32) -> RecordFile {
     let old = node.record.file();
     let Record { origin, authorities, removed_nodes, ledger, .. } = old.record.unwrap_or_default();
@@ -92,14 +96,14 @@ pub(super) fn inherited_record(node: &NodeContext, servers: u32) -> RecordFile {
         record: Some(record),
         clock_offset_ms: old.clock_offset_ms,
         server_target: Some(node.server_setting.after_recovery(servers)),
-        // Continuous backups begin with a full backup anyway.
+        // Request a first backup only if backups are configured and not continuous. Continuous ones begin with a full backup anyway.
         is_backup_due: node.recovery.config.backup.as_ref().is_some_and(|backup| backup.continuous.is_none()),
         ..RecordFile::default()
     }
 }
 
-/// Fills in the clusters that the lost cluster had replaced, if the record lacks the origin that lists them. A node that has lost its disk,
-/// and has met no server since, knows them only from the backup store.
+/// If the record has no `origin`, gives it one that lists (in `adopts`) the clusters that the lost cluster had replaced. A node that has
+/// lost its disk, and has met no server since, knows those clusters only from the backup store, which supplies them in `point`.
 pub(super) fn with_former_clusters(mut inherited: RecordFile, point: &RestorePoint) -> RecordFile {
     let origin = &mut inherited.record.get_or_insert_default().origin;
     origin.get_or_insert_with(|| Origin { adopts: point.former_clusters.clone(), ..Origin::default() });

@@ -1,8 +1,9 @@
 //! The constraints that a CA puts on the certificates below it: on their names, and on their policies (RFC 5280, sections 4.2.1.10 and
 //! 6.1). Chains begin with the leaf, and their extensions are [well-formed](super::encoding::is_well_formed).
 //!
-//! `x509-validator` has a policy for names too, but it refuses every chain with a constraint on e-mail addresses or on directory names. Go
-//! enforces e-mail constraints, and ignores directory name constraints unless the extension is critical.
+//! The crate `x509-validator` can check name constraints too, but it refuses every chain with a constraint on e-mail addresses or on
+//! directory names. This module follows Go, and so etcd: it enforces e-mail constraints, and ignores directory name constraints unless the
+//! extension is critical.
 
 use std::collections::BTreeSet;
 
@@ -25,7 +26,7 @@ pub(super) fn check_names(chain: &[&X509Certificate<'_>]) -> Result<(), String> 
     for certificate in chain {
         if let Some(extension) = certificate.iter_extensions().find(|extension| extension.oid == oids::OID_X509_EXT_NAME_CONSTRAINTS) {
             let lists = encoding::name_constraints(extension.value);
-            // `None` is a constraint on a kind of name that is not enforced.
+            // `lists` holds the permitted and the excluded names. `None` in either is a constraint on a kind of name that is not enforced.
             if extension.critical && lists.iter().flatten().any(Option::is_none) {
                 return Err("unhandled critical extension".into());
             }
@@ -54,7 +55,7 @@ pub(super) fn check_names(chain: &[&X509Certificate<'_>]) -> Result<(), String> 
     Ok(())
 }
 
-/// Whether a name can be compared with constraints.
+/// Whether a name is well-formed enough to be compared with constraints. Only DNS names and e-mail addresses are checked here.
 fn is_comparable(name: &GeneralName<'_>) -> bool {
     match name {
         GeneralName::DNSName(name) => is_domain(name),
@@ -79,11 +80,13 @@ fn is_enforced(name: &GeneralName<'_>) -> bool {
 fn is_within(name: &GeneralName<'_>, base: &GeneralName<'_>, is_excluded: bool) -> Option<bool> {
     Some(match (name, base) {
         (GeneralName::DNSName(name), GeneralName::DNSName(base)) => {
-            // `*.example.org` may stand for an excluded `a.example.org`.
+            // `*.example.org` may stand for an excluded `a.example.org`. So a wildcard also matches an excluded base if the two are equal
+            // after their first labels.
             let parents = name.strip_prefix("*.").zip(base.split_once('.'));
             is_in_domain(name, base) || (is_excluded && parents.is_some_and(|(own, (_, parent))| own.eq_ignore_ascii_case(parent)))
         }
         (GeneralName::IPAddress(ip), GeneralName::IPAddress(base)) => {
+            // The base is a network address followed by a mask of the same length.
             let (network, mask) = base.split_at(base.len() / 2);
             ip.len() == network.len() && ip.iter().zip(network).zip(mask).all(|((ip, network), mask)| ip & mask == network & mask)
         }
@@ -119,8 +122,8 @@ pub(super) fn check_policies(chain: &[&X509Certificate<'_>]) -> Result<(), Strin
     let mut until_no_mapping = u32::MAX;
     // Skip the trusted certificate, which is exempt from policy processing.
     for (at, certificate) in chain.iter().enumerate().rev().skip(1) {
-        // RFC 5280 exempts a CA certificate that its own subject has issued, as in a key rollover, from the countdowns. Index 0 is the
-        // leaf.
+        // RFC 5280 exempts a CA certificate that its own subject has issued, as in a key rollover, from the countdowns. The leaf, at index
+        // 0, is never exempt.
         let is_self_issued = at > 0 && certificate.issuer().as_raw() == certificate.subject().as_raw();
 
         // Narrow `expected` to the policies that this certificate lists. If it lists `anyPolicy`, and that still counts, all expected
@@ -136,7 +139,8 @@ pub(super) fn check_policies(chain: &[&X509Certificate<'_>]) -> Result<(), Strin
         }
         expected = valid;
 
-        // A CA may rename policies for the certificates below it. If mappings are forbidden, the renamed policies are dropped.
+        // A CA (any index but 0) may rename policies for the certificates below it: each mapping replaces `from` with `to` in `expected`.
+        // If mappings are forbidden, `from` is dropped without a replacement.
         if let (1.., Some(ParsedExtension::PolicyMappings(mappings))) = (at, extension(certificate, oids::OID_X509_EXT_POLICY_MAPPINGS)) {
             let pairs =
                 || mappings.mappings.iter().map(|pair| (pair.issuer_domain_policy.as_bytes(), pair.subject_domain_policy.as_bytes()));

@@ -43,7 +43,7 @@ impl Rewrite {
         self.to.disk_bytes()
     }
 
-    /// Applies the part of a batch whose keys were copied already.
+    /// Applies the part of a batch whose keys were copied already. `bytes` is the size of the whole batch.
     fn apply(&self, batch: &WriteBatch, bytes: usize) -> Result<()> {
         let passed = |key: &[u8]| key < self.cursor.as_slice();
         let mut puts = batch.puts.iter().filter(|(key, _)| passed(key)).peekable();
@@ -77,6 +77,7 @@ impl Sled {
         Ok(())
     }
 
+    /// Does about `max_bytes` of the rewrite's work. Returns whether there is more to do.
     pub(super) fn step_rewrite(&self, max_bytes: usize) -> Result<bool> {
         let _changing = lock(&self.changing);
         {
@@ -92,7 +93,8 @@ impl Sled {
             }
         }
 
-        // First empty the value files that `begin_rewrite` has condemned. Copy sled's entries only in a step that finds nothing to reclaim.
+        // First empty the value files that `begin_rewrite` has condemned. `reclaim_step` returns whether it found any work. If it did, this
+        // step is over; otherwise the step copies sled's entries.
         let empties_files = self.values.ledger().has_condemned_files();
         let reclaimed = if empties_files { self.reclaim_step(max_bytes) } else { Ok(false) };
         let result = reclaimed.and_then(|is_reclaimed| Ok(is_reclaimed || self.copy_chunks(max_bytes)?));
@@ -105,7 +107,7 @@ impl Sled {
     /// Frees a part of the replaced generation, if there is one. Returns whether any of that generation is left.
     fn shrink_retired(&self, max_bytes: usize) -> bool {
         let bytes = freed_bytes(max_bytes);
-        // If the disk is nearly full, skip the gradual shrinking, and remove everything at once.
+        // `is_needed` means that the disk is nearly full. Then skip the gradual shrinking, and remove everything at once.
         let Some(more) = self.read().retired.as_ref().map(|retired| !retired.is_needed() && retired.shrink(bytes)) else { return false };
         if !more {
             self.remove_retired();
@@ -145,7 +147,8 @@ impl Sled {
         let chunk = {
             let state = self.read();
             let Some(rewrite) = &state.rewrite else { return Ok(None) };
-            // After a failed change the live generation may hold half a batch, and `live` fails.
+            // Read from the cursor on; `&[]` means no upper bound. `live()` fails after a failed change, which may have left half a batch
+            // in the live generation.
             state.live()?.chunk(&rewrite.cursor, &[], CHUNK_ENTRIES, max_bytes.min(CHUNK_BYTES))?
         };
         let Some(cursor) = chunk.end() else { return Ok(None) };
@@ -181,12 +184,14 @@ impl Sled {
             live.check()?;
             rewrite.to.sync()?;
             let mut current = lock(&self.shared.current);
-            // A snapshot has replaced this store, or it is unknown which store is current. Only the current store may write `CURRENT`.
+            // `current` is the id of the store that `CURRENT` names, and only that store may write the file. It is another id if a snapshot
+            // has replaced this store, and `None` if the file's content is in doubt.
             if *current != Some(self.id) {
                 return Err(Error::Stopped);
             }
             let written = write_current(&self.dir, self.current(rewrite.to.number));
-            // `CURRENT` is unchanged if the write lacked a descriptor, or if the file still names the live generation.
+            // After a failed write, `CURRENT` is known to be unchanged if the process was out of file descriptors, or if the file still
+            // names the live generation.
             let is_unchanged =
                 |error: &Error| error.is_out_of_descriptors() || current_generation(&self.dir).is_ok_and(|now| now == live.number);
             if written.as_ref().is_err_and(is_unchanged) {

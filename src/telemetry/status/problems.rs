@@ -1,7 +1,8 @@
 //! Derives the problems of a [`Status`], with their remedies. They come from the answers of the servers, from the health of this node's
 //! member, and from the *notes*: facts from outside the member, including the node's warnings.
 //!
-//! Text between backquotes is a command or a setting. A command is complete, except for the words in capitals, which the operator replaces.
+//! In the texts for operators, backquotes enclose a command or a setting. A command is complete, except for the words in capitals, which
+//! the operator replaces.
 //!
 //! A cause is reported instead of its effects. For example, a lost quorum is reported as one problem, not as one problem per server and
 //! another for the failing writes.
@@ -94,6 +95,7 @@ fn replace_command(server: &str) -> String {
     format!("`quorate node replace {} CLIENT_HOST`", argument(server, "SERVER"))
 }
 
+/// Converts a warning of the node named `node` into a problem.
 fn node_problem(node: &str, role: NodeRole, found: &NodeWarning) -> Problem {
     Problem { is_local: found.is_local(), ..describe(node, role, found) }
 }
@@ -249,8 +251,8 @@ impl Status {
             )];
         }
 
-        // A problem of the whole cluster replaces those of single servers. While the operator has to choose between two clusters, missing
-        // servers are not reported at all.
+        // A problem of the whole cluster (`no_cluster`) replaces those of single servers. While the operator has to choose between two
+        // clusters, neither that problem nor servers that do not answer are reported.
         let mut problems = match self.no_cluster() {
             Some(_) if self.awaits_choice() => Vec::new(),
             Some(problem) => vec![problem],
@@ -284,6 +286,7 @@ impl Status {
         let clients = self.notes.clients.iter().flat_map(|clients| &clients.troubled);
         problems.extend(clients.filter(|client| client.is_disk_full).map(|client| full_client(&client.name)));
 
+        // Failing writes are a problem of their own only if no critical problem explains them.
         if problems.iter().all(|found| found.severity != Severity::Critical) {
             problems.extend(self.failing_writes());
         }
@@ -325,7 +328,7 @@ impl Status {
 
         match self.lag_of(server) {
             None => (None, "Answers".into()),
-            // Without a leader, unreachable servers may have more entries.
+            // Without a leader, unreachable servers may have more entries, so this one is not known to be up to date.
             Some(0) if self.leader().is_none() => (None, "Answers".into()),
             Some(0) => (None, "Up to date".into()),
             Some(1) => (None, "1 entry behind".into()),
@@ -333,9 +336,10 @@ impl Status {
         }
     }
 
-    /// The problem of writes that fail for a reason that no other critical problem explains.
+    /// The problem to report if writes are refused. It is only a warning while this node starts, or early in an election.
     fn failing_writes(&self) -> Option<Problem> {
         let reason = self.access.refusal.as_ref()?;
+        // `obstacle` is the reason, if any, why this process fails the health check for writes. `Waiting` means that its start is delayed.
         let obstacle = self.health.obstacle(Check::Writes);
         let awaits_leader = matches!(obstacle, Some(Obstacle::NoLeader(_) | Obstacle::Waiting(_) | Obstacle::Stopped));
         // If a standalone member does not serve clients yet although its cluster has a leader, it is only finishing its start.
@@ -349,6 +353,7 @@ impl Status {
             );
             return Some(Problem { server: Some(self.name.clone()), ..starting });
         }
+        // `access.since` is the time at which writes began to be refused, and `at` is the time of this status.
         if awaits_leader && self.at.duration_since(self.access.since).unwrap_or_default() < ELECTION_GRACE {
             return Some(warning("read-only", "Writes wait for a leader", format!("Reason: {reason}."), "Check again in a few seconds."));
         }
@@ -378,6 +383,7 @@ impl Status {
     /// The `--endpoints` flag that points a command at a reachable voter, and at a healthy one if there is any.
     fn endpoints(&self) -> String {
         let voters = self.servers.iter().filter(|server| server.answer.is_ok() && !server.member.is_learner);
+        // `state_of` has no severity for a healthy server, and `false` sorts first.
         let server = voters.min_by_key(|server| self.state_of(server).0.is_some());
         let url = server.and_then(|server| server.member.client_urls.first()).map_or("", String::as_str);
         format!("--endpoints {}", argument(url, "URL"))
@@ -389,7 +395,7 @@ impl Status {
         (voters().filter(|server| server.answer.is_ok()).count(), voters().count())
     }
 
-    /// The problem of a node that has no working cluster: it still waits for one, or the quorum is lost.
+    /// The problem of a node that has no working cluster: it still waits for one, or the quorum is lost. `None` while writes work.
     fn no_cluster(&self) -> Option<Problem> {
         let reason = self.access.refusal.as_ref()?;
         // The role `Starting` covers the whole start of a node, whereas `notes.is_starting` is set only once the node belongs to a cluster.
@@ -403,6 +409,7 @@ impl Status {
             };
             return Some(critical("starting", "This node is waiting for its cluster", format!("Reason: {reason}."), action));
         }
+        // A `Waiting` member waits either for its cluster, with `--initial-cluster-state=auto` (`is_auto`), or to convert etcd's data.
         if self.role == NodeRole::Waiting {
             let action = if self.notes.is_auto {
                 let store = if self.notes.has_backup_store { " and their backup store. A watch of that store ends by itself" } else { "" };
@@ -429,6 +436,7 @@ impl Status {
                 "start the remaining member with `--force-new-cluster`. If its previous start had that flag too, it needs one start \
                  without it first (docs/recovery.md)"
             }
+            // The remaining roles are those of embedded nodes.
             _ if up == 0 && !self.notes.has_backup_store => {
                 "run `quorate node recover`, with all remaining nodes in `JOIN`. To use a saved backup, instead stop a node, run \
                  `quorate restore FILE --node --rejoin` with its variables, and start it (docs/recovery.md)"
@@ -448,8 +456,10 @@ impl Status {
         Some(critical(id, title, detail, action))
     }
 
+    /// The problem of one server, if it has any: it has stalled after its promotion, is unfit, lags, or does not answer.
     fn server_problem(&self, server: &ServerStatus) -> Option<Problem> {
         let name = server.label();
+        // The id is 0 for a server that is in no member list. In the notes, 0 means that there is no stalled or surplus member.
         let id = server.member.id;
         if id != 0 && id == self.notes.stalled_member {
             let detail = "It was promoted, and makes no progress in fetching the data.";
@@ -483,7 +493,8 @@ impl Status {
             let action = "After a restart it catches up automatically. If the lag grows, check its disk and network.";
             return Some(warning("server-lags", format!("Server {name} is lagging"), detail, action));
         }
-        // A promoted node does not answer while it restarts as a server. The warning about the change already covers that.
+        // From here on, the server does not answer. That is expected of a promoted node while it restarts as a server, and the warning
+        // about the change already covers it.
         if server.member.is_learner && self.notes.warnings.iter().any(|found| matches!(found, NodeWarning::ServersChanging(_))) {
             return None;
         }
@@ -596,6 +607,7 @@ impl Status {
         if self.role == NodeRole::Member { "--memory-limit" } else { "KV_MEMORY_LIMIT" }
     }
 
+    /// The problem of clients' requests that wait for memory, or are refused for lack of it.
     fn pressure_problem(&self) -> Option<Problem> {
         let detail = "Large requests wait for their turn, or new watches and calls are refused until others have ended.".to_owned();
         let action = format!(
@@ -606,6 +618,8 @@ impl Status {
         self.health.is_short_of_memory.then(|| warning("memory-pressure", "Clients are waiting for memory", detail, action))
     }
 
+    /// The problem of a state that takes too much memory: it leaves too little of the memory limit for clients, or it is near the *bound*
+    /// at which writes stop, which is derived from the memory ceiling.
     fn memory_problem(&self) -> Option<Problem> {
         let low = self.health.low_memory?;
         let consequence = match low.ceiling {
@@ -631,12 +645,14 @@ impl Status {
              fail. In the meantime, make one manually: `quorate backup save DIR {}`.",
             self.endpoints()
         );
+        // `missed` is the scheduled time of an overdue backup. If none is overdue, there is a problem only if the last attempt has failed.
         let Some(missed) = backups.missed else { return Some(warning("backup-failed", "A backup has failed", failure?, action)) };
         let title = if backups.newest.is_some() { "The newest backup is too old" } else { "There is no backup" };
         let cause = failure.map(|failure| format!(" {failure}")).unwrap_or_default();
         Some(warning("backup-overdue", title, format!("One was due at {}.{cause}", past(missed, self.at)), action))
     }
 
+    /// The problem of a continuous backup that is late in *shipping* the log, that is, in uploading it to the backup store.
     fn shipping_problem(&self) -> Option<Problem> {
         let shipping = self.backups.as_ref()?.shipping.as_ref().filter(|shipping| shipping.is_late())?;
         let cause = match &shipping.failure {
@@ -661,6 +677,7 @@ impl Status {
         Some(Problem { id: "backup-store".into(), ..node_problem(&self.name, self.role, &NodeWarning::StrandedBackups(reason)) })
     }
 
+    /// The problem of entries of `JOIN` that lead to the nodes of another cluster.
     fn foreign_cluster(&self) -> Option<Problem> {
         let detail = format!("These entries of `JOIN` belong to it: {}. New nodes join neither.", self.notes.foreign_nodes.join(", "));
         let action =
