@@ -158,7 +158,8 @@ pub(crate) struct NodeHooks {
     /// Whether the client port is also the node's local etcd endpoint. It then refuses requests that a browser sends for a web page.
     pub is_local_endpoint: bool,
     pub interceptor: Option<Arc<dyn TestHooks>>,
-    /// Aborts a state transfer during startup. For a node, the `cancel` token of [`Server::start_with`] only ends waits for other members.
+    /// Aborts a transfer of the state from another member during startup. A node needs this second token, because its `cancel` token in
+    /// [`Server::start_with`] only ends the waits for other members.
     pub abort: CancellationToken,
 }
 
@@ -267,8 +268,8 @@ impl Server {
         &self.running.peer_addrs
     }
 
-    /// This member's metrics, which the host can read or add to its own registry. They outlive the server; gauges that depend on the server
-    /// then have the values of a member that has just started.
+    /// This member's metrics, which the host can read or add to its own registry. They outlive the server. Once it has stopped, the gauges
+    /// that describe it have the values of a member that has just started.
     pub fn metrics(&self) -> &Arc<Metrics> {
         &self.running.metrics
     }
@@ -381,7 +382,8 @@ fn spawn(
             Ok(runtime) => runtime.block_on(run(config, hooks, &cancel, &origin, &mut started)),
             Err(err) => Err(Error::io("create the runtime of", &name, err)),
         };
-        // If `run` has not taken `started`, its error is a failure to start. Either receiver may be gone.
+        // `run` takes `started` once the member serves. If `started` is still here, an error is a failure to start, and goes to `launch`.
+        // Any other outcome is the result of the shutdown. Either receiver may be gone.
         match (started, ended) {
             (Some(started), Err(err)) => drop(started.send(Err(err))),
             (_, ended) => drop(finished.send(ended.unwrap_or_else(|err| (Err(err), Vec::new())))),
@@ -404,8 +406,8 @@ async fn run(
     started: &mut Option<oneshot::Sender<Result<Started>>>,
 ) -> Result<Shutdown> {
     // A start can be cancelled in two degrees. `given_up` ends the waits for other members, and `is_aborted` also interrupts a state
-    // transfer. Both hold if the caller has dropped the start's future. They differ only for a node, which has a separate token for the
-    // abort.
+    // transfer. Both hold if the start is *abandoned*: the caller has dropped its future, and with it the receiver of `started`. They
+    // differ only for a node, which has a separate token for the abort.
     let is_abandoned = || started.as_ref().is_none_or(oneshot::Sender::is_closed);
     let given_up = || cancel.is_cancelled() || is_abandoned();
     let is_aborted = || node.as_ref().map_or(cancel, |node| &node.abort).is_cancelled() || is_abandoned();
@@ -500,6 +502,7 @@ async fn run(
         () = stop.cancelled() => {}
         // A failed member closes its ports immediately, so that clients fail over to other members.
         _ = health.wait_for(|health| !matches!(health, Health::Running)) => stop.cancel(),
+        // The remaining three tasks run for as long as the member does. `fail_on_panic` returns only if its task has panicked.
         () = opened.member.fail_on_panic(observe_health) => stop.cancel(),
         () = opened.member.fail_on_panic(listeners.status.sample()) => stop.cancel(),
         never = listeners.status.follow_expiry(&opened.tls) => match never {},
@@ -522,11 +525,13 @@ async fn run(
     // `drain` consumes the listeners, but the connection threads must run until the storage is closed.
     let mut cut_short = Vec::new();
     let threads = listeners.threads.clone();
+    // `drain` returns whether a connection was cut off before its calls were done.
     if listeners.drain(capped(DRAIN)).await && deadline.is_some() {
         cut_short.push("connections");
     }
 
-    // The last call has been answered, so let the continuous backup, if any, ship the end of the log.
+    // The last call has been answered, so let the continuous backup, if any, ship the end of the log. `grant_last_read` returns when the
+    // backup has finished with the log.
     let for_upload = LAST_UPLOAD_TIMEOUT.min(time_left() / 2);
     if tokio::time::timeout(for_upload, opened.member.controls().grant_last_read()).await.is_err() {
         tracing::warn!("the backup store has not taken the last writes before the shutdown");

@@ -47,7 +47,8 @@ const BOOTSTRAP_BYTES_MAX: usize = 256 << 10;
 const BOOTSTRAP: &str = "quorate.founding.Founding";
 const PEER: &str = "quorate.peer.Peer";
 
-/// Invokes `$then!` with the list of the gRPC service's methods, each mapped to the member component and function that handle it.
+/// Invokes the macro `$then!` with the list of the gRPC service's methods. In `Name => part.method`, `part` is the field of `Member` whose
+/// `method` handles the call.
 macro_rules! peer_methods {
     ($then:ident) => {
         $then! {
@@ -91,12 +92,14 @@ pub(crate) fn router(member: &Arc<Member>, bootstrap: Option<&BootstrapHandler>,
     let router = Router::new(MESSAGE_BYTES_MAX, slow, metrics.clone()).guard(move |path, headers, certificate| {
         let checked = admission::check_certificate(path, headers, certificate.map(AsRef::as_ref))
             .and_then(|()| admission::check_headers(&called.identity, path, headers, &lock(&called.machine.members)));
+        // `admit` returns `None` to suppress the line, and otherwise the number of lines that were suppressed since the last one.
         if let Err(status) = &checked
             && let Some(unreported) = log.admit()
         {
             // The caller keeps retrying, and its log may go unread, so log the cause on this side too.
             tracing::warn!(path, error = status.message(), unreported, "refused a call on the peer port");
         }
+        // This guard identifies no user, so every admitted call has the default caller.
         checked.map(|()| Admission::Admitted(Caller::default()))
     });
     macro_rules! add_methods {
@@ -126,7 +129,7 @@ fn received(member: &Member, headers: &HeaderMap, request: &impl Message) -> Opt
 }
 
 /// Records the arrival of a unary call on this member's link to the sender. The link uses the time of the last call to detect that the
-/// sender can no longer reach this member. Returns the sender's id, if the headers have one.
+/// sender can no longer reach this member. Returns the sender's id, or `None` if the headers have none or are malformed.
 fn record_call(member: &Member, headers: &HeaderMap) -> Option<u64> {
     let from = unary::from_headers(headers).ok()??.from;
     member.transport().get(from).inspect(|link| link.record_call());
@@ -188,6 +191,7 @@ impl Handler for StreamHandler {
 
     fn refused(&self, by: u64, reason: &str) {
         let Some(member) = self.member.upgrade() else { return };
+        // The refusal may tell this member to stop, for example because it was removed from its cluster.
         let stops = member.handle_refusal(by, reason);
         // A member that stops because it was removed needs no warning about the refusal.
         if !(stops && reason == REMOVED)

@@ -33,7 +33,7 @@ use crate::config::{BackupConfig, RestoreOptions};
 use crate::error::Result;
 use crate::state::snapshot::Header;
 
-/// Maximum reads of the store per quiet time, however often the survey is polled.
+/// While the survey waits, it reads the store at most this many times per quiet time, however often it is polled.
 const READS_PER_OBSERVATION: u32 = 9;
 
 /// A state that can be restored from a store.
@@ -45,12 +45,12 @@ pub(crate) struct RestorePoint {
     pub cluster_id: u64,
     /// 0 if the timeline has no id.
     pub timeline: u64,
-    /// The last entry.
+    /// The term and index of the last log entry that the state includes.
     pub term: u64,
     pub index: u64,
     /// The state has at least this revision.
     pub revision: i64,
-    /// A time at which the store was up to date.
+    /// The last time at which this state is known to have had all of its cluster's writes.
     pub created: SystemTime,
     /// The clusters that this cluster has replaced, oldest first.
     pub former_clusters: Vec<u64>,
@@ -63,6 +63,7 @@ impl RestorePoint {
         let Chain { base, segments, end } = chain;
         let (term, index) = segments.last().map_or((header.applied.term, header.applied.index), |last| (last.span.term, last.span.last));
 
+        // A *fork* names an earlier timeline, and is a *claim* if the backup's timeline replaces that one. Forks are stored newest first.
         let mut former_clusters = Vec::new();
         for fork in base.lineage.iter().flat_map(|lineage| lineage.forks.iter().rev()) {
             if fork.is_claim() && fork.cluster_id != header.cluster_id && !former_clusters.contains(&fork.cluster_id) {
@@ -84,7 +85,7 @@ impl RestorePoint {
     }
 
     /// Makes a restore of [`base`](Self::base) with these options replay the log up to this point. Only one member may run such a restore:
-    /// it records its first revision in the store, so a second member would start at a higher one.
+    /// the restore records its first revision in the store, so a second member would start at a higher revision.
     pub fn apply_to(&self, options: &mut RestoreOptions, config: &BackupConfig) {
         options.set_credentials(config);
         options.planned_index = Some(self.index);
@@ -106,11 +107,12 @@ pub(crate) struct StoreSurvey {
     /// The peer URLs in the caller's `JOIN` or `initial-cluster`. They tell its deployment from copies on other machines.
     own_urls: Vec<String>,
     reader: StoreReader<(Catalog, Finding)>,
-    /// The result of the last read, if it has succeeded: the backups and the end of each log, and the finding that follows from them.
+    /// The result of the last read, if it has succeeded: the store's *ends*, that is, the backups and the end of each log, and the finding
+    /// that follows from them.
     last: Option<(Catalog, Finding)>,
     /// Measures how long the store has been unchanged.
     watch: Watch,
-    /// The last reason to wait, and until when it is repeated without reading the store.
+    /// The last reason to wait, and the time until which `poll` repeats that reason without reading the store.
     waiting: Option<(String, Instant)>,
     /// The id of a cluster that was seen running while the caller had no data, or 0. The caller persists this value, and sets it again
     /// after a restart.
@@ -142,6 +144,7 @@ impl StoreSurvey {
         }
 
         let began = Instant::now();
+        // The reader returns `Ok(None)` while the read makes progress but needs more time. Polling again continues the same read.
         let outcome = loop {
             let last = self.last.clone();
             let open = self.open.clone();
@@ -166,6 +169,8 @@ impl StoreSurvey {
 
     /// Withholds a finding until the store has been quiet for long enough.
     fn observe(&mut self, ends: Catalog, finding: Finding, read_time: Duration) -> Finding {
+        // A timeline's *watermark* is its last index and its heartbeat. `record` returns a cluster's id if a watermark has moved, unless
+        // this is the first move, which may be the last upload of a cluster that has stopped.
         let watermarks = ends.watermarks();
         self.seen_running = self.watch.record(&watermarks).unwrap_or(self.seen_running);
         if self.last.as_ref().is_some_and(|(earlier, _)| *earlier == ends) {
@@ -176,6 +181,7 @@ impl StoreSurvey {
         }
         self.last = Some((ends, finding.clone()));
 
+        // A cluster that was once seen running prevents a restore for as long as the store has one of its timelines.
         let has_running_cluster = watermarks.iter().any(|watermark| watermark.cluster_id == self.seen_running);
         let needed = self.watch.duration();
         let store = self.open.store.path("");
@@ -196,8 +202,8 @@ impl StoreSurvey {
     }
 }
 
-/// Returns the ends of the logs, and the resulting finding. If `last` found a state to restore and the ends are unchanged, its finding is
-/// reused, so that the chain is not listed again.
+/// Returns the store's ends (the backups, and the end of each log), and the resulting finding. If `last` found a state to restore and the
+/// ends are unchanged, its finding is reused, so that the log's segments are not listed again.
 pub(super) fn examine(store: &dyn BackupStore, own_urls: &[String], last: Option<&(Catalog, Finding)>) -> Result<(Catalog, Finding)> {
     let read = |ends: Catalog| {
         // Leave out two things whose changes do not show that this deployment's cluster runs. One is the revision that a restore has

@@ -6,7 +6,11 @@
 //!
 //! To *set data aside* is to move it out of use without deleting it. *The list* is `JOIN`, or the initial members of a standalone cluster.
 //! *The store* is the backup store, in which a running cluster renews a heartbeat. A successor's *predecessor* is the cluster that it
-//! replaces, and a *side* is one of several diverged histories.
+//! replaces, and a *side* is one of several diverged histories. *The decision* is the outcome of the nodes' bootstrap: the cluster's id and
+//! its first servers. A *promotion* makes a client node a server. A *run* of a node is one start of its process. A *reserved id* is a
+//! random member id that a standalone process without data keeps in memory, so a restart loses it.
+//! The *records of a name* are the DNS records of a name in the list. A node is *a copy* if it runs from a copied directory, whereas a
+//! node's *old copy* is data that it has set aside.
 //!
 //! | step | evidence | module |
 //! |---|---|---|
@@ -62,4 +66,4 @@
 //! - If the old cluster reaches no listed node and sends no heartbeat to the store, a self-restore assumes that it is lost. If the old
 //!   cluster returns with further writes, the two clusters have diverged.
 //! - A majority of the servers that is rolled back together is a quorum, and its confirmation counts.
-//! - Clocks decide which of two clusters is the older. That stops writes, and deletes nothing.
+//! - Clocks decide which of two clusters is the older. A wrong result only stops the writes of the wrong cluster, and deletes nothing.

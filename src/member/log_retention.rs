@@ -1,13 +1,14 @@
 //! Purges the log once the durable state includes its entries, and bounds the part that is retained for other members.
 //!
 //! Entries are retained for a follower that is catching up, for the receiver of a snapshot, and for continuous backups. In addition, the
-//! last `snapshot-catchup-entries` are retained in case a member is down. The total size has a [limit](retained_bytes_max): a member that
-//! lags further is sent a snapshot, which is then smaller than the log that it replaces. A damaged segment, and those before it, are never
-//! retained.
+//! last `snapshot-catchup-entries` are retained in case a member is down. The total size has a [limit](retained_bytes_max), and a member
+//! that lags further is sent a snapshot. The limit exceeds the size of the state, so that snapshot is smaller than the log that it
+//! replaces. The log is stored in files called *segments*. A damaged segment, and those before it, are never retained.
 //!
 //! A member without peers keeps `snapshot-catchup-entries` too. An operator who copies the files of a running member may get the state
 //! first and the log later. Such a copy can start only if its log still reaches back to its state.
 //!
+//! For example, with `snapshot-catchup-entries` set to 100:
 //! ```text
 //! state durable up to 900, a follower at 700, the newest segments within the limit begin at 600  ->  purged up to 700
 //! the same, but they begin at 800                      ->  purged up to 799; replication to the follower ends, and it gets a snapshot
@@ -38,7 +39,7 @@ pub(super) fn retained_bytes_max(background: &BackgroundWriter) -> u64 {
     scaled(RETAINED_BYTES_MIN) + 2 * background.unblocked_bytes()
 }
 
-/// Purges the log whenever the `durable` index of the state changes.
+/// Purges the log whenever `durable` changes, which is the index of the last entry that the state on disk includes.
 pub(super) async fn purge_log(ctx: Arc<MemberContext>, background: Arc<BackgroundWriter>, mut durable: watch::Receiver<u64>) {
     let mut was_damaged = false;
     loop {
@@ -62,6 +63,8 @@ pub(super) async fn purge_log(ctx: Arc<MemberContext>, background: Arc<Backgroun
         }
 
         let is_disk_full = background.is_full() || ctx.wal.space_low();
+        // The end of these conditions does not change `durable`, so they are polled. `need_log` holds while a snapshot is being sent, and
+        // for a while afterwards.
         let is_polling = is_disk_full || is_detached || is_damaged || ctx.machine.transfers.need_log();
         if index > 0 {
             let retained_bytes = if is_disk_full { 0 } else { retained_bytes_max(&background) };
@@ -102,10 +105,11 @@ async fn purge(ctx: &MemberContext, durable: u64, retained_bytes: u64) {
     }
     let durable = durable.min(registered());
 
-    // Purge the entries that no member and no backup needs. The entries up to `forced` exceed the size limit, so they go even if they are
-    // needed. `has_fault` is true only in a simulation that injects this bug on purpose.
+    // The entries up to `forced` exceed the size limit or lie in or before a damaged segment, so they go even if they are needed.
+    // `has_fault` is true only in a simulation that injects this bug on purpose.
     let first_within_limit = if environment::has_fault(Fault::UnboundedLog) { 0 } else { ctx.wal.first_within(retained_bytes) };
     let forced = first_within_limit.saturating_sub(1).min(durable);
+    // Purge the entries that no member and no backup needs, and at least those up to `forced`.
     let upto = unneeded(ctx, durable).min(ctx.machine.transfers.unneeded_by_backup()).max(forced);
 
     if upto > ctx.wal.log_state().purged.map_or(0, |id| id.index)
@@ -120,6 +124,7 @@ async fn purge(ctx: &MemberContext, durable: u64, retained_bytes: u64) {
 
 /// The index up to which no other member is expected to need the log.
 fn unneeded(ctx: &MemberContext, durable: u64) -> u64 {
+    // The receiver of a snapshot needs all entries that follow it, so purge nothing.
     if ctx.machine.transfers.need_log() {
         return 0;
     }
@@ -130,8 +135,10 @@ fn unneeded(ctx: &MemberContext, durable: u64) -> u64 {
 
     // openraft postpones a purge as a whole while any follower is being sent a part of it, so the purge must stop at the slowest follower.
     let followers = now.membership_config.membership().nodes().map(|(id, _)| *id).filter(|id| *id != ctx.id());
+    // Only followers that this leader has heard from within an election timeout count. `matched` is a follower's last replicated index.
     let positions = followers.filter(|id| ctx.leadership.contact(&now, *id).recent).map(|id| matched(&now, id));
     // A follower that needs purged entries gets a snapshot anyway.
     let within_log = positions.filter(|matched| *matched >= purged);
+    // Stop at the slowest follower, and in any case keep the last `snapshot-catchup-entries`.
     within_log.fold(durable.saturating_sub(ctx.options.catchup_entries), u64::min)
 }

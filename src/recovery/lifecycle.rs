@@ -1,8 +1,10 @@
 //! Decides whether a directory with data may start, must wait, is set aside, or is installed. It is pure, and the same for both modes.
 //!
 //! Data is *set aside* when its server joins another cluster: the files are moved to a subdirectory, and kept. A recovery first builds its
-//! new cluster in a separate directory. That *staged* cluster is *installed* when it takes the place of the current server. A server's
-//! [verdicts](crate::recovery::rule) say what it does about the other clusters that it has met.
+//! new cluster in a separate directory. That *staged* cluster is *installed* when it takes the place of the current server. The cluster
+//! that a restored or staged cluster replaces is its *predecessor*, and the new cluster is the *successor*. When a server *meets* a server
+//! of another cluster, [the rule](crate::recovery::rule) compares their logs, and yields a *verdict*: what the server does about that
+//! cluster.
 //!
 //! The caller starts with the [`Facts`] that it already has, and adds a fact whenever [`next_step`] asks for a [`Check`]. Safety depends on
 //! the order of the checks, and this design keeps that order in one place:
@@ -87,6 +89,8 @@ pub(crate) enum Fate {
 pub(crate) struct Facts {
     pub subject: Subject,
     pub obstacle: Option<Obstacle>,
+    /// The predecessor's activity in the backup store. `Running`: it still writes there. `Wait`: the store must be read again. `Stopped`:
+    /// it is quiet, or there is none to wait for. `Unknown`: there is no evidence, which counts as `Stopped`.
     pub predecessor: Option<Activity>,
     pub peers: Option<Peers>,
     pub fate: Option<Fate>,
@@ -99,7 +103,7 @@ pub(crate) enum Check {
     Predecessor,
     /// Apply the rule to each server that answers.
     Peers,
-    /// Check a verdict to leave against the stopped server's final log.
+    /// If a meeting has told the server to leave, check that verdict against the final log of the stopped server.
     Log,
     /// Look for a successor in the backup store. The server starts in any case, but refuses writes if a successor has saved writes there.
     Store,
@@ -146,8 +150,8 @@ pub(crate) fn next_step(facts: &Facts) -> Step {
         None => return Step::Check(Check::Log),
         Some(Fate::Stays) => {}
         Some(Fate::Replaced) => return Step::SetAside("another cluster has replaced its cluster".into()),
-        // After a restore that was not manual, the server joins the running cluster by itself, if it can find it. A standalone member finds
-        // it through `initial-cluster`. An embedded node must have met it.
+        // After a restore that was not manual, the server joins the running cluster by itself, if it can find that cluster. A standalone
+        // member finds it through `initial-cluster`. An embedded node must have met it.
         Some(Fate::Abandoned { reason, is_manual: false, has_met_predecessor })
             if *has_met_predecessor || facts.subject == Subject::Member =>
         {
@@ -161,6 +165,7 @@ pub(crate) fn next_step(facts: &Facts) -> Step {
         }
     }
 
+    // A rollback waits while the cluster that it is to replace still serves.
     if let Some(evidence) = &peers.running_predecessor {
         let reason = format!(
             "this member was restored, but {evidence}. To join that, move this member's directory away. To roll it back, stop and restore \
@@ -169,6 +174,7 @@ pub(crate) fn next_step(facts: &Facts) -> Step {
         return Step::Wait(ROLLBACK_POLL, reason);
     }
 
+    // The first arm that matches gives the reason: damage takes precedence over the predecessor, and the predecessor over other URLs.
     match (&facts.obstacle, predecessor) {
         (Some(Obstacle::Damaged), _) => Step::Fail(
             "a recovery has found this member's data damaged: run `quorate cluster recover` again for the best source that is left".into(),
@@ -186,10 +192,12 @@ pub(crate) fn next_step(facts: &Facts) -> Step {
 }
 
 fn next_step_of_staged(facts: &Facts, predecessor: &Activity) -> Step {
+    // Each arm assumes that those above it did not match. The checks thus run in the order predecessor, log, peers.
     match (predecessor, &facts.fate, &facts.peers) {
         (Activity::Running(evidence), ..) => Step::Fail(evidence.clone()),
         (Activity::Wait(delay, reason), ..) => Step::Wait(*delay, reason.clone()),
         (_, None, _) => Step::Check(Check::Log),
+        // The current server must stay, because the staged cluster lacks some of its writes.
         (_, Some(Fate::Stays), _) => Step::Fail("this server has received writes since the plan was made".into()),
         (.., None) => Step::Check(Check::Peers),
         (.., Some(peers)) => peers.running_predecessor.clone().map_or(Step::Install, Step::Fail),

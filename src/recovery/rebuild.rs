@@ -1,5 +1,6 @@
-//! The work of the node or member that a recovery's plan has chosen. The operator's command sends it an *order*, which names one of the
-//! *sources* that it has offered: its server, the files of a former server, or a backup.
+//! The work of the node or member that a recovery's plan has chosen. The operator's command first *surveys* the nodes, and each offers its
+//! *sources* of data: its server, the files of a former server, or a backup. The command then sends the chosen node an *order*, which names
+//! one of that node's sources.
 //!
 //! The node *stages* a new cluster from that source, which means that it builds the cluster in a separate directory, and confirms that the
 //! plan still holds. Only then does the embedded or standalone mode install the result in place of the current server.
@@ -97,15 +98,17 @@ impl Rebuilder {
             return Ok(());
         }
 
+        // `store` is the content of the backup store at the time of the last survey.
         let (offer, store) =
             self.sources.offer(source).ok_or_else(|| ineligible(reason::BUSY, format!("{source:?} is no longer offered")))?;
+        // A quorum rules out the order only if it is in the source's own history. A server of another timeline may well have one.
         let is_own_timeline =
             own.log_summary.as_ref().zip(offer.source.log_summary.as_ref()).is_some_and(|(own, source)| own.shares_timeline(source));
         if own.has_quorum && is_own_timeline {
             return Err(ineligible(reason::BUSY, "the server has a leader again"));
         }
 
-        // The takeover determines which clusters the new cluster claims, and which of their writes may be lost.
+        // The takeover determines which clusters the new cluster claims to replace, and which of their writes may be lost.
         let takeover = Takeover::recovery(resolution, store, offer.source.kind() == Kind::Backup);
         let order = Some(Order { offer, takeover });
         *state = State { order, is_rebuilding: true, failure: String::new() };
@@ -167,6 +170,7 @@ impl Rebuilder {
         let reads_store = matches!(order.offer.location, Location::Store(_));
 
         let progress = Progress::default();
+        // `rejoin` makes the new cluster replace the lost one, so that the lost cluster's servers join it.
         let mut options = RestoreOptions { progress: Some(progress.clone()), rejoin: true, ..RestoreOptions::new("") };
         if let (Location::Store(point), Some(store)) = (&order.offer.location, &self.sources.store) {
             point.apply_to(&mut options, store);
@@ -176,6 +180,7 @@ impl Rebuilder {
             build(&order, options, &*staging)
         }));
 
+        // Wait for the thread. Give up only if it reads the store, and a whole `STALL_TIMEOUT` has passed without a byte or a response.
         let built = loop {
             let before = (progress.bytes(), progress.responses());
             match timeout(STALL_TIMEOUT, &mut work).await {
@@ -196,6 +201,8 @@ impl Rebuilder {
     /// Runs the checks that [`lifecycle::next_step`] asks for, until the staged cluster may be installed. They look for signs that a
     /// cluster which is presumed lost still runs, and for writes of this node's own server that would be lost.
     async fn confirm(&self, staged: ServerDir, server: Option<&Arbiter>, mut others: BoxFuture<'_, Vec<ServerProfile>>) -> Result<()> {
+        // `new` summarizes the staged cluster's log. `confirmation` has the positions of the replaced clusters in the backup store, which
+        // must not have advanced. It is part of the staged server's verdict file.
         let read = environment::try_blocking(move || {
             let Some(file) = staged.verdicts()? else { return Ok(None) };
             Ok(staged.stored_summary(&file)?.zip(file.confirmation))
@@ -218,6 +225,7 @@ impl Rebuilder {
                 }
                 Step::Wait(delay, _) => {
                     sleep(delay).await;
+                    // Forget the result, so that `next_step` asks for the check again.
                     facts.predecessor = None;
                 }
                 Step::Install => return Ok(()),
@@ -230,11 +238,12 @@ impl Rebuilder {
     /// Decides whether the `new` cluster may replace this node's own server, by the same rule that the other servers apply when they meet
     /// it. If the server has writes that are given up, saves them as a backup.
     async fn replace_server(&self, server: Option<&Arbiter>, new: &LogSummary) -> Fate {
+        // Without a server, or without readable data, there is nothing to lose.
         let Some(server) = server else { return Fate::Replaced };
         let Some(own) = server.readable_summary().await else { return Fate::Replaced };
 
-        // If the server was damaged or not offered as a source, the plan did not count its writes. Their loss then does not block the
-        // recovery.
+        // Writes whose loss no operator has accepted block the recovery, because they are newer than the plan. The exception is a server
+        // that was damaged or not offered as a source: the plan did not count its writes in the first place.
         let is_counted = self.sources.offer(&server.dir.name).is_some() && !self.sources.is_damaged(&server.dir.name);
         match rule::loss(new, &own) {
             Loss::None => {}
@@ -253,7 +262,8 @@ fn build(Order { offer, takeover }: &Order, options: RestoreOptions, staging: &d
         Location::Directory(dir) => {
             let found = dir.save(&file)?;
             let end = found.recoverable.map(|contents| LogEnd { term: contents.term, index: contents.index });
-            // The survey read only the log. Saving has verified the state too, and may have recovered less than was offered.
+            // The survey read only the log. Saving has verified the state too, and may have recovered less than was offered. `rank` is the
+            // term and index, and `None`, for nothing recoverable, is less than any rank.
             if end.map(LogEnd::rank) < offer.source.end.map(LogEnd::rank) {
                 return Ok(Built::Damaged { end, detail: found.damage.join("; ") });
             }

@@ -35,8 +35,8 @@ pub(super) enum Step {
     Wait(String),
 }
 
-/// Decides the next step of the member `name`. `own` is its own answer as an empty process, or `None` if it is not empty, because it has
-/// the data of a former member.
+/// Decides the next step of the member `name`, from the `answers` of the other listed members. `own` is the member's own answer as an empty
+/// process, or `None` if its directory has the data of a former member.
 pub(super) fn next_step(name: &str, own: Option<&Empty>, answers: &[Answer]) -> Step {
     let holders = match holders(answers) {
         Ok(holders) => holders,
@@ -48,6 +48,8 @@ pub(super) fn next_step(name: &str, own: Option<&Empty>, answers: &[Answer]) -> 
         running.filter(|member| holders.iter().all(|(_, holder)| holder.cluster_id == member.cluster_id))
     };
 
+    // The order matters: a cluster that already lists this process comes first, then one that can add it. A new cluster is the last resort,
+    // and only if no member has data.
     if let Some(&Empty { reserved_id, .. }) = own
         && let Some(member) = members().find(|member| member.membership.iter().any(|peer| peer.id == reserved_id))
     {
@@ -66,7 +68,7 @@ pub(super) fn next_step(name: &str, own: Option<&Empty>, answers: &[Answer]) -> 
         return Step::Wait(format!("no cluster answers, and a new one needs all listed members to be empty: {}", obstacles.join("; ")));
     }
 
-    // All members are empty. The one with the first name bootstraps, and the others wait for it.
+    // All members are empty. The one whose name sorts first bootstraps, and the others wait for it. `reason` says why a member waits.
     let empty = answers.iter().filter_map(|answer| match &answer.state {
         Ok(State::Empty(empty)) => Some((answer.peer.name.as_str(), &empty.reason)),
         _ => None,
@@ -80,16 +82,19 @@ pub(super) fn next_step(name: &str, own: Option<&Empty>, answers: &[Answer]) -> 
 /// Discards the answers from members of other deployments that happen to have the same token. `urls` are the peer URLs known to the caller,
 /// which has no data.
 ///
-/// A member belongs to the deployment if its `initial-cluster` or its membership has one of `urls`, or if it is of one family with such a
-/// member. A *family* is a cluster and the earlier clusters that it claims to replace. While a cluster grows, it can happen that no member
-/// knows any of `urls` yet. A member then belongs if it has the name that the caller's list gives for its address.
+/// A member belongs to the deployment if its `initial-cluster` or its membership has another member at one of `urls`, or if its family
+/// overlaps that of such a member. A *family* is a cluster and the earlier clusters that it claims to replace. While a cluster grows, it
+/// can happen that no member knows any of `urls` yet. A member then belongs if it has the name that the caller's list gives for its
+/// address.
 pub(super) fn dismiss_strangers(answers: &mut [Answer], urls: &[String]) {
     let family = |profile: ServerProfile| -> Vec<u64> {
         profile.log_summary.iter().flat_map(LogSummary::family).chain([profile.cluster_id]).collect()
     };
+    // The ids of the clusters in the families of the members that know one of `urls`.
     let familiar: Vec<u64> = answers.iter().filter(|answer| answer.lists(urls)).filter_map(Answer::profile).flat_map(family).collect();
 
     for answer in answers {
+        // Keep the answer of a member that knows one of `urls`, and that of a process without data, which has no profile.
         let Some(profile) = answer.profile().filter(|_| !answer.lists(urls)) else { continue };
         let belongs = match familiar[..] {
             [] => profile.name.is_empty() || profile.name == answer.peer.name,
@@ -104,6 +109,7 @@ pub(super) fn dismiss_strangers(answers: &mut [Answer], urls: &[String]) {
 /// Why an answer rules out a new cluster, if it does.
 fn obstacle(own: &Empty, Answer { peer: Peer { name, .. }, state, .. }: &Answer) -> Option<String> {
     Some(match state {
+        // `settings` is a digest of the settings on which the members of a new cluster must agree.
         Ok(State::Empty(other)) if other.settings == own.settings => return None,
         Ok(State::Empty(_)) => {
             format!("{name} was started with another initial-cluster, token or restore, or only one has a root password")
@@ -138,7 +144,7 @@ pub(super) fn holders(answers: &[Answer]) -> Result<Vec<(&Peer, &Running)>, Stri
     Err(format!("the members belong to unrelated clusters ({}): `quorate cluster recover` shows the sides", clusters.join(", ")))
 }
 
-/// The leader according to the most current of `members` that has one.
+/// The leader according to the member with the most recent log, among those of `members` that know a leader.
 pub(super) fn leader<'a>(members: impl Iterator<Item = &'a Running>) -> Option<&'a Peer> {
     let member = members.filter(|member| member.leader != 0).max_by_key(|member| (member.last_term, member.last_index))?;
     member.membership.iter().find(|peer| peer.id == member.leader)
@@ -149,6 +155,7 @@ pub(super) fn leader<'a>(members: impl Iterator<Item = &'a Running>) -> Option<&
 fn has_successor(cluster_id: u64, answers: &[Answer]) -> bool {
     let log_summaries = answers.iter().filter(|answer| answer.running().is_some()).filter_map(|answer| answer.profile()?.log_summary);
     let (own, others): (Vec<_>, Vec<_>) = log_summaries.partition(|log_summary| log_summary.cluster_id == cluster_id);
+    // Some member of another cluster must have had a leader, and must replace the log of every running member of this cluster.
     !own.is_empty() && others.iter().any(|other| other.has_served() && own.iter().all(|own| rule::succeeds(other, own)))
 }
 
@@ -161,6 +168,7 @@ pub(super) fn is_removed(cluster_id: u64, answers: &[Answer]) -> bool {
 /// interrupted.
 pub(super) fn is_stranded(own: &Running, answers: &[Answer]) -> bool {
     let running = answers.iter().filter_map(Answer::running).chain([own]);
+    // `peers` are the running members of this cluster, including `own`. If one of them has data, the cluster has formed.
     let (peers, of_other_clusters): (Vec<_>, Vec<_>) = running.partition(|member| member.cluster_id == own.cluster_id);
     if peers.iter().any(|peer| !peer.is_blank) {
         return false;

@@ -1,11 +1,11 @@
 //! Streams whose requests and responses are independent of each other, as those of Watch are.
 //!
 //! The handler gets the requests as a stream, and returns its [`Replies`]. These are polled only while the connection has *room*, that is,
-//! while the memory limits allow it another unread message. A client that does not read is therefore not served either. Lease renewals are
-//! exempt.
+//! while the memory limits allow it another message that the client has not read yet. A client that does not read therefore gets no further
+//! responses. Lease renewals are exempt.
 //!
 //! # Invariants
-//! - An idle stream holds no buffer. Each message is encoded into a new one, which is freed once the client has read it.
+//! - An idle stream holds no buffer. Each batch of responses is encoded into a new buffer, which is freed once the client has read it.
 //! - There is no stall timeout, because a watch may idle for days.
 
 use std::future::poll_fn;
@@ -35,7 +35,7 @@ use crate::telemetry::metrics::InFlight;
 /// Responses that are ready together are sent together, up to about this size.
 const BATCH_BYTES: usize = 32 << 10;
 
-/// The measured memory of an idle stream, beyond that of any call.
+/// The measured memory that an idle stream takes in addition to that of an ordinary call.
 const IDLE_STREAM_BYTES: usize = 4 << 10;
 
 /// The requests of a stream. They end when the client has closed its side.
@@ -54,8 +54,8 @@ pub(crate) trait Replies: Send + 'static {
     /// Appends the next response to `out`, beginning with [`begin_message`].
     ///
     /// If the response is too large to copy, appends only its beginning, and returns the rest as *shared parts*: buffers that other streams
-    /// may be sending too. The implementation must keep their memory counted until the next call. Later calls may return further parts of
-    /// the same response, and then append nothing.
+    /// may be sending too. The implementation must keep these buffers counted against the memory limits until it is polled again. Later
+    /// polls may return further parts of the same response, and then append nothing.
     ///
     /// The status that ends the stream is returned as an error, even if it is OK.
     fn poll_encode(&mut self, cx: &mut Context<'_>, out: &mut BytesMut) -> Poll<Result<Vec<Bytes>, Status>>;
@@ -88,6 +88,7 @@ pub(super) fn serve<M: prost::Message + Default + 'static, R: Replies>(
     in_flight: InFlight,
     open: impl FnOnce(OpenedStream<M>) -> R,
 ) -> CallFuture {
+    // Charge the stream's idle memory. If too little is left, the stream is refused, and counts as a refused watch.
     let counted = if is_renewal(&in_flight) { Ok(()) } else { call.open.count_idle(IDLE_STREAM_BYTES, Refusal::Watches) };
     if let Err(status) = call.check_encoding().and(counted) {
         call.fail(&status, &in_flight);
@@ -97,7 +98,7 @@ pub(super) fn serve<M: prost::Message + Default + 'static, R: Replies>(
 
     let usage = call.open.usage.clone();
     let deadline = call.deadline;
-    // A call with an invalid token was admitted as `Caller::invalid()`. The handler rejects its requests.
+    // A call with an invalid token was admitted as `Caller::invalid()`. `is_refused` makes the handler reject the stream's requests.
     let is_refused = call.admitted.as_ref().is_some_and(|admitted| admitted.caller == Caller::invalid());
     let credentials = Credentials { is_refused, address: usage.address, ..Credentials::new(&call.headers, usage.certificate()) };
     let headers = call.headers.clone();
@@ -157,7 +158,9 @@ async fn send_replies(
         let _shared = (shared_bytes > 0).then(|| usage.send_shared());
         let is_full = bytes.len() + shared_bytes >= BATCH_BYTES;
 
+        // `counted_unless_small` charges the buffer to the connection until the client has read it.
         send_all(send, usage.counted_unless_small(Payload::Message, bytes.freeze()), usage).await?;
+        // If `outcome` is the final status, the stream ends here, after the responses that preceded it.
         let mut rest = outcome?.into_iter();
         while let Some(part) = next_part(&mut rest, usage) {
             send_all(send, part, usage).await?;
@@ -171,7 +174,8 @@ async fn send_replies(
     }
 }
 
-/// The next of a response's shared parts. Small ones are joined, because each would take a frame of its own.
+/// The next of a response's shared parts. Consecutive small parts are copied into one buffer of at most [`BATCH_BYTES`], because each would
+/// take a frame of its own.
 fn next_part(parts: &mut std::vec::IntoIter<Bytes>, usage: &Arc<ConnectionUsage>) -> Option<Bytes> {
     let mut bytes = 0;
     let fits = |part: &&Bytes| {
@@ -184,6 +188,7 @@ fn next_part(parts: &mut std::vec::IntoIter<Bytes>, usage: &Arc<ConnectionUsage>
     }
 
     let joined = parts.as_slice()[..count].concat();
+    // Skip the parts that were joined. Their copy is not shared, so it is charged to the connection.
     parts.nth(count - 1);
     Some(usage.counted(Payload::Message, joined.into()))
 }
@@ -196,7 +201,8 @@ fn poll_batch(replies: &mut dyn Replies, cx: &mut Context<'_>, in_flight: &InFli
         let before = out.len();
         match replies.poll_encode(cx, &mut out) {
             Poll::Ready(Ok(rest)) => {
-                // Count the response by the length in its prefix. A further part of an earlier response appends no prefix.
+                // Count the response by the length in its prefix, which follows one byte of flags. A further part of an earlier response
+                // appends no prefix.
                 if let Some(mut len) = out.get(before + 1..before + PREFIX) {
                     in_flight.sent(len.get_u32() as usize);
                 }

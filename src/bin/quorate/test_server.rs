@@ -45,6 +45,7 @@ fn detach() -> Result<(), Error> {
     drop(server);
 
     for line in BufReader::new(output).lines().map_while(Result::ok) {
+        // The line that says that the server is ready is the JSON object with the URL of the control API; see `serve`.
         if serde_json::from_str::<serde_json::Value>(&line).is_ok_and(|ready| ready["control"].is_string()) {
             return print(&format!("{line}\n"));
         }
@@ -90,7 +91,7 @@ async fn serve(command: TestServerCommand, parent: Option<Pid>) -> Result<(), Er
         () = parent_exited, if !command.keep_running => "its parent has exited; --detach keeps it running".into(),
     };
     if command.keep_running {
-        // The standard error of a detached server is not read, so use the log. Its default level shows only errors.
+        // Nobody reads the standard error of a detached server, so use the log. Log an error, because the default level hides all else.
         tracing::error!("stopping, because {reason}");
     } else {
         say(&format!("stopping, because {reason}"));
@@ -98,8 +99,8 @@ async fn serve(command: TestServerCommand, parent: Option<Pid>) -> Result<(), Er
     Ok(())
 }
 
-/// Reports EOF on standard input, but only if it is a pipe or a socket: `/dev/null` returns EOF immediately, and a background job must not
-/// read from a terminal.
+/// Returns a receiver that gets `Ok` at the EOF of standard input, if that is a pipe or a socket. Any other input is not watched, and the
+/// receiver gets an error: `/dev/null` returns EOF immediately, and a background job must not read from a terminal.
 fn watch_stdin() -> Result<tokio::sync::oneshot::Receiver<()>, Error> {
     let (sender, closed) = tokio::sync::oneshot::channel();
     let kind = rustix::fs::fstat(std::io::stdin().as_fd()).map(|stat| FileType::from_raw_mode(stat.st_mode));

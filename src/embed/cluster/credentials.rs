@@ -1,4 +1,5 @@
-//! The ledger in the [cluster record](super::record): the credentials that operators were given, and the revocations that are still needed.
+//! The ledger in the [cluster record](super::record): the credentials that operators were given, and the revocations that are still needed,
+//! both of credentials and of the certificates of removed nodes.
 //!
 //! *Credentials* are a client certificate from the cluster's CA. Each node stores a copy of the ledger, and the nodes merge their copies.
 //! Each CA has a *generation* number, which grows with each rotation.
@@ -25,7 +26,8 @@ pub(in crate::embed) const ISSUED_MAX: usize = 16_384;
 /// Maximum unexpired entries. The room above [`ISSUED_MAX`] is for revocations.
 pub(in crate::embed) const ENTRIES_MAX: usize = 4 * ISSUED_MAX;
 
-/// From this size on, expired entries are dropped. Until then, a wrong clock cannot cause a revocation to be forgotten.
+/// Expired entries are dropped only from a ledger with at least this many entries. In a smaller ledger, a wrong clock therefore cannot
+/// cause a revocation to be forgotten.
 const PRUNE_THRESHOLD: usize = 1024;
 
 /// Credentials with a lifetime up to this are meant to expire, so their expiry causes no warning.
@@ -35,6 +37,7 @@ impl Record {
     /// The credentials that are not revoked and whose CA is still trusted, with their ids. Some of them may have expired.
     /// `authority_time` is the current time on the clock by which the nodes activate and retire CAs.
     pub(in crate::embed) fn unrevoked_credentials(&self, authority_time: SystemTime) -> impl Iterator<Item = (&String, &Credentials)> {
+        // The trusted CAs are ordered oldest first. Credentials of an earlier generation come from a CA that has been retired.
         let oldest = self.trusted_authorities(authority_time).first().map_or(0, |authority| authority.generation);
         // Check the removed nodes too, because an earlier release records a revocation only there.
         let issued = self.ledger.iter().flat_map(Ledger::issued);
@@ -47,7 +50,7 @@ impl Record {
         let mut issued: Vec<_> = self.unrevoked_credentials(now).collect();
         issued.retain(|(_, entry)| Duration::from_millis(entry.expires_ms.saturating_sub(entry.created_ms)) > TEMPORARY_LIFETIME);
         issued.sort_by_key(|(_, entry)| entry.expires_ms);
-        // For each name, the credentials that expire last.
+        // For each name, the credentials that expire last: `issued` is sorted by expiry, and a later item overwrites an earlier one.
         let last_by_name: BTreeMap<_, _> = issued.iter().map(|(id, entry)| (&entry.name, (*id, entry.created_ms))).collect();
 
         issued.iter().find_map(|(id, entry)| {
@@ -56,13 +59,14 @@ impl Record {
                 [entry.created_ms, entry.expires_ms, last_created_ms].map(|ms| SystemTime::UNIX_EPOCH + Duration::from_millis(ms));
             let expiry = Expiry { name: entry.name.clone(), valid_from, valid_until };
             // Skip credentials that were renewed. Named credentials are renewed by any with the same name that expire later. Unnamed ones
-            // may belong to unrelated users, so later ones count only if they were issued after this warning began.
+            // may belong to unrelated users, so the later ones count as a renewal only if `entry` already needed one when they were issued.
             if last_id != *id && (!entry.name.is_empty() || expiry.needs_renewal(last_created)) {
                 return None;
             }
 
             let name = if entry.name.is_empty() { String::new() } else { format!(" {:?}", entry.name) };
             let verb = if now > valid_until { "expired" } else { "expire" };
+            // The warning begins `notice()` before the expiry, and ends as long after it.
             let is_near = expiry.needs_renewal(now) && now < valid_until + expiry.notice();
             is_near.then(|| format!("the credentials{name} with the id {id} {verb} at {}", time(valid_until)))
         })
@@ -77,7 +81,7 @@ impl Ledger {
 
     /// Adds an entry, or merges it into the one with the same id.
     pub(in crate::embed) fn insert(&mut self, id: String, new: Credentials) {
-        // A pruned entry must not return from a node that still has it.
+        // Entries that expired before `pruned_before_ms` were dropped. They must not return from a node that still has them.
         if new.expires_ms < self.pruned_before_ms && !self.entries.contains_key(&id) {
             return;
         }
@@ -126,7 +130,8 @@ impl Ledger {
 }
 
 impl Credentials {
-    /// The revocation of an id whose last certificate was issued no later than `at_ms`, with at most this lifetime.
+    /// An entry that revokes the certificates of an id, which were issued no later than `at_ms` and are valid for at most `lifetime`. The
+    /// entry expires when the last of them can expire.
     pub(super) fn revocation(at_ms: u64, lifetime: Duration) -> Credentials {
         let expires_ms = at_ms.saturating_add(lifetime.as_millis().try_into().unwrap_or(u64::MAX));
         Credentials { expires_ms, is_revoked: true, ..Credentials::default() }

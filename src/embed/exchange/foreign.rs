@@ -4,8 +4,9 @@
 //! family are handled by the [rule](crate::recovery::rule), which compares summaries of their logs and yields a verdict. A server's
 //! *arbiter* applies the rule, and stores the verdicts. The verdict `Apart` means that neither cluster affects the other.
 //!
-//! Otherwise, an older cluster with the same `JOIN` list stops this cluster's writes. If the older cluster has no quorum, that block is a
-//! *claim*, which expires when its servers fall silent.
+//! If the rule leaves two clusters apart, but they have the same `JOIN` list and the younger one has started empty, the older cluster stops
+//! the younger one's writes. If the older cluster has no quorum, that block is a *claim*, which expires when the older cluster's servers
+//! fall silent.
 //!
 //! A *report* is a node's description of itself. A `member` id of 0 in it means that the sender is a client.
 
@@ -22,11 +23,11 @@ use crate::proto::node::Report;
 use crate::proto::recovery::{LogSummary, ServerProfile};
 use crate::recovery::rule::{self, Meeting, Verdict};
 
-/// Applies the [rule](crate::recovery::rule) to a node of the cluster `cluster`, which has sent `theirs` and `report`. If this node is to
-/// join that cluster, records a departure, which ends the node's role.
+/// Applies the [rule](crate::recovery::rule) to a node of the cluster `cluster`, which has sent `report` and its profile `theirs`, with the
+/// summary of its log. If this node is to join that cluster, records a departure, which ends the node's role.
 pub(super) async fn apply_rule(node: &NodeContext, ours: &ClusterView, cluster: u128, theirs: &ServerProfile, report: &Report) -> Verdict {
-    // A client only relays its server's log summary, which may be outdated. So a client's message counts only if its cluster replaces this
-    // one, that is, has this one in its family.
+    // A client only relays its server's log summary, which may be outdated. So a client's message counts only if the client's cluster
+    // replaces this node's cluster, that is, has it in its family.
     let own = node.profile();
     let is_successor = theirs.log_summary.iter().flat_map(LogSummary::family).any(|id| id == own.cluster_id);
     if report.member == 0 && !is_successor {
@@ -44,6 +45,8 @@ pub(super) async fn apply_rule(node: &NodeContext, ours: &ClusterView, cluster: 
     let (verdict, leaves) = match node.recovery.arbiter() {
         Some(arbiter) => {
             let verdict = arbiter.meet(theirs, are_listed).await;
+            // `Abandon` means that this restored cluster must never serve, because the other cluster still runs. The server then leaves
+            // too, unless it was restored by hand and its restore is already recorded as abandoned; `must_leave` is false then.
             (verdict, matches!(verdict, Verdict::Join(_) | Verdict::Abandon) && arbiter.must_leave())
         }
         None => {
@@ -71,7 +74,7 @@ fn verdict_of(own: Option<&LogSummary>, theirs: &ServerProfile) -> Verdict {
 }
 
 /// Whether one of this client's servers answers, and would not join the successor. The client then stays too, because the successor may
-/// lack writes, and the embedding program must not see older data before an operator has chosen it.
+/// lack writes, and the embedding program must not see older data before an operator has chosen the successor.
 async fn has_staying_server(node: &NodeContext, ours: &ClusterView, successor: &ServerProfile) -> bool {
     let asked: Vec<_> = ours.servers.iter().map(|server| identify(node, &server.peer_url)).collect();
     let mut found = join_all(asked).await.into_iter().flatten();
@@ -108,6 +111,7 @@ pub(super) async fn meet_foreign(
 ) {
     let profile = compat::profile(who, view, theirs);
     let verdict = apply_rule(node, ours, cluster, &profile, theirs).await;
+    // A *rival* is a cluster from which this one has diverged. Remember its nodes: a recovery must find them, and `JOIN` may lack them.
     if node.profile().rivals.iter().any(|rival| rival.cluster_id() == profile.cluster_id) {
         node.rivals.note(who.clone(), theirs.clone());
     }
@@ -115,7 +119,8 @@ pub(super) async fn meet_foreign(
         return;
     }
 
-    // The rule does not apply. But if this cluster started empty, and the other is older, this one may be a mistake.
+    // The rule does not apply. But if this cluster started empty, and the other is older, this cluster may have been created by mistake. An
+    // `origin` says when a cluster was created, and whether by a restore.
     let own = node.report();
     let Some(origin) = &theirs.origin else { return };
     let is_older = own.origin.is_some_and(|own| !own.is_restored && origin.created_ms < own.created_ms);
@@ -124,18 +129,22 @@ pub(super) async fn meet_foreign(
         return;
     }
 
+    // Releases up to 0.1.3 do not send `has_quorum`.
     let has_quorum = theirs.has_quorum.unwrap_or_else(|| compat::has_quorum(theirs));
     if !has_quorum {
+        // The older cluster gets a claim, which expires unless further messages renew it.
         node.claims.renew(Instant::now(), cluster);
         apply_claims(node).await;
     } else if !node.record.get(|own| own.older_clusters.contains(&wire::id(cluster))) {
+        // An entry in the record's `older_clusters` does not expire. `apply_record` stops the writes.
         tracing::error!(older = %format_args!("{cluster:032x}"), "an older cluster has the same JOIN list: this cluster is read-only now");
         node.log_failure("store the cluster record", node.record.update(|own| own.add_older_clusters(&[wire::id(cluster)])).await);
         node.apply_record();
     }
 }
 
-/// Adopts the older clusters that another node of this cluster has reported.
+/// Adopts the older clusters that another node of this cluster has reported: those without a quorum as claims, and, on a server, those with
+/// a quorum as entries of the cluster record.
 pub(super) async fn merge_older_clusters(node: &NodeContext, report: &Report) {
     if !report.claims.is_empty() {
         node.claims.merge(Instant::now(), &report.claims);

@@ -1,7 +1,8 @@
 //! Detects that a channel's server has died, and fails the connection.
 //!
-//! hyper sends the keepalive pings, but its own timeout would fire whenever a pong is late. On a slow link the pong waits behind a large
-//! response, or the ping behind a large request. [`LivenessCheck`] therefore takes any progress as a sign of life:
+//! hyper sends a keepalive ping after the ping *interval*, and expects the pong within the ping *timeout*. It would fail the connection
+//! whenever a pong is late, but on a slow link the pong waits behind a large response, or the ping behind a large request.
+//! [`LivenessCheck`] therefore enforces the timeout in hyper's place, and takes any progress as a sign of life:
 //!
 //! | state | the connection fails after |
 //! |---|---|
@@ -36,7 +37,7 @@ pub(super) struct LivenessCheck<S> {
     /// has filled.
     is_write_blocked: bool,
     is_flush_blocked: bool,
-    /// Runs from the moment that the server owes a sign of life, until it shows one.
+    /// The time that the server has left to show a sign of life. Each sign of life clears it.
     timer: Option<BoxFuture<'static, ()>>,
 }
 
@@ -58,6 +59,7 @@ impl<S> LivenessCheck<S> {
     fn poll_dead<T>(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<T>> {
         let is_owed = self.awaits_pong || self.is_write_blocked || self.is_flush_blocked;
         let Some((interval, timeout)) = self.keep_alive.filter(|_| is_owed) else { return Poll::Pending };
+        // A timer that `note_sent` has set for a ping is the first row of the module's table. If there is none, start that of the second.
         ready!(self.timer.get_or_insert_with(|| silence(interval.saturating_add(timeout)).boxed()).poll_unpin(cx));
         self.timer = None;
         Poll::Ready(Err(io::Error::new(io::ErrorKind::TimedOut, "keep-alive timed out")))
@@ -79,6 +81,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for LivenessCheck<S> {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let before = buf.filled().len();
         let Poll::Ready(read) = Pin::new(&mut self.inner).poll_read(cx, buf) else { return self.poll_dead(cx) };
+        // Any received bytes are a sign of life, even if they are not the pong.
         self.timer = None;
         if self.keep_alive.is_some() && has_ping(&mut self.received, &buf.filled()[before..], ACK) {
             self.awaits_pong = false;
@@ -131,10 +134,11 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for LivenessCheck<S> {
     }
 }
 
-/// Whether the next bytes complete the header of a PING frame whose ACK flag is `ack`.
+/// Feeds `bytes` to the scanner. Returns whether they complete the header of a ping (if `ack` is 0) or of a pong (if `ack` is `ACK`).
 fn has_ping(frames: &mut FrameScanner, mut bytes: &[u8], ack: u8) -> bool {
     let mut is_found = false;
     while let Some(part) = frames.next_part(&mut bytes) {
+        // A frame's header begins with three bytes of length, the type and the flags.
         is_found |= matches!(part, FramePart::Head([_, _, _, PING, flags, ..]) if flags & ACK == ack);
     }
     is_found

@@ -1,8 +1,9 @@
 //! The encoding of the history's stored values: blocks, chunks, bitmaps of dead records, meta values and the manifest.
 //!
-//! A *block* holds consecutive records. A record that is too large for a block is split into *chunks*. A record that a compaction has
-//! removed is *dead*, and is marked in its block's bitmap. *Meta values* are small named values, such as leases. The *manifest* holds
-//! counts and a digest of all other values.
+//! A *record* is one version of a key, or a *tombstone*, which marks the key's deletion. It is identified by its revision, a pair of
+//! numbers `main` and `sub`. A *block* holds consecutive records. A record that is too large for a block is split into *chunks*. A record
+//! that a compaction has removed is *dead*, and is marked in its block's bitmap. *Meta values* are small named values, such as leases. The
+//! *manifest* holds counts and a digest of all other values.
 //!
 //! # The checksum
 //! Every value ends in four bytes: the CRC-32C of *its own key* and of all bytes before the checksum. This detects both a changed byte and
@@ -17,13 +18,13 @@
 //! the records' bytes, one after the other
 //! checksum u32
 //! ```
-//! `end` is the offset at which the record's bytes end, counted from the start of the first record's bytes. A record's bytes start at the
-//! previous record's `end`. Bit 31 is set for a tombstone, bit 30 if the stored bytes are a [`LargeRecord`] reference instead of the
-//! record. `crc` covers the revision, the tombstone flag and the record's own bytes (for a large record, the bytes of all its chunks), and
-//! stays with the record when it moves to another block.
+//! The 20-byte entries form the block's *table*. `end` is the offset at which the record's bytes end, counted from the start of the first
+//! record's bytes. A record's bytes start at the previous record's `end`. Of the two flags, bit 31 is set for a tombstone, and bit 30 if
+//! the stored bytes are a [`LargeRecord`] reference instead of the record. `crc` covers the revision, the tombstone flag and the record's
+//! own bytes (for a large record, the bytes of all its chunks), and stays with the record when it moves to another block.
 //!
-//! For example, the record `ab` at revision 2 and the tombstone `c` at revision 3, both with sub revision 0, are stored under the key `01
-//! 0000000000000002 00000000` as
+//! A block's key is the tag `01` and the revision of its first record. For example, the record `ab` at revision 2 and the tombstone `c` at
+//! revision 3, both with sub revision 0, are stored under the key `01 0000000000000002 00000000` as
 //! ```text
 //! 01 00 0002
 //! 0000000000000002 00000000 00000002 crc
@@ -60,6 +61,7 @@ const _: () = assert!(BLOCK_RECORDS <= BLOCK_RECORDS_READ);
 
 /// The format version of all values in this module. A reader refuses a newer version.
 const FORMAT: u8 = 1;
+/// Bytes of a block before its table: the format, a zero and the count.
 const HEAD: usize = 4;
 /// Bytes that a record takes in a block's table.
 pub(super) const ENTRY: usize = 20;
@@ -76,6 +78,7 @@ pub(super) const INLINE_BYTES_MAX: usize = ITEMS_BYTES - ENTRY;
 /// The payload size of each chunk of a large record. The last chunk may be smaller.
 pub(super) const CHUNK_BYTES: usize = VALUE_BYTES_MAX - CHECKSUM_BYTES;
 
+// The masks of the `flags and end` word of an entry.
 const TOMBSTONE: u32 = 1 << 31;
 const LARGE: u32 = 1 << 30;
 const END: u32 = LARGE - 1;
@@ -131,8 +134,9 @@ pub(super) fn record_crc(rev: Revision, tombstone: bool, bytes: &[u8]) -> u32 {
 
 /// Extends a CRC-32C by the `len` bytes of a record without reading them, given the record's [own checksum](record_crc).
 pub(super) fn append_record(crc: u32, entry: &BlockEntry, len: usize) -> u32 {
-    // `entry.crc` covers a prefix (the revision and the tombstone flag) and then the record's bytes. CRCs are linear, so XORing with the
-    // prefix's own checksum cancels the prefix, and puts `crc` in its place.
+    // `entry.crc` is the CRC of a prefix (the revision and the tombstone flag) followed by the record's bytes. `crc32c_combine(a, b, len)`
+    // advances `a` over `len` bytes and XORs the result with `b`, and `entry.crc` already contains the prefix's CRC, advanced in the same
+    // way. XORing the prefix's CRC into `a` therefore cancels the prefix, and leaves `crc` followed by the record's bytes.
     crc32c_combine(crc ^ record_crc(entry.rev, entry.tombstone, &[]), entry.crc, len)
 }
 
@@ -299,9 +303,11 @@ impl Block {
         }
         let payload = rest.len() - count * ENTRY;
         let block = Block { bytes };
+        // The revision of the previous entry, and the offset at which its bytes end.
         let mut before = None;
         let mut start = 0;
         for entry in block.entries() {
+            // The first entry must have the revision in the key, and each further entry a higher revision than the one before it.
             if before.map_or(entry.rev != first, |before| before >= entry.rev) || entry.rev.main < 0 {
                 return Err("its revisions do not ascend from the revision in its key");
             }

@@ -1,9 +1,9 @@
 //! A backup copy of a *generation* (the directory of one sled database), retained until the generation is known to be intact.
 //!
-//! sled modifies the files that it opens, and overwrites anything that it considers the end of its log; see
-//! [`log_check`](super::log_check). A directory whose log is suspect is therefore copied before it is opened. The copy is removed once the
-//! state is verified. If the state is rejected, the copy replaces the directory, so a failed start leaves the files unchanged for a retry,
-//! another release, or a manual repair.
+//! sled keeps its data in a log, the file `db`. It modifies the files that it opens, and overwrites whatever follows the point that it
+//! considers the end of that log; see [`log_check`](super::log_check). A directory whose log is suspect is therefore copied before it is
+//! opened. The copy is removed once the state is verified. If the state is rejected, the copy replaces the directory, so a failed start
+//! leaves the files unchanged for a retry, another release, or a manual repair.
 //!
 //! ```text
 //! gen-0000002.keep.tmp/   a copy that is being created or removed: ignored
@@ -20,9 +20,9 @@ use super::retired::remove_or_defer;
 use crate::error::{Error, Result};
 use crate::storage::files::{copy_dir, remove_tree, sync_dir};
 
-/// On most starts, sled's log has an *ambiguous end*: its last bytes may be either harmless old content or a damaged message. A log up to
-/// this size is copied even then. A larger log is copied only if it definitely differs from what sled wrote, because a copy takes time and
-/// space.
+/// The largest log that is copied merely because it has an *ambiguous end*: its last bytes may be either harmless old content or a damaged
+/// message, which is the case on most starts. A copy takes time and space, so a larger log is copied only if it is *suspect*: it definitely
+/// differs from what sled wrote.
 const COPY_BYTES: u64 = 64 * 1024 * 1024;
 
 /// A copy of the directory `path`, stored next to it.
@@ -48,6 +48,7 @@ impl RetainedCopy {
             return Ok(None);
         }
         match RetainedCopy::make(path) {
+            // If the log only has an ambiguous end, the copy is a precaution, and a full disk must not prevent the start.
             Err(error) if error.is_disk_full() && suspect.is_none() => {
                 tracing::warn!(path = %db.display(), "no space for a copy of the state's log, opening the state without a copy");
                 Ok(None)

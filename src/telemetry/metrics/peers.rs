@@ -49,6 +49,7 @@ impl Default for Transfers {
 #[derive(Debug)]
 pub struct Transfer {
     peer: Arc<PeerMetrics>,
+    /// Selects the direction: the peer's sent snapshots, or its received ones.
     of: fn(&PeerMetrics) -> &Transfers,
     began: Instant,
     done: bool,
@@ -81,9 +82,10 @@ pub struct PeerMetrics {
     pub sent_bytes: Counter,
     #[allow(missing_docs)]
     pub received_bytes: Counter,
-    /// Messages that got no response.
+    /// Messages that could not be sent, or got no valid response.
     pub sent_failures: Counter,
     round_trip: Latency,
+    /// Whether the member has answered the last ping. `disconnected` counts the changes from true to false.
     is_active: AtomicBool,
     disconnected: Counter,
     sent_snapshots: Transfers,
@@ -110,13 +112,13 @@ impl Default for PeerMetrics {
 }
 
 impl PeerMetrics {
-    /// Records the round-trip time of a message that needs no processing, such as a heartbeat.
+    /// Records the round-trip time of a ping that the member has answered, and marks the member as active.
     pub fn answered(&self, took: Duration) {
         self.round_trip.observe(took);
         self.is_active.store(true, Ordering::Relaxed);
     }
 
-    /// Records a message that got no response, and marks the member as inactive.
+    /// Marks the member as inactive, after a ping that has failed.
     pub fn lost(&self) {
         if self.is_active.swap(false, Ordering::Relaxed) {
             self.disconnected.inc();
@@ -135,7 +137,8 @@ impl PeerMetrics {
 
     /// Records that the member has acknowledged a snapshot's chunk, or is installing a snapshot.
     pub fn record_snapshot_step(&self) {
-        /// After this many failed transfers, steps no longer count as progress, because each new transfer starts from the first chunk.
+        /// Once this many transfers to the member have failed, steps no longer count as progress. Each new transfer starts from the first
+        /// chunk, so transfers that keep failing would otherwise look like progress for ever.
         const FAILURES_MAX: u64 = 3;
         if self.sent_snapshots.failures.get() < FAILURES_MAX {
             self.snapshot_steps.inc();
@@ -183,7 +186,7 @@ impl Peers {
     }
 }
 
-/// Writes the per-peer metrics, if there are other members.
+/// Writes the per-peer metrics, if there are other members. `local` is this member's id.
 pub(super) fn encode(page: &mut Page<'_>, peers: &Peers, local: u64) -> fmt::Result {
     let all: Vec<(String, Arc<PeerMetrics>)> = lock(&peers.members).iter().map(|(id, peer)| (format!("{id:x}"), peer.clone())).collect();
     if all.is_empty() {
@@ -197,6 +200,7 @@ pub(super) fn encode(page: &mut Page<'_>, peers: &Peers, local: u64) -> fmt::Res
     let to = |id: &str| vec![("To".to_owned(), id.to_owned())];
     let from = |id: &str| vec![("From".to_owned(), id.to_owned())];
     let both = |id: &str| vec![("Local".to_owned(), local.clone()), ("Remote".to_owned(), id.to_owned())];
+    // Writes one metric family with a series for each other member: `labels` builds the series' labels, and `write` its value.
     let mut family = |name: &str, help: &str, kind, labels: &Labels<'_>, write: &Write| {
         let mut family = page.family(name, help, kind)?;
         all.iter().try_for_each(|(id, peer)| write(&mut family, &labels(id), peer))

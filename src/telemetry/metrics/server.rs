@@ -168,11 +168,12 @@ gauges! {
 pub(super) fn encode(page: &mut Page<'_>, counters: &Counters, gauges: &Gauges) -> fmt::Result {
     encode_counters(page, counters)?;
     encode_gauges(page, gauges)?;
+    // etcd exports the count of ranges under a second name.
     page.counter("etcd_debugging_mvcc_range", "Total number of ranges seen by this member", counters.ranges.get())?;
     let help = "The total size of put kv pairs seen by this member";
     page.gauge("etcd_debugging_mvcc_total_put_size_in_bytes", help, counters.put_bytes.get())?;
     page.counter("quorate_backend_written_bytes", "Bytes written to the backend", gauges.backend_written_bytes)?;
-    // Default gauges have a histogram without buckets. Write empty buckets then, so that the series exist from startup.
+    // In `Gauges::default()`, the histogram has no bucket bounds. Supply them then, so that the series exist from startup.
     let none = Histogram { bounds: &SYNC_BUCKETS, ..Histogram::default() };
     let fsync = if gauges.wal_fsync.bounds.is_empty() { &none } else { &gauges.wal_fsync };
     page.histogram("etcd_disk_wal_fsync_duration_seconds", "The latency distributions of fsync called by WAL", fsync)?;
@@ -191,8 +192,10 @@ pub(super) fn encode(page: &mut Page<'_>, counters: &Counters, gauges: &Gauges) 
 /// because programs may construct that struct field by field.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct WriteGauges {
+    /// Whether the cluster has a NOSPACE alarm, and whether it has a CORRUPT alarm.
     pub nospace: bool,
     pub corrupt: bool,
+    /// Whether this member's own disk is full, and whether some of its stored data is known to be damaged.
     pub disk_full: bool,
     pub damaged: bool,
     /// Whether the cluster has met another cluster of its deployment, and each has writes that the other lacks.
@@ -228,6 +231,7 @@ pub(super) fn encode_write_gauges(page: &mut Page<'_>, gauges: &WriteGauges) -> 
     page.gauge("quorate_state_disk_bytes", "Size of the state's files, in bytes", gauges.disk_bytes)?;
     page.gauge("etcd_debugging_auth_revision", "The current revision of auth store", gauges.auth_revision)?;
     let help = "Bucketed histogram of db compaction total duration";
+    // In `WriteGauges::default()`, the two histograms have no bucket bounds, so always supply them.
     let compactions = Histogram { bounds: &COMPACTION_BUCKETS, ..gauges.compactions.clone() };
     page.histogram("etcd_debugging_mvcc_db_compaction_total_duration_milliseconds", help, &compactions)?;
     let help = "Bucketed histogram of db compaction pause duration";
@@ -255,6 +259,7 @@ pub(super) fn encode_backups(page: &mut Page<'_>, backups: &Backups) -> fmt::Res
     let help = "Age of the newest backup; if there is none, time since backups were enabled; 0 if they are not enabled";
     page.gauge("quorate_backup_newest_age_seconds", help, backups.age(SystemTime::now()))?;
 
+    // A member that does not ship the log for continuous backups reports zeros.
     let shipping = backups.shipping().clone().unwrap_or(Shipping::new(std::time::Duration::ZERO));
     let help = "Interval of continuous backups; 0 unless this member ships the log";
     page.gauge("quorate_backup_interval_seconds", help, shipping.interval.as_secs_f64())?;

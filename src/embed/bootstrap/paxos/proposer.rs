@@ -1,4 +1,7 @@
 //! The proposer: proposes a cluster once enough listed nodes are ready, and drives the proposal to its decision.
+//!
+//! *The list* is the JOIN list, and an *entry* is one of its addresses, identified by its index `at`. A node is *ready* if it has answered
+//! that it has no cluster and the same list. It is *eligible* if it may become a server.
 
 use std::collections::BTreeMap;
 
@@ -47,6 +50,7 @@ impl PaxosNode {
         };
         let since = *self.ready_since.get_or_insert(self.now);
         let turn = since + rank * RANK_TICKS * self.stretch();
+        // `quiet_until` is the end of the pause after a failed proposal.
         if self.now >= turn && self.now >= self.quiet_until { self.propose() } else { Vec::new() }
     }
 
@@ -57,21 +61,27 @@ impl PaxosNode {
 
     /// Returns how many ready nodes are listed before this node, or `None` if this node may not propose yet.
     fn rank(&self) -> Option<u64> {
+        // Two entries of a fixed list point to this node. It must not propose with such a list.
         if self.is_twice() {
             return None;
         }
+        // `own` is this node's entry. It is unknown until the node has received its own response from there.
         let own = self.own?;
 
+        // An entry has a status only if its last answer is recent.
         let status = |at: &usize| self.entries.get(at).filter(|entry| self.is_fresh(entry)).map(|entry| &entry.status);
         let ready: Vec<usize> = self.others().filter(|at| matches!(status(at), Some(EntryStatus::Ready(_)))).collect();
         let eligible = ready.iter().chain([&own]).filter(|at| self.is_eligible(**at)).count();
-        // A fixed list needs a quorum. An open list, whose entries are DNS records, needs every entry that is not optional.
+        // A fixed list needs a quorum, which includes this node. An *open* list, whose entries are DNS records, needs an answer from every
+        // entry that is not optional. An entry is *optional* if it is a further address of a machine that answers at another entry. The
+        // status `Twice` is an answer from a node that is already counted as ready at another entry.
         let is_complete = match self.open {
             None => ready.len() + 1 >= self.list.quorum,
             Some(_) => {
                 self.others().all(|at| self.is_optional(at) || matches!(status(&at), Some(EntryStatus::Ready(_) | EntryStatus::Twice)))
             }
         };
+        // `servers()` is the number of servers that the new cluster would have.
         if !is_complete || eligible < self.servers() {
             return None;
         }
@@ -117,6 +127,7 @@ impl PaxosNode {
         }
         let Some(own) = self.own else { return Vec::new() };
 
+        // `unbound` is this node's persistent state as an acceptor. A node that belongs to a cluster has none.
         let Some(unbound) = self.unbound() else { return Vec::new() };
         let round = unbound.promised.map_or(0, |promised| promised.round).max(round).saturating_add(1);
         let ballot = Ballot { round, by: me.node };
@@ -134,6 +145,7 @@ impl PaxosNode {
         effects
     }
 
+    /// Handles an acceptor's refusal of `ballot`, because it has promised the ballot `promised`.
     pub(super) fn refused(&mut self, ballot: Ballot, promised: Ballot) {
         self.round = self.round.max(promised.round);
         if self.proposal.as_ref().is_some_and(|proposal| proposal.ballot == ballot) {
@@ -141,6 +153,7 @@ impl PaxosNode {
         }
     }
 
+    /// Handles the promise of the node `who` at the entry `at`.
     pub(super) fn promised(&mut self, at: usize, who: NodeInfo, ballot: Ballot, accepted: Accepted) -> Vec<Effect> {
         match &mut self.proposal {
             Some(ClusterProposal { ballot: ours, phase: Phase::Prepare(promises), .. }) if *ours == ballot => {
@@ -198,6 +211,7 @@ impl PaxosNode {
             return Some(restored.clone());
         }
 
+        // The tick at which an entry's node was first seen. This node counts as seen before all others.
         let first = |at: &usize| if self.own == Some(*at) { 0 } else { self.entries.get(at).map_or(u64::MAX, |entry| entry.first) };
         let ready = self.entries.iter().filter_map(|(at, entry)| match &entry.status {
             EntryStatus::Ready(who) if self.is_fresh(entry) && !promises.contains_key(at) => Some((*at, who)),
@@ -209,6 +223,7 @@ impl PaxosNode {
         Some(Decision { cluster: cluster_of(ballot), founders: self.pick_founders(candidates)? })
     }
 
+    /// Handles the acceptance of `ballot` by the node `who` at the entry `at`.
     pub(super) fn accepted(&mut self, at: usize, who: NodeId, ballot: Ballot) -> Vec<Effect> {
         match &mut self.proposal {
             Some(ClusterProposal { ballot: ours, phase: Phase::Accept(_, accepted), .. }) if *ours == ballot => {
@@ -227,6 +242,7 @@ impl PaxosNode {
         }
 
         let decision = decision.clone();
+        // This node joins the decided cluster, and then tells the others.
         let mut effects = self.bind(decision.initial_view());
         effects.extend(self.others().map(|at| Effect::Ask { at, ask: NodeRequest::Decided { decision: decision.clone() } }));
         effects
