@@ -29,6 +29,7 @@
 //! assert!(restored.aside.is_some());
 //! let server = quorate::Server::start(config).await?;
 //! assert!(server.client().key("volumes/a").get().await?.is_some());
+//! // A restore advances the revision by `BUMP_REVISION`.
 //! assert_eq!(server.client().revision(), 1_000_000_002);
 //! # server.shutdown().await?;
 //! # Ok(())
@@ -38,8 +39,8 @@
 //!
 //! # Timelines
 //! A timeline is one unbroken sequence of revisions. A cluster commits a random ID for its timeline before its first backup, and each
-//! restore or forced cluster begins a new timeline, which records its parent. The cluster ID cannot identify a timeline, because members
-//! that lose their disks and start with the same flags get the same cluster ID again.
+//! restore or `--force-new-cluster` begins a new timeline, which records its parent. The cluster ID cannot identify a timeline, because
+//! members that lose their disks and start with the same flags get the same cluster ID again.
 //!
 //! # Continuous backups
 //! With [`BackupConfig::continuous`], the member makes a backup as a *base*, and then ships its committed log to the store at that
@@ -78,7 +79,7 @@
 //!
 //! # Invariants
 //! - One backup runs at a time. An on-demand backup waits for the running one. A scheduled backup is skipped instead, and is made later
-//!   only if the running one fails or is a base.
+//!   only if the running one fails or is the base of continuous backups.
 //! - The schedule ends only at shutdown. A missed backup is made later.
 //! - A listed backup was synced, read back and verified when it was written. A failed backup, even on a full disk, leaves no files, reports
 //!   the cause, and does not block later backups.
@@ -216,8 +217,8 @@ pub fn read_etcd_log(dir: &Path) -> Result<()> {
     crate::etcd_data::EtcdLog::open(dir, 0, None, Vec::new())?.entries(None).try_for_each(|entry| entry.map(drop))
 }
 
-/// The creation time of a cluster's newest backup. If `timeline` is given, only that timeline's backups count; pass 0 for a timeline
-/// without an id. Backups dated in the future are skipped, because their age is unknown.
+/// The creation time of a cluster's newest backup; `backups` is ordered oldest first. If `timeline` is given, only that timeline's backups
+/// count; pass 0 for a timeline without an id. Backups dated in the future are skipped, because their age is unknown.
 pub(crate) fn newest(backups: &[BackupInfo], cluster_id: u64, timeline: Option<u64>, now: SystemTime) -> Option<SystemTime> {
     let is_own =
         |backup: &&BackupInfo| backup.cluster_id == Some(cluster_id) && timeline.is_none_or(|id| backup.timeline.unwrap_or(0) == id);
@@ -269,7 +270,8 @@ impl Backups {
         let maker = BackupMaker::open(server.client(), config, Some(counters.clone()), BackupScope::Member { timeline })?;
 
         let now = environment::now();
-        // An object store may be slow to respond, and must not block this thread.
+        // The metrics need the time of the newest stored backup, and the schedule by which the next is expected. An object store may be
+        // slow to respond and must not block this thread, so a task lists it below, and calls `begin` again with the result.
         let is_remote = BackupLocation::is_object_store(&maker.config.dir);
         let stored = if is_remote { Vec::new() } else { maker.store.list()? };
         counters.backups.begin(now, newest(&stored, cluster_id, timeline, now));
@@ -328,8 +330,9 @@ impl Backups {
     /// # Errors
     /// `Config` for invalid settings, and `Io` if no file descriptor is free.
     pub(crate) fn of_node(client: Client, mut config: BackupConfig, counters: Arc<Counters>, node: NodeSite) -> Result<Backups> {
-        // `node.leads` is `None` on a client node, which runs no schedule. Without continuous backups every node still lists the store, and
-        // the `Expectation` decides which missing backups this node reports as overdue.
+        // `node.leads` is a function that tells whether the node leads. It is `None` on a client node, which runs no schedule. With
+        // continuous backups, only the leader reports an overdue backup. Without them every node lists the store, and the `Expectation`
+        // decides which missing backups this node reports.
         let is_only_server = node.leads.is_some() && client.last_members().len() == 1;
         let expectation = config.continuous.is_none().then(|| Expectation::new(&config, counters.clone(), is_only_server));
         let expectation = expectation.transpose()?.map(Arc::new);
@@ -393,7 +396,7 @@ impl Backups {
             supervisor.see(&backups, stored.as_ref());
         }
 
-        // If the directory is shared, another process may have stored a newer result.
+        // If the directory is shared, another process may have stored a newer result. Take the later one; `None` is earlier than any time.
         let own = self.last_try();
         let last_try = if stored.as_ref().map(|last| last.at) > own.as_ref().map(|last| last.at) { stored } else { own };
         Ok(Status { backups, last_try, is_running: self.is_running(), next: self.maker.activity().next })
@@ -420,8 +423,8 @@ impl Backups {
         self.close().await;
     }
 
-    /// Arranges for the member's last writes to be shipped when its server stops. If this returns true, close the backups only after the
-    /// server has stopped.
+    /// Starts a task that ships the member's last writes when its server stops. Returns false if this member does not ship the log. If it
+    /// returns true, close the backups only after the server has stopped.
     pub(crate) async fn prepare_stop(&self) -> bool {
         let Some(shipper) = self.supervisor.as_ref().and_then(|supervisor| supervisor.shipper.clone()) else { return false };
         let Some(upload) = shipper.last_upload().await else { return false };
@@ -441,6 +444,7 @@ impl Backups {
             self.maker.stop.cancel();
             self.maker.tasks.close();
             self.maker.tasks.wait().await;
+            // Wait briefly for an object store to abort unfinished uploads.
             let _ = with_runtime(self.maker.store.cleaned_up().map(Ok)).await;
         })
     }

@@ -278,6 +278,7 @@ impl Member {
         ctx.spawn(self.snapshot_server.clone().release_unused());
 
         let fitness = self.fitness.clone();
+        // A peer's applied index is committed. From it, `fitness` learns how far this member is behind.
         ctx.spawn(peer_monitor::ping_members(ctx.clone(), move |applied| fitness.record_commit(applied)));
         ctx.spawn(peer_monitor::report_silent_members(ctx.clone()));
         ctx.spawn(heartbeat::run(ctx.clone()));
@@ -286,7 +287,7 @@ impl Member {
         ctx.spawn(self.maintenance.clone().poll_writer());
         ctx.spawn(log_retention::purge_log(ctx.clone(), self.pacer.background.clone(), durable));
 
-        // The remaining tasks depend on the configuration.
+        // The remaining tasks depend on the configuration, except for `count_state`.
         if let Some(member_dir) = &ctx.dir
             && !self.store().history().backend().is_in_memory()
         {
@@ -322,6 +323,7 @@ impl Member {
     async fn follow_raft(self: Arc<Self>) {
         let ctx = &self.ctx;
         let mut metrics = ctx.raft.metrics();
+        // The log id of the membership, and the number of removed members, as of the last iteration.
         let mut membership_at = None;
         let mut removals = 0;
         loop {
@@ -334,6 +336,7 @@ impl Member {
                     return ctx.fail(ctx.wal.failed().unwrap_or(Error::Failed(text)));
                 }
 
+                // When the membership changes, update the connections to the peers, and the member list that is saved on disk.
                 if membership_at.as_ref() != Some(now.membership_config.log_id()) {
                     membership_at = Some(*now.membership_config.log_id());
                     ctx.network.follow(now.membership_config.membership());
@@ -366,8 +369,8 @@ impl Member {
     }
 
     /// Waits until the member can take requests. A member without peers must first elect itself and apply its log; `is_sole_voter` implies
-    /// both. A member with peers does not wait, because the peers may not have started yet; its requests wait for a quorum instead. A
-    /// joining member does not wait either, because the leader contacts it.
+    /// both. A member with peers does not wait, because the peers may not have started yet; its requests wait for a quorum instead. Nor
+    /// does a member that has joined an existing cluster (`identity.joined`): it may know no peers until the leader contacts it.
     pub async fn ready(&self) -> Result<()> {
         let mut metrics = self.ctx.raft.metrics();
         while !(self.leadership.is_sole_voter() || self.leadership.has_peers() || self.identity.joined) {
@@ -415,9 +418,9 @@ impl Member {
         self.machine.store()
     }
 
-    /// Whether all peers run a release that rewrites a client's key in the queue of a lock or an election, when the client repeats its Lock
-    /// or Campaign call. `client/queue` retries the failed deletion of such a key only if they all do. `None` if no peer has said no, but
-    /// some have yet to answer a ping.
+    /// Whether all peers run a release that writes a client's key in the queue of a lock or an election again, when the client repeats its
+    /// Lock or Campaign call. That write keeps a late deletion, left over from the earlier call, from removing the key. So `client/queue`
+    /// retries a failed deletion only if all peers do this. `None` if no peer has said no, but some have yet to answer a ping.
     pub fn do_peers_rewrite_queue_keys(&self) -> Option<bool> {
         let membership = self.machine.applied().membership;
         let answers = lock(&self.ctx.rewrites_queue_keys);
@@ -550,7 +553,7 @@ impl WriterEvents for StorageEvents {
     }
 
     fn full(&self) {
-        // Wakes the task that purges the log.
+        // The disk is full. Wake the task that purges the log, which watches `durable`, without changing the value.
         self.durable.send_modify(|_| {});
     }
 

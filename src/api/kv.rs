@@ -74,8 +74,10 @@ pub(crate) async fn collect(member: &Member, mut answer: RangeAnswer) -> Result<
     Ok(RangeResponse { kvs: fetching.await?, ..answer.collect()? })
 }
 
-/// Identifies the caller again, after its read failed with `refused`. The credentials may be valid despite that error. The users may have
-/// changed while the read waited, or this member may not have applied the latest changes yet. etcd retries such reads too.
+/// Identifies the caller again, after its read failed with `refused`: either users or roles have changed since the token was issued
+/// (`AuthOldRevision`), or authentication is enabled and the call has no user (`UserEmpty`). The credentials may be valid despite that
+/// error. The users may have changed while the read waited, or this member may not have applied the latest changes yet. etcd retries such
+/// reads too.
 ///
 /// # Errors
 /// `refused`, if the recheck yields the same caller.
@@ -121,7 +123,7 @@ pub(super) async fn delete_range(member: Arc<Member>, call: CallInfo, request: D
 
 /// Whether a range has too many keys to list them in memory, so that a walk has to find them.
 fn needs_walk(member: &Member, request: &RangeRequest) -> bool {
-    // A request without `range_end` reads a single key.
+    // A request without `range_end` reads a single key. The scan is never run, so its revision and its memory limit (0, 0) do not matter.
     !request.range_end.is_empty() && RangeScan::new(request, 0, 0).needs_walk(&member.store())
 }
 
@@ -149,6 +151,7 @@ pub(super) async fn range(member: Arc<Member>, mut call: CallInfo, request: Rang
     }
 
     let mut answer = read(&member, &mut call, &request).await?;
+    // If all pairs are in memory (`held`) and fit into one chunk, send an ordinary message. Any other response is streamed.
     if answer.result.held {
         if answer.pair_bytes() <= answer.chunk_bytes {
             return answer.collect().map(MaybeStreamed::Message);
@@ -171,6 +174,8 @@ async fn walked_range(member: Arc<Member>, mut call: CallInfo, request: RangeReq
     let mut pin = answer.pin.take();
     let mut pair_bytes = 0;
     let measure = move |allowance: &Allowance| {
+        // `next_size` returns the size of the next pair, or `None` at the end of the walk. It fails when this step has used up its
+        // `allowance`; `long_reads` then calls the closure again, which continues where it stopped.
         while let Some(len) = pin.as_ref().map(|pin| pin.validate(measured.next_size(pin, allowance))).transpose()?.flatten() {
             pair_bytes += field_len(len);
         }
@@ -210,9 +215,9 @@ pub(super) async fn range_stream(member: Arc<Member>, mut call: CallInfo, reques
     Ok(chunks(member, answer, walk, CHUNK_KEYS, usize::MAX, |chunk| RangeStreamResponse { range_response: Some(chunk) }).boxed())
 }
 
-/// Reads the pairs of an answer, or of its walk, in chunks. A chunk ends at `keys` keys or at `bytes` bytes, and `keys` doubles after each
-/// chunk. The last chunk also carries the header, `more` and the count. `convert` runs on the reading thread, so that its copying does not
-/// block connections.
+/// Reads the pairs of an answer, or of its walk, in chunks. A chunk ends at `keys` keys, or at `bytes` bytes but no more than the answer's
+/// `chunk_bytes`; `keys` doubles after each chunk. The last chunk also carries the header, `more` and the count. `convert` runs on the
+/// reading thread, so that its copying does not block connections.
 fn chunks<T: Send + 'static>(
     member: Arc<Member>,
     answer: RangeAnswer,
@@ -224,6 +229,7 @@ fn chunks<T: Send + 'static>(
     let RangeAnswer { result: RangeResult { hits, more, count, .. }, pin, keys_only, header, charge, chunk_bytes } = answer;
     let bytes = bytes.min(chunk_bytes);
     let is_walk = walk.is_some();
+    // An answer with a walk has no hits of its own, so only one of the two sources yields any.
     let hits = hits.into_iter().chain(walk.into_iter().flatten()).peekable();
     // The pin and the memory charge travel with the remaining hits, so that the last chunk releases both.
     let begin = (member, Some((hits, (pin, charge))), keys);
@@ -260,8 +266,8 @@ fn chunks<T: Send + 'static>(
     })
 }
 
-/// Returns the error for a request that sorts or filters, which RangeStream does not support, as in etcd. A sort target without an order is
-/// accepted, although it does sort.
+/// Returns the error for a request that sorts or filters, which RangeStream does not support, as in etcd. An ascending sort by key is
+/// accepted, because that is the natural order. So is a sort target without an order, although it does sort.
 fn unsupported_in_stream(request: &RangeRequest) -> Option<&'static str> {
     let by_key = request.sort_order == SortOrder::Ascend as i32 && request.sort_target == SortTarget::Key as i32;
     if request.sort_order != SortOrder::None as i32 && !by_key {

@@ -2,8 +2,15 @@
 //! and the backups of other clusters that rival a running one. This module does no I/O.
 //!
 //! A backup *supersedes* another if it contains all of that backup's writes, or if an operator has chosen it instead. The *end* of a
-//! [timeline](crate::raft::timeline) is its last backup, and an end is *open* if no other timeline has replaced it. Below, A, B and C are
-//! clusters, and `r10` is a backup at revision 10:
+//! [timeline](crate::raft::timeline) is its last backup, and an end is *open* if no other timeline has replaced it. A backup's *point* is
+//! its position in its timeline, and *reaches* itself and all earlier points of that timeline.
+//!
+//! A restored cluster either *claims* the earlier cluster, that is, declares itself its replacement, or is a mere *copy* of it. A cluster
+//! and the clusters that it claims are its *family*. Two backups are *related* if they descend from the same bootstrap. A *deployment* is
+//! the set of machines that run a cluster, identified by their peer URLs.
+//!
+//! Below, A, B and C are clusters, and `r10` is a backup at revision 10. The first two lines show a store. Each further line is a separate
+//! case, which adds one backup to that store:
 //!
 //! ```text
 //! A   r10 ── r20 ── r30          A's r20 was restored as B, while the store had r30
@@ -49,14 +56,14 @@ pub(super) fn replaced_by(source: &Lineage, stored: &[BackupInfo], given_up: &[u
 /// deployment ignores their backups. Any other copy counts like an ordinary timeline, because it may be a real restore.
 pub(super) fn bystanders(backups: &[BackupInfo], own_urls: &[String]) -> Vec<u64> {
     let ends = ends(readable(backups));
-    // A copy of the cluster on a machine that the original was still using is no bystander, because that is where most real restores are
-    // made.
+    // `is_foreign_copy` checks that the copy has not run at `own_urls`. It must not have run on any other machine that the original was
+    // still using at its last backup either, because that is where most real restores are made.
     let is_bystander =
         |copy: &Lineage| ends.iter().any(|(_, end)| is_foreign_copy(copy, end, own_urls) && !copy.has_run_at(&end.peer_urls));
     ends.iter().filter(|(_, end)| is_bystander(end)).map(|(_, end)| end.point.cluster_id).collect()
 }
 
-/// The last backup of the deployment with these peer URLs, if `latest` belongs to a copy of its cluster that has run at none of these URLs.
+/// If `latest` belongs to a copy that has run at none of `own_urls`, returns the last backup of its original, which has run there.
 pub(super) fn own_original<'a>(latest: &BackupInfo, backups: &'a [BackupInfo], own_urls: &[String]) -> Option<&'a BackupInfo> {
     let copy = latest.lineage.as_ref()?;
     ends(readable(backups)).into_iter().find(|(_, end)| is_foreign_copy(copy, end, own_urls)).map(|(backup, _)| backup)
@@ -82,8 +89,9 @@ pub(super) enum RivalBackup<'a> {
     Unclaimed(&'a BackupInfo),
 }
 
-/// Finds the rival of the running cluster `live` among the backups. `live` describes the cluster's present timeline, whose
-/// [forks](crate::raft::timeline::forks) may record an operator's choice that is in none of its backups yet.
+/// Finds the rival of the running cluster among the backups. `live` describes that cluster's present timeline. Its
+/// [forks](crate::raft::timeline::forks), the records of the timelines that it continues or replaces, may hold an operator's choice that is
+/// in none of the cluster's backups yet.
 pub(super) fn rival_of<'a>(live: &Lineage, backups: &'a [BackupInfo]) -> Option<RivalBackup<'a>> {
     let id = live.point.cluster_id;
     let (own, mut others): (Vec<_>, Vec<_>) = ends(readable(backups)).into_iter().partition(|(_, end)| end.point.cluster_id == id);
@@ -95,8 +103,8 @@ pub(super) fn rival_of<'a>(live: &Lineage, backups: &'a [BackupInfo]) -> Option<
         others.iter().filter(|(_, other)| is_meant(other)).map(|(backup, _)| *backup).max_by_key(|backup| backup.revision)
     };
 
-    // A rival is either related to this cluster, or has run on its machines. Check the other cluster's forks too, because a descendant may
-    // have pruned all backups of this cluster.
+    // A rival is either related to this cluster, or has run on its machines. A descendant may have pruned all backups of this cluster,
+    // which leaves `own` empty, so a cluster whose forks name this one counts as related too.
     let is_related =
         |other: &Lineage| other.forks.iter().any(|fork| fork.cluster_id == id) || own.iter().any(|(_, end)| end.is_related(other));
     let is_near = |other: &Lineage| is_related(other) || other.has_run_at(&live.peer_urls);
@@ -117,9 +125,10 @@ pub(super) enum Doubt<'a> {
 
 /// The backup that supersedes all readable ones. If there is none, the candidates between which an operator has to choose.
 ///
-/// If a cluster is superseded only by copies of itself, such as trial restores, the result also has that cluster's end, because its servers
-/// have no use for the copies.
+/// If a cluster is superseded only by copies of itself, such as trial restores, the result also has that cluster's end, because the
+/// cluster's own servers have no use for the copies.
 pub(super) fn open_ends(backups: &[BackupInfo]) -> Vec<&BackupInfo> {
+    // Begin with the latest backup, if any, or else with the candidates.
     let mut open = superseding(backups).map_or_else(|candidates| candidates, Vec::from_iter);
     let ends = ends(readable(backups));
     for (backup, end) in &ends {
@@ -136,8 +145,8 @@ pub(super) fn open_ends(backups: &[BackupInfo]) -> Vec<&BackupInfo> {
 fn superseding(backups: &[BackupInfo]) -> Result<Option<&BackupInfo>, Vec<&BackupInfo>> {
     let ends = ends(readable(backups));
     let is_latest = |end: &Lineage| {
-        // A recovery that rejects a timeline also rejects the states that this timeline had replaced, although it does not list them. So
-        // each backup must be superseded either by `end`, or by a timeline that was rejected in favour of `end`.
+        // A recovery that rejects a timeline also rejects the states that this timeline had replaced, but `end.forks` names only the
+        // timeline. So each backup must be superseded either by `end`, or by a timeline that was rejected in favour of `end`.
         let rejected = ends.iter().map(|(_, other)| *other).filter(|other| is_decided_over(&end.forks, &other.point));
         let covering: Vec<&Lineage> = rejected.chain([end]).collect();
         readable(backups).all(|(_, other)| covering.iter().any(|cover| cover.supersedes(other)))
@@ -152,7 +161,7 @@ fn superseding(backups: &[BackupInfo]) -> Result<Option<&BackupInfo>, Vec<&Backu
 pub(super) fn latest(backups: &[BackupInfo]) -> Result<&BackupInfo, Doubt<'_>> {
     let found = superseding(backups).map_err(Doubt::Diverged)?;
 
-    // The name of an unreadable backup still tells its revision.
+    // The name of an unreadable backup still tells its revision. Such a backup may be the latest, unless `found` has reached that revision.
     let unreadable = backups.iter().filter(|backup| backup.lineage.is_none()).max_by_key(|backup| backup.revision);
     match unreadable {
         Some(unreadable) if found.is_none_or(|found| found.revision < unreadable.revision) => Err(Doubt::Unreadable(unreadable)),
@@ -163,8 +172,9 @@ pub(super) fn latest(backups: &[BackupInfo]) -> Result<&BackupInfo, Doubt<'_>> {
 /// The backups between which an operator has to choose.
 fn candidates<'a>(backups: &'a [BackupInfo], all_ends: &[(&'a BackupInfo, &'a Lineage)]) -> Vec<&'a BackupInfo> {
     let is_open = |lineage: &Lineage| !all_ends.iter().any(|(_, end)| *end != lineage && end.supersedes(lineage));
-    // A backup is open if no end supersedes it. Backups without a timeline id may come from several bootstraps of one cluster id, so an
-    // open backup need not be among `all_ends`. Of the open backups that are not, the last one of each timeline is a candidate too.
+    // A backup is open if no end supersedes it. An open backup is usually an end itself, but not always: backups without a timeline id may
+    // come from several bootstraps of one cluster id, and `all_ends` has only one end for them all. So the candidates are the open ends,
+    // plus the last backup of each timeline among the other open backups.
     let is_end = |lineage: &Lineage| all_ends.iter().any(|(_, end)| *end == lineage);
     let open = readable(backups).filter(|(_, lineage)| is_open(lineage));
     let (open_ends, others): (Vec<_>, Vec<_>) = open.partition(|(_, lineage)| is_end(lineage));

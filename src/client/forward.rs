@@ -1,6 +1,10 @@
 //! The client of a [proxy](crate::proxy). It makes calls on behalf of the proxy's callers, and serves them from a mirror where allowed.
 //!
-//! The last two methods are for mirrors: they say whether a mirror can read the member in this process instead of a copy of the keys.
+//! A client's backend is `InProcess` (a member in this process), `Remote`, or `Routed`. A routed client belongs to an embedded node, and
+//! its current *route* leads to the node's own member or to remote servers. A route *is embedded* unless the store is an external etcd.
+//!
+//! The last two methods are for mirrors: they say whether a mirror can read the member in this process instead of keeping its own copy of
+//! the keys.
 //!
 //! # Invariants
 //! - A call [on behalf of](Client::on_behalf_of) a caller carries only that caller's token. Neither the proxy's own login nor the name in
@@ -26,7 +30,7 @@ use crate::proto::etcdserverpb::{
 impl Client {
     /// Returns a client that shares this connection and acts for the caller with this token. An in-process client is returned unchanged.
     /// The client of an embedded cluster ignores the token, because that store has no users. Its calls are still routed, either to the
-    /// node's own member or to the other servers.
+    /// node's own member or to the other servers, but the `forwarding` router leaves out the node's own credentials.
     pub(crate) fn on_behalf_of(&self, token: Option<HeaderValue>) -> Client {
         let backend = match &self.backend {
             ClientBackend::Routed(router) if router.route().is_embedded() => ClientBackend::Routed(router.forwarding()),
@@ -35,7 +39,8 @@ impl Client {
         Client { backend, namespace: self.namespace.clone(), gate: self.gate.clone() }
     }
 
-    /// The backend for calls that are forwarded without being decoded. An in-process client has none.
+    /// The backend for calls that are forwarded without being decoded. An in-process call needs a decoded request, so an in-process client
+    /// has no such backend, and a routed client reaches even its node's own server over a socket.
     pub(super) fn remote_backend(&self) -> Result<RemoteBackend> {
         match &self.backend {
             ClientBackend::Remote(remote) => Ok(remote.clone()),
@@ -76,7 +81,8 @@ impl Client {
         self.namespace.is_some()
     }
 
-    /// Whether the node's probes have found the store unreachable. Always false for a client that does not belong to a node.
+    /// Whether the node's probes have found the store unreachable, so that the node's `gate` refuses linearizable reads. Always false for a
+    /// client that does not belong to a node, because it has no gate.
     pub(crate) fn is_store_lost(&self) -> bool {
         self.gate.as_deref().is_some_and(Gate::refuses_reads)
     }
@@ -129,7 +135,7 @@ impl Client {
         }
     }
 
-    /// The member in this process, if calls go to it with unlimited permissions.
+    /// The member in this process, if calls go to it with the identity of the host program, which has unlimited permissions.
     pub(super) fn own_member(&self) -> Option<LocalBackend> {
         match self.backend.target() {
             super::Target::InProcess(local) if matches!(local.identity, super::Identity::Host) => Some(local),
@@ -137,10 +143,11 @@ impl Client {
         }
     }
 
-    /// Returns when [`own_member`](Self::own_member) differs from `member`.
+    /// Waits until [`own_member`](Self::own_member) differs from `member`. That can happen only to a routed client.
     pub(super) async fn own_member_changed(&self, member: Option<&LocalBackend>) {
         let ClientBackend::Routed(router) = &self.backend else { return std::future::pending().await };
         loop {
+            // This token is cancelled when the route changes. Take it before the comparison, so that no change is missed.
             let replaced = router.route().replaced.clone();
             match (self.own_member(), member) {
                 (None, None) => {}

@@ -157,6 +157,7 @@ impl Compare {
 
     /// A condition that the key exists.
     pub fn exists(key: impl AsRef<[u8]>) -> Compare {
+        // `missing` tests that the create revision equals 0. Test that it is greater instead.
         Compare::missing(key).with_result(CompareResult::Greater)
     }
 

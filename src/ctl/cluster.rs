@@ -16,13 +16,13 @@ use crate::embed::admin::Admin;
 use crate::embed::{Backend, EmbedConfig};
 use crate::error::{Error, Result};
 
-/// How long members and nodes have to report their status. It exceeds the time that they themselves wait for a dead server, and still lets
-/// the command finish within three seconds.
+/// How long members and nodes have to report their status. This is longer than they themselves wait for a dead server, and still lets the
+/// command finish within three seconds.
 const STATUS_TIMEOUT: Duration = Duration::from_millis(2750);
 
 /// The addresses and credentials of a cluster.
 pub struct Cluster {
-    /// The URLs that the operator has named. If empty, the nodes are asked.
+    /// The URLs that the operator has named. If empty, the URLs come from the embedded nodes, through `admin`.
     endpoints: Vec<Url>,
     options: RemoteOptions,
     /// Set for a cluster of embedded nodes.
@@ -60,7 +60,8 @@ impl Cluster {
         Ok(cluster)
     }
 
-    /// Applies a command's flags, which take precedence over etcdctl's variables. Embedded nodes have their own credentials.
+    /// Applies a command's flags, which take precedence over etcdctl's variables. They have no effect on a cluster of embedded nodes, which
+    /// supplies its own credentials.
     pub fn with_access(mut self, access: &AccessFlags) -> Cluster {
         (self.options.username, self.options.password) = login(access);
         self.options.skip_verify = access.skips_verification;
@@ -75,7 +76,7 @@ impl Cluster {
         self.admin.as_ref().ok_or_else(Admin::unsupported)
     }
 
-    /// A client of the cluster. With a certificate from the nodes' own CA, it may only read.
+    /// A client of the cluster. If embedded nodes have their own CA, the client gets a certificate from it that allows only reads.
     ///
     /// # Errors
     /// `Unavailable` if no server of the nodes answers; `Config` for a file that cannot be used, with an external etcd, or if the
@@ -126,6 +127,7 @@ impl Cluster {
             return ClusterStatus::from_answers(admin.statuses(deadline).await);
         }
 
+        // Ask the endpoints. One that fails gets a warning of its own, because members do not check each other's client ports.
         let answers = self.status_pages(deadline).await?;
         let failures: Vec<_> =
             answers.iter().filter_map(|(endpoint, answer)| Some((endpoint.clone(), answer.as_ref().err()?.clone()))).collect();
@@ -134,18 +136,21 @@ impl Cluster {
         Ok(status)
     }
 
+    /// Fetches the status from each endpoint. Returns each answer, or the reason for a failure, with the endpoint's URL.
     async fn status_pages(&self, deadline: Instant) -> Result<Vec<(String, Result<Value, String>)>> {
         // Without endpoints, `status` asks the nodes at their peer ports instead. So this case is reached only with an external etcd.
         if self.endpoints.is_empty() {
             return Err(Error::Config("KV_BACKEND is etcd, so a node reports its status only at KV_HEALTH_PORT, which is not set".into()));
         }
+        // `client_ports` waits only for embedded nodes, which list their servers and, with their own CA, issue a certificate.
         let ports = timeout_at(deadline, self.client_ports()).await;
         let (urls, options) = ports.map_err(|_| Error::Unavailable("no server has issued a certificate in time".into()))??;
         let connector = page::connector(&options)?;
         let fetch = async |destination| {
             timeout_at(deadline, page::fetch(&connector, &destination, &options)).await.unwrap_or_else(|_| Err("no answer in time".into()))
         };
-        // A host name may have several addresses, each with a different member. Ask them all.
+        // A host name may have several addresses, each with a different member. Ask them all. `best_of` keeps the answers, or the first
+        // failure if there is no answer.
         let ask = async |url: &Url| {
             let destinations = timeout_at(deadline, Destination::all_of(url)).await.unwrap_or_else(|_| vec![url.clone().into()]);
             let answers = members::best_of(join_all(destinations.into_iter().map(&fetch)).await);

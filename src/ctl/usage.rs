@@ -57,7 +57,8 @@ impl UsageReport {
         rest
     }
 
-    /// The rows, and one for the rest unless its `measure` is 0.
+    /// The named rows, followed by a row for everything else. That row is left out if `measure`, the figure that tells whether anything is
+    /// left, is 0 for it.
     fn with_rest(&self, rows: &[SpaceRow], measure: fn(&Space) -> u64) -> impl Iterator<Item = (String, Space)> {
         let rest = self.rest(rows);
         named(rows).chain((measure(&rest) > 0).then(|| (REST.into(), rest)))
@@ -127,7 +128,7 @@ fn named(rows: &[SpaceRow]) -> impl Iterator<Item = (String, Space)> {
     rows.iter().map(|row| (shown(&row.name), row.space.unwrap_or_default()))
 }
 
-/// The rows for JSON, with whole names if the member has sent them.
+/// The rows for JSON, with uncut names. Members of releases up to 0.1.5 send only the cut `name`, which is then used instead.
 fn fully_named(rows: &[SpaceRow]) -> impl Iterator<Item = (String, Space)> {
     rows.iter().map(|row| (escaped(&row.whole_name, &row.name), row.space.unwrap_or_default()))
 }

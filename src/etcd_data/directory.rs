@@ -74,7 +74,8 @@ pub(crate) struct EtcdDirectory {
     pub member_id: u64,
     /// The cluster version at the end of the log, if it was decided.
     pub version: Option<Version>,
-    /// Reasons why the data cannot be converted, each with its remedy.
+    /// Reasons why the data cannot be converted, each with its remedy. The remedy "move by snapshot" is to restore an etcd snapshot
+    /// instead.
     pub refusals: Vec<String>,
     /// A reason why the member cannot stay in its cluster, although its data can be imported into a new one.
     dispute: Option<String>,
@@ -119,8 +120,9 @@ impl EtcdDirectory {
         }
 
         let RaftState { applied, term, alarms, members, configured, version } = RaftState::read(&path.join(DATABASE))?;
-        // A follower applies entries while it is still saving them, so its database may be ahead of its WAL. Passing the database's term
-        // allows that. A single member is never a follower, and before etcd 3.5 the database records no term.
+        // A follower applies entries while it is still saving them, so its database may be ahead of its WAL. `EtcdLog::open` allows that
+        // only if it gets the database's term, and otherwise reports a corrupt WAL. It gets none for a single member, which is never a
+        // follower, nor for a database from before etcd 3.5, which records no term (0).
         let term_if_ahead = Some(term).filter(|term| *term > 0 && members.members.len() > 1);
         let log = EtcdLog::open(&wal, applied, term_if_ahead, alarms)?;
         let (cluster_id, member_id) = log.ids();
@@ -156,6 +158,7 @@ impl EtcdDirectory {
             );
         }
 
+        // Look for WAL entries whose outcome depends on the release of etcd that would apply them.
         let is_alone = etcd.applied_members.members.len() == 1 && etcd.members.members.len() == 1;
         let ambiguity = ambiguity::find(path, &etcd.log, etcd.version, is_alone)?;
         etcd.refusals.extend(ambiguity.refusal);
@@ -164,7 +167,7 @@ impl EtcdDirectory {
     }
 
     /// Determines the members as of the database's last entry. Returns the v2 store at that entry, if this version of etcd uses one.
-    /// `configured` is [`RaftState::configured`].
+    /// `configured` has the ids in Raft's configuration according to the database, which etcd stores apart from its member list.
     fn read_members(&mut self, configured: &[u64]) -> Result<Option<V2Store>> {
         let snap_dir = self.path.join(DATABASE).with_file_name("");
         // etcd uses the v2 store's member list up to 3.5. That happens to be `OLDEST`, the oldest supported version.
@@ -178,8 +181,8 @@ impl EtcdDirectory {
             }
         }
 
-        // The v2 store's member list takes precedence over the database's. But the store is rebuilt from the WAL, so it cannot be trusted
-        // if the WAL lacks entries and the two lists differ.
+        // The v2 store's member list (`listed`) takes precedence over the database's, which `applied_members` still holds. But the store is
+        // rebuilt from the WAL, so it cannot be trusted if the WAL lacks entries of the database and the two lists differ.
         if let Some(listed) = store.as_ref().map(|store| &store.members).filter(|listed| !listed.members.is_empty()) {
             let stale: Vec<u64> = self.applied_members.members.keys().filter(|id| !listed.members.contains_key(id)).copied().collect();
             if self.log.is_behind()
@@ -200,8 +203,9 @@ impl EtcdDirectory {
                     changes.push(change);
                 }
             }
-            // `base` is the configuration at that snapshot. The WAL normally has it, the snapshot at index 0 has no members, and etcd 3.4
-            // records it only in the `.snap` file. If it is not found anywhere, the check is skipped.
+            // `base` is the configuration at that snapshot. It is taken from the WAL's record of the snapshot; or is empty, if the snapshot
+            // is at index 0; or is read from the `.snap` file, the only place where etcd 3.4 records it. Without a `base`, the check is
+            // skipped.
             let in_file = || Some(v2_store::read_snap_file(&snap_dir.join(snapshot.file_name())).ok()?.metadata.configuration);
             let base = snapshot.configuration.clone().or_else(|| (snapshot.index == 0).then(Default::default)).or_else(in_file);
             let disputed = base.map(|base| self.applied_members.disputed(&base, &changes, configured)).unwrap_or_default();
@@ -282,6 +286,8 @@ impl EtcdDirectory {
     /// The reason why the member cannot stay in its cluster, if there is one, with its remedy.
     pub fn member_refusal(&self) -> Option<String> {
         let is_listed = [&self.applied_members, &self.members].iter().any(|list| list.members.contains_key(&self.member_id));
+        // A removal takes precedence over a dispute. Without either, the member may stay if it is listed at the database's last entry or at
+        // the end of the log. The list at the database's last entry must not be empty, because it becomes Raft's initial membership.
         match &self.dispute {
             _ if self.applied_members.removed.contains(&self.member_id) => Some(Error::Removed.to_string()),
             Some(dispute) => Some(dispute.clone()),
@@ -342,7 +348,7 @@ impl EtcdDirectory {
         let wal_dir = place.separate_dir();
 
         // `shared` is set if the new log goes into the directory that holds etcd's WAL. The old files in that directory then move to its
-        // subdirectory `wal_aside`.
+        // subdirectory `wal_aside`, an unused name with a timestamp.
         let shared = wal_dir.filter(|wal| is_in_place && self.log.is_in(wal)).map(|wal| (wal, free_names(wal).1));
         if let Some((wal, wal_aside)) = &shared {
             // A quorate log may already be here, left by an interrupted conversion or by a rollback to etcd.
@@ -370,8 +376,8 @@ impl EtcdDirectory {
     /// # Errors
     /// `Corrupt` if a file is damaged; `Failed` if there is no voter; `Io`.
     pub fn write(&self, dir: &mut DataDir, name: &str, progress: Option<&Progress>) -> Result<Converted> {
-        // Write the state: the members' names and client URLs, the database's content, and finally the membership. `seed` holds Raft's
-        // starting point: the last applied entry, the membership, and a vote for this member in etcd's last term.
+        // Write the state: the members' names and client URLs (`metas`), the database's content, and finally the membership. `seed` holds
+        // Raft's starting point: the last applied entry, the membership, and a vote for this member in etcd's last term.
         let mut database = EtcdSnapshot::open(&self.path, false)?;
         let applied = log_id(self.log.applied_term(), self.log.applied_index());
         let seed = Seed::new(applied, self.applied_members.membership()?, self.log.term(), self.member_id);
@@ -444,7 +450,8 @@ impl LogPlace<'_> {
 /// # Errors
 /// `Config` if the log cannot stay there.
 pub(crate) fn converted_log<'a>(data_dir: &Path, wal_dir: Option<&'a Path>) -> Result<LogPlace<'a>> {
-    // Only the parent is resolved, because `member/wal` may be a link that the new member needs too.
+    // A `wal_dir` that names `member/wal` counts as unset. Only its parent is resolved for the comparison, because `member/wal` may be a
+    // link that the new member needs too.
     let member = files::resolved(&data_dir.join(MEMBER));
     let names_default = |wal: &Path| wal.ends_with("wal") && wal.parent().is_some_and(|parent| files::resolved(parent) == member);
     Ok(match wal_dir.filter(|wal| !names_default(wal)) {

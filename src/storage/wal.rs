@@ -6,6 +6,9 @@
 //! callbacks run in order. Only then is the next frame written, so a crash can leave at most one incomplete frame. Trailing bytes that are
 //! not a valid frame are a torn write and are removed. Any other unreadable data is corruption, and opening fails with the file and offset.
 //!
+//! In the diagram, the *cache* keeps the newest entries readable in memory, a *checkpoint* is a record of the log's state, and the *mark*
+//! is explained below.
+//!
 //! ```text
 //! append ->  queue ->  [frame 7 ................][mark 7]        one segment file, filled with zeros in advance
 //!            cache      checkpoint entry entry    "7 is durable"
@@ -27,8 +30,8 @@
 //! - A callback gets `Ok` only after the sync of the frame that holds its records, and of all earlier frames.
 //! - The records on disk are always a prefix of the accepted records, in call order. The only exception is a purge, which frees space and
 //!   may therefore overtake entries that are waiting for space.
-//! - The first frame of a segment begins with a *checkpoint*: vote, committed, purged, first and last log id. A segment whose entries are
-//!   all purged can therefore be removed as a whole. Segments are removed oldest first, and each removal is durable before the next begins.
+//! - The first frame of a segment begins with a checkpoint, which holds a [`LogState`]. A segment whose entries are all purged can
+//!   therefore be removed as a whole. Segments are removed oldest first, and each removal is durable before the next begins.
 //! - A segment gets its name only once it is fully prepared and durable; the name is the sequence number, and sequence numbers have no
 //!   gaps.
 //! - The *salt* of a segment is a random number, new for each use of the file, and included in each frame's header and in each record's
@@ -346,6 +349,7 @@ impl Wal {
     pub fn read(dir: impl AsRef<Path>, options: WalOptions) -> Result<(Wal, Recovered)> {
         make_dir(dir.as_ref())?;
         let disk = Directory::new(dir.as_ref(), options.fsync);
+        // Keep the directory open from now on: failing to open it for a later sync, as when descriptors are short, would be fatal.
         disk.hold().map_err(|err| Error::io("open", dir, err))?;
         Self::read_on(Arc::new(disk), options)
     }
@@ -392,7 +396,7 @@ impl Wal {
         end.map_or_else(|| (disk.path(""), None), |(path, offset)| (path, Some(offset)))
     }
 
-    /// Reads the log from `disk` without modifying it.
+    /// Reads the log from `disk` without modifying it. `writable` says whether its files are opened for later writes too.
     fn recover(disk: Arc<dyn Disk>, options: WalOptions, writable: bool) -> Result<(WalShared, Repair, Recovered)> {
         if !SEGMENT_BYTES_RANGE.contains(&options.segment_bytes) {
             return Err(Error::Config(format!("log segment size {}: must be from 4 KiB to 1 GiB", options.segment_bytes)));
@@ -471,6 +475,7 @@ impl Wal {
             let count = entries.len();
             for (n, entry) in entries.into_iter().enumerate() {
                 state.log.push(entry.id).map_err(Error::Failed)?;
+                // `terms` maps each index to its log id, so that ids can be looked up without reading the disk.
                 state.terms.push(entry.id);
                 // Requests are numbered in queue order, and `enqueue` is about to give this one the number `ticket`. The cache holds the
                 // only readable copy of the entry, so it evicts the entry only once that request is durable.
@@ -527,7 +532,8 @@ impl Wal {
     pub fn truncate_after(&self, index: Option<u64>, done: WriteCallback) -> Result<()> {
         let mut state = self.shared.lock();
         let log = &state.log;
-        // The new last entry: `Some(None)` empties the log, and `None` means that the truncation would reach into purged entries.
+        // The new last entry: `Some(None)` empties the log, and `None` means that the truncation would reach into purged entries. The first
+        // three arms are for an `index` that is beyond the end, in the log, or that of the last purged entry.
         let last = match index {
             Some(index) if index >= log.next() => Some(log.last),
             Some(index) if index >= log.first => state.terms.get(index).map(Some),
@@ -645,6 +651,8 @@ impl Wal {
     pub(crate) fn urgently_needed_bytes(&self) -> Option<u64> {
         let state = self.shared.lock();
         let is_urgent = state.lack_of_space().is_some() && state.room < MAX_FRAME_BYTES as u64 + 2 * HEADROOM_BYTES;
+        // The segment must be as large as a waiting request has asked for (`next_bytes_min`), and as the smallest size that the space
+        // thread falls back to on a full disk.
         is_urgent.then(|| state.next_bytes_min.max(self.shared.options.segment_bytes / space::MIN_SEGMENT_DIVISOR) + HEADROOM_BYTES)
     }
 
@@ -665,7 +673,8 @@ impl Wal {
         let state = self.shared.lock();
         let mut total = 0;
         let mut newest_first = state.segments.values().rev().enumerate();
-        // `state.damaged` is the newest damaged segment. A purge removes the beginning of the log, so all older segments go too.
+        // Find the newest segment that has to go; `age` 0 is the current one. `state.damaged` is the sequence number of the newest damaged
+        // segment, or `None`, which is less than any `Some`. A purge removes the beginning of the log, so all older segments go too.
         let too_old = newest_first.find(|(age, segment)| {
             total += segment.capacity;
             *age > 0 && (total > bytes || Some(segment.sequence) <= state.damaged)
@@ -690,8 +699,8 @@ impl Wal {
         // `state.room` is the space left in the current segment, and `next` is the size of the prepared one. A prepared segment does not
         // count if a waiting request has asked for a larger one: it is about to be replaced, and the replacement may fail.
         let next = state.next.as_ref().map(|next| next.capacity).filter(|capacity| *capacity >= state.next_bytes_min);
-        // The room in both segments. Entries do not span segments, so a queued entry that does not fit leaves the rest of the current
-        // segment unused. That rest is smaller than `queued_bytes`, which is therefore subtracted.
+        // The room in both segments. A queued entry that does not fit into the current segment goes to the next one, and the end of the
+        // current one stays unused. That gap is smaller than the entry, so subtracting `queued_bytes` allows for it.
         let with_next = state.room.saturating_sub(state.queued_bytes) + next.unwrap_or(0);
         if needed <= state.room.max(with_next) {
             return Room::Available;
@@ -712,8 +721,9 @@ impl Wal {
             self.shared.wake_space();
         }
 
-        // The next segment is being prepared if it is too small or missing, unless the space thread delays it on purpose to reuse a segment
-        // that is about to be purged. `awaits_next` tells `waits_at` and `is_starved` that the preparation holds up a caller.
+        // The entries must wait for the space thread if their segment is too small, or if there is no next segment. The exception is a next
+        // segment that the thread delays on purpose, to reuse a file that is about to be purged: the current segment is then still more
+        // than three quarters empty. `awaits_next` tells `waits_at` and `is_starved` that the preparation holds up a caller.
         let is_preparing = is_too_small || (next.is_none() && !space::expects_spare(&state, segment_bytes));
         state.awaits_next |= is_preparing;
         // With nothing ahead of them, the entries fit into the reserved space without the allowance in `needed`.
@@ -800,6 +810,7 @@ pub(crate) fn readable_part(dir: &Path) -> (Wal, Option<Error>) {
     let disk = Arc::new(Directory::new(dir, true));
     let mut loaded = recover::LoadedLog::default();
     let damage = recover::load(&*disk, 0, false, &mut loaded).err();
+    // Entries that are missing before the oldest segment count as purged.
     loaded.skip_missing();
     let (shared, ..) = Wal::from_loaded(disk, WalOptions { cache_bytes: 0, ..WalOptions::default() }, loaded);
     (Wal { shared: Arc::new(shared), repair: Mutex::default(), threads: Mutex::default() }, damage)

@@ -1,8 +1,8 @@
 //! Keeps the stored *chain* short and free of gaps. A chain is a full backup, called its *base*, and the log segments that follow it. This
 //! runs concurrently with the uploads, so that a slow base delays no segment.
 //!
-//! Each round lists the current chain, so it also detects objects that were removed, for example by a bucket's lifecycle rule. The shipper
-//! then makes a new base.
+//! The work is done in *rounds*. Each round lists the current chain, so it also detects objects that were removed, for example by a
+//! bucket's lifecycle rule. The shipper then makes a new base.
 
 use std::time::Duration;
 
@@ -54,6 +54,7 @@ impl Growth {
 }
 
 impl Shipper {
+    /// Runs a round whenever one is due, and reports its problem, if any, in the member's health. Never returns.
     pub(super) async fn maintain(&self) {
         let mut backoff = PROBLEM_BACKOFF;
         let mut has_problem = false;
@@ -65,6 +66,8 @@ impl Shipper {
                 let _ = timeout(ROUND_INTERVAL, self.maintenance_due.notified()).await;
             }
 
+            // The cursor is the last log entry that the store has; its index is 0 until there is a base. Only the member that is on duty,
+            // normally the leader, maintains the store.
             let problem = match self.cursor() {
                 Some(cursor) if cursor.index > 0 && self.maker.is_on_duty() => {
                     self.run_round(cursor).await.unwrap_or_else(|error| Some(error.to_string()))
@@ -79,25 +82,29 @@ impl Shipper {
     /// Checks the stored chain, begins a new one if it is full, and removes expired segments. Returns a problem of the store that needs an
     /// operator, if there is one.
     async fn run_round(&self, cursor: Cursor) -> Result<Option<String>> {
-        // If the shipper has just listed the store in order to resume, reuse that listing, with the cursor of that time.
+        // Before it ships, a shipper *resumes*: it lists the store to find where the log ends. If it has just done so, reuse that listing,
+        // with the cursor of that time.
         let resumed_from = self.state().resumed_from.take();
         let (Cursor { timeline, index, .. }, stored) = match resumed_from {
             Some(listing) => listing,
             None => (cursor, self.read_stored(cursor.timeline).await?),
         };
 
-        // A copy of this member may have written to the store, and its backups must not be pruned as if they were ours. After the barrier
-        // this member has all entries that its own cluster has shipped, so any other entry is a copy's. The shipper then has to resume,
-        // which begins a new timeline, and this round ends.
+        // A member that runs on a copy of this member's data directory may have written to the store, and its backups must not be pruned as
+        // if they were ours. After the read barrier this member has all entries that its own cluster has shipped, so any other stored entry
+        // `contradicts` its history. `start_over` then makes the shipper resume again, which begins a new timeline.
         self.member.reads.barrier().await?;
         if self.contradicts(&stored, timeline).await? {
             self.start_over();
         }
+        // End the round while the shipper has to resume. A failure to write the heartbeat object is still reported.
         if !self.is_resumed() {
             return Ok(self.state().heartbeat_failure.clone());
         }
 
-        // The stored chain must reach the entry that had been shipped when the store was listed.
+        // The stored chain must reach `index`, the entry that had been shipped when the store was listed. Its base must be encrypted
+        // exactly if this member encrypts. A chain is also unusable if its base or last segment is unreadable, or if the base is from
+        // another release or key. Without a usable chain, `lose_chain` reports the loss and makes the shipper resume.
         let has_key = self.maker.store.keys().encrypts();
         let mut catalog = stored.catalog;
         let chain = catalog.current_base(timeline, has_key).map(|base| catalog.chain(base));
@@ -108,8 +115,8 @@ impl Shipper {
         if is_full(&chain) {
             let base = self.maker.back_up(BackupKind::Base).await?;
             if self.is_resumed() {
-                // Segments may have been uploaded while the base was made. The last one belongs to the new chain only if it ends after the
-                // base.
+                // Record the new chain's base and last segment, whose presence is checked regularly. Segments may have been uploaded while
+                // the base was made; the last one belongs to the new chain only if it ends after the base.
                 let is_ahead = self.cursor().is_some_and(|cursor| cursor.index > base.point().index);
                 let last = self.state().chain.as_ref().and_then(|ends| ends.last.clone()).filter(|_| is_ahead);
                 self.set_chain(base.name, last);
@@ -121,8 +128,9 @@ impl Shipper {
         let stop = self.maker.stop.clone();
         let member = self.member.clone();
         let finish = move || {
-            // Remove the expired segments, newest first. A base whose encryption key is missing is retained, and its log must be too. So if
-            // any backup is unreadable, try to decrypt each segment, and stop at the first one that no key fits (a `Format` error).
+            // Remove the expired segments, which none of the newest bases needs, newest first. A base whose encryption key is missing is
+            // retained, and its log must be too. So if any backup is unreadable, try to decrypt each segment. Stop at the first one that no
+            // key fits (a `Format` error), or that cannot be tried because it is in the object store's archive tier.
             let has_unreadable = catalog.backups.iter().any(|backup| backup.lineage.is_none());
             for segment in catalog.list_expired(&*store, timeline)?.iter().rev() {
                 if stop.is_cancelled() {

@@ -102,8 +102,8 @@ impl fmt::Debug for Secret {
 #[non_exhaustive]
 pub struct RemoteOptions {
     /// Timeout for a call, including all retries (default: 10 s). The server's own limit for a request is 7 s by default. Physical
-    /// compactions, defragmentation, hashes and backups have no timeout. A response that has begun to arrive fails only if it pauses for
-    /// half of this time.
+    /// compactions, defragmentation, hashes and backups have no timeout. Once a response has begun to arrive, the call times out only if
+    /// the response pauses for half of this time.
     pub request_timeout: Duration,
     /// Timeout for connecting to one endpoint, including TLS and the first HTTP/2 frame (default: 2 s).
     pub connect_timeout: Duration,
@@ -125,7 +125,8 @@ pub struct RemoteOptions {
     pub(crate) skip_verify: bool,
     /// The ID of the expected cluster, if known. Members of any other cluster reject the calls.
     pub(crate) cluster: Option<u64>,
-    /// A node's record of the replacements of its store. The node passes it in, so that it outlives each of the node's remote clients.
+    /// An embedded node's record of the times that its store was replaced, as by a restore. The node passes the record in, so that the
+    /// record outlives each of the node's remote clients.
     pub(crate) epochs: Option<Epochs>,
     /// The memory pool that is charged for the unread events of the watches that a proxy forwards.
     pub(crate) memory: Option<std::sync::Arc<crate::budget::memory::ClientMemory>>,
@@ -157,7 +158,8 @@ impl RemoteOptions {
         RemoteOptions { username: username.into(), password: Secret::new(password), ..self }
     }
 
-    /// Whether a server may take a user name from this client's certificate.
+    /// Whether a server may take a user name from this client's certificate. If so, a proxy has to tell the server not to, for the calls
+    /// that it forwards.
     pub(super) fn may_have_named_certificate(&self) -> bool {
         // A connector without files uses the certificate that an embedded cluster has issued to this node.
         let is_of_own_ca = self.connector.is_some() && self.tls.is_empty();

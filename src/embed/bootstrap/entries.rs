@@ -1,8 +1,9 @@
-//! Derives the acceptors of a bootstrap from `JOIN`, its [DNS records](super::records), and the DNS records that other nodes see. Pure
-//! logic.
+//! Derives the *entries* of a bootstrap, the addresses of its Paxos acceptors, from `JOIN`, its [DNS records](super::records), and the DNS
+//! records that other nodes see. Pure logic.
 //!
-//! The configured list applies as it is, unless it has a pool (a name for several machines) or fewer entries than servers. The list is then
-//! *open*: its entries are the records that this node sees, plus those that the nodes at these addresses report. See [`OpenList`].
+//! The configured list applies as it is, unless it has a pool (a name for several machines) or fewer entries than the cluster is to have
+//! servers. The list is then *open*: its entries are the records that this node sees, plus those that the nodes at these addresses report.
+//! See [`OpenList`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -13,7 +14,7 @@ use crate::proto::node::SeenRecords;
 
 pub(crate) struct JoinEntries {
     configured: Vec<String>,
-    /// Whether the number of servers follows from the number of machines.
+    /// Whether `KV_SERVERS` is `auto`, so that the number of servers follows from the number of machines.
     is_auto: bool,
     /// A list that has been open stays open.
     is_open: bool,
@@ -50,7 +51,7 @@ impl JoinEntries {
                     addresses.retain(|address| address.parse::<SocketAddr>().is_ok());
                     addresses.truncate(JOIN_MAX);
                 }
-                // Only a node with an open list reports records.
+                // Only a node with an open list reports records, so such an answer opens this node's list too.
                 self.is_open |= !seen.addresses.is_empty();
 
                 // The first answer of most nodes only confirms the current entries, which then need not be computed again. An answer is
@@ -71,7 +72,7 @@ impl JoinEntries {
         }
     }
 
-    /// Whether an entry has reported other records than this node sees.
+    /// Whether an entry has reported records, and they differ from those that this node has `seen`.
     pub fn has_other_records(&self, entry: &str, seen: &SeenRecords) -> bool {
         self.answered.get(entry).is_some_and(|theirs| !theirs.addresses.is_empty() && theirs.addresses != seen.addresses)
     }
@@ -87,7 +88,8 @@ impl JoinEntries {
         SeenRecords { own: addresses.iter().filter(|address| is_own(address)).cloned().collect(), addresses }
     }
 
-    /// The current entries, given the records that this node [sees](Self::seen).
+    /// The current entries, given the records that this node [sees](Self::seen). An open list comes with an [`OpenList`], which has the
+    /// positions of the entries that need not answer.
     pub fn current(&mut self, seen: &SeenRecords) -> (Vec<String>, Option<OpenList>) {
         self.has_changed = false;
         if !self.is_open {

@@ -1,7 +1,8 @@
 //! Derives a node's warnings about its cluster: missing redundancy, duplicates, clocks, tokens, plain text, and a `JOIN` that leads
 //! nowhere. Also provides the redundancy check of `/readyz?redundant`, and the summary of the clients for the status page.
 //!
-//! Most findings come from the *roster*, which holds the last report of each other node. A `member` id of 0 in a report marks a client.
+//! Most findings come from the *roster*, which holds a *contact*, the last report, for each other node. A `member` id of 0 in a report
+//! marks a client. A contact is *recent* if its node has reported within the last few poll intervals; otherwise the node is *silent*.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
@@ -27,15 +28,17 @@ const TROUBLED_CLIENTS_MAX: usize = 32;
 
 pub(in crate::embed) const UNASSESSED: &str = "no server has reported the state of the cluster";
 
-/// The assessment of how far the servers are from their desired state. A server makes its own, and a client uses the latest that a server
-/// has reported. `None` if it is not known, as while the node starts, or with servers of an earlier release.
+/// The assessment of how far the servers are from their desired state. Its `pending` describes the remaining work, and is empty if there is
+/// none. A server makes its own assessment, and a client uses the latest that a server has reported. `None` if it is not known, as while
+/// the node starts, or with servers of an earlier release.
 pub(in crate::embed) fn assessment(node: &NodeContext) -> Option<Assessment> {
     let at_risk = |pending: &str| Some(Assessment { pending: pending.into(), is_at_risk: true, ..Assessment::default() });
     if node.role() == Role::Server {
         return node.server.assessment();
     }
 
-    // The servers may not have noticed yet that this machine's server is gone.
+    // This node is a client, but its machine may have run a server before, and the servers may not have noticed yet that it is gone.
+    // `known` has the servers that this node knows of. The machine has either the same node id, or the same address and name.
     let me = node.me();
     let is_this_machine = |server: &NodeInfo| server.node == me.node || (server.peer_url == me.peer_url && server.name == me.name);
     if node.known()?.servers.iter().any(is_this_machine) {
@@ -49,6 +52,7 @@ pub(in crate::embed) fn assessment(node: &NodeContext) -> Option<Assessment> {
 /// Checks that the cluster has all its servers, and that no change is due. The error says why not.
 pub(in crate::embed) fn check_redundancy(node: &NodeContext) -> Result<(), String> {
     match assessment(node) {
+        // `BlindHealth` is a fault that only a simulation injects.
         Some(assessment) if assessment.pending.is_empty() || has_fault(Fault::BlindHealth) => Ok(()),
         Some(assessment) => Err(assessment.pending),
         None => Err(UNASSESSED.into()),
@@ -75,7 +79,9 @@ fn clock_warning(node: &NodeContext) -> Option<String> {
     (!offsets.is_empty()).then(|| offsets.join("; "))
 }
 
+/// On a server, warns of credentials from the cluster's own CA that expire soon or have just expired.
 fn credentials_warning(node: &NodeContext) -> Option<String> {
+    // The local clock, corrected by the offset that this node has adopted from the servers.
     let now = node.record.authority_time();
     if node.role() == Role::Server { node.record.get(|record| record.credentials_warning(now)) } else { None }
 }
@@ -87,7 +93,8 @@ fn tls_warning(node: &NodeContext) -> Option<String> {
     Some(format!("the move to TLS is not finished, so plain text is still accepted by {names}"))
 }
 
-/// Describes an older cluster that has stopped this cluster's writes before, but has not been heard from for [a while](super::claims).
+/// Describes a *claimant*: an older cluster that has stopped this cluster's writes before, but has not been heard from for [a
+/// while](super::claims). `None` while this cluster is read-only, for whatever reason.
 fn claimant_warning(node: &NodeContext) -> Option<String> {
     if node.read_only_reason().is_some() {
         return None;
@@ -105,8 +112,8 @@ pub(in crate::embed) fn clients(node: &NodeContext) -> Clients {
     summarize(known)
 }
 
-/// Counts the clients that were heard from in the last day, and names the troubled ones: first those with a full disk, then the silent
-/// ones.
+/// Counts the clients that have not *departed*, that is, were heard from in the last day. Names the troubled ones: first those that answer
+/// but have a full disk, then the silent ones.
 pub(super) fn summarize(mut known: Vec<Contact>) -> Clients {
     known.retain(|client| !client.has_departed());
     known.sort_by_cached_key(|client| !client.is_recent());
@@ -129,6 +136,7 @@ fn set_aside_by_client(node: &NodeContext) -> Option<String> {
     holders.pop().map(|contact| contact.report.writes_set_aside)
 }
 
+/// All current warnings of this module. The variants of [`NodeWarning`] describe the conditions.
 pub(in crate::embed) fn all(node: &NodeContext) -> Vec<NodeWarning> {
     let pending = assessment(node).filter(|assessment| !assessment.pending.is_empty());
     let profile = node.profile();

@@ -39,11 +39,12 @@ const RATES: (f64, f64) = (256e6, 1e6);
 /// step costs several syncs. But they delay the Raft log, whose writes wait until the disk has written the step's data.
 const STEP_BYTES: (f64, f64) = (256.0 * 1024.0, 2.0 * 1024.0 * 1024.0);
 
-/// The limits of compaction and waste are half of the bytes in use, but at least `LIMIT_BYTES`. A small quota or a nearly full disk lowers
-/// them, down to `LIMIT_BYTES_MIN`.
+/// The limits of compaction and waste are half of the bytes in use, but at least `LIMIT_BYTES`. They are then capped at half of the free
+/// disk space, and that of compaction also at half of the quota, but never fall below `LIMIT_BYTES_MIN`.
 const LIMIT_BYTES: u64 = 128 << 20;
 const LIMIT_BYTES_MIN: u64 = 16 << 20;
 
+/// The limit of [`Debt::Log`].
 const LOG_LIMIT_BYTES: u64 = 256 << 20;
 
 /// While a compaction runs, the bytes in use may exceed the quota by an *overdraft*: the quota itself, but at least this much.
@@ -85,7 +86,7 @@ impl Debt {
     }
 }
 
-/// The state of the store after a turn of the background writer. Sizes are in bytes.
+/// The state of the store after a *turn*, one iteration of the background writer's loop. Sizes are in bytes.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Observation {
     /// The total size of all records (puts and deletions) that were appended to the history so far. The controller uses these
@@ -94,6 +95,7 @@ pub(super) struct Observation {
     pub in_use: u64,
     /// The free space on the disk.
     pub free: u64,
+    /// The space of compacted records that has yet to be freed.
     pub waste: u64,
     /// The revisions of the newest requested compaction, and of the newest complete one.
     pub requested: i64,
@@ -118,14 +120,16 @@ pub(super) struct Controller {
     compactions: VecDeque<(i64, u64)>,
     /// The bytes in use after the last complete compaction, not counting those written since it was requested.
     kept: u64,
-    /// The appended bytes when a read last blocked a compaction.
+    /// The appended bytes at the last observation in which a read blocked a compaction.
     blocked_until: u64,
-    /// The appended bytes when there was last no waste.
+    /// The appended bytes at the last observation without waste.
     waste_since: u64,
+    /// The size of [`Debt::Unwritten`], and its limit at a leader.
     unwritten: u64,
     unwritten_limit: u64,
     /// Whether the member is paced as a follower, which may buffer twice as many unwritten bytes as a leader.
     is_following: bool,
+    /// The size of [`Debt::Log`].
     log: u64,
     /// The leaky bucket of [`admit`](Self::admit): the admitted bytes that have yet to drain, and the time of the last draining.
     owed: f64,
@@ -201,7 +205,8 @@ impl Controller {
     }
 
     pub fn debt(&self, debt: Debt) -> u64 {
-        // The debts of compaction and waste are capped by the bytes that clients have written since; see the module's invariants.
+        // See the module's invariants: the bytes written while a read blocked the compaction do not count, and waste counts only up to the
+        // bytes written since it arose.
         match debt {
             Debt::Unwritten => self.unwritten,
             Debt::Compaction => self.compaction_lag().min(self.observed.appended.saturating_sub(self.blocked_until)),
@@ -240,7 +245,7 @@ impl Controller {
         (pressure > RATE_PRESSURES.0).then(|| fastest * (slowest / fastest).powf(position(pressure, RATE_PRESSURES)))
     }
 
-    /// Admits a write of `bytes`, or returns the time that it has to wait at the present rate.
+    /// Admits a write of `bytes`, or returns how long the caller has to wait at the present rate before it asks again.
     pub fn admit(&mut self, now: Duration, bytes: u64) -> Result<(), Duration> {
         let elapsed = now.saturating_sub(std::mem::replace(&mut self.paid_at, now));
         // If the previous call was told to wait, add the time that it has actually waited to the total.
@@ -269,8 +274,8 @@ impl Controller {
     }
 
     /// Checks a request that would bring the bytes in use to `needed`. During a compaction it is unknown how many of those bytes will
-    /// remain, so a request over the quota is still admitted. It gets `Pending` instead if the previous compaction has kept more than the
-    /// quota, or if the overdraft is used up.
+    /// remain, so a request over the quota is still admitted. The request gets `Pending` instead if the previous compaction has kept more
+    /// than the quota, or if the overdraft is used up.
     pub fn check_quota(&self, needed: u64, is_compacting: bool) -> Quota {
         match self.quota {
             Some(quota) if needed > quota && !is_compacting => Quota::Exceeded,
@@ -289,7 +294,8 @@ impl Controller {
         self.blocked_bytes() > self.limit(Debt::Compaction)
     }
 
-    /// Whether the reads that block a compaction must fail, because writes would be refused otherwise.
+    /// Whether the reads that block a compaction must fail, because writes would soon be refused otherwise: the reads already have to
+    /// hurry, and either more than half of the overdraft is used, or the disk is nearly full.
     pub fn must_abort_reads(&self) -> bool {
         let Observation { in_use, free, .. } = self.observed;
         let is_overdrawn = self.quota.is_some_and(|quota| in_use > quota.saturating_add(overdraft(quota) / 2));

@@ -14,7 +14,8 @@
 //!   very small batches, so that deletes still work on a full disk and free space inside the file. If sled runs out of space anyway, the
 //!   handle can no longer be used for reads or writes. Without fsync, no space is reserved.
 //! - **sled trusts the newest [summary](super::summary) of its pages,** even one that is half written or describes another log. Summaries
-//!   are therefore removed before the database is opened.
+//!   are therefore removed before the database is opened. If the log may be damaged, intact summaries stay, because they let sled skip the
+//!   older part of the log.
 //! - **sled's cache has no effective bound.** Each of its 256 shards must collect 64 page accesses before anything is evicted: with pages
 //!   of 100 KiB that is 1.6 GB, whatever `cache_capacity` says. The [`CacheTrimmer`] therefore keeps a second tree of tiny pages, at least
 //!   one per shard, and reads them in proportion to the bytes read and written. This limits sled's memory to the trimmer's window of 16 MiB
@@ -82,7 +83,7 @@ const CACHE_CAPACITY: u64 = 1024 * 1024;
 const PAGE_VALUES: usize = 12;
 
 /// Disk space kept allocated past the end of `db` for batches below [`SMALL_BATCH_BYTES`] and for the next open. On a full disk, a larger
-/// batch must leave a quarter of it unused, or fails with a disk-full error.
+/// batch must leave a quarter of this reserve unused, or fails with a disk-full error.
 const RESERVE_BYTES: u64 = 8 * 1024 * 1024;
 
 /// A batch up to this size may use the reserve. To recover from a full disk, a member must still write such batches, with deletes and
@@ -112,7 +113,7 @@ pub(super) struct Generation {
     /// The error after which nothing may be read or changed through this handle. Set once.
     failed: OnceLock<Error>,
     /// `applied` counts the occasions on which sled may have written, and `synced` is that count as of the last sync. Besides each batch,
-    /// opening and each barrier count too, so that the next [`sync`](Self::sync) is not skipped.
+    /// opening and each [barrier](Self::recycling_barrier) count too, so that the next [`sync`](Self::sync) is not skipped.
     applied: AtomicU64,
     synced: AtomicU64,
     /// Whether [`sync`](Self::sync) waits for the disk.
@@ -145,7 +146,7 @@ pub(super) struct Chunk {
 }
 
 impl Chunk {
-    /// The first key after the chunk, or `None` if the range was empty.
+    /// The smallest possible key after the chunk, even at the end of the range. `None` if the chunk ends the range and has no entries.
     pub(super) fn end(&self) -> Option<Vec<u8>> {
         self.next.clone().or_else(|| self.entries.last().map(|(last, _)| after(last)))
     }
@@ -177,7 +178,7 @@ impl Generation {
         made
     }
 
-    /// Opens the current generation at startup. If its log is suspect, a copy of it is retained.
+    /// Opens the current generation at startup. If its log may be damaged, a copy of the generation's directory is made first and returned.
     pub(super) fn open_current(dir: &Path, number: u64, fsync: bool) -> Result<(Generation, Option<RetainedCopy>)> {
         let path = dir.join(directory_name(GENERATION, number));
         RetainedCopy::recover(&path)?;
@@ -192,6 +193,7 @@ impl Generation {
         let db = path.join("db");
         let log = if db.exists() { retry_read(|| check_log(&db, SEGMENT_BYTES))? } else { Default::default() };
         let copy = RetainedCopy::make_if_suspect(&path, &log)?;
+        // Remove sled's summaries first. If the log may be damaged, intact ones stay; see the module docs.
         match summary::discard(&path, &log).and_then(|()| Generation::open(dir, number, fsync)) {
             Ok(generation) => Ok((generation, copy)),
             Err(error) => {
@@ -247,6 +249,7 @@ impl Generation {
         let mut tries = 0;
         let mut reserve_released = false;
         let db = loop {
+            // Remove half-written summaries before each attempt.
             remove_unfinished(path)?;
             let config = ::sled::Config::new()
                 .path(path)
@@ -321,15 +324,17 @@ impl Generation {
 
     pub(super) fn get(&self, key: &[u8]) -> Result<Option<Bytes>> {
         let handle = self.handle()?;
+        // An empty value is a placeholder, and counts as absent.
         let value = retry_read(|| guarded(&self.path, "read", || handle.tree.get(key)))?.filter(|value| !value.is_empty());
-        // sled has loaded the key's whole page, so estimate the size of that page.
+        // sled has loaded the key's whole page, so estimate the size of that page. For an absent key, assume values of 256 bytes.
         self.trim(key, value.as_ref().map_or(256, |value| value.len()) * PAGE_VALUES);
         // Copy the value, because sled's own buffer would hold the page's memory for as long as the caller's cache holds the value.
         Ok(value.map(|value| Bytes::copy_from_slice(&value)))
     }
 
-    /// Returns the first entries of `[start, end)`, limited by `max_entries` and `max_bytes`; the last entry may exceed the limit.
-    /// Placeholders count as [`PLACEHOLDER_COST`] bytes, because many deletions can leave long stretches that hold only placeholders.
+    /// Returns the first entries of `[start, end)`, limited by `max_entries` and `max_bytes`; the last entry may exceed the limit. An empty
+    /// `end` means no upper bound. Placeholders count as [`PLACEHOLDER_COST`] bytes, because many deletions can leave long stretches that
+    /// hold only placeholders.
     pub(super) fn chunk(&self, start: &[u8], end: &[u8], max_entries: usize, max_bytes: usize) -> Result<Chunk> {
         retry_read(|| self.read_chunk(start, end, max_entries, max_bytes))
     }
@@ -345,6 +350,7 @@ impl Generation {
             for entry in iter {
                 let (key, value) = entry?;
                 chunk.bytes += if value.is_empty() { PLACEHOLDER_COST } else { key.len() + value.len() };
+                // End the chunk if the current entry, which is not pushed yet, reaches either limit.
                 if chunk.bytes >= max_bytes || chunk.entries.len() + 1 >= max_entries {
                     chunk.next = Some(after(&key));
                 }
@@ -369,7 +375,8 @@ impl Generation {
         self.applied.fetch_add(1, Ordering::SeqCst);
         if let Err(error) = guarded(&self.path, "apply to", || handle.tree.apply_batch(batch)) {
             // After a failed write, sled sets its global error and stops writing, and recovery drops the incomplete batch. After any other
-            // error sled keeps writing, and would commit the partial batch, so the generation is marked as damaged.
+            // error, `global_error` is still `Ok`: sled keeps writing and would commit the partial batch, so mark the generation as
+            // damaged.
             if guarded(&self.path, "apply to", || handle.db.context.global_error()).is_ok() {
                 let _ = fs::write(self.path.join(DAMAGED), error.to_string());
                 let _ = sync_file(&self.path.join(DAMAGED)).and_then(|()| sync_dir(&self.path));
@@ -409,7 +416,7 @@ impl Generation {
         if self.fsync { self.sync() } else { self.check() }
     }
 
-    /// Returns when every batch handed to sled before the call is on disk. Does nothing if those batches are already synced.
+    /// Blocks until every batch handed to sled before the call is on disk. Does nothing if those batches are already synced.
     pub(super) fn sync(&self) -> Result<()> {
         self.check()?;
         let applied = self.applied.load(Ordering::SeqCst);
@@ -496,7 +503,7 @@ impl Drop for Generation {
     }
 }
 
-/// Allocates up to [`RESERVE_BYTES`] past the end of the file, as far as there is space.
+/// Allocates [`RESERVE_BYTES`] past the end of the file. If that fails, tries again with one segment less each time.
 fn extend_reserve(file: &File) {
     let len = file.metadata().map_or(0, |meta| meta.len());
     let fits = |bytes: &u64| system::allocate_past_end(file, len, *bytes).is_ok();

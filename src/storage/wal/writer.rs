@@ -4,9 +4,10 @@
 //! never during a file operation.
 //!
 //! A *frame* is one durable write, with a *record* for each of its requests. A *barrier* is a request without a record, which only waits
-//! for earlier ones. The first frame of each segment file begins with a *checkpoint* of the log's state. When the writer is idle, it
+//! for earlier requests. The first frame of each segment file begins with a *checkpoint* of the log's state. When the writer is idle, it
 //! appends a *mark*, which confirms the last frame as durable. The *committed id*, the id of Raft's last committed entry, is not a request:
-//! it rides along in a frame or a mark. The *space thread* prepares the next segment.
+//! it rides along in a frame or a mark. Its *version* is a counter that grows each time the id is saved, and is 0 if there is no id. The
+//! *space thread* prepares the next segment.
 //!
 //! # Alternatives
 //! Handing each write to this thread costs a wake-up, but no alternative was clearly faster.
@@ -40,8 +41,8 @@ const FULL_RETRY: Duration = Duration::from_millis(if cfg!(test) { 2 } else { 20
 /// A queue whose capacity has grown beyond this many items is freed once it is empty.
 const KEPT_CAPACITY: usize = 64 << 10;
 
-/// The reason that the thread exits early. If `poison` is set, the error becomes the log's fatal error. It is unset if the log was closed
-/// while waiting for space, which fails only the remaining requests.
+/// The reason that the thread exits early. If `poison` is set, the error becomes the log's fatal error. `poison` is unset if the writer
+/// gives up waiting for space because the log is closing or has already failed; the error then only fails the remaining requests.
 pub(super) struct WriterStop {
     error: Error,
     poison: bool,
@@ -74,8 +75,9 @@ pub(super) struct LogWriter {
     /// Entries that have left the cache, to be dropped outside the lock.
     evicted: Vec<LogEntry>,
     metrics: WalMetrics,
-    /// Whether a mark follows the last frame, and whether it is durable.
+    /// Whether a mark follows the last frame.
     marked: bool,
+    /// Whether the last mark is durable.
     mark_synced: bool,
     /// The [version](WalState::committed_version) of the last committed id that was written to a frame.
     frame_committed: u64,
@@ -123,7 +125,7 @@ impl LogWriter {
     }
 
     /// The next task, if there is one. `marked` is the result of [`marked`](Self::marked). `napped` is set once the writer has been idle
-    /// for [`MARK_DELAY`]; only then is a missing or outdated mark written.
+    /// for [`MARK_DELAY`]. Only then is a mark written: if the last frame has none, or if the committed id has changed since its mark.
     fn next_task(
         state: &mut WalState,
         taken: &mut VecDeque<QueuedWrite>,
@@ -151,7 +153,8 @@ impl LogWriter {
         self.marked.then_some(self.marked_committed)
     }
 
-    /// Returns the next task, and takes its requests from the queue.
+    /// The non-blocking form of [`wait_for_task`](Self::wait_for_task), for a simulation. Without a task, it only records how the thread
+    /// would sleep.
     ///
     /// # Errors
     /// The log's fatal error.
@@ -189,7 +192,8 @@ impl LogWriter {
         }
     }
 
-    /// Waits for the next task.
+    /// Waits for the next task. The writer first *naps*: it sleeps for at most [`MARK_DELAY`], after which a mark may be due. If there is
+    /// still no task, it sleeps *deeply*, until it is woken.
     fn wait_for_task(&mut self) -> Result<WriterTask, WriterStop> {
         let mut napped = false;
         let marked = self.marked();
@@ -226,8 +230,8 @@ impl LogWriter {
 
         // Switch to the next segment if the first record does not fit, or the current segment is damaged.
         let mut is_new_segment = false;
-        // To get away from a damaged segment, `Wal::leave_damaged_segment` queues the current vote again. So only a frame with a vote needs
-        // this check, which takes the lock.
+        // Checking for damage takes the lock, so it is done only if a vote was taken. That suffices, because `Wal::leave_damaged_segment`
+        // requests the switch by queuing the current vote again.
         let has_vote = self.taken.iter().any(|queued| matches!(queued.request, WriteRequest::Vote(_)));
         let is_leaving = has_vote && self.shared.lock().should_leave_segment();
         if is_leaving || self.position.offset + FRAME_OVERHEAD + len > self.limit(floor) {
@@ -244,7 +248,8 @@ impl LogWriter {
 
         self.buf.begin(self.position.segment.salt, MAX_FRAME_BYTES);
         if is_new_segment {
-            // The checkpoint holds the state before this frame.
+            // The checkpoint holds the state before this frame. `writable_committed` returns no id while a request that preceded the id is
+            // unwritten; the checkpoint then repeats the id of the earlier frames.
             let (committed, version) = self.shared.lock().writable_committed(&self.taken);
             if committed.is_some() {
                 (self.position.written.committed, self.frame_committed) = (committed, version);
@@ -257,7 +262,8 @@ impl LogWriter {
         let mut has_record = false;
         for queued in &self.taken {
             if let Some(record) = queued.request.record() {
-                // The first record is known to fit; it may be larger than the usual limit of a frame.
+                // `end` allows for padding the frame to a multiple of `ALIGN`. The first record is exempt from both limits: it is known to
+                // fit into the segment, and may be larger than `MAX_FRAME_BYTES`.
                 let len = self.buf.len() + record.encoded_len();
                 let end = self.position.offset + (len + ALIGN) as u64;
                 if has_record && (len > MAX_FRAME_BYTES || end > self.limit(queued.request.floor(reserve))) {
@@ -287,8 +293,8 @@ impl LogWriter {
             && version != self.frame_committed
         {
             let end = self.position.offset + (self.buf.len() + LogRecord::Committed(&committed).encoded_len() + ALIGN) as u64;
-            // If the frame has no room for the committed id, the id goes into the mark and the next checkpoint. When space is low, the
-            // remaining room is kept for requests that were already accepted.
+            // If the frame has no room for the committed id, the id goes into the mark and the next checkpoint. The same holds while the
+            // next segment cannot be prepared (`is_space_low`): the remaining room is kept for requests that were already accepted.
             if end <= self.limit(reserve) && !is_space_low {
                 self.buf.push(&LogRecord::Committed(&committed));
                 self.frame_committed = version;
@@ -333,7 +339,7 @@ impl LogWriter {
             match &queued.request {
                 WriteRequest::Entry(entry) => {
                     // Tickets number the requests in queue order, and the cache may evict entries up to the ticket `durable`. A purge's
-                    // ticket must not count, because the purge may have overtaken entries that are not written yet.
+                    // ticket must not count, because `promote_purges` may have moved the purge ahead of unwritten entries.
                     durable = Some(queued.ticket);
                     locations.next().into_iter().for_each(|location| state.locations.push(entry.id.index, current, location));
                 }
@@ -349,7 +355,7 @@ impl LogWriter {
         state.is_blocked = false;
 
         // While this segment has plenty of room, the space thread delays preparing the next one, hoping to reuse a purged file (a *spare*).
-        // Wake it if this frame ends that wait.
+        // `expects_spare` depends on `state.room`, so ask before and after the update, and wake the thread if the delay has ended.
         let expected_spare = space::expects_spare(&state, self.shared.options.segment_bytes);
         state.room = self.limit(0).saturating_sub(self.position.offset);
         let has_waited_enough = expected_spare && !space::expects_spare(&state, self.shared.options.segment_bytes);
@@ -381,9 +387,9 @@ impl LogWriter {
         }
     }
 
-    /// Switches to the next segment, which must have at least `need` bytes, and waits until that segment is ready. If the disk is full and
-    /// a purge is waiting, moves the purge to the front instead, and returns `false`: the purge still fits into the current segment, and
-    /// may free space. In a simulation, which cannot block, it also returns `false` instead of waiting.
+    /// Switches to the next segment, which must have at least `need` bytes, and waits until that segment is ready. If preparing it has
+    /// failed and a purge is waiting, moves the purge to the front of `taken` instead, and returns `false`: the purge still fits into the
+    /// current segment, and may free space. In a simulation, which cannot block, it also returns `false` instead of waiting.
     fn rotate(&mut self, need: u64) -> Result<bool, WriterStop> {
         let mut state = self.shared.lock();
         loop {
@@ -406,6 +412,7 @@ impl LogWriter {
                 state.next_bytes_min = need;
                 self.shared.space.notify_one();
             }
+            // The last attempt to prepare a segment has failed, for lack of disk space or of file descriptors.
             if let Some(error) = &state.prepare_error {
                 if state.closing {
                     return Err(WriterStop { error: error.clone(), poison: false });
@@ -499,6 +506,8 @@ fn wait_for_space(shared: &WalShared, error: Error) -> Result<(), WriterStop> {
     if state.closing || state.failed.is_some() {
         return Err(WriterStop { error, poison: false });
     }
+    // `is_blocked` tells callers that the disk is full, until a frame is published. On the first failure, also make the space thread remove
+    // the files that it keeps for reuse.
     if !std::mem::replace(&mut state.is_blocked, true) {
         tracing::warn!(%error, "failed to write to the log's reserved space; retrying");
         state.drops_spares = true;
@@ -527,7 +536,7 @@ fn measured(
     Ok(())
 }
 
-/// Moves purges to the front if they affect none of the requests that they overtake. Returns `false` if that changes nothing.
+/// Moves to the front each purge that affects none of the waiting entries and truncations. Returns whether the order has changed.
 ///
 /// It is safe to write such a purge before the entries that it overtakes. Whichever of those entries survive a crash, recovery finds a
 /// state that the log has been in.

@@ -54,6 +54,7 @@ pub(super) fn encode_counter(family: &mut MetricEncoder<'_>, labels: &impl Encod
 }
 
 pub(super) fn encode_histogram(mut encoder: MetricEncoder<'_>, histogram: &Histogram) -> fmt::Result {
+    // The last bucket is for the values above all bounds. A missing count is 0.
     let bounds = histogram.bounds.iter().copied().chain([f64::INFINITY]);
     let buckets: Vec<(f64, u64)> = bounds.zip(histogram.counts.iter().copied().chain(std::iter::repeat(0))).collect();
     let count = buckets.iter().map(|(_, count)| count).sum();
@@ -63,14 +64,16 @@ pub(super) fn encode_histogram(mut encoder: MetricEncoder<'_>, histogram: &Histo
 /// Translates OpenMetrics' text to the plain format 0.0.4.
 pub(super) fn plain(text: &str) -> String {
     let mut out = String::with_capacity(text.len());
+    // The name and text of the last HELP line. The line is held back until the TYPE line that follows it determines the name's suffix.
     let mut help = None;
-    // Set within a family whose samples do not end in `_total`.
+    // The name of the current family, if it is one of `BARE_COUNTERS`. Its samples lose the `_total` that OpenMetrics has added.
     let mut bare = None;
     for line in text.lines() {
         if let Some(comment) = line.strip_prefix("# HELP ") {
             help = comment.split_once(' ');
         } else if let Some((name, kind)) = line.strip_prefix("# TYPE ").and_then(|comment| comment.split_once(' ')) {
             bare = BARE_COUNTERS.contains(&name).then_some(name);
+            // The suffix that the family's name needs to equal the name of its samples, and its type in the plain format.
             let (suffix, kind) = match kind {
                 "counter" if bare.is_none() => ("_total", "counter"),
                 "info" => ("_info", "gauge"),
@@ -83,14 +86,16 @@ pub(super) fn plain(text: &str) -> String {
             }
             out.extend(["# TYPE ", name, suffix, " ", kind, "\n"]);
         } else if !line.starts_with('#') {
+            // A sample: `name{labels} value`, where the labels are optional. All other comments, such as `# EOF`, are dropped.
             let (name, rest) = line.split_at(line.find(['{', ' ']).unwrap_or(line.len()));
             let name = match bare {
                 Some(bare) if name.strip_suffix("_total") == Some(bare) => bare,
                 _ => name,
             };
-            // Only OpenMetrics has exemplars.
+            // Drop the exemplar (` # {...} ...`) after the value, which only OpenMetrics has.
             let rest = rest.split_once(" # {").map_or(rest, |(rest, _)| rest);
             out.push_str(name);
+            // Rewrite the labels of a histogram's bucket, which may have no label besides `le`. Any other sample is copied.
             match rest.split_once("} ").and_then(|(labels, value)| Some((bucket(labels.strip_prefix('{')?)?, value))) {
                 Some((("", bound), value)) => out.extend(["{le=\"", bound, "\"} ", value]),
                 Some(((labels, bound), value)) => out.extend(["{", labels, ",le=\"", bound, "\"} ", value]),
@@ -102,8 +107,9 @@ pub(super) fn plain(text: &str) -> String {
     out
 }
 
-/// Splits a bucket's bound from its labels so that the bound can be written as etcd writes it: as the last label, and without ".0" for
-/// whole numbers. Otherwise Prometheus would treat the series as distinct from etcd's.
+/// Splits a bucket's labels into the other labels and the bound: `le="10.0",x="y"` gives `x="y"` and `10`. `None` unless `le` is the first
+/// or last label. The bound must be written as etcd writes it, as the last label and without ".0" for whole numbers, or Prometheus would
+/// treat the series as distinct from etcd's.
 fn bucket(labels: &str) -> Option<(&str, &str)> {
     let (labels, bound) = match labels.strip_prefix("le=\"") {
         Some(rest) => rest.split_once('"').map(|(bound, labels)| (labels.trim_start_matches(','), bound))?,
