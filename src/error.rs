@@ -320,8 +320,8 @@ impl Error {
         self.kind().nothing_was_done() || self.kind() == ErrorKind::OutcomeUnknown
     }
 
-    /// Whether a write may have been executed. `Stopped` counts too, because inside the crate a write that was in flight also fails with
-    /// `Stopped`. Only [`in_flight`](Self::in_flight) turns that into `OutcomeUnknown`.
+    /// Whether a write may have been executed. `Stopped` counts too, although its kind is `Unavailable`. Inside the crate, a write that was
+    /// in flight also fails with `Stopped`, until [`in_flight`](Self::in_flight) turns the error into `OutcomeUnknown`.
     pub(crate) fn is_outcome_unknown(&self) -> bool {
         matches!(self, Error::Stopped) || self.kind() == ErrorKind::OutcomeUnknown
     }
@@ -427,9 +427,9 @@ macro_rules! apply_errors {
     };
 }
 
-// The errors are in the order of etcd's table, except for the last group. The errors that merely end a call are omitted: `request
-// canceled`, and the timeouts that only etcd distinguishes. They are not responses to the request, and the client classifies them by their
-// code.
+// The errors are in the order of etcd's table, except for the last group, from `InvalidAlarm` on. Those of etcd's errors that merely end a
+// call are omitted: `request canceled`, and the timeouts that only etcd distinguishes. They are not responses to the request, and the
+// client classifies them by their code.
 apply_errors! {
     /// A request without a key.
     EmptyKey = INVALID_ARGUMENT, "etcdserver: key is not provided";
@@ -530,7 +530,7 @@ apply_errors! {
     LeaderChanged = UNAVAILABLE, "etcdserver: leader changed";
     /// A capability that is not implemented.
     NotCapable = FAILED_PRECONDITION, "etcdserver: not capable";
-    /// The member has stopped.
+    /// The member has stopped. Unlike with [`Error::Stopped`], a write may have been executed.
     Stopped = UNAVAILABLE, "etcdserver: server stopped";
     /// The request was not finished in time.
     Timeout = UNAVAILABLE, "etcdserver: request timed out";

@@ -50,8 +50,8 @@ pub(super) fn admit(
     // first, return a future instead.
     let can_wait = false;
     match credentials.identify(member, can_wait) {
-        // Without `is_enabled`, the result is always the anonymous caller. It cannot be trusted then, because the check above has found a
-        // sign that this member lags.
+        // While authentication is disabled here, `identify` always yields the anonymous caller. But this point is then reached only with a
+        // token from an unapplied login, so this member may lag. That case falls through to the last arm, which catches up.
         Ok(caller) if is_enabled => Ok(Admission::Admitted(caller)),
         Err(Unidentified::InvalidToken) => Ok(Admission::Admitted(Caller::invalid())),
         _ => {
@@ -107,6 +107,7 @@ impl Credentials {
 
     /// The current caller, for a request on a stream. The token was verified when the stream opened, and the result is cached.
     pub fn caller(&self, member: &Member) -> Result<Caller, ApplyError> {
+        // `is_refused` means that the credentials were already invalid when the stream opened, so they are not checked again.
         if self.is_refused && member.machine.is_auth_enabled() {
             return Err(ApplyError::InvalidAuthToken);
         }

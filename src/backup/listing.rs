@@ -1,4 +1,7 @@
 //! Lists and verifies the content of a store, for operators and host programs.
+//!
+//! A *timeline* is one continuous history of a cluster, and its *log* is stored in *segments*. A *chain* is a backup, its `base`, with the
+//! segments that continue it without a gap. A backup's `lineage` names its timeline, and is `None` if the backup's beginning is unreadable.
 
 use std::path::{Path, PathBuf};
 
@@ -79,6 +82,8 @@ impl Listing {
             Ok(listing)
         };
         let is_damaged = |log: &LogInfo| matches!(log.soundness, Soundness::Damaged(_));
+        // A store that changes during the listing may only seem faulty. So if the last closure reports a fault and the backups have changed
+        // meanwhile, `conclude` calls `read` again with a fresh catalog.
         Catalog::read_ends(store)?.conclude(store, read, |listing| listing.restorable.is_err() || listing.logs.iter().any(is_damaged))
     }
 
@@ -95,6 +100,7 @@ impl Listing {
                 Ok((_, content)) => {
                     Soundness::Damaged(format!("it contains revision {}, which does not match its name", content.header.revision))
                 }
+                // For an encrypted backup, `Format` is the error if no key fits, which is no sign of damage.
                 Err(Error::Format { what, .. }) if backup.is_encrypted() => Soundness::Unreadable(what),
                 Err(error) => soundness_after(error),
             };
@@ -106,11 +112,12 @@ impl Listing {
             !is_pruned
         });
 
-        // At this point `WhenWritten` means that the listing alone has shown no defect in the log.
+        // `WhenWritten` is the value that `LogInfo::of` gives a log in which it has found no defect. Only those logs are read.
         for log in self.logs.iter_mut().filter(|log| log.soundness == Soundness::WhenWritten) {
             let timeline = (log.cluster_id, log.timeline);
             log.soundness = match verify_log(store, catalog.segments(timeline)) {
                 Ok(()) => Soundness::Verified,
+                // No key fits, or this release cannot decode an entry. Neither is a sign of damage.
                 Err(error @ Error::Format { .. }) => Soundness::Unreadable(error.to_string()),
                 Err(error) => soundness_after(error),
             };
@@ -127,7 +134,8 @@ impl Listing {
     }
 
     fn of(catalog: &Catalog, store: &dyn BackupStore) -> Listing {
-        // Skip the logs without entries: a cluster that was lost before its first backup has left only a heartbeat.
+        // Skip the logs without entries, whose last index (`end().0`) is 0. A cluster that was lost before its first backup leaves such a
+        // log, with only its *heartbeat*, the object that shows when the cluster last ran.
         let shipped = catalog.logs.iter().filter(|(_, log)| log.end().0 > 0);
         let mut logs: Vec<LogInfo> = shipped.map(|(timeline, _)| LogInfo::of(catalog, *timeline, store)).collect();
         logs.sort_by_key(|log| log.last_revision);
@@ -138,8 +146,8 @@ impl Listing {
     }
 }
 
-/// The soundness of an object that could not be verified. If the store fails to deliver an object, the object counts as unreadable, not as
-/// damaged.
+/// The soundness of an object that could not be verified. If the store fails to deliver an existing object, the object counts as
+/// unreadable. A missing object counts as damaged.
 fn soundness_after(error: Error) -> Soundness {
     match as_damage(error) {
         error if is_archived(&error) => Soundness::Archived,
@@ -150,8 +158,11 @@ fn soundness_after(error: Error) -> Soundness {
 
 /// Verifies segments of one timeline, except for those that have expired and are gone.
 fn verify_log(store: &dyn BackupStore, segments: &[StoredSegment]) -> Result<()> {
+    // The index and the fingerprint of the newest entry that has been read.
     let mut last = None;
+    // The log index up to which retention is known to allow the removal of segments.
     let mut last_expired = 0;
+    // The closure returns `Ok(true)` to go on to the next segment.
     read_ahead(store, segments, |stored, fetched| {
         if fetched.as_ref().is_err_and(is_missing) {
             // Retention may have removed this segment, because a new backup was made after the listing. List the backups again to find out.
@@ -174,9 +185,11 @@ fn verify_log(store: &dyn BackupStore, segments: &[StoredSegment]) -> Result<()>
 impl LogInfo {
     fn of(catalog: &Catalog, timeline: TimelineKey, store: &dyn BackupStore) -> LogInfo {
         let backups = catalog.backups_of(timeline);
+        // `continued` succeeds if the backup's chain reaches the end of the timeline. The backups are ordered oldest first.
         let first_revision = backups.iter().find(|base| choice::continued(catalog, base).is_ok()).map(|base| base.revision);
         let is_in_archive = |backup: &BackupInfo| store.open(&backup.name).is_err_and(|error| is_archived(&error));
-        // `None` means that the timeline has no readable backup. The first two arms look for a cause other than damage.
+        // `None` means that the timeline has no readable backup. A backup without a lineage may be the timeline's, so the first two arms
+        // look for such a backup that is only archived or encrypted. Otherwise the log is damaged if no backup leads to its end.
         let soundness = match backups.last().map(|newest| choice::continued(catalog, newest)) {
             None if catalog.backups.iter().filter(|backup| backup.lineage.is_none()).any(is_in_archive) => Soundness::Archived,
             None if catalog.backups.iter().any(|backup| backup.is_encrypted() && backup.lineage.is_none()) => {

@@ -37,7 +37,7 @@ const BASE_SUFFIX: &str = ".base";
 /// The folder of the shipped log. It sorts before [`PREFIX`], so that a listing of the backups can skip it.
 pub(super) const LOG_FOLDER: &str = "continuous";
 
-/// The upper bound for listing a range of names: it sorts after every name that begins with a digit.
+/// The upper bound for listing a range of names: `:` follows `9` in ASCII, so it sorts after every name that begins with a digit.
 pub(super) const AFTER_DIGITS: &str = ":";
 
 /// Maximum objects in one listing of the log. That is two months of segments at an interval of 5 s, if none is ever removed. Beyond it,
@@ -124,8 +124,8 @@ pub(super) trait BackupStore: Send + Sync + 'static {
         Ok(())
     }
 
-    /// Creates or replaces a small object, atomically and durably. This does not encrypt the bytes. Unlike writing a backup, it does not
-    /// lock a directory.
+    /// Creates or replaces a small object, atomically and durably. This does not encrypt the bytes. If the store is a directory, this does
+    /// not need the directory's lock, which the writer of a backup holds.
     fn put(&self, name: &str, bytes: Bytes) -> Result<()>;
 
     /// Removes an object, if it exists.
@@ -292,8 +292,8 @@ impl BackupInfo {
 
     /// Adds the cluster id and the lineage, which were read from the beginning of the backup.
     ///
-    /// A backup has two times: its name says when it began, and its header when the state was taken. The lineage gets the time in the name,
-    /// and `state_ms` gets the later of the two.
+    /// A backup has two times: its name says when it began, and its header says when the state was taken. `lineage.point.created_ms`
+    /// arrives with the header's time, and is overwritten with the time in the name. `state_ms` gets the later of the two.
     pub(super) fn with_head(self, Head { cluster_id, mut lineage }: Head) -> BackupInfo {
         let mut state_ms = self.state_ms;
         if let Some(lineage) = &mut lineage {

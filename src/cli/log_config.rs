@@ -47,7 +47,7 @@ impl LogConfig {
     pub(super) fn validate(&self) -> Result<()> {
         self.tracing.validate()?;
         let files = self.outputs.iter().filter(|output| matches!(output, LogOutput::File(_))).count();
-        // Rotation needs exactly one file. It is also accepted, without effect, if the outputs are both standard streams.
+        // Rotation needs exactly one file. It is also accepted, without effect, if there are several outputs and none is a file.
         if !self.rotation.is_enabled || files == 1 || (files == 0 && self.outputs.len() > 1) {
             return Ok(());
         }
@@ -78,7 +78,7 @@ impl Default for LogRotation {
     }
 }
 
-/// Default size, in megabytes, at which a log file is rotated.
+/// Default size, in MiB, at which a log file is rotated. It also applies if `maxsize` is 0 or missing.
 const DEFAULT_MAX_MEGABYTES: u64 = 100;
 
 /// The default of `log-rotation-config-json`.

@@ -8,7 +8,7 @@
 //! | sled (the database), threads, and buffers for peers and for background work | fixed | 32 | |
 //! | the cache of values, and as much for fragmentation | an eighth | 32 | [`Config::value_cache`] |
 //! | the cache of the log | a 64th | 4 | 16 |
-//! | applied changes that are not on disk yet, which a follower holds twice | twice a 32nd | 16 | 64 |
+//! | applied changes that are not on disk yet; a follower may hold twice the limit | twice a 32nd | 16 | 64 |
 //! | proposals that wait for the log | a 32nd | 8 | 32 |
 //! | the state and the clients | the rest | 164 | |
 
@@ -43,8 +43,9 @@ const REQUEST_OVERHEAD: usize = 1 << 20;
 /// The most connections by default.
 pub(crate) const CONNECTIONS_MAX: usize = 60_000;
 
-/// The descriptors for a member's files, listeners and outgoing connections, and those for the event loop of each thread.
+/// The descriptors for a member's files, listeners and outgoing connections.
 const OWN_FILES: usize = 64;
+/// The descriptors for the event loop of each thread.
 const FILES_PER_THREAD: usize = 4;
 
 /// By default, a quarter of the descriptors is left to the host program, but no more than this.
@@ -79,6 +80,7 @@ impl Config {
         self.max_connections.unwrap_or_else(|| {
             let files = rustix::process::getrlimit(rustix::process::Resource::Nofile).current;
             let files = files.and_then(|files| usize::try_from(files).ok()).unwrap_or(usize::MAX);
+            // A connection takes an estimated `CONNECTION_BYTES`, so this keeps all connections within half of the limit.
             let by_memory = self.memory_limit.map_or(usize::MAX, |limit| limit / (2 * CONNECTION_BYTES));
             default_connections(files, self.threads()).min(by_memory)
         })
@@ -98,15 +100,17 @@ impl Config {
         }
 
         let limit = self.memory_limit.unwrap_or(usize::MAX);
+        // Two requests of the maximum size. The proposals get at least this much, up to `PROPOSAL_BYTES_MAX`.
         let request_bytes = self.max_request_bytes.saturating_add(REQUEST_OVERHEAD).saturating_mul(2);
         let log_cache_bytes = (limit / 64).min(LOG_CACHE_BYTES_MAX);
         let unwritten_bytes = (limit / 32).clamp(UNWRITTEN_BYTES_MIN, UNWRITTEN_BYTES_MAX);
         let proposal_bytes = (limit / 32).max(request_bytes).min(PROPOSAL_BYTES_MAX);
 
-        // The value cache gets an eighth of the limit, or its configured size if that is larger. The default cache fills half of the
-        // eighth, and the rest is for freed memory that the allocator keeps.
+        // The value cache's share is an eighth of the limit, or the cache's configured size if that is larger, up to a quarter. The default
+        // cache fills half of the eighth, and the other half is for freed memory that the allocator keeps.
         let cache_share = self.value_cache_bytes.unwrap_or(0).clamp(limit / 8, limit / 4);
         let fixed = BASE_BYTES + cache_share + log_cache_bytes + 2 * unwritten_bytes + proposal_bytes;
+        // The ceiling takes the fixed memory of a process without a member, and of a process with one.
         let ceiling = self.memory_ceiling().map(|bytes| Ceiling::new(bytes, BASE_BYTES, fixed));
         Budget {
             memory_limit: limit,
@@ -123,6 +127,7 @@ impl Config {
         self.shared_budget = Some(self.budget());
     }
 
+    /// Rejects a `memory-ceiling` that is set without a `memory-limit`, or is below that limit.
     pub(super) fn validate_ceiling(&self) -> Result<()> {
         match self.memory_ceiling.filter(|ceiling| self.memory_limit.is_none_or(|limit| *ceiling < limit)) {
             Some(ceiling) => {

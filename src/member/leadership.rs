@@ -5,7 +5,7 @@
 //! |---|---|
 //! | [`leader`](LeaderTracker::leader) | the last known leader, even if it is gone and no other is elected yet |
 //! | [`has_leader`](LeaderTracker::has_leader) | whether that leader was heard from recently; this is reported to clients |
-//! | [`leader_lost`](LeaderTracker::leader_lost) | whether that leader is known to be gone, so that an election need not wait |
+//! | [`leader_lost`](LeaderTracker::leader_lost) | since when that leader is known to be gone, so that an election need not wait |
 //! | [`is_sole_voter`](LeaderTracker::is_sole_voter) | whether this member can serve reads and writes without any other member |
 //!
 //! # Invariants
@@ -41,6 +41,7 @@ pub(crate) struct LeaderTracker {
     term: AtomicU64,
     leader: AtomicU64,
     leader_changed: Notify,
+    /// When `leader` last changed.
     leader_since: Mutex<Instant>,
     /// When a leader's message was last accepted.
     heard: Mutex<Option<Instant>>,
@@ -105,7 +106,7 @@ impl Drop for AddingVoters<'_> {
 }
 
 /// Whether a member could lead, judging by the `condition` that it reports: it has no problem, keeps up with the log, and reaches a quorum
-/// of healthy voters. The voter `without` does not count towards that quorum.
+/// of healthy voters. The voter `without` does not count towards that quorum. `voter_sets` has two sets during a change of the membership.
 pub(super) fn can_lead(condition: &Condition, without: Option<u64>, voter_sets: &[BTreeSet<u64>]) -> bool {
     let reached = condition.reaches.iter().copied().filter(|id| Some(*id) != without).collect();
     condition.problem() == Problem::None && !condition.is_lagging && is_quorum(&reached, voter_sets)
@@ -116,7 +117,8 @@ pub(super) fn has_applied_own_term(now: &RaftMetrics<TypeConfig>) -> bool {
     now.last_applied.is_some_and(|applied| *applied.leader_id == now.current_term)
 }
 
-/// The last known leader. openraft still names a removed leader that has stepped down, because its vote is unchanged.
+/// The last known leader. If this member was removed as the leader and has stepped down, openraft still names it, because its vote is
+/// unchanged. The result is `None` then.
 fn current_leader(now: &RaftMetrics<TypeConfig>) -> Option<u64> {
     now.current_leader.filter(|leader| *leader != now.id || now.state == ServerState::Leader)
 }
@@ -247,7 +249,7 @@ impl LeaderTracker {
         self.has_led.load(Ordering::Relaxed) || self.heard().is_some()
     }
 
-    /// When this member last heard from a leader. Both a message and progress on a large append count.
+    /// The time at which this member last heard from a leader. Both a message and progress on a large append count.
     pub(super) fn heard(&self) -> Option<Instant> {
         let transferred = self.network.transport.get(self.leader()).and_then(|link| link.entries_transferred());
         (*lock(&self.heard)).max(transferred)
@@ -258,16 +260,18 @@ impl LeaderTracker {
         *lock(&self.heard) = Some(Instant::now());
     }
 
-    /// Returns when the transport lost its connection to the leader, unless the leader has been heard from since. A leader whose removal
-    /// this member has applied also counts as lost.
+    /// The time at which this member lost its connection to the leader; `None` unless the leader counts as lost. There are two cases:
     ///
-    /// A link that uses unary gRPC calls instead of peer streams may work in one direction only: this member hears the leader, but cannot
-    /// connect to it. Hearing the leader then does not cancel the loss, and the time of the last failed dial is returned. Dials during the
-    /// leader's first election timeout are ignored.
+    /// - The link's control stream has closed, the next dial has failed, and no message from the leader has arrived since. A leader whose
+    ///   removal this member has applied also counts as lost, because this member then closes its streams to that leader.
+    /// - The link works in one direction only, as it may if it uses unary gRPC calls instead of peer streams: the last dial to the leader
+    ///   has failed, and yet the leader has been heard since. The result is then the time of that dial. Dials within an election timeout
+    ///   after the leader became known are ignored.
     pub(super) fn leader_lost(&self) -> Option<Instant> {
         let link = self.network.transport.get(self.leader())?;
         let heard = *lock(&self.heard);
         let grace_end = *lock(&self.leader_since) + self.election_timeout;
+        // `heard` is `None` if no leader was ever heard, and `None` is less than any `Some`.
         let is_one_way = |failed: &Instant| *failed > grace_end && heard > Some(*failed);
         link.lost().filter(|lost| Some(*lost) >= heard).or_else(|| link.unreachable().filter(is_one_way))
     }
@@ -305,8 +309,8 @@ impl LeaderTracker {
 
         let decides_alone = votes_alone && now.state == ServerState::Leader && has_applied_own_term(now);
         let is_adding = || self.adding_voters.load(Ordering::SeqCst) > 0;
-        // This races with the method `adding_voters`, which raises the counter and then clears the flag. Here the flag is set and then the
-        // counter is read again, so with `SeqCst` one of the two always clears the flag.
+        // This races with the method `adding_voters`, which raises the counter and then clears `is_sole_voter`. Here `is_sole_voter` is set
+        // and then the counter is read again. With `SeqCst`, either that read sees the raised counter, or the method's clearing comes last.
         self.is_sole_voter.store(decides_alone && !is_adding(), Ordering::SeqCst);
         if is_adding() {
             // Another thread began a change after the first check.
@@ -382,7 +386,7 @@ impl LeaderTracker {
 
     // ---- The leader's view of other members
 
-    /// When this leader last heard from a member. Its contact with itself is always current.
+    /// How long ago this leader last heard from a member. Its contact with itself is always current.
     pub(super) fn contact(&self, now: &RaftMetrics<TypeConfig>, id: u64) -> Contact {
         if id == self.id {
             return Contact { recent: true, ago: Some(Duration::ZERO) };

@@ -10,9 +10,9 @@
 //! | installing a snapshot, if there are other members | a second state |
 //!
 //! A compaction keeps the keys that were deleted exactly at its revision. Suppose that a client deletes many keys from a full store, and
-//! compacts at that revision. Freeing those keys needs a compaction at a later revision, but a full store accepts no further write. To
-//! avoid this deadlock, those keys count as *reclaimable*: writes resume, and when the bound is reached, the member compacts one revision
-//! further.
+//! compacts at that revision. Freeing those keys needs a compaction at a later revision, but a full store accepts no write that would
+//! create one. To avoid this deadlock, those keys count as *reclaimable*, and are not held against the first write after the compaction. If
+//! the state is then at its bound, the member compacts one revision further, which frees them.
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
@@ -47,13 +47,14 @@ impl StateBound {
     pub fn is_reached(&self, ctx: &MemberContext) -> bool {
         let Some(ceiling) = &ctx.options.budget.memory.ceiling else { return false };
         let written = written_bytes(ctx);
+        // While the store is full, count at every write, to notice at once when memory has been freed.
         if ceiling.is_full() || self.counted_at.load(Relaxed).abs_diff(written) >= RECOUNT_BYTES {
             self.counted_at.store(written, Relaxed);
             count(ctx);
         }
 
-        // `is_full` includes the reclaimable memory, and `fill` does not. Reclaiming needs a revision after the compacted one. Until such a
-        // revision exists, ignore the reclaimable memory, so that one write can pass and create it.
+        // Both tests compare the state and its reserve with the bound, but only `is_full` includes the reclaimable memory. Reclaiming needs
+        // a revision after the compacted one. Until such a revision exists, use `fill`, so that one write can pass and create it.
         let (newest, compacted) = ctx.store().revisions();
         if newest == compacted { ceiling.fill() >= 1.0 } else { ceiling.is_full() }
     }
@@ -80,7 +81,7 @@ pub(super) fn count(ctx: &MemberContext) -> f64 {
     memory.set_state(state_bytes);
     let Some(ceiling) = &memory.ceiling else { return 0.0 };
 
-    // The state plus its reserve: for deleting all keys, or for a second state if that is larger.
+    // `needed` is the state plus its reserve: the larger of the memory for deleting all keys and, with peers, for a second state.
     let has_peers = ctx.machine.applied().membership.membership().nodes().count() > 1;
     let for_deletion = deletion_bytes(ctx, store.keys()) + attached_bytes;
     let needed = |state_bytes: usize| state_bytes + for_deletion.max(if has_peers { state_bytes } else { 0 });
@@ -90,8 +91,8 @@ pub(super) fn count(ctx: &MemberContext) -> f64 {
     ceiling.fill()
 }
 
-/// The memory for deleting this many keys at once. The budget already has a fixed share for changes that are not written yet, which their
-/// tombstones can use. Only the excess is returned.
+/// The memory for deleting this many keys at once. The budget already has a fixed share of twice `unwritten_bytes` for changes that are not
+/// written yet, and the tombstones can use that share. Only the excess is returned.
 pub(super) fn deletion_bytes(ctx: &MemberContext, keys: usize) -> usize {
     ctx.store().deletion_memory(keys).saturating_sub(2 * ctx.options.budget.unwritten_bytes)
 }

@@ -2,9 +2,12 @@
 //! *meetings*, in which it exchanges profiles with another server, and stores them beside its data. It also gathers the facts for the
 //! [lifecycle](super::lifecycle), which decides whether the server may start.
 //!
+//! A *successor* is a cluster that was restored or recovered to replace another, its *predecessor*. The successor's log summary records
+//! that *claim* in a *fork*. A restored cluster is *unconfirmed* until it has had a leader.
+//!
 //! A verdict may tell the server to *leave* its cluster in two ways. With `Join`, the server moves its data aside and joins the successor.
-//! With `Abandon`, its restored cluster must never serve, because the cluster that it was to replace still runs. With `Diverged` the server
-//! stays, and remembers the other cluster as a *rival*.
+//! With `Abandon`, its restored cluster must never serve, because the predecessor still runs. With `Diverged` the server stays, and
+//! remembers the other cluster as a *rival*. With `Apart` or `Prevail` it simply stays.
 //!
 //! ```text
 //! meet a server of another cluster --> Join or Abandon: the caller stops the server, and lets the arbiter `decide`
@@ -111,6 +114,7 @@ struct State {
 /// The last message of a voter.
 struct Contact {
     at: Instant,
+    /// Whether the message had a log summary. Without one, it is unknown whether the voter has writes.
     has_read_log: bool,
 }
 
@@ -147,8 +151,9 @@ impl Arbiter {
         state
     }
 
-    /// For an embedded node: restricts its cluster's claims to `clusters`, plus any clusters that a recovery has decided on. This is needed
-    /// because earlier releases stored the claims of a restore only in the node's file `cluster-record`, not in the forks.
+    /// For an embedded node: declares that its cluster replaces only `clusters`, and any clusters that a recovery has decided to replace.
+    /// This corrects the forks in the log summary: earlier releases recorded which clusters a restore replaces only in the node's file
+    /// `cluster-record`.
     pub fn set_adopted(&self, clusters: Vec<u64>) {
         self.state().verdicts.adopted = Some(clusters);
     }
@@ -162,7 +167,8 @@ impl Arbiter {
         state.verdicts.index_at_start.get_or_insert(member.wal().log_state().last.map_or(0, |last| last.index));
         drop(state);
 
-        // Tells the member that it has an arbiter. Until this call, its requests for a check of the backup store are ignored.
+        // No check has run, but this call also tells the member that it has an arbiter. Until then, the member's requests for a check of
+        // the backup store are ignored.
         member.controls().complete_store_check();
         self.apply();
     }
@@ -181,12 +187,13 @@ impl Arbiter {
         ServerProfile { name: self.name.clone(), has_quorum: state.has_leader, ..state.verdicts.profile() }
     }
 
-    /// The log summary of the data that a recovery could use. `None` if there is none.
+    /// The log summary of the data that a recovery could use. `None` if the log is unreadable or has no entry, or if the server's restored
+    /// cluster was abandoned.
     pub(super) async fn readable_summary(&self) -> Option<LogSummary> {
         self.refresh().await;
         let verdicts = &self.state().verdicts;
-        // `log_summary` counts the unreadable part of a log as writes. A recovery can use only the readable part, so take the positions
-        // from that. `with_separate` repeats the unclaimed clusters in the field that release 0.1.5 reads.
+        // `log_summary()` counts the unreadable part of a log as writes. A recovery can use only the readable part, so take the positions
+        // from `verdicts.log`, which describes just that part. `with_separate` only fills in a field that release 0.1.5 reads.
         let LogSummary { end, last_write, committed, .. } = *verdicts.log.as_ref()?;
         let log_summary = LogSummary { end, last_write, committed, ..verdicts.log_summary()?.with_separate() };
         (end.is_some() && verdicts.file.abandoned.is_empty()).then_some(log_summary)
@@ -260,8 +267,9 @@ impl Arbiter {
         }
         self.refresh().await;
 
-        // A machine that has moved from one cluster to the other must not count towards the majority of both. So stop counting our voter at
-        // the other server's address, and let `seen_by` discount the other cluster's voter at ours.
+        // A machine that has moved from one cluster to the other must not count towards the majority of both. So if a voter of this cluster
+        // had the other server's address, stop counting that voter. `seen_by` does the reverse: it discounts a voter of the other cluster
+        // that had this server's address.
         let own = self.profile();
         if let Some(replaced) = own.voter_replaced_by(other) {
             self.state().heard.remove(&replaced);
@@ -276,8 +284,8 @@ impl Arbiter {
         let verdict = {
             let mut state = self.state();
             let verdict = state.verdicts.judge(other, meeting);
-            // A server whose manual restore was already abandoned does not join the running cluster, so a further `Abandon` needs no
-            // action.
+            // `stays_abandoned` means that the server was restored by hand, and that this restore is already abandoned. Such a server does
+            // not join the running cluster, so a further `Abandon` needs no action.
             if matches!(verdict, Verdict::Join(_)) || (verdict == Verdict::Abandon && !state.verdicts.stays_abandoned()) {
                 state.leaving = Some((other.clone(), meeting));
                 state.was_serving |= state.has_leader || own.log_summary.is_some_and(|own| own.has_recent_write);
@@ -316,12 +324,14 @@ impl Arbiter {
     }
 
     /// Looks for a successor in the backup store. Returns false if the read is still in progress; call again to continue it.
+    /// `stall_timeout` overrides the time after which a silent store counts as hung.
     async fn meet_store(&self, stall_timeout: Option<Duration>) -> Result<bool> {
         let Some(store) = &self.settings.store else { return Ok(true) };
         self.state().is_store_unchecked = true;
         let Some(ends) = self.store_reader.lock().await.successors(store, self.cluster_id, stall_timeout).await? else { return Ok(false) };
 
-        // Skip the comparison if the store has only this cluster, so that an ordinary restart does not read its log twice.
+        // `ends` has the log summaries at the ends of the store's timelines. Skip the comparison if all are this cluster's, so that an
+        // ordinary restart does not read the server's log twice.
         if ends.iter().any(|end| end.cluster_id != self.cluster_id) {
             self.refresh().await;
             self.state().verdicts.judge_store(&ends);
@@ -416,9 +426,10 @@ impl Arbiter {
         let saved = environment::try_blocking(move || Ok(dir.save_given_up(&own, &data_dir))).await.ok().flatten();
 
         let cluster = self.cluster_id;
-        // A rollback normally counts as consent to the loss, which would end the warning. With this flag stored it does not; see
-        // `rule::is_suffix_unacknowledged`.
+        // A rollback normally counts as consent to the loss, which would end the health warning. It does not if the replaced cluster has
+        // `has_recent_write`, so store that flag; see `rule::is_suffix_unacknowledged`.
         self.state().verdicts.file.has_recent_write |= is_overruled;
+        // Warn of a `Suffix`, the last writes before a disaster, because the operator has accepted their loss without seeing them.
         (loss == Loss::Suffix || is_overruled).then(|| match saved {
             Some((file, last)) => {
                 format!("the writes of cluster {cluster:x} after revision {kept}, up to {last} (saved as {})", file.display())
@@ -434,6 +445,8 @@ impl Arbiter {
         }
         self.refresh().await;
         let file = &self.state().verdicts.file;
+        // `confirmation` holds the conditions for a restored cluster's first start. `refresh` drops it once the cluster has served.
+        // `abandoned` is the reason why the cluster must never serve, or empty.
         file.confirmation.is_some() && file.abandoned.is_empty()
     }
 
@@ -448,6 +461,7 @@ impl Arbiter {
         if !self.is_unconfirmed().await {
             return None;
         }
+        // After an offline restore, the cluster of an embedded node has one server.
         let is_sole_voter = subject == Subject::Node || self.restored_urls().len() < 2;
         let evidence = self.state().verdicts.check_rollback(others, is_sole_voter);
         self.persist().await;
@@ -541,6 +555,7 @@ impl Arbiter {
     async fn read_stopped(&self) -> Result<()> {
         let (timeline, revision) = match &*self.state() {
             State { is_final: true, .. } => return Ok(()),
+            // The timeline and the revision are in the server's state, which is costly to open. So use the last known values.
             State { verdicts, .. } => (verdicts.file.timeline.clone(), verdicts.log.as_ref().map_or(0, |log| log.revision)),
         };
 
@@ -551,6 +566,7 @@ impl Arbiter {
             if identity.as_ref().is_some_and(|found| found.cluster_id != cluster_id) {
                 return Err(Error::Failed(format!("{} now holds a member of another cluster", dir.path.display())));
             }
+            // Open the state only if the verdict file has no copy of the timeline.
             let timeline = if timeline.is_some() { timeline } else { dir.timeline_in_state()? }.unwrap_or_default();
             let (log, is_whole) = dir.readable_log()?;
             let voters = newest_membership(&log, 0).ok().flatten().map(|(_, membership)| voter_urls(&membership));

@@ -22,9 +22,10 @@
 //!   order, starting after the sequence number in the backend's manifest. Readers are not affected.
 //! - A record that a compaction removes is dead ([`mark_dead`](History::mark_dead)). If it is in the tail, it is never written; if it is in
 //!   a block, the block's bitmap is updated. Marking needs no log entry, so a compaction completes even on an idle store. Marks made
-//!   between two entries are written with one of the next two batches, which repeats the argument of the last `commit`. A crash may undo
-//!   the marks; the caller marks the records again after a restart. A block without live records is deleted immediately. A block that is
-//!   less than half live is rewritten, together with small neighbours, by [`collect`](History::collect).
+//!   between two entries are written with one of the next two batches. If no entry was committed meanwhile, that batch repeats the argument
+//!   of the last `commit`. A crash may undo the marks; the caller marks the records again after a restart. A block without live records is
+//!   deleted immediately. A block that is less than half live is rewritten, together with small neighbours, by
+//!   [`collect`](History::collect).
 //!
 //! # Block fill and write amplification
 //! A batch of a few records creates a small block; the last block is not rewritten for each batch. The trailing small blocks are repacked
@@ -123,8 +124,8 @@ const LARGE_CACHE_IN_MEMORY_MAX: usize = 4 << 20;
 /// An upper bound of the disk space for the tombstone of a key of `key_bytes`. A deletion needs this space first, and frees none until a
 /// compaction.
 pub(crate) fn deletion_cost(key_bytes: usize) -> u64 {
-    // The backend keeps large values in files of its own. A block of very short tombstones is too small for that, so it is stored in sled,
-    // where it takes five times its size.
+    // A block of 1 KiB or more is stored in one of the backend's value files. A block of very short tombstones is smaller than that, so it
+    // is stored in sled itself, where it takes five times its size.
     if key_bytes < 10 { 160 } else { (key_bytes + key_bytes / 16 + 40) as u64 }
 }
 
@@ -132,12 +133,12 @@ pub(crate) fn deletion_cost(key_bytes: usize) -> u64 {
 pub(crate) fn deletion_memory(key_bytes: usize) -> u64 {
     // Each tombstone's share of sled's page copies and of its block's metadata, as measured.
     let batch_bytes = (key_bytes as u64 / 3).max(60);
-    // A tombstone that fits into no block is copied into chunks.
+    // A tombstone that is too large for any block is stored in separate chunks, which are one more copy of its key.
     let chunk_bytes = if key_bytes > block::INLINE_BYTES_MAX - 8 { key_bytes as u64 } else { 0 };
     deletion_cost(key_bytes) + batch_bytes + chunk_bytes
 }
 
-/// Internal limits. Only tests use smaller values, so that the limits are easy to reach.
+/// Internal limits. `open` adapts `behind_bytes` and `initial_cache_bytes`. Tests use smaller values, so that the limits are easy to reach.
 #[derive(Clone, Copy)]
 struct HistoryLimits {
     /// The tail groups whole log entries into *change sets*, the units from which batches are built. At this size a change set is closed,
@@ -262,14 +263,14 @@ pub struct History {
 
 /// The state of `write_out`, `sync` and `collect`.
 struct WriterState {
-    /// Number of the newest batch, and the totals in its manifest.
+    /// The sequence number of the newest batch, and the totals in that batch's manifest.
     sequence: u64,
     totals: Totals,
     /// The argument of the last commit in any batch; `None` if nothing was ever committed.
     applied: Option<Bytes>,
     /// The checksum of each stored meta value, needed to remove the value from the digest.
     metas: BTreeMap<Box<[u8]>, u32>,
-    /// The blocks that are less than half live.
+    /// The blocks that are less than half live, which `collect` rewrites.
     sparse: BTreeSet<Revision>,
     /// The id of the next new block; see [`BlockMeta::id`](map::BlockMeta::id).
     next_id: u64,
@@ -447,6 +448,7 @@ impl History {
     /// An estimate of the disk space of dead records that [`collect`](Self::collect) has yet to free. The call waits while the history is
     /// being written.
     pub(crate) fn collectable_bytes(&self) -> u64 {
+        // Count half a block for each block that is less than half live.
         (lock(&self.writer).sparse.len() * block::BLOCK_BYTES / 2) as u64
     }
 

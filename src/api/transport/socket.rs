@@ -38,12 +38,12 @@ use crate::net::tls::{self, ServerStream};
 use crate::telemetry::metrics::CloseReason;
 use crate::util::sync::lock;
 
-/// Maximum bytes buffered for a single write at the end of a connection's turn. Beyond it, they are sent earlier or wait in h2. The
-/// allocation may be twice as large. A connection whose socket is full keeps its buffer, which matters when memory is scarce. The limit is
-/// therefore at most a quarter of a stream's flow control window, which shrinks with the memory pool.
+/// Maximum bytes that are gathered for one write at the end of a poll of the connection's task. Further bytes cause an earlier write, or
+/// wait in h2. The buffer's allocation may be twice this size, and a connection whose socket is full keeps its buffer. To bound that memory
+/// when it is scarce, the limit is also at most a quarter of a stream's flow control window, which shrinks with the memory pool.
 const GATHER_MAX: usize = 64 << 10;
 
-/// Buffer capacity that is retained after a flush. With a small memory pool, the limit shrinks along with a stream's window.
+/// Maximum buffer capacity that is retained after a flush. It is also at most a 64th of a stream's flow control window.
 const GATHER_KEPT: usize = 8 << 10;
 
 /// How long a drained connection waits for the peer to close it. Bytes that reach a closed socket reset the connection, and the peer may
@@ -150,8 +150,10 @@ impl WriteBuffer {
                 WriteHalf::Unix(half) => half.try_write(left),
                 // Unreachable: the TLS branch above has sent everything.
                 WriteHalf::Tls(_) => Ok(0),
+                // A pipe has no `try_write`, so the next `match` always polls it.
                 WriteHalf::Pipe(_) => Err(io::ErrorKind::WouldBlock.into()),
             };
+            // If the socket is full, `poll_write` registers the task to be woken once it is writable.
             let written = match (write, &mut self.half) {
                 (Err(err), WriteHalf::Tcp(half)) if err.kind() == io::ErrorKind::WouldBlock => Pin::new(half).poll_write(cx, left),
                 (Err(err), WriteHalf::Unix(half)) if err.kind() == io::ErrorKind::WouldBlock => Pin::new(half).poll_write(cx, left),
@@ -236,7 +238,7 @@ pub(super) struct ConnectionIo {
     /// The authority filter (`None` once it is no longer needed), and its unread output.
     filter: Option<AuthorityFilter>,
     filtered: BytesMut,
-    /// Runs once a drained connection is shut down for writing.
+    /// Limits the wait for the peer to close. It is set once a drained connection has been shut down for writing.
     close_timer: Option<Pin<Box<Sleep>>>,
 }
 
@@ -338,7 +340,8 @@ impl AsyncRead for ConnectionIo {
         let this = &mut *self;
         let Some(meter) = this.meter.clone() else { return this.poll_fill(cx, buf) };
         let mut meter = lock(&meter);
-        // Pause reading, and have the task polled again: it handles the frames read so far, and then resumes the meter.
+        // The meter is full once it has seen a batch of frames. Pause reading, and have the task polled again: the task accepts the
+        // requests in those frames, and then resumes the meter.
         if meter.is_full() {
             cx.waker().wake_by_ref();
             return Poll::Pending;
@@ -347,6 +350,7 @@ impl AsyncRead for ConnectionIo {
         // Bytes pass through the authority filter, then the meter, and on a draining connection through the drain filter.
         let before = buf.filled().len();
         loop {
+            // `drain.pop` appends the drain filter's pending output to `buf`.
             if let Some(drain) = &mut meter.drain {
                 drain.pop(buf);
                 if buf.filled().len() > before {
@@ -372,6 +376,7 @@ impl ConnectionIo {
         let before = buf.filled().len();
         while self.filtered.is_empty() {
             ready!(self.poll_fill(cx, buf))?;
+            // Without a filter, or at the end of the input, `buf` is already the result. Otherwise move the new bytes into the filter.
             let (Some(filter), Some(read @ [_, ..])) = (&mut self.filter, buf.filled().get(before..)) else { return Poll::Ready(Ok(())) };
             filter.push(read, &mut self.filtered);
             buf.set_filled(before);
@@ -437,6 +442,7 @@ impl AsyncWrite for ConnectionIo {
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        // With a timer, an earlier poll has already shut down the writing side.
         if self.close_timer.is_none() {
             ready!(lock(&self.out).poll_shutdown(cx))?;
         }

@@ -11,9 +11,12 @@
 //! | *modest*: up to [`MODEST_BYTES`](super::MODEST_BYTES) | may overtake larger waiters, by using a reserve beyond the limit |
 //! | larger | waits in the queue until its kind of buffer is below the limit |
 //!
-//! Each kind of buffer (uploads, reads and so on) has a *limit*: its share of the memory pool. The limit only delays work. The
-//! [*ceiling*](super::Ceiling) is the size at which the process would be killed. A read that would exceed the ceiling even if it ran alone
-//! is refused, because waiting cannot help.
+//! Each kind of buffer (uploads, reads and so on) is a *part* of the memory pool. It has a *limit*, its share of the pool, and a [`Line`]
+//! with the queue of its waiters. The limit only delays work. The [*ceiling*](super::Ceiling) is the size at which the process would be
+//! killed. A read that would exceed the ceiling even if it ran alone is refused, because waiting cannot help.
+//!
+//! An [`Account`] belongs to one connection. Its `read_overhead` is the extra memory that each large read of that connection needs later,
+//! for example in the JSON gateway.
 
 use std::sync::atomic::Ordering::SeqCst;
 
@@ -69,8 +72,9 @@ impl Account {
             Waiter(line, place)
         };
 
-        // Memory may have been freed before this waiter was queued, and then no release would admit it.
+        // Memory may have been freed before this waiter was queued, and then no later release would admit it. So admit waiters now.
         self.memory.dispatch();
+        // Wake the task that closes stalled connections in a shortage.
         self.memory.shortage.notify_waiters();
         turn.await.map_err(|_| Error::Stopped)
     }
@@ -157,10 +161,12 @@ impl Ticket {
         let granted = match &self.charge {
             // Deny the memory here. `wait` then fails with the refusal.
             _ if memory.exceeds_ceiling(bytes) => None,
-            // A read that was already admitted may grow, even if others wait, as long as the other reads alone are below the limit.
+            // A read that was already admitted to this part may grow, even if others wait, as long as the other buffers that count towards
+            // the part's limit stay below it. The new charge then replaces the old one.
             Some(own) if own.part == part.into() => {
                 (memory.used_by_kind(part) - own.bytes() < memory.limit(part)).then(|| account.charge(part, wanted))
             }
+            // The read has no charge yet, or has grown from `Reads` into `HugeReads`, so it needs admission.
             _ => account.try_admit(part, wanted),
         };
         let Some(charge) = granted else {
@@ -192,7 +198,8 @@ impl Ticket {
             return Ok(());
         }
 
-        // The final size is unknown, so widen the margin, to avoid starting over many times.
+        // The final size is unknown, so widen the margin that `cover` has put into `retry_bytes`, to avoid starting over many times. See
+        // `RETRY_FACTOR` for the amounts.
         self.retry_bytes = match Queued::of_read(self.retry_bytes) {
             Queued::Reads => (RETRY_FACTOR * bytes).clamp(self.retry_bytes, HUGE_BYTES),
             _ => self.retry_bytes + HUGE_MARGIN_MIN.max(bytes / 2),
@@ -232,8 +239,8 @@ impl Ticket {
         self.wait().await
     }
 
-    /// Ends the read, and returns the charge for its result, which occupies `bytes` of memory. The charge stays with the part that admitted
-    /// the read, even if the final size belongs to the other part (`Reads` or `HugeReads`), because that one may be full.
+    /// Ends the read, and returns the charge for its result, which occupies `bytes` of memory. A read is admitted to `Reads` or `HugeReads`
+    /// by its size. The charge stays with that part even if the final size belongs to the other, because the other part may be full.
     pub fn settle(self, bytes: usize) -> Option<Charge> {
         let account = self.account?;
         // A read that was small enough to need no admission has no charge yet.

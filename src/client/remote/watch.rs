@@ -3,14 +3,15 @@
 //! The engine holds the state of all watches, and does no I/O. The task, `Driver`, sends the engine's requests and passes on the responses.
 //! It also runs the engine's *history checks*: reads that show whether the store was restored since a watch last heard from it.
 //!
-//! A proxy has one watch stream for each token of its callers. The task runs while any watch exists, and opens the stream again:
+//! A client has one stream for its own watches. A proxy also has one for each token of its callers. A stream's task runs while the stream
+//! has any watch, and opens the stream again in these cases:
 //!
-//! | when | at |
+//! | when | the new stream goes to |
 //! |---|---|
 //! | it breaks, or the server sends nothing while a watch is being created | the next member |
 //! | it is refused, up to [`REFUSALS_MAX`] times in a row; after that its watches fail | the next member |
 //! | its token is rejected | the same member, with a new token |
-//! | its member has missed a probe or renewal that another has answered, or has fallen behind | the member that has answered |
+//! | another member has answered a probe or lease renewal that its member has missed, or its member has fallen behind | that other member |
 //! | the store was replaced | the current member |
 //!
 //! # Members that fall behind
@@ -155,7 +156,8 @@ impl RemoteWatch {
         self.stream.shared.update(|engine| engine.request_progress(self.id));
     }
 
-    /// Identifies the watch at its server, if that server ignores progress requests. The value changes whenever the watch is resumed.
+    /// If the watch's server ignores progress requests, returns a value that identifies the watch at that server; otherwise `None`. The
+    /// value changes whenever the watch is resumed.
     pub fn opening_without_progress(&self) -> Option<Opening> {
         lock(&self.stream.shared.engine).opening_without_progress(self.id)
     }
@@ -223,6 +225,7 @@ impl Driver {
         loop {
             while !lock(&self.shared.engine).is_active() {
                 *lock(&self.shared.failed_at) = None;
+                // There is no time limit: the wait fails only if the client stops.
                 if timers.timeout(None, self.shared.has_work.notified()).await.is_err() {
                     return;
                 }
@@ -255,18 +258,21 @@ impl Driver {
     /// Serves the watches with one stream. Returns whether to pause before the next. The two counters carry over from stream to stream, and
     /// limit the retries after a rejected token and after a refused stream.
     async fn connect(&self, connection: &MemberConnection, token_retries: &mut u32, refusals: &mut u32) -> bool {
+        // `authenticate` has an inner error if another member may work, and an outer error if the user is rejected or the client stops.
         let (token, end) = match self.remote.authenticate(connection, CREATE_TIMEOUT).await {
             Ok(Ok(token)) => (Some(token), self.follow(connection, token, token_retries).await),
             Ok(Err(err)) | Err(err @ Error::Stopped) => (None, StreamEnd::Broken(err)),
             Err(err) => (None, StreamEnd::Failed(err)),
         };
 
-        // The server may be a stranger: another service at a member's address. Its refusals are retried without limit only if there is
-        // another endpoint. The addresses of a single name may all lead to the refusing server, so their refusals count against
-        // `REFUSALS_MAX`.
+        // The server may be a *stranger*: another service at a member's address. If the client has another endpoint, a stranger's refusals
+        // are retried without limit. If it has only one, all addresses of that endpoint's name may lead to the same server, so the refusals
+        // count against `REFUSALS_MAX`.
         let has_other_endpoints = self.remote.shared.connections.endpoints().len() > 1;
         // Marks the token as rejected, and returns whether a new one may help.
         let may_succeed_after_login = |err: &Error| token.is_some_and(|token| connection.channel.invalidate_token(token, err));
+        // Discarding the connection makes the next stream go to the next member. The arms for `Failed` are tried in order: a transient
+        // error or a stranger, one watch at fault, a limited retry, and finally the failure of all watches.
         match end {
             StreamEnd::Closed => return false,
             StreamEnd::NeedsToken => {}
@@ -277,7 +283,8 @@ impl Driver {
             StreamEnd::Failed(err) if err.is_transient() || (has_other_endpoints && self.remote.may_be_stranger(connection, &err)) => {
                 self.remote.shared.connections.discard(connection);
             }
-            // If one watch has caused the error, it ends, and the others continue on the next stream.
+            // `end_culprit` ends the watch that has caused the error with an oversized request, if any. The others continue on the next
+            // stream.
             StreamEnd::Failed(err) if lock(&self.shared.engine).end_culprit(&err) => {}
             // With a token, the login has succeeded, and it is the stream that was refused.
             StreamEnd::Failed(_) if token.is_some() && *refusals < REFUSALS_MAX => {
@@ -301,18 +308,19 @@ impl Driver {
         let mut client = WatchClient::new(connection.channel.observed(&activity)).max_decoding_message_size(usize::MAX);
         let mut request = with_leader(stream::poll_fn(move |cx| queue.poll_recv(cx)));
         // Ask a test server to mark the watches that it cancels on purpose, so that the engine ends them instead of resuming them. A proxy
-        // also recognises this crate's client by the header.
+        // also uses this header to recognise this crate's client.
         request.metadata_mut().insert(REPORT_REWINDS, AsciiMetadataValue::from_static("true"));
         // etcd sends the headers only with its first response, so requests must flow while the call is pending.
         let mut responses = pin!(stream::once(async move { client.watch(request).await.map(tonic::Response::into_inner) }).try_flatten());
 
-        // The baseline is the cluster ID and the highest revision that are known now. Responses are compared with it, to tell whether they
-        // belong to the current epoch, which ends when the store is replaced.
+        // An *epoch* ends when the store is replaced, as by a restore; `replaced` is cancelled then. The *baseline* is the cluster ID and
+        // the highest revision that are known now. Responses are compared with it, to tell whether they belong to the current epoch.
         let (_, replaced) = self.remote.epochs().subscribe();
         let baseline = self.remote.epochs().baseline();
         lock(&self.shared.engine).set_baseline(baseline);
 
-        // Completes when the stream has to move, even though it has not failed.
+        // Completes when the stream has to move, even though it has not failed: its member has fallen behind, another call has found the
+        // member silent, or the store was replaced.
         let mut probing = pin!(async {
             tokio::select! {
                 end = self.until_behind(connection) => end,
@@ -349,7 +357,7 @@ impl Driver {
             // Wake up to repeat a progress request, or when the member's confirmation is overdue.
             let is_blocked = requests.capacity() == 0;
             let silent_at = if is_creating { activity.last().map(|last| last + CREATE_TIMEOUT) } else { None };
-            // A closed queue means that the call is ending, so there is nothing to retry.
+            // A progress request cannot be repeated while the queue is full, or once it is closed because the call is ending.
             let retry_at = if is_blocked || requests.is_closed() { None } else { retry_at };
             let wake_at = retry_at.into_iter().chain(silent_at).min();
 
@@ -395,6 +403,7 @@ impl Driver {
             Reaction::Continue => {}
             Reaction::Diverged(revision) => self.note_divergence(revision),
             Reaction::Retry(err) => return Some(StreamEnd::Broken(err)),
+            // The user was rejected for one watch. Log in again if retries are left and a new token may help; otherwise end that watch.
             Reaction::Unauthorized { error, rejections, .. }
                 if rejections <= TOKEN_RETRIES_MAX && connection.channel.invalidate_token(token, &error) =>
             {
@@ -432,7 +441,8 @@ impl Driver {
         lock(&self.remote.shared.header).revision = revision;
     }
 
-    /// Probes the stream's member, and keeps idle watches current. Returns if the probe's read fails here, but another member answers it.
+    /// Probes the stream's member, and keeps idle watches current. Ends when the client stops, or when the probe's read fails at this
+    /// member but another member answers it.
     async fn until_behind(&self, connection: &MemberConnection) -> StreamEnd {
         let remote = &self.remote;
         loop {
@@ -440,7 +450,8 @@ impl Driver {
                 return StreamEnd::Broken(err);
             }
 
-            // Probe with a watched key, because the user may read that. There is none while no watch is open.
+            // Probe with a watched key, because the user has permission to read it. There is none while no watch is open. `confirmed` is
+            // the time of the last successful linearizable read on this connection.
             let key = lock(&self.shared.engine).watched_key();
             if let Some(key) = key
                 && !connection.confirmed.is_within(CONFIRMATION_AGE_MAX)
@@ -449,8 +460,8 @@ impl Driver {
                 let send = |to, request| async move { kv(to).range(request).await };
                 match remote.attempt(methods::RANGE.kind, connection, &request, Instant::now() + PROBE_TIMEOUT, send).await {
                     Ok(Ok(response)) => remote.note_revision(&response.header),
-                    // The failed attempt has discarded this connection, so `range` repeats the read at another member. Any definitive
-                    // answer from there shows that this member is at fault.
+                    // An inner error allows trying another member. The failed attempt has discarded this connection, so `range` repeats the
+                    // read at another member. Any result from there other than a transient error shows that this member is at fault.
                     Ok(Err(err)) if !remote.range(request, usize::MAX).await.is_err_and(|err| err.is_transient()) => {
                         tracing::warn!(endpoint = %connection.destination, error = %err, "a member has fallen behind the store; moving its watches");
                         if let Some(answering) = remote.destination().filter(|answering| *answering != connection.destination) {

@@ -1,8 +1,8 @@
 //! Polls the other nodes' peer ports for their identity and their cluster's servers.
 //!
 //! Every node runs this prober. Each poll is an [exchange](crate::embed::exchange), so it also announces the node and its cluster. The last
-//! answer of each address is kept in a [`PeerTable`], which yields the [foreign clusters](super::foreign), and the state of
-//! the entries of JOIN.
+//! answer of each address is kept in a [`PeerTable`]. The table yields the [foreign clusters](super::foreign), and the state of the entries
+//! of JOIN, the configured list of addresses through which nodes find their cluster.
 //!
 //! # Schedule
 //! The addresses are the entries of JOIN and their DNS records, the servers, and every address that a node of the cluster has reported.
@@ -16,7 +16,7 @@
 //! ```
 //!
 //! The clients of a large cluster [stretch](crate::embed::cluster::pace) these intervals by a factor, the *slowdown*. They derive it from
-//! the number of nodes that the servers report.
+//! the number of nodes that the servers report. A cluster is *large*, and its slowdown `is_sparse`, if it has more than 32 nodes.
 //!
 //! # Invariants
 //! - A client that reaches no server keeps polling all addresses: it never follows itself, another client, or a node of another cluster.
@@ -52,8 +52,9 @@ const FOLLOW_INTERVAL: Duration = Duration::from_secs(2);
 /// The poll interval for all addresses, while a client reaches no server or has no certificate, or a server knows no leader.
 const SEARCH_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A client that may replace a server announces itself three times within [`EmbedConfig::replace_after`], but no more often than this. A
-/// restarted leader knows no clients. It thus hears of this one before it has to choose a replacement, even if a message is lost.
+/// A client that may replace a server announces itself three times within [`EmbedConfig::replace_after`], but no more often than this. The
+/// reason is that a restarted leader knows no clients: it must hear of this client before it has to choose a replacement, even if a message
+/// is lost.
 const ANNOUNCE_INTERVAL_MIN: Duration = Duration::from_secs(2);
 
 /// Maximum addresses polled; any more are ignored. This allows for a full JOIN list, the same number of DNS records, and servers at old and
@@ -82,7 +83,7 @@ struct ProbeSchedule {
 
 impl ProbeSchedule {
     /// Returns the poll interval for an address. `announced` is the slowdown that this node reported in its last poll of that address. The
-    /// interval must not be stretched further than that, because the other node might take this one for down.
+    /// interval must not be stretched further than that, or the other node might conclude that this node is down.
     fn interval(&self, url: &str, announced: Slowdown) -> Duration {
         let slowdown = self.slowdown.min(announced);
         match &self.followed {
@@ -96,7 +97,8 @@ impl ProbeSchedule {
 
 /// The backoff of a client that no server has *admitted* yet. A server admits a client by answering its poll and issuing any certificate
 /// that it needs. All clients of a new fleet wait at once, and their polls must leave the servers time to start. `records`, the number of
-/// DNS records behind `JOIN`, estimates the size of the fleet.
+/// DNS records behind `JOIN`, estimates the size of the fleet. The backoff is half of the time waited so far, but at most one search
+/// interval for every 12 records.
 fn search_backoff(records: usize, waited: Duration) -> Duration {
     const RECORDS_PER_INTERVAL: usize = 12;
     (waited / 2).min(SEARCH_INTERVAL * (records / RECORDS_PER_INTERVAL) as u32)
@@ -123,13 +125,16 @@ struct PeerEntry {
     servers: Vec<String>,
 }
 
-/// A node that belongs to a cluster, as described by its response to `Present`.
+/// A node that belongs to a cluster, as described by its answer, `NodeResponse::Present`.
 struct Presented<'a> {
     address: &'a str,
     who: &'a NodeInfo,
     is_server: bool,
+    /// The node's view of its cluster. `known.decision.cluster` is the cluster's id.
     known: &'a ClusterView,
+    /// As [`PeerEntry::alive_since`].
     since: Option<Instant>,
+    /// As [`PeerEntry::servers`].
     servers: &'a [String],
 }
 
@@ -191,8 +196,8 @@ impl PeerTable {
 
     /// The addresses to poll.
     fn addresses(&self, join: &[String], known: &ClusterView, own: &NodeInfo, frequent: &BTreeSet<String>) -> BTreeSet<String> {
-        // `named` has the servers that the answering nodes know of. An answering node's own URL is added only if it is a server: a client
-        // is already polled at its entry of JOIN.
+        // `named` has the servers that the answering nodes know of or have recently heard from. An answering node's own URL is added only
+        // if it is a server: a client is already polled at its entry of JOIN.
         let named = self.of_cluster(known.decision.cluster, own.node).flat_map(|one| {
             let nodes = one.is_server.then_some(one.who).into_iter().chain(&one.known.servers);
             nodes.map(|server| &server.peer_url).chain(one.servers)
@@ -281,6 +286,8 @@ impl NodeProber {
             // is unchanged, because CAs, certificates and blocks on writes expire with time.
             tokio::select! {
                 _ = ticks.tick() => {
+                    // In a large cluster, move the next tick to an instant that all clients share, so that a server wakes once for many
+                    // polls.
                     node.slowdown().align(&mut ticks);
                     node.apply_record();
                 }
@@ -306,7 +313,7 @@ impl NodeProber {
                 node.reachability.set_refusing_servers(table.refusing_servers(&known));
 
                 let addresses = table.addresses(&join, &known, me, &schedule.frequent);
-                // A client of a large cluster stays connected only to the server that it follows.
+                // A client of a large cluster stays connected only to the server that it follows. With `None`, all connections are kept.
                 let kept = if schedule.slowdown.is_sparse() { schedule.followed.as_ref() } else { None };
                 connections.retain(|url, _| addresses.contains(url) && kept.is_none_or(|kept| kept == url));
                 (table.foreign_clusters(cluster, me.node), table.due(addresses, now, &schedule))
@@ -339,6 +346,7 @@ impl NodeProber {
             let interval_max = config.replace_after.map(|after| (after / 3).max(ANNOUNCE_INTERVAL_MIN));
             // A client that needs a certificate follows no server, so that it asks all of them.
             let followed = if node.has_fresh_certificate() { table.followed(known, node.me().node) } else { None };
+            // The roster has the nodes that this node has heard from. For the first `INTERVAL`, the servers that it lacks are polled often.
             let unreached = known.servers.iter().filter(|server| uptime < INTERVAL && node.roster.get(server.node).is_none());
             let frequent = unreached.map(|server| server.peer_url.clone()).collect();
 

@@ -23,8 +23,9 @@ use crate::telemetry::expiry::Expiry;
 /// Opens TLS connections. Clones share the certificates.
 #[derive(Clone)]
 pub(crate) struct Connector {
+    /// Rebuilt when the certificate files change. `current()` checks the files if that is due, and `last()` does not.
     config: Arc<Watched<ClientSide>>,
-    /// Set if the cluster has its own CA.
+    /// Set if the cluster has its own CA, whose certificates identify nodes and members.
     node: Option<NodeTls>,
 }
 
@@ -92,6 +93,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for ClientStream<S> {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let read = ready!(Pin::new(&mut self.0).poll_read(cx, buf));
         Poll::Ready(read.map_err(|err| {
+            // If the cause is a TLS error for which `reason` has Go's wording, such as a rejected certificate, report that text instead.
             let cause = err.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>());
             cause.and_then(reason).map_or(err, |text| io::Error::new(io::ErrorKind::ConnectionAborted, text))
         }))
@@ -120,7 +122,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for ClientStream<S> {
     }
 }
 
-/// Rewords a handshake error to indicate whether the server speaks TLS at all.
+/// Rewords a handshake error: uses Go's wording if `reason` has one, and otherwise points out if the server may not speak TLS at all.
 fn describe(err: io::Error) -> io::Error {
     let cause = err.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>());
     if let Some(text) = cause.and_then(reason) {

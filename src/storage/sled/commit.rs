@@ -1,8 +1,9 @@
 //! The write path: stores a batch's large values in the value files, and the batch with their pointers in sled. Also frees the *waste* that
 //! deleted values leave in a value file, by moving its live values to the newest file.
 //!
-//! The *reserve* is a file of preallocated space, which is released when the disk is full. A *generation* is the sled database in use, and
-//! the *ledger* tracks the live values of each value file. Functions that change the store require the lock `changing`.
+//! The *reserve* is a file of preallocated space, which is released when the disk is full. The *ledger* tracks the live values of each
+//! value file. A *generation* is one sled database, and a *rewrite* copies the live generation into a new one. `live()` returns the live
+//! generation, or an error if that has failed or is being reopened. Functions that change the store require the lock `changing`.
 
 use super::current::write_current;
 use super::generation::{SMALL_BATCH_BYTES, sled_batch};
@@ -17,7 +18,7 @@ use crate::storage::space::{WASTE_BYTES_MIN, waste_max};
 use crate::util::sync::lock;
 
 /// With less free space than this, a step of [`Sled::reclaim_step`] frees as much as it can. It also copies at most half of
-/// `SMALL_BATCH_BYTES`, because a batch that small may use all of the reserve.
+/// `SMALL_BATCH_BYTES`, because a batch of up to `SMALL_BATCH_BYTES` may use all of the reserve.
 const FREE_BYTES_LOW: u64 = 64 << 20;
 
 /// Where a batch's large values are stored.
@@ -32,7 +33,7 @@ impl Sled {
     /// Applies a batch, drawing on the reserve if the disk is full.
     pub(super) fn commit(&self, batch: &WriteBatch) -> Result<()> {
         let bytes = batch.bytes();
-        // A batch that puts few bytes is mostly deletes. It frees space, so it may use even the last part of the reserve.
+        // A batch that puts few bytes is taken to free space, as deletes do. So it may use even the last part of the reserve.
         let frees_space = batch.puts.iter().map(|(_, value)| value.len()).sum::<usize>() <= SMALL_BATCH_BYTES;
 
         // On a full disk, release the reserve step by step until the batch fits. There is no reserve without fsync, and a retry is useless
@@ -56,11 +57,13 @@ impl Sled {
         let bytes = entries.bytes();
         let changes = sled_batch(&entries.puts, &entries.deletes);
         self.write().live()?.change(changes, bytes)?;
-        // Sync after the batch too. In sled even a read may write, when it merges a page, and that write may reuse space that this batch
-        // has freed. A power cut must not find the space reused and the batch missing.
+        // `recycling_barrier` syncs sled. `prepare` has done so before the batch, and it is needed after the batch too. In sled even a read
+        // may write, when it merges a page, and that write may reuse space that this batch has freed. A power cut must not find the space
+        // reused and the batch missing.
         self.read().live()?.recycling_barrier()?;
         {
             let mut ledger = self.values.ledger();
+            // A key whose new entry is not a pointer, or that is deleted, no longer has a live value in a value file.
             entries.puts.iter().for_each(|(key, entry)| ledger.set(key, Pointer::decode(key, entry)));
             entries.deletes.iter().for_each(|key| ledger.set(key, None));
         }
@@ -100,8 +103,9 @@ impl Sled {
         if values.is_empty() {
             return Ok(Vec::new());
         }
-        // Before the first value file is created, upgrade `CURRENT` to the version that names the value files. Only the store that
-        // `CURRENT` names may do so. A replacement store, which is being built from a snapshot, writes that version when it is activated.
+        // The file `CURRENT` names the directories of the store in use, and `shared.current` is that store's id. Before the first value
+        // file is created, upgrade `CURRENT` to the version that also names the value files. Only the store in use may do so. A replacement
+        // store, which is being built from a snapshot, writes that version when it is activated.
         if self.values.is_empty() {
             let current = self.current(self.read().live()?.number);
             let owner = lock(&self.shared.current);
@@ -123,7 +127,8 @@ impl Sled {
 
     /// Takes one step of freeing value files. Returns whether there was anything to do.
     pub(super) fn reclaim_step(&self, max_bytes: usize) -> Result<bool> {
-        // Until the state is verified, a copy of the database from before opening may still be restored. Its pointers must stay valid.
+        // `self.copy` is a copy of the database from before opening, unrelated to a rewrite. It may be restored until the state is
+        // verified, so the values that it points to must stay in place.
         if lock(&self.copy).is_some() {
             return Ok(false);
         }
@@ -135,9 +140,10 @@ impl Sled {
         } else {
             StepLimits { waste, moved: max_bytes, freed: freed_bytes(max_bytes) }
         };
+        // The step moves the live values `moves` out of `file`, and then truncates that file to `len`.
         let Some(Step { file, moves, len }) = self.values.ledger().plan(limits) else { return Ok(false) };
 
-        // Move the live values by storing them again, which appends them to the active file.
+        // Move the live values by storing them again, which appends them to the newest file.
         let mut batch = WriteBatch::default();
         for (key, pointer) in moves {
             batch.put(key.into(), self.values.read(pointer)?);

@@ -1,7 +1,8 @@
 //! The [`WatchHub`] knows which ranges are watched, and delivers each commit to the watches that it matches.
 //!
 //! Each client stream has a *session* with one [`EventQueue`]. A watch is *synced* while it receives its events through that queue. If the
-//! queue has no room, the watch falls *behind*: its queued events are dropped, and the session reads them from the history instead.
+//! queue has no room, the watch falls *behind*: its queued events are dropped, and the session reads them from the history instead. A
+//! [`Batch`] holds the matching events of one revision.
 //!
 //! ```text
 //! WatchHub::publish(commit) -> each WatchGroup (one range, the same filters) -> EventQueue::push, for each of its watches
@@ -42,7 +43,8 @@ const QUEUED_REFERENCE_BYTES: usize = 16;
 #[derive(Default)]
 struct WatchGroup {
     members: BTreeMap<(u64, i64), Arc<EventQueue>>,
-    /// While a commit is being published: the index of the group's *share* of the events in the list of [`MatchedEvents`].
+    /// While a commit is being matched: the index of the group's *share* of the events, its [`MatchedEvents`], in the list that
+    /// [`Registry::match_events`] builds.
     share: Cell<Option<usize>>,
     /// Like `share`, for a commit that is [published in steps](large_commit): the revision of the last such commit that has matched the
     /// group, and the group's index in that commit's list.
@@ -54,6 +56,7 @@ pub(super) struct MatchedEvents<'a> {
     group: &'a WatchGroup,
     /// Indexes into the commit's events, which are cheap to collect even if the group later overflows.
     pub(super) events: Vec<u32>,
+    /// The size of these events as one batch, in bytes.
     cost: usize,
     /// Whether the events exceed a queue's capacity. If so, they were dropped, and the watchers read them from the history.
     pub(super) overflows: bool,
@@ -64,7 +67,7 @@ type GroupsByFilter = BTreeMap<EventFilter, WatchGroup>;
 /// Tracks all watches of a server, and delivers each commit to the matching watches.
 pub(crate) struct WatchHub {
     pub(super) registry: Mutex<Registry>,
-    /// The number of store replacements. Incremented under the lock; a session that sees a new value fetches the new store.
+    /// The number of store replacements. Incremented under the lock of `registry`; a session that sees a new value fetches the new store.
     pub(super) stores: AtomicU64,
     /// Whether the registry has an error. Sessions check this at each poll, without the lock.
     has_error: AtomicBool,
@@ -86,7 +89,9 @@ pub(crate) struct WatchFigures {
 }
 
 pub(super) struct Registry {
+    /// The watches of a single key, by that key.
     keys: BTreeMap<Bytes, GroupsByFilter>,
+    /// The watches of a range of keys, by that range.
     spans: Intervals<GroupsByFilter>,
     /// The last published revision.
     published: i64,
@@ -116,6 +121,7 @@ impl Registry {
             let cost = event.kv.encoded_len();
             matching.clear();
             matching.extend(self.keys.get(&event.key));
+            // `stab` visits each range that contains the key.
             self.spans.stab(&event.key, &mut |_, groups| matching.push(groups));
             let groups = matching.iter().copied().flatten().filter(|(filters, _)| filters.passes(event.delete));
             for (_, group) in groups {
@@ -210,6 +216,7 @@ impl WatchHub {
     fn enforce_memory_limit(&self) {
         if let Some(memory) = self.memory.get().filter(|memory| memory.is_full(Buffer::Events)) {
             self.drop_queues(memory).into_iter().for_each(Waker::wake);
+            // Wake the task that closes stalled connections in a shortage.
             memory.shortage.notify_waiters();
         }
     }
@@ -226,7 +233,7 @@ impl WatchHub {
             return woken;
         }
 
-        // Drop the long queues first, and all others only if that frees too little.
+        // The first pass drops only the long queues, of more than a 16th of the limit. If that frees too little, the second drops all.
         for least_bytes in [half / 8, 0] {
             for queue in registry.sessions.values() {
                 let mut state = lock(&queue.state);
@@ -286,7 +293,8 @@ impl WatchHub {
         woken
     }
 
-    /// Switches to another store, whose history continues the history of the current store. The caller must not publish during this call.
+    /// Switches to another store, whose history continues the history of the current store. All watches fall behind, and so read the
+    /// revisions in between from the new store's history. The caller must not publish during this call.
     pub fn replace(&self, store: &Arc<Store>) {
         let mut registry = lock(&self.registry);
         let published = std::mem::replace(&mut registry.published, store.revision());

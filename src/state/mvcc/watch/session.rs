@@ -3,7 +3,8 @@
 //!
 //! A *synced* watch gets its events from the session's queue, into which the [`WatchHub`] publishes each commit. A watch that is *behind*
 //! reads them from the history instead, in bounded [catch-up steps](super::catch_up). One step serves many watches, and the session has at
-//! most one step in flight. See the [watch](super) module docs for an overview.
+//! most one step in flight. Within a step, the watches with the same range and options form a *group*, and share their events. A [`Batch`]
+//! holds the matching events of one revision. See the [watch](super) module docs for an overview.
 //!
 //! A step reserves memory through a [`Ticket`] as it reads. If the ticket is denied memory, the session waits for its *admission*, and
 //! repeats the step. The result stays [charged](Charge) until its events are sent.
@@ -41,8 +42,8 @@ use crate::util::sync::lock;
 /// for the next step.
 const DELIVERED_MAX: usize = if cfg!(test) { 3 } else { 256 << 10 };
 
-/// A catch-up step spends time on each of its watches. To amortize that, its limits on records and bytes are multiplied by the number of
-/// watches, divided by this constant and rounded up.
+/// A catch-up step spends time on each of its watches. To amortize that, a step may read more if it serves more watches: it gets the basic
+/// limits on records and bytes once for every `STEP_WATCHES` watches, rounded up.
 const STEP_WATCHES: usize = 512;
 
 struct OpenWatch {
@@ -60,7 +61,7 @@ struct OpenWatch {
     /// Whether the watch was canceled because its next revision was compacted. As in etcd, the id stays in use until the client also
     /// cancels the watch.
     compacted: bool,
-    /// The memory reserved for the watch, until it is dropped.
+    /// The memory reserved until the watch is dropped: one charge for the watch itself, and one for its keys.
     _charge: Option<[Charge; 2]>,
 }
 
@@ -81,7 +82,7 @@ pub(crate) struct Session {
     executor: Option<StepExecutor>,
     /// The step in flight on another thread. Its watches stay behind until the result arrives.
     step: Option<PendingResult>,
-    /// Ends that step if the session is dropped.
+    /// Shared with each step. Dropping the session cancels it, which ends the step in flight.
     allowance: Allowance,
     /// The watches of the last step, cached because the next step usually has the same watches.
     watches_behind: Option<Arc<BehindWatches>>,
@@ -94,7 +95,7 @@ pub(crate) struct Session {
     first_in_step: i64,
     /// Whether the rotation is paused for one step, to give the last step's watches another chance to become synced.
     is_turn_extended: bool,
-    /// The work that the next step may spend on finding its records through the index.
+    /// The work that the next step may spend on finding its records through the index of keys, instead of scanning the history.
     credit: Credit,
     /// The events of the last step, and their number. Freeing many events is slow, so they are left for the next step to free on its
     /// thread.
@@ -280,7 +281,8 @@ impl Session {
         self.answers.len()
     }
 
-    /// Frees the events of the last step. If there are many, this waits until no response refers to them, and frees them on another thread.
+    /// Frees the events of the last step. Many events are freed on another thread, and only once no queued response refers to them: until
+    /// then the call does nothing, and a later call frees them.
     fn free_delivered(&mut self) {
         match self.closer.as_ref().filter(|_| self.delivered_count > INLINE_OPS && !self.delivered_events.is_empty()) {
             None => self.delivered_events.clear(),
@@ -327,7 +329,8 @@ impl Session {
         match self.add(request, charge) {
             Ok((watch_id, revision)) => {
                 // A pending progress response is sent after this confirmation, and then also applies to the new watch. Its revision must
-                // not precede that watch's start. So raise it to the current revision, or drop the response if the watch starts even later.
+                // not precede that watch's start. So if one is pending, raise it to the current revision, or drop it if the watch starts
+                // later than the next revision.
                 self.progress = if request.start_revision > revision + 1 { None } else { self.progress.and(Some(revision)) };
                 self.answers.push_back(WatchAnswer { revision, watch_id, created: true, ..WatchAnswer::default() });
                 self.queue.waker.wake();
@@ -386,7 +389,8 @@ impl Session {
         // Mark the watch as synced now, not on the first poll. A compaction cancels watches that are behind, so before that poll it could
         // cancel a watch that has missed nothing.
         if !self.hub.mark_synced(&self.queue, [(id, start)]) && request.start_revision == 0 {
-            // Another thread has published a commit in the meantime, so start after that commit.
+            // The watch is to start now, but another thread has published revision `start` in the meantime. Start after the newest commit
+            // instead, and retry until no further commit intervenes.
             loop {
                 self.refresh();
                 revision = self.store.revision();
@@ -660,6 +664,7 @@ impl Session {
             return false;
         }
         let mut behind = lock(&self.queue.state).behind_from(self.first_in_step, count);
+        // The revision of the last compaction.
         let compacted = self.store.revisions().1;
         behind.retain(|&(id, next)| {
             let gone = next < compacted;
@@ -685,8 +690,8 @@ impl Session {
             return self.finish_step(found, ticket);
         }
 
-        // Normally a step reserves memory only as it reads, so a queued step costs nothing. If memory is scarce, first reserve as much as
-        // the last step needed, and wait if that is denied.
+        // Normally a step reserves memory only as it reads, so a step that waits for a thread holds none. If the memory for reads is at its
+        // limit, first reserve as much as the last step needed, and wait if that is denied.
         let mut ticket = Ticket::for_step(self.account.as_ref());
         let is_scarce = self.account.as_ref().is_some_and(|account| account.memory.is_full(Queued::of_read(self.step_bytes)));
         if is_scarce && !ticket.cover(self.step_bytes) {
@@ -696,7 +701,7 @@ impl Session {
         self.start_step(ticket)
     }
 
-    /// Delivers the result of a step, or waits for the memory to repeat it.
+    /// Delivers the result of a step. If the step was denied memory, discards the result, and waits for the memory to repeat the step.
     fn finish_step(&mut self, found: Result<CatchUpResult>, ticket: Ticket) -> Result<()> {
         if ticket.is_short() {
             self.admission = Some(Mutex::new(Box::pin(ticket.wait())));
@@ -719,8 +724,8 @@ impl Session {
 
         // A step with many watches takes so long that, under steady writes, a new commit always arrives before its result. The watches
         // would never become synced. So if only the commits that arrived since the last step are left to read, run this *final* step on the
-        // polling thread. Their records are few and in memory, unless one of the commits is a long write, which may have changed very many
-        // keys.
+        // polling thread, without the executor. The records of those commits are few and in memory. The exception is a *long write*, a
+        // commit that may have changed very many keys: if the step would read one, it still goes to the executor.
         let is_final = step.watches.len() > STEP_WATCHES && missed_sync_at.is_some_and(|revision| step.from > revision);
         let executor = if is_final && self.store.last_long_write() < step.from { None } else { self.executor.as_ref() };
         self.step_began = sampling::start_timer(self.sampler.as_deref());
@@ -732,9 +737,10 @@ impl Session {
 
         let result = PendingResult::default();
         self.step = Some(result.clone());
-        // A step may have to wait for a thread. It becomes *due*, and is preferred, before its watches fall behind faster than it can
-        // catch up: after half as many commits as a full step is expected to read (`revisions`). A short step is due at once, because its
-        // watches are nearly synced, as is a watch that starts right after its client has listed the keys.
+        // A step may have to wait for a thread. Once the store reaches `due_revision`, the step is *due*, and is preferred. A full step is
+        // expected to read `revisions` revisions, and becomes due after half as many new commits, so that the watches catch up faster than
+        // they fall behind. A step with less than a quarter of `revisions` to read is due at once, because its watches are nearly synced.
+        // That is the case, for example, for a watch that starts right after its client has listed the keys.
         let revisions = self.last_step_revisions.unwrap_or(self.hub.limits.catch_up_records as i64);
         let due_revision = if step.upto - step.from < revisions / 4 { step.upto } else { step.upto + revisions / 2 };
         let delivered_events = std::mem::take(&mut self.delivered_events);
@@ -754,6 +760,7 @@ impl Session {
         }
 
         let from = *nexts.iter().min()?;
+        // Reuse the last step's groups if the watches are the same. Otherwise the step builds the groups from `ranges`.
         let watches_behind = self.watches_behind.clone().filter(|watches_behind| watches_behind.watches == watches);
         let ranges = match &watches_behind {
             Some(_) => Vec::new(),
@@ -767,6 +774,7 @@ impl Session {
         let mut limits = self.hub.limits;
         limits.catch_up_records = limits.catch_up_records.saturating_mul(scale);
         limits.catch_up_bytes = limits.catch_up_bytes.saturating_mul(scale);
+        // Scaling raises this limit to `queue_bytes` at most, and never lowers it.
         limits.response_bytes = limits.response_bytes.saturating_mul(scale).min(limits.queue_bytes.max(limits.response_bytes));
         let upto = self.store.revision();
         Some(CatchUpStep {
@@ -789,7 +797,8 @@ impl Session {
         let CatchUpResult { watches_behind, nexts, histories, events, position, reached_newest, credit, .. } = found;
         self.credit = credit;
 
-        // A compaction may have run during the step, in which case the result may lack events.
+        // A compaction may have run during the step. If it has passed a watch's next revision, the result may lack events for that watch,
+        // so the watch is canceled.
         let compacted = self.store.revisions().1;
         let mut done = Vec::new();
         for ((&(id, serial), &next), &group) in watches_behind.watches.iter().zip(&nexts).zip(&watches_behind.groups) {
@@ -816,12 +825,13 @@ impl Session {
             if delivered > DELIVERED_MAX {
                 break;
             }
-            // `cut` is the first revision that the step has deferred for this watch's group. The group's batches may begin before `next`,
-            // because another watch of the group may be further behind.
+            // The step has read up to `position`, but may have left this group's events from revision `cut` on to the next step. The
+            // group's batches may begin before `next`, because another watch of the group may be further behind.
             let upto = history.cut.map_or(position, |cut| cut - 1);
             let unsent: Vec<_> = history.batches.iter().filter(|batch| batch.revision >= next).cloned().collect();
             delivered += unsent.len();
             for batches in unsent.chunks(self.hub.limits.response_revisions) {
+                // Only a watch that has reached the newest revision gets `upto` in the header. 0 stands for the last batch's revision.
                 self.answer(id, batches.to_vec(), if reached_newest && history.cut.is_none() { upto } else { 0 });
             }
             positions.push((id, next.max(upto + 1)));
@@ -840,7 +850,8 @@ impl Session {
         let is_synced = self.hub.mark_synced(&self.queue, positions);
         self.missed_sync_at = (reached_newest && !is_synced).then_some(position);
 
-        // Rotate to the next watches. If only a new commit has kept these from syncing, give them one more step first.
+        // Rotate to the next watches. If the step has reached the newest revision without syncing its watches, give them one more step
+        // first, but never twice in a row.
         self.is_turn_extended = self.missed_sync_at.is_some() && !self.is_turn_extended;
         if let Some(last) = last_served.filter(|_| !self.is_turn_extended) {
             self.first_in_step = last.wrapping_add(1);
