@@ -59,7 +59,8 @@ pub struct Salvage {
     pub may_lack_later_writes: bool,
 }
 
-/// Salvages the state in `dir`, using the directory `scratch`, and replays the log onto it.
+/// Salvages the state in `dir`, using the directory `scratch`, and replays the log onto it. `extent` says whether to replay all entries, or
+/// only those that are known to be committed.
 ///
 /// # Errors
 /// `Corrupt` if the damage leaves no way to find the records; `Io`.
@@ -72,8 +73,10 @@ pub(super) fn salvage(dir: &Path, scratch: &Path, log: &Wal, log_dir: &Path, ext
     let store = state.machine.store();
     let stored_revision = store.revision();
 
-    // Replay only the entries whose effect cannot depend on the loss. Any entry may depend on a lost lease or user.
+    // Replay stops at the first entry whose effect may depend on the loss. Any entry may depend on a lost lease or user. If only keys are
+    // in doubt, a *blind* entry, which does not depend on the existing keys, is still safe.
     let is_safe = |entry: &RaftEntry| report.lost_metadata == 0 && (!report.may_lack_keys || is_blind(entry));
+    // `replay_while` returns the index at which it has stopped early, or `None` if it has reached the end of the log.
     let is_replayed = match state.replay_while(log, log_dir, extent, is_safe) {
         Err(Error::Corrupt { .. }) => false,
         replayed => replayed?.is_none(),
@@ -83,14 +86,15 @@ pub(super) fn salvage(dir: &Path, scratch: &Path, log: &Wal, log_dir: &Path, ext
     // A key that the replayed log has overwritten or deleted is no longer stale.
     let is_stored = |key: &Bytes| store.begin().current(key).is_some_and(|found| found.revision.main <= stored_revision);
     report.possibly_stale_keys.retain(is_stored);
-    // Compact past the holes in the history, unless that has been done already, so that no read or watch misses a record.
+    // Compact past the holes in the history, so that no read or watch misses a record. Skip that if the compacted revision
+    // (`revisions().1`) is past them already.
     if !report.lost_revisions.is_empty() && store.revisions().1 < stored_revision {
         store.compact(stored_revision)?;
     }
     Ok((state, report))
 }
 
-/// Writes the intact part of the state in `dir` as a new state in `built`.
+/// Writes the intact part of the state in `dir` as a new state in `built`. The damaged state is read through a working copy in `copy`.
 fn copy_intact(dir: &Path, copy: &Path, built: &Path) -> Result<Salvage> {
     let hopeless =
         || Error::Corrupt { path: dir.to_owned(), offset: None, what: "its index is unreadable, so nothing can be salvaged".into() };
@@ -117,12 +121,14 @@ fn copy_intact(dir: &Path, copy: &Path, built: &Path) -> Result<Salvage> {
         Ok(())
     })?;
 
+    // The *compaction mark* is the revision of the last compaction, or -1 if there was none.
     let compacted = metas.get(META_COMPACTED).and_then(|mark| mark[..].try_into().ok()).map_or(-1, i64::from_be_bytes);
     // If the gaps in the keys' versions account for every lost record, only overwritten values are lost. That cannot be concluded if some
     // damage could not be located, because the number of lost records is then only an estimate.
     let are_keys_current = !losses.is_unlocated && versions.missing_after(compacted) == losses.records;
     // The store takes its revision from its last record, or from the compaction mark. The last record may be among the lost ones, so set
-    // the mark, or the revision would go back.
+    // the mark, or the revision would go back. If all keys are current, each lost record has an intact successor, so the last record is
+    // intact.
     if !are_keys_current {
         metas.insert(META_COMPACTED.to_vec(), Bytes::copy_from_slice(&newest.to_be_bytes()));
     }
@@ -193,7 +199,8 @@ impl Versions {
         }
     }
 
-    /// The number of overwritten puts that are missing although a compaction at `compacted` cannot have removed them.
+    /// The number of overwritten puts that are missing because of the damage. A gap that may begin at or before `compacted` does not count,
+    /// because the compaction may have removed its puts.
     fn missing_after(&self, compacted: i64) -> u64 {
         self.gaps.iter().filter(|(from, _)| *from > compacted).map(|(_, missing)| missing).sum()
     }

@@ -196,6 +196,7 @@ struct CheckFlags {
 
 struct RestoreFlags {
     data_dir: Option<PathBuf>,
+    /// `None` unless the flag is given. The default depends on `--bump-revision`.
     mark_compacted: Option<bool>,
     node: bool,
     options: RestoreOptions,
@@ -346,6 +347,7 @@ pub(super) fn parse_restore(matches: &ArgMatches) -> Result<RestoreCommand> {
     restore_command(matches, required(matches, "FILE"), None, RestoreOptions::new(""))
 }
 
+/// Parses the flags of `restore` or `import`. `data_dir` and `defaults` supply the values of the flags that are not given.
 fn restore_command(matches: &ArgMatches, file: PathBuf, data_dir: Option<PathBuf>, defaults: RestoreOptions) -> Result<RestoreCommand> {
     let mut flags = RestoreFlags { data_dir, mark_compacted: None, node: false, options: defaults };
     apply(matches, RESTORE_FLAGS, &mut flags)?;
@@ -363,9 +365,11 @@ fn restore_command(matches: &ArgMatches, file: PathBuf, data_dir: Option<PathBuf
             let what = "--wal-dir, --name and the flags --initial-... cannot be combined with --node, which reads the node's environment variables";
             return Err(Error::Config(what.into()));
         }
+        // Without `--node`, `bootstrap_config` below makes the same check.
         if mark_compacted.is_some_and(|mark| mark != is_bumped) {
             return Err(Error::Config("--mark-compacted must be true if and only if --bump-revision is greater than 0".into()));
         }
+        // An empty path stands for the directory that the node's environment variables configure.
         options.data_dir = data_dir.unwrap_or_default();
         options.mark_compacted = is_bumped;
     } else {

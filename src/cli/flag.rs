@@ -51,7 +51,8 @@ pub(super) enum FlagEffect<T> {
 pub(super) struct Flag<T> {
     pub name: &'static str,
     pub kind: ValueKind,
-    /// The default as written on the command line. If an empty value selects a default, this is the value that takes effect.
+    /// The default, as it would be written on the command line. Some parsers replace an empty value with a fixed default, such as
+    /// `http://localhost:2379`. This field then holds that default, not the empty string.
     pub default: &'static str,
     /// The help text. It is empty for a flag that the help does not describe.
     pub help: &'static str,
@@ -134,7 +135,7 @@ pub(super) fn operand(name: &'static str, help: &'static str) -> Arg {
     Arg::new(name).help(help).required(true).value_parser(NonEmptyStringValueParser::new())
 }
 
-/// Lists flags by name, for the help.
+/// Lists the flags' names on one indented line, for the help.
 pub(super) fn names<'a, T: 'a>(flags: impl IntoIterator<Item = &'a Flag<T>>) -> String {
     flags.into_iter().fold(" ".into(), |list, flag| format!("{list} --{}", flag.name))
 }
@@ -153,6 +154,7 @@ impl ValueKind {
         };
         let name = name.into();
         let arg = Arg::new(&name).long(name).value_name(value_name).action(ArgAction::Append);
+        // An optional value must be attached with `=`, so that a bare flag does not take the next argument as its value.
         if is_optional { arg.num_args(0..=1).require_equals(true).default_missing_value("true") } else { arg.allow_hyphen_values(true) }
     }
 
@@ -251,6 +253,7 @@ pub(super) fn sorted<T: Ord>(items: impl Iterator<Item = Parsed<T>>) -> Parsed<V
     Ok(items)
 }
 
+/// Returns a parser that maps a name in `choices` to its value. An empty name is accepted like any other, but the error does not list it.
 pub(super) fn one_of<T: Copy>(choices: &'static [(&str, T)]) -> impl Fn(&str) -> Parsed<T> {
     move |value| {
         let chosen = choices.iter().find(|(name, _)| *name == value).map(|(_, choice)| *choice);

@@ -60,7 +60,9 @@ const LEASE_BYTES: u64 = 256;
 pub(crate) struct Fitness {
     ctx: Arc<MemberContext>,
     background: Arc<BackgroundWriter>,
+    /// Tracks whether this member's log lacks entries that it has acknowledged.
     pub(super) lost_entries: LostEntries,
+    /// Detects late commits and failing requests, the problems that this member's clients see.
     service: Service,
     is_stopping: AtomicBool,
     disks: Mutex<Disks>,
@@ -130,7 +132,8 @@ impl Fitness {
         self.extend_timeout(lock(&self.disks).log.latency())
     }
 
-    /// The election timeout, plus the time for two of the slowest recent syncs of member `id`'s log or of this member's log.
+    /// The configured election timeout, plus the time for two slow syncs. Unlike [`election_timeout`](Self::election_timeout), it also
+    /// counts recent stalls that have ended, and takes the slower of two logs: member `id`'s and this member's.
     pub(super) fn election_timeout_of(&self, id: u64) -> Duration {
         let delay_ms = self.reported(id).map_or(0, |condition| condition.log_delay_ms);
         self.extend_timeout(lock(&self.disks).log.recent().max(Duration::from_millis(delay_ms)))
@@ -151,8 +154,8 @@ impl Fitness {
     fn condition(&self) -> Condition {
         let problem = self.problem();
         let Disks { log, state, .. } = *lock(&self.disks);
-        // A voter counts as reached if this member, were it the leader, could count on that voter for a quorum. This member has no link to
-        // itself, so the last arm covers it.
+        // `is_reached` says whether this member, were it the leader, could count on a voter for a quorum. This member has no link to
+        // itself, so the last arm decides whether it can count on itself.
         let is_reached = |id: &u64| match self.ctx.network.transport.get(*id) {
             // A slow link is no good for leading. An interrupted link fails in at least one direction, so the voter might be unable to
             // forward its clients' requests.
@@ -227,7 +230,8 @@ fn completes_quorum(problem: Problem) -> bool {
     matches!(problem, Problem::None | Problem::LostEntries | Problem::Damaged)
 }
 
-/// The problem that a member's clients see, whichever member causes it.
+/// The problem that a member's clients see, whichever member causes it. `Behind`, for committed entries that wait too long to be applied,
+/// takes precedence over `RequestsFailing`. `failing_leader` is the id of the member's leader while requests fail, and otherwise 0.
 fn outcome_problem(condition: &Condition) -> Option<Problem> {
     condition.is_lagging.then_some(Problem::Behind).or((condition.failing_leader != 0).then_some(Problem::RequestsFailing))
 }

@@ -52,6 +52,7 @@ pub(super) struct LeaderCheck {
 struct Fastest {
     /// The members that completed the quorum, in the order of their replies.
     members: Arc<[u64]>,
+    /// How long `members` took to complete the quorum.
     round_trip: Duration,
     measured: Instant,
 }
@@ -82,7 +83,8 @@ impl LeaderCheck {
         timeout(2 * self.ctx.options.election_timeout, checking).await.ok().flatten()
     }
 
-    /// Waits until this leader has applied an entry of its term, and so knows all earlier commits. `None` if it does not lead.
+    /// Waits until this leader has applied an entry of its term, and so knows all earlier commits. Returns its vote and the membership, or
+    /// `None` if this member does not lead.
     async fn established(&self) -> Option<(Vote, Arc<StoredMembership>)> {
         let mut metrics = self.ctx.raft.metrics();
         loop {
@@ -109,7 +111,8 @@ impl LeaderCheck {
             return true;
         }
 
-        // With a recent ranking, first ask only the fastest voters that complete a quorum.
+        // If the ranking is less than a heartbeat interval old, first ask only the fastest voters that complete a quorum. `asked_first` is
+        // `None` if there is no such ranking, or if it has too few voters.
         let ask = |id: u64| self.ask(id, membership, vote).map(move |reply| (id, reply));
         let began = Instant::now();
         let fastest = lock(&self.fastest).clone().filter(|fastest| began < fastest.measured + self.ctx.options.heartbeat);
@@ -141,7 +144,9 @@ impl LeaderCheck {
                     confirmed.insert(id);
                     members.push(id);
                 }
+                // A call has failed, but the others may still complete a quorum.
                 Some((_, None)) => {}
+                // A member no longer accepts this leader, or no calls are left.
                 Some((_, Some(false))) | None => return false,
             }
         }

@@ -60,7 +60,7 @@ pub(crate) struct SnapshotReceiver {
     ctx: Arc<MemberContext>,
     fitness: Arc<Fitness>,
     incoming: Mutex<Option<IncomingSnapshot>>,
-    /// When the leader last sent a chunk, or asked whether it may.
+    /// When the leader last called [`put`](Self::put), whether or not a chunk was stored.
     offered: std::sync::Mutex<Option<Instant>>,
     /// Held while this member fetches a state from a peer, to repair its own. The leader's snapshot is refused meanwhile, because the disk
     /// may not have room for both.
@@ -113,6 +113,7 @@ impl SnapshotReceiver {
     pub async fn put(&self, request: PutSnapshotRequest) -> Result<PutSnapshotResponse> {
         self.ctx.check_running()?;
         let refused = |reason: String| Ok(PutSnapshotResponse { refused: reason, ..PutSnapshotResponse::default() });
+        // `is_sha256_optional` tells the leader that it need not end the snapshot with a SHA-256, which releases before 0.1.6 require.
         let have = |have| Ok(PutSnapshotResponse { have, refused: String::new(), is_sha256_optional: true });
 
         // Recorded even if the chunk is refused, so that `repair` waits for the leader's snapshot instead of fetching one.
@@ -126,8 +127,8 @@ impl SnapshotReceiver {
 
         let mut slot = self.incoming.lock().await;
         let is_installing = slot.as_ref().is_some_and(IncomingSnapshot::is_installing);
-        // A halted state, one that is unusable until it is replaced, is no longer written. The room on its disk is then not measured, so
-        // rely on the log's measurement alone.
+        // A *halted* state is unusable until it is replaced. It is no longer written, so the room on its disk is no longer measured. Rely
+        // on the log's measurement alone then.
         let is_full = if self.ctx.machine.is_halted() { self.ctx.wal.space_low() } else { self.fitness.is_disk_full() };
         if is_full && !is_installing {
             // Leave the remaining space to the log. The leader waits until more space is free, and starts over.
@@ -141,6 +142,7 @@ impl SnapshotReceiver {
         if slot.as_ref().is_none_or(|incoming| incoming.id != request.id) {
             match &*slot {
                 _ if is_installing => return refused("another snapshot is being installed".into()),
+                // A leader of an earlier term must not replace a later leader's snapshot.
                 Some(incoming) if incoming.term > request.term && request.offset == 0 => {
                     return refused(format!("the leader of term {} is already sending a snapshot", incoming.term));
                 }
@@ -155,7 +157,7 @@ impl SnapshotReceiver {
         let Some(incoming) = slot.as_mut() else { return refused("there is no snapshot".into()) };
         incoming.last_chunk = Instant::now();
 
-        // Only the next chunk is stored. Any other request just learns how many bytes have arrived.
+        // Only the next chunk is stored. Any other request is only told how many bytes have arrived.
         let file = match &incoming.progress {
             Progress::Receiving { file, .. } if request.offset == incoming.have && !request.bytes.is_empty() => file.clone(),
             _ => return have(incoming.have),
@@ -265,6 +267,7 @@ impl SnapshotReceiver {
         let _ = self.ctx.raft.append_entries(commit).await;
         let answer = self.ctx.raft.install_full_snapshot(vote, snapshot).await;
 
+        // The new store is the current one only if openraft has installed the snapshot. Otherwise `retire` leaves it to `release_unused`.
         if machine.current.is(&store) {
             tracing::info!(entry = last.index, took = ?machine.now().saturating_sub(began), "installed a snapshot");
         } else {
@@ -275,7 +278,7 @@ impl SnapshotReceiver {
         Ok(vote_to_proto(&answer.vote))
     }
 
-    /// Builds a store from the file, in steps.
+    /// Builds a store from the snapshot file at `path`, in steps. `last` is the last log entry that the snapshot includes.
     pub(super) async fn prepare(&self, path: PathBuf, last: LogId) -> Result<PreparedState> {
         let machine = self.ctx.machine.clone();
         let cluster = self.ctx.identity.cluster_id;

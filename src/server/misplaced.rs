@@ -1,7 +1,8 @@
 //! Refuses to start on a data directory that evidently belongs to another member or another cluster.
 //!
 //! The directory determines a member's identity, and the first-start flags are ignored afterwards, so a member may be renamed or moved and
-//! its `initial-cluster` may be outdated. The following starts could never work, or would serve data that is not the cluster's:
+//! its `initial-cluster` may be outdated. But the starts on the left could never work, or would serve data that is not the cluster's. The
+//! right column says whose directory it is:
 //!
 //! ```text
 //! --name b, at b's peer URL, on a's directory                               another member's directory
@@ -11,8 +12,8 @@
 //! ```
 //!
 //! A member that was bootstrapped alone, is still alone, and now has other members in `initial-cluster` only gets a warning: its data may
-//! be the authoritative copy. With `initial-cluster-state=auto` only the first row applies: such a member starts, and then
-//! [recovery](crate::recovery) compares the two clusters by their writes.
+//! be the authoritative copy. With `initial-cluster-state=auto` only the first row applies. In the other two cases such a member starts,
+//! and then [recovery](crate::recovery) compares the two clusters by their writes.
 //!
 //! # Invariants
 //! - A directory is never taken for another cluster's if a member of its own cluster responds. Nor is it refused merely because
@@ -42,9 +43,11 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 /// `Config`, with the ids of both sides.
 pub(super) async fn check(config: &Config, identity: &Identity, membership: &Membership, connector: &ChannelConnector) -> Result<()> {
     let Identity { cluster_id, member_id, name, .. } = identity;
+    // A membership that lacks this member has no URLs to compare the flags with.
     let Some(stored) = membership.get_node(member_id) else { return Ok(()) };
     let own_urls: Vec<String> = config.advertised_peer_urls(&config.listen_peer_urls).iter().map(Url::to_string).collect();
     let is_here = |urls: &[String]| urls.iter().any(|url| own_urls.contains(url));
+    // The member has *moved* if the directory lists it at none of the URLs that it now advertises or listens on.
     let has_moved = !is_here(&stored.peer_urls) && !config.listen_peer_urls.iter().any(|url| stored.peer_urls.contains(&url.to_string()));
 
     let refused = |but: String| {
@@ -69,10 +72,11 @@ pub(super) async fn check(config: &Config, identity: &Identity, membership: &Mem
         return Ok(());
     }
 
-    // A cluster's id is derived from the ids of its initial members. So it distinguishes a cluster that began with only this member from
-    // one that has shrunk to it, and from one created by `force-new-cluster`, whose id is random.
+    // A cluster's id is derived from the ids of its initial members, by one of two schemes. So the id distinguishes a cluster that began
+    // with only this member from a cluster that has shrunk to this member, and from one created by `force-new-cluster`, whose id is random.
     let began_alone = [IdScheme::Sha1, IdScheme::Sha256].iter().any(|ids| ids.cluster_id(vec![*member_id]) == *cluster_id);
     let listed = initial_members(config, &[], IdScheme::Sha1).unwrap_or_default();
+    // The case that gets a warning: the member has always been alone, but `initial-cluster` (`listed`) has several members.
     let stays_alone = began_alone && others().next().is_none() && listed.len() > 1;
 
     // Ask the stored members which cluster they belong to, and also those in `initial-cluster` if the flags contradict the directory.
@@ -86,7 +90,7 @@ pub(super) async fn check(config: &Config, identity: &Identity, membership: &Mem
     let mut foreign = Vec::new();
     while let Some(answer) = answers.next().await {
         match answer {
-            // The common case: no need to wait for further responses.
+            // The common case: a member of our own cluster has responded, so there is no need to wait for the others.
             Some((reply, _)) if reply.cluster_id == *cluster_id => return Ok(()),
             answer => foreign.extend(answer),
         }
@@ -110,6 +114,7 @@ pub(super) async fn check(config: &Config, identity: &Identity, membership: &Mem
         tracing::info!(asked, answered = foreign.len(), "starting without verifying the data directory: peers do not answer");
     }
     if stays_alone {
+        // For the warning, take the other cluster's id from a reply. Without one, derive the id that `initial-cluster` would produce.
         let derived = || IdScheme::Sha1.cluster_id(listed.iter().map(|(id, ..)| *id).collect());
         let theirs = foreign.first().map_or_else(derived, |(reply, _)| reply.cluster_id);
         tracing::warn!(

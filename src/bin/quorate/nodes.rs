@@ -17,11 +17,11 @@ use super::output::{complain, table};
 use super::recover;
 use super::{block_on, report, unsupported};
 
-/// The condition under which a promoted node starts serving.
+/// The end of a message about a promotion. It says when the promoted node starts serving.
 const RESTART: &str = "once restarted; `quorate embed` restarts by itself";
 
-/// How long the servers may take to accept writes after `quorate node resume`, and how often they are asked. A cluster becomes
-/// read-only when it meets an older cluster, and that command tells it to accept writes again.
+/// How long the servers may take to accept writes after `quorate node resume`, and how often they are asked. A cluster becomes read-only
+/// when it meets an older cluster. `resume` *dismisses* the older cluster, so that writes are accepted again.
 const RESUME_TIMEOUT: Duration = Duration::from_secs(10);
 const RESUME_POLL: Duration = Duration::from_millis(250);
 
@@ -30,6 +30,7 @@ pub fn run(command: NodeCommand) -> ExitCode {
         let token: String = rand::random::<[u8; 32]>().iter().map(|byte| format!("{byte:02x}")).collect();
         return if writeln!(std::io::stdout(), "{token}").is_ok() { ExitCode::SUCCESS } else { ExitCode::FAILURE };
     }
+    // With both fields empty, the environment variables of an embedded node, such as `JOIN`, locate the cluster.
     let source = ClusterSource::Nodes { data_dir: None, endpoints: Vec::new() };
     // The outer error is a failure to set the command up, and the inner one is the command's own message.
     match block_on(async { Ok(execute_and_explain(command, &Cluster::find(&source)?).await) }) {
@@ -141,6 +142,7 @@ async fn execute(command: NodeCommand, admin: &Admin) -> Result<String, Error> {
         }
         NodeCommand::Resume => admin.resume().await.map(|()| "the cluster accepts writes".into()),
         NodeCommand::Wait(timeout) => admin.wait_until_redundant(timeout).await.map(|()| "the cluster has all its servers".into()),
+        // The callers have handled the remaining commands.
         _ => Err(unsupported()),
     }
 }
@@ -180,7 +182,8 @@ fn to_json(node: &NodeSummary) -> serde_json::Value {
     })
 }
 
-/// A row of the table, which names roles as `quorate status` does. The JSON keeps the role `server`, as in earlier releases.
+/// A row of the table, which names roles as `quorate status` does: a voting server that does not lead is a `follower`, or a `voter` if
+/// there is no leader. The JSON calls it a `server`, as in earlier releases.
 fn node_row(node: &NodeSummary, has_leader: bool) -> [String; 9] {
     let role = match role(node) {
         "server" if has_leader => "follower",

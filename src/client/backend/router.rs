@@ -26,6 +26,7 @@ use crate::util::sync::{read, write};
 pub(crate) struct Router {
     route: RwLock<Arc<Route>>,
     pub(in crate::client) timers: Timers,
+    /// Tells the client's watches and sessions when the store has been replaced.
     pub(in crate::client) epochs: Epochs,
     /// Whether a member that has stopped will be started again.
     restarts_member: bool,
@@ -36,14 +37,15 @@ pub(crate) struct Router {
 
 #[derive(Clone)]
 pub(in crate::client) struct Route {
+    /// The member in this process, if there is one, whether or not calls go to it.
     pub member: Option<LocalBackend>,
     /// Whether calls go to `member`. False while that member is unhealthy.
     uses_member: bool,
     /// The other servers.
     pub remote: RemoteBackend,
-    /// A client of all servers, which tries this node's own server first, over a socket. The local endpoint forwards some calls without
-    /// decoding them. They use this client, because an in-process call needs a decoded request. `None` if, and only if, the store is an
-    /// external etcd.
+    /// A client of all servers, which tries this node's own server first, over a socket. The node's local endpoint forwards some calls
+    /// without decoding them. Those calls use this client, because an in-process call needs a decoded request. `None` if, and only if, the
+    /// store is an external etcd.
     own_first: Option<RemoteBackend>,
     /// Cancelled when the router switches to another route.
     pub replaced: CancellationToken,
@@ -53,7 +55,8 @@ impl Route {
     /// The member in this process, if calls go to it.
     pub fn local(&self) -> Option<&LocalBackend> {
         let local = self.member.as_ref()?;
-        // Bypass a member that is being removed from the cluster, if another server is known.
+        // Bypass a member that is being removed from the cluster, if another server is known. The second closure of `inspect` answers for a
+        // member that is gone.
         let is_leaving = local.inspect(|api| api.member.membership.is_leaving(), |_| false) && self.remote.has_endpoints();
         (self.uses_member && !is_leaving).then_some(local)
     }
@@ -172,7 +175,8 @@ impl Router {
         let mut next = Route { replaced: CancellationToken::new(), ..Route::clone(&current) };
         change(&mut next);
 
-        // Both routes share one token, so cancelling it below moves the calls of both routers.
+        // `next` and its forwarded copy share one `replaced` token, as the two old routes do. So the one cancellation below moves the calls
+        // of both routers.
         if let Some(forwarding) = &self.forwarding {
             *write(&forwarding.route) = Arc::new(next.forwarded());
         }
@@ -186,10 +190,11 @@ impl Router {
     /// Whether a call may be sent to the route's remote client after it has failed at the local member with this error.
     pub(in crate::client) fn can_fall_back(&self, route: &Route, err: &Error) -> bool {
         match err {
-            // If the node itself has stopped, the error is final. Otherwise the call goes to another server or, without one, waits for the
-            // route to the restarted member.
+            // The member has stopped. If the whole node is shutting down, `timers.check` fails, and the error is final. Otherwise the call
+            // goes to another server or, without one, waits for the route to the restarted member.
             Error::Stopped => self.timers.check().is_ok() && (self.restarts_member || route.remote.has_endpoints()),
             Error::Apply(ApplyError::NotSupportedForLearner) => route.remote.has_endpoints(),
+            // A member that has fallen behind uses this error to send its clients to other members.
             err => err.is_behind() && route.remote.has_endpoints(),
         }
     }

@@ -60,15 +60,16 @@ pub(in crate::embed) enum Departure {
     Evicted,
     /// The cluster with this id takes the place of the node's. A server still has to [confirm](NodeContext::confirm_superseded) that.
     Superseded(u128),
-    /// Another process has the node's id: this directory is a copy of that process's.
+    /// Another process has the node's id, and this node's directory is a copy of that process's directory.
     Copied,
     /// The directory is too old for the node's member, and the other servers have a quorum without it.
     Outdated,
-    /// The path of the node's directory leads to another directory.
+    /// The configured path no longer leads to the directory that the node has opened.
     Displaced,
 }
 
 pub(in crate::embed) struct NodeContext {
+    /// The bootstrap's driver, which knows this node's identity and its cluster.
     pub driver: Driver,
     pub dialer: Dialer,
     pub record: RecordStore,
@@ -97,6 +98,7 @@ pub(in crate::embed) struct NodeContext {
     /// The older clusters without a quorum that block this cluster's writes for as long as their servers are heard from.
     pub claims: Claims,
     pub recovery: RecoveryState,
+    /// The number of servers that `KV_SERVERS` asks for; it holds `None` for `auto`.
     pub server_setting: ServerSetting,
     /// The entries of `JOIN`.
     pub join: Vec<String>,
@@ -188,7 +190,7 @@ impl NodeContext {
         self.server.member()
     }
 
-    /// Stores the desired number of servers, unless the stored target is newer.
+    /// Stores `other` as the server target, the desired number of servers, unless the stored target is newer.
     pub async fn merge_server_target(&self, other: Option<ServerTarget>) {
         let newer = target::newer(self.record.server_target(), other);
         if newer != self.record.server_target() {
@@ -201,6 +203,7 @@ impl NodeContext {
         let Some(member) = self.member() else { return BTreeMap::new() };
         let Some(known) = self.known() else { return BTreeMap::new() };
 
+        // `nodes_of` includes all founders of the cluster, also those that have since been removed.
         let members = member.membership.members().1;
         let mut nodes = nodes_of(&known.decision, &members);
         nodes.retain(|id, _| members.contains_key(id));
@@ -295,7 +298,8 @@ impl NodeContext {
         self.record.get(|record| claims.retain(|claim| !record.dismissed_clusters.contains(&claim.cluster)));
         let digest = self.record.digest();
 
-        // An abandoned cluster is a restored one that will never serve. Hide its origin, or nodes of releases up to 0.1.4 would join it.
+        // `abandoned` is the reason that a restored cluster will never serve, and is empty for any other cluster. Hide the origin of an
+        // abandoned cluster, or nodes of releases up to 0.1.4 would join that cluster.
         let profile = self.profile();
         if !profile.abandoned.is_empty() {
             origin = None;
@@ -340,6 +344,7 @@ impl NodeContext {
         }
 
         let servers = self.roster.select(|contact| contact.report.member != 0 && contact.report.profile.is_some());
+        // Prefer a server that was heard from recently, then one with a quorum, then the one heard from last.
         match servers.into_iter().max_by_key(|server| (server.is_recent(), server.report.has_quorum, server.last)) {
             // Relay only the lasting facts, and never a quorum, which the server may have lost by now.
             Some(server) => {
@@ -364,7 +369,7 @@ impl NodeContext {
     pub async fn confirm_superseded(&self) -> bool {
         let Some(arbiter) = self.recovery.arbiter() else { return true };
         // The departure came from a meeting with the other cluster, so only the log is left to check. The arbiter does not ask the peers
-        // again, and never awaits the `pending()` that stands for their answers.
+        // again, and never awaits the `pending()` that stands for their answers. `SetAside` is its verdict that the data must give way.
         let leaves = matches!(arbiter.decide(Facts::after_meeting(lifecycle::Subject::Node), pending()).await, Step::SetAside(_));
         if !leaves {
             self.departure.send_if_modified(|current| current.take_if(|reason| matches!(reason, Departure::Superseded(_))).is_some());
@@ -379,6 +384,7 @@ impl NodeContext {
             if !overrides {
                 return false;
             }
+            // Notify the watchers only if the value has changed.
             current.replace(departure) != Some(departure)
         });
     }
@@ -399,6 +405,8 @@ impl NodeContext {
         }
     }
 
+    /// The reason that an older cluster stops this cluster's writes: either the record lists one that had a quorum, or one without a quorum
+    /// has a current claim. Clusters that an operator has dismissed do not count.
     pub fn older_cluster_reason(&self) -> Option<String> {
         self.record
             .get(|record| record.read_only_reason().or_else(|| self.claims.read_only_reason(Instant::now(), &record.dismissed_clusters)))
@@ -436,14 +444,15 @@ impl NodeContext {
 
     fn update_trust(&self, certificates: &Certificates) {
         certificates.tls.set_trust(self.trust());
-        // End the connections that are no longer trusted. A node that polls regularly knows the token and would get a new certificate
-        // anyway, so it keeps its connections unless it was removed.
+        // End the connections that are no longer trusted. The closure says whether a node polls regularly. Such a node knows the token and
+        // would get a new certificate anyway, so it keeps its connections unless it was removed.
         certificates.tls.revoke_untrusted(|node| self.roster.get(NodeId(node)).is_some_and(|contact| contact.is_recent()));
         certificates.tls.set_members(self.member_nodes().into_iter().map(|(member, node)| (member, node.0)).collect());
     }
 
     /// A server has the CA's key, so it issues its own certificate when that is due.
     fn renew_own_certificate(&self, certificates: &Certificates) {
+        // The CA's generation is 0 while the record has no CA.
         let has_authority = self.record.get(|record| record.generation() > 0);
         if self.role() == Role::Server && has_authority && !self.is_removed(self.me().node) && certificates.needs_renewal(&self.record) {
             let host = self.me().client_url.parse::<Url>().map(|url| url.host().to_owned()).unwrap_or_default();

@@ -65,7 +65,9 @@ pub(in crate::embed) struct SelfRestore<'a> {
     dir: Arc<NodeDir>,
     /// Held by the thread that restores, which cannot be cancelled.
     job: Arc<Mutex<()>>,
+    /// The cluster that this node has staged, if any.
     staged: Option<Candidate>,
+    /// The number of this node's failed restores, for its report.
     failures: u32,
 }
 
@@ -74,8 +76,8 @@ impl<'a> SelfRestore<'a> {
         SelfRestore { node, config, dir, job: Arc::default(), staged: None, failures: 0 }
     }
 
-    /// Surveys the store, and restores when the bootstrap asks for that. Returns only if the store has changed since the restore. The node
-    /// must then open its directory again, which discards the staged cluster if that is safe.
+    /// Surveys the store, and restores when the bootstrap asks for that. Returns `Ok` only if the store has changed since this node staged
+    /// a cluster. The node must then open its directory again, which discards the staged cluster if that is safe.
     ///
     /// # Errors
     /// `Config` for the store's settings; the errors of [`restore::candidate`].
@@ -87,6 +89,8 @@ impl<'a> SelfRestore<'a> {
         };
 
         let mut survey = StoreSurvey::new(backup, self.config.join_urls())?;
+        // `seen_running` is the id of a cluster that the store has shown to be running, or 0. It is kept on disk, so that the node does not
+        // take that cluster for lost after a restart.
         survey.seen_running = self.node.record.file().seen_running;
         let mut tasks = self.node.driver.restore_task.clone();
         let mut backoff = RETRY_BACKOFF;
@@ -98,11 +102,11 @@ impl<'a> SelfRestore<'a> {
         loop {
             tasks.wait_for(|task| *task != RestoreTask::Idle).await.map_err(|_| Error::Stopped)?;
             let finding = survey.poll().await;
-            // Remember a cluster that was seen running in the store, so that a restart does not take it for lost.
             let stored = self.node.record.update_file(|file| file.seen_running = survey.seen_running).await;
             self.node.log_failure("store the cluster record", stored);
             let task = *tasks.borrow_and_update();
 
+            // The arms below either report the finding, which may offer the staged cluster, or report a doubt.
             match (finding, &self.staged) {
                 (Finding::Wait(why), _) => self.report_doubt(&why),
                 (Finding::Empty, None) if !config.bootstrap => self.report_doubt(
@@ -155,7 +159,8 @@ impl<'a> SelfRestore<'a> {
         Ok(restore::candidate(self.dir.path())?.is_some())
     }
 
-    /// Stages the restored cluster. Returns false after a failure, which is then reported as a doubt.
+    /// Stages a cluster with the state at `point`, which is to have `servers` servers. Returns false after a failure, which is then
+    /// reported as a doubt.
     async fn build(&mut self, point: RestorePoint, servers: usize) -> bool {
         let base = point.base.display().to_string();
         tracing::warn!(base, revision = point.revision, "no node has the cluster's data: this node restores it from the backup store");
@@ -170,10 +175,12 @@ impl<'a> SelfRestore<'a> {
             let _job = job;
             dir.locked.check_in_place()?;
             restore::begin_staging(dir.path())?;
+            // `rejoin` makes the new cluster take the place of the lost one, instead of being an independent copy.
             let mut options = RestoreOptions { rejoin: true, ..RestoreOptions::new("") };
             if let Some(store) = &config.backup {
                 point.apply_to(&mut options, store);
             }
+            // The new cluster also replaces the clusters that the lost one had replaced.
             let record = rebuild::with_former_clusters(record, &point);
             restore::stage(&point.base, &config, &options, record, &Takeover::self_restore())
                 .inspect_err(|_| restore::discard_staged(dir.path()))?;
@@ -194,10 +201,11 @@ impl<'a> SelfRestore<'a> {
         self.staged.is_some()
     }
 
-    /// Reports the store's latest state, or `None` for an empty store. Also offers the staged cluster, which must have that state.
-    /// `is_building` says that this node is restoring the state, or has done so.
+    /// Reports `latest`, the store's latest state, which is `None` for an empty store. If a cluster is staged, this also offers it, so the
+    /// caller must have checked that it was restored from `latest`. `is_building` says that this node is restoring the state, or has done
+    /// so.
     fn report(&self, latest: Option<&RestorePoint>, is_building: bool) {
-        // The bootstrap says in its task if this node cannot be chosen to restore.
+        // This node can be chosen as the builder, unless its task from the bootstrap says otherwise.
         let may_build = *self.node.driver.restore_task.borrow() != RestoreTask::Survey { may_build: false };
         let report = RestoreReport { source: latest.map(source_of), is_building, may_build, failures: self.failures, doubt: String::new() };
         let staged = self.staged.as_ref().map(|staged| staged.decision.clone());

@@ -17,14 +17,16 @@ use crate::proto::stream::{Condition, Problem};
 use crate::util::sync::lock;
 
 impl Fitness {
-    /// Polls this member's disks, links and outcomes for as long as the cluster has other members.
+    /// Polls this member's disks, its links, and the outcomes of its clients' requests. Sleeps while the cluster has no other members.
     pub(in crate::member) async fn monitor(self: Arc<Self>) {
         let timeout = self.ctx.options.election_timeout;
         let mut links = self.ctx.network.transport.changes();
         let mut period = timeout / POLLS;
         loop {
+            // A member that has lost acknowledged entries is fit again once they are back in its log.
             self.lost_entries.clear_if_caught_up().await;
             self.announce();
+            // A member that has joined an existing cluster has peers even before its log holds a membership that includes it.
             let is_joining = self.ctx.identity.joined && !self.ctx.leadership.is_member();
             // Without peers there is no other member to take over, so forget all findings and sleep.
             if !self.ctx.leadership.has_peers() && !is_joining {
@@ -42,6 +44,7 @@ impl Fitness {
             }
 
             // Each of these is a progress counter, or `None` while the disk is idle. A counter that stays the same indicates a stall.
+            // `state_at` grows once per turn of the background writer's loop, and `state_progress` also grows within a turn.
             let log_at = self.ctx.wal.waits_at();
             let state_at = self.background.current_turn();
             let state_progress = self.background.progress();
@@ -51,6 +54,7 @@ impl Fitness {
                 disks.state.poll(state_at, period, timeout);
                 disks.state_steps.poll(state_progress, period, timeout);
             }
+            // `service` watches the clients' side, and returns whether entries or requests are waiting.
             let is_waiting = self.service.poll(self.findings(), period);
             self.publish(self.find_problems(period));
 
@@ -67,8 +71,9 @@ impl Fitness {
         Findings { election_timeout: self.slowest_election_timeout(), is_starved: is_stalled && self.problem() == Problem::None }
     }
 
-    /// The problems that the members report, and the followers whose replication has stalled.
+    /// The problem of each member that has one, by member id. `period` is the time since the previous poll.
     fn find_problems(&self, period: Duration) -> BTreeMap<u64, Problem> {
+        // This member's own condition, with only the fields that are read below.
         let own = Condition { problem: self.problem().into(), ..self.service.condition() };
         let timeout = self.ctx.options.election_timeout;
         let metrics = self.ctx.raft.metrics();
@@ -76,16 +81,19 @@ impl Fitness {
         let membership = now.membership_config.membership();
         lock(&self.replication).retain(|id, _| membership.get_node(id).is_some());
 
+        // A follower cannot see whose replication has stalled, and takes that from the leader's condition.
         let named_by_leader = self.reported(self.ctx.leadership.leader()).unwrap_or_default().not_replicating;
         let problems = membership.nodes().map(|(&id, _)| {
             let reported = if id == self.ctx.id() { own.clone() } else { self.reported(id).unwrap_or_default() };
 
-            // As the leader, time how long a lagging follower stays at the same index. A silent follower does not count, because the check
-            // for a quorum covers it. Nor does a follower that is receiving a large append or a snapshot.
+            // As the leader, time how long a lagging follower stays at the same `matched` index, the last one that it has acknowledged. A
+            // follower that has been silent for an election timeout does not count, because the check for a quorum covers it. Nor does a
+            // follower that is receiving a large append or a snapshot.
             let lags = now.state == ServerState::Leader && id != self.ctx.id() && matched(&now, id) < now.last_log_index.unwrap_or(0);
             let waits = lags && !self.is_receiving(id) && self.ctx.leadership.contact(&now, id).recent;
             lock(&self.replication).entry(id).or_default().poll(waits.then(|| matched(&now, id)), period, timeout);
 
+            // A problem that the member reports itself comes first, then stalled replication, and last a problem that only its clients see.
             let is_stalled = self.has_stopped_replicating(id) || named_by_leader.contains(&id);
             let problem = match reported.problem() {
                 Problem::None if is_stalled => Problem::NotReplicating,
@@ -99,12 +107,13 @@ impl Fitness {
         problems.filter(|(_, problem)| ![Problem::None, Problem::Stopping, Problem::Corrupt].contains(problem)).collect()
     }
 
-    /// Whether a large append or a snapshot to a follower is making progress. A link without peer streams has no round-trip time and
-    /// reports no progress, so on such a link any snapshot in flight counts.
+    /// Whether a large append or a snapshot to follower `id` is making progress.
     fn is_receiving(&self, id: u64) -> bool {
         let Some(link) = self.ctx.network.transport.get(id) else { return false };
         let timeout = self.ctx.options.election_timeout;
         if self.ctx.counters().peers.get(id).is_some_and(|peer| peer.is_sent_snapshot()) {
+            // A snapshot is in flight. A link without peer streams, which has no round-trip time, reports no progress. On such a link the
+            // snapshot always counts as progressing.
             return link.round_trip().is_none() || link.has_transferred_within(timeout);
         }
         link.entries_transferred().is_some_and(|at| at.elapsed() < timeout)

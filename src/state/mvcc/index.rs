@@ -30,9 +30,9 @@ use super::tree::Weighted;
 /// The entry of one key: its current state, and the revisions before it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct KeyIndex {
-    /// Main part of the revision of the last write.
+    /// Main part of the revision of the last write: the revision of its transaction.
     main: i64,
-    /// Sub part of the revision of the last write.
+    /// Sub part of the revision of the last write: its position among the writes of that transaction.
     sub: u32,
     last: LastWrite,
     /// Earlier writes, oldest first. The list is boxed because most keys have no earlier writes, so the field takes eight bytes instead of
@@ -92,6 +92,7 @@ impl Weighted for KeyIndex {
 impl KeyIndex {
     /// An entry for a key's first known write: a creation, or a record read at startup. `meta` is `None` for a tombstone.
     pub fn first(revision: Revision, meta: Option<Meta>) -> Self {
+        // A put's `created` is at least 1, so `put` is `None` only for a tombstone.
         let put =
             meta.and_then(|Meta { created, version, lease }| Some(LastWrite::Put { created: NonZeroI64::new(created)?, version, lease }));
         KeyIndex { main: revision.main, sub: revision.sub, last: put.unwrap_or(LastWrite::Delete { only_older: None }), older: None }
@@ -103,6 +104,7 @@ impl KeyIndex {
         let past = Past { main: self.main, sub: self.sub, tombstone: !self.live() };
         let older = self.take_older();
         *self = KeyIndex::first(revision, meta);
+        // If this deletes a key that was written once, that one earlier write is stored inline.
         if let (None, LastWrite::Delete { only_older }) = (&older, &mut self.last) {
             *only_older = Some(past);
             return;
@@ -170,7 +172,8 @@ impl KeyIndex {
         older.iter().map(|past| past.revision()).chain(is_written.then(|| self.revision()))
     }
 
-    /// Of the revisions up to `at`, a [compaction](Self::compact) at `at` keeps at most one. Returns that revision.
+    /// Of the revisions up to `at`, a [compaction](Self::compact) at `at` keeps at most one: that of the last write, if the write is a put,
+    /// or is a deletion exactly at `at`. Returns that revision.
     pub fn kept_at(&self, at: i64) -> Option<Revision> {
         let (revision, tombstone) = if self.main <= at {
             (self.revision(), !self.live())
@@ -181,7 +184,8 @@ impl KeyIndex {
         (!tombstone || revision.main == at).then_some(revision)
     }
 
-    /// Whether [`compact`](Self::compact) at this revision may drop anything. In the common case it returns false after two comparisons.
+    /// Whether [`compact`](Self::compact) at this revision may drop anything. It is false for the common case, a live key that has no
+    /// earlier writes.
     pub fn compactable(&self, at: i64) -> bool {
         !self.older().is_empty() || (!self.live() && self.main < at)
     }
@@ -191,8 +195,8 @@ impl KeyIndex {
     /// The entry keeps all writes after `at`. It also keeps the last write up to `at` if that write is a put, or is a deletion exactly at
     /// `at`.
     pub fn compact(&mut self, at: i64, dead: &mut Vec<Revision>) -> bool {
-        // `upto` is the number of older writes up to `at`, and `keep_from` is the number of them to drop. If the current write is up to
-        // `at` too, it supersedes them all. Otherwise the last of them stays, unless it is a deletion before `at`.
+        // `upto` is the number of older writes at or before `at`, and `keep_from` is the number of them to drop. If the current write is at
+        // or before `at` too, it supersedes them all. Otherwise the last of them stays, unless it is a deletion before `at`.
         let older = self.older();
         let upto = older.partition_point(|past| past.main <= at);
         let keep_from = if self.main <= at {

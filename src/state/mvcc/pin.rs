@@ -33,7 +33,7 @@ struct Holders {
 #[derive(Default)]
 pub(super) struct Pins {
     counts: Mutex<BTreeMap<PinKey, Holders>>,
-    /// Revocable pins below this revision are revoked, and not in `counts`. It changes only while `counts` is locked.
+    /// Revocable pins below this revision are revoked, and not in `counts`. This field changes only while `counts` is locked.
     revoked_below: AtomicI64,
     /// Counts the validated steps of all reads, so that a waiting compaction can tell a slow read from a stalled one.
     steps: AtomicU64,
@@ -116,7 +116,7 @@ impl Pin {
 
 /// The history from the last compaction up to the newest revision, as of one moment.
 pub(crate) struct PinnedHistory {
-    /// Holds up all later compactions. It is revocable.
+    /// A revocable pin at `compacted`, or at the first revision if there was no compaction. It holds up all later compactions.
     pub pin: Pin,
     /// The revision of the last compaction, or -1. That compaction may still be removing records.
     pub compacted: i64,
@@ -133,7 +133,8 @@ impl Store {
 
     /// Pins revision `at` (0: the newest) for a multi-step read.
     pub fn pin(self: &Arc<Self>, at: i64) -> Result<Pin, ApplyError> {
-        // Check and pin under one lock, so that either this check sees a compaction's new mark, or the compaction sees this pin.
+        // Check and pin under the state lock, which a compaction takes to raise the compacted revision. So either the check fails, or the
+        // compaction sees this pin.
         let state = self.state();
         let at = if at <= 0 { state.revision } else { at };
         state.check(at)?;
@@ -153,6 +154,8 @@ impl Store {
     /// Whether a requested compaction cannot proceed until a pinned read ends.
     pub fn is_compaction_blocked(&self) -> bool {
         let done = self.compaction_done();
+        // The revision of the last requested compaction is beyond that of the last completed one, and a pin does not allow compacting even
+        // one revision further.
         self.revisions().1 > done && self.is_held(done + 1)
     }
 

@@ -51,7 +51,7 @@ pub(crate) fn size_of_pair(kv: &KeyValue) -> usize {
 pub(crate) struct Replica {
     store: Arc<Store>,
     hub: Arc<WatchHub>,
-    /// Locked for writing while a revision is applied to the store.
+    /// The hash table for reads of a single key. It is locked for writing while a revision is applied to the store.
     current: RwLock<CurrentPairs>,
     sizes: Mutex<Sizes>,
 }
@@ -92,6 +92,7 @@ impl Replica {
     pub fn bytes_after(&self, changes: &[KeyValue]) -> Result<usize> {
         let mut bytes = self.bytes() + changes.iter().filter(|kv| kv.version > 0).map(size_of_pair).sum::<usize>();
         for change in changes {
+            // Subtract the pair that the change replaces or deletes. Revision 0 means the newest.
             let old = self.store.get(&change.key, 0)?;
             bytes = bytes.saturating_sub(old.and_then(|kv| kv.decode().ok()).map_or(0, |kv| size_of_pair(&kv)));
         }
@@ -106,7 +107,8 @@ impl Replica {
     pub fn apply(&self, changes: &[KeyValue]) -> Result<()> {
         let Some(revision) = changes.first().map(|kv| kv.mod_revision).filter(|at| *at > self.store.revision()) else { return Ok(()) };
 
-        // Everything that was live or is added now, but is not live afterwards, becomes history.
+        // `superseded` is the size of what becomes history: the pairs that were live, plus all changes, minus the pairs that are live
+        // afterwards. That leaves the replaced or deleted pairs, and the tombstones.
         let live = self.bytes_after(changes)?;
         let mut sizes = lock(&self.sizes);
         let superseded = (sizes.live + changes.iter().map(size_of_pair).sum::<usize>()).saturating_sub(live);
@@ -161,12 +163,12 @@ impl Sizes {
         self.limit.saturating_sub(self.live) / 2
     }
 
-    /// Returns the revision to compact at, if the history is too long.
+    /// If the history is too long, drops its oldest revisions from this account, and returns the revision at which to compact the store.
     fn trim(&mut self) -> Option<i64> {
         let bytes_max = self.spare_share().clamp(HISTORY_BYTES_MIN, HISTORY_BYTES_MAX);
         let exceeds =
             |sizes: &Sizes, divisor| sizes.history.len() > HISTORY_REVISIONS_MAX / divisor || sizes.superseded > bytes_max / divisor;
-        // Trimming starts above the limits, and then continues down to half of them.
+        // The divisor is 1 for the first revision, and 2 afterwards: trimming starts above the limits, and continues down to half of them.
         let mut compacted = None;
         while exceeds(self, if compacted.is_some() { 2 } else { 1 }) {
             let (revision, bytes) = self.history.pop_front()?;

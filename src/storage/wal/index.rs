@@ -57,6 +57,7 @@ impl LocationIndex {
     pub(super) fn truncate(&mut self, next: u64) {
         let keep = next.saturating_sub(self.first).min(self.locations.len() as u64);
         self.locations.truncate(keep as usize);
+        // If `next` is below `first`, nothing is left, and the log continues at `next`.
         self.first = self.first.min(next);
         while self.runs.back().is_some_and(|run| run.0 >= next) {
             self.runs.pop_back();
@@ -78,13 +79,14 @@ impl LocationIndex {
         shrink(&mut self.locations);
     }
 
+    /// The sequence number of the segment that holds entry `index`, and the entry's location in that segment.
     pub(super) fn get(&self, index: u64) -> Option<(u64, RecordLocation)> {
         let location = *self.locations.get(usize::try_from(index.checked_sub(self.first)?).ok()?)?;
         let run = self.runs.partition_point(|run| run.0 <= index).checked_sub(1)?;
         Some((self.runs.get(run)?.1, location))
     }
 
-    /// The index of the first entry in `segment` or a later one.
+    /// The index of the first entry in `segment` or in a later segment; `next()` if there is none.
     pub(super) fn first_from(&self, segment: u64) -> u64 {
         self.runs.iter().find(|run| run.1 >= segment).map_or(self.next(), |run| run.0.max(self.first))
     }
@@ -136,9 +138,10 @@ const CACHED_OVERHEAD: usize = 80;
 /// A cache of the newest entries. Entries that are not durable yet exist only here, so only durable entries are evicted.
 #[derive(Debug, Default)]
 pub(super) struct EntryCache {
+    /// The index of the entry in `items[0]`.
     first: u64,
-    /// Each entry with the *ticket* of its write request. Tickets number the requests in queue order, so one number says which entries are
-    /// durable.
+    /// Each entry with the *ticket* of its write request. Tickets number the requests in queue order, so an entry is durable if its ticket
+    /// is at most that of the last durable request.
     items: VecDeque<(LogEntry, u64)>,
     bytes: usize,
     limit: usize,
@@ -162,6 +165,7 @@ impl EntryCache {
         self.items.push_back((entry, ticket));
     }
 
+    /// Subtracts the size of an item that the caller has popped from `items`, and returns its entry.
     fn remove(&mut self, item: Option<(LogEntry, u64)>) -> Option<LogEntry> {
         let (entry, _) = item?;
         self.bytes -= entry.payload.len() + CACHED_OVERHEAD;

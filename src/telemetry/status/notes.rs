@@ -28,7 +28,7 @@ pub(crate) struct NodeNotes {
     pub stalled_member: u64,
     /// Whether the node's client avoids the server in this process.
     pub uses_other_servers: bool,
-    /// Whether the node belongs to a cluster, and has yet to finish its first probe.
+    /// Whether the node belongs to a cluster, but has yet to finish the first health probe, which tells whether the store is available.
     pub is_starting: bool,
     /// Whether the node has no cluster yet only because the nodes check the backup store, or restore from it.
     pub awaits_restore: bool,
@@ -60,7 +60,7 @@ pub(crate) struct TroubledClient {
 pub(crate) enum NodeWarning {
     /// The cluster is read-only, because it has discovered an older cluster.
     OlderCluster(String),
-    /// A server of an older cluster was seen, which has stopped this cluster's writes for a while.
+    /// A server of an older cluster has stopped this cluster's writes before. It is silent now, but stops them again if it returns.
     OlderClusterSeen(String),
     /// The cluster has met another cluster of its deployment, and each has writes that the other lacks.
     Diverged(String),
@@ -87,9 +87,13 @@ pub(crate) enum NodeWarning {
     StrandedBackups(String),
     /// The backup store has a problem. For example, its location is misspelled, it cannot be listed, or old backups cannot be removed.
     BackupStore(String),
+    /// Another process uses a node's identity.
     DuplicateNode(String),
+    /// This node's clock is not set, or differs from a server's.
     ClockOffset(String),
+    /// No node of this cluster answers at the addresses in `JOIN`, so new nodes cannot join.
     JoinUnreachable(String),
+    /// Servers refuse this node's `KV_TOKEN`.
     TokenRefused(String),
     /// A certificate file of this process needs to be renewed.
     CertificateExpiring(String),
@@ -100,7 +104,7 @@ pub(crate) enum NodeWarning {
     TlsIncomplete(String),
     /// The cluster tolerates fewer failures than it should.
     NotRedundant(String),
-    /// An `auto` member lists only itself, although its cluster has grown.
+    /// A member with `initial-cluster-state=auto` has only itself in its `initial-cluster`, although its cluster has more voters.
     ListOutdated(String),
     /// A change of the servers is due or in progress.
     ServersChanging(String),
@@ -117,7 +121,8 @@ impl Expiry {
 }
 
 impl NodeWarning {
-    /// Whether the warning is about this node itself. Any other warning could be a mere effect of being cut off from the cluster.
+    /// Whether the warning certainly has its cause on this node. Any other warning could be a mere effect of being cut off from the
+    /// cluster.
     pub(super) fn is_local(&self) -> bool {
         use NodeWarning::*;
         match self {
@@ -172,6 +177,7 @@ impl Status {
     /// voter has no zone.
     pub(super) fn critical_zones(&self) -> Option<Vec<&str>> {
         let voters = || self.servers.iter().filter(|server| !server.member.is_learner);
+        // `up` has the zone of each reachable voter. A zone is critical if the reachable voters outside it are no majority of all voters.
         let up: Vec<&str> = voters().filter(|server| server.answer.is_ok()).map(|server| self.zone_of(server)).collect::<Option<_>>()?;
         let is_critical = |zone: &&str| 2 * up.iter().filter(|other| *other != zone).count() <= voters().count();
         let mut critical: Vec<&str> = up.iter().copied().filter(is_critical).collect();

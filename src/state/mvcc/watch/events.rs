@@ -1,5 +1,5 @@
-//! A [`Batch`] holds the events of one revision, shared by all their watchers. The first stream that sends a batch encodes it; a batch from
-//! the history is encoded by the catch-up step that reads it.
+//! A [`Batch`] holds the events of one revision, shared by all their watchers. The first stream that sends a batch encodes it. A batch for
+//! watchers that are catching up from the history is encoded by the catch-up step that reads it.
 //!
 //! A batch has two encodings: a plain one, and one with each event's *previous pair*, the key-value pair that the event has replaced. The
 //! second needs reads from the store. If those reads are slow, the batch is *long*, and another thread encodes it. If the result would be
@@ -61,11 +61,11 @@ pub(crate) struct Batch {
     with_prev: OnceLock<EncodedEvents>,
     /// The memory charge of a published batch. It is taken once, however many queues hold the batch.
     pub(super) charge: OnceLock<Charge>,
-    /// The number of events that were too many to hold. `events` is then empty.
+    /// 0, unless the revision has too many events to hold. It is then their number, and `events` is empty.
     pub(super) omitted: usize,
     /// The size of the encoding with previous pairs.
     measured: OnceLock<usize>,
-    /// Set if that encoding is not built, because it is too large or memory is short.
+    /// Set if the encoding with previous pairs is not built, because it is too large or memory is short.
     is_prev_omitted: AtomicBool,
     /// Held while the previous pairs are read, so that several streams do not each make a copy.
     preparing: Mutex<()>,
@@ -118,6 +118,7 @@ impl Batch {
 
     /// The size of the [previous pair](Self::prev). Reads the pair only if the history does not know its size without I/O.
     pub(super) fn prev_size(event: &Event, store: &Store) -> Result<Option<usize>> {
+        // Find the previous pair's record in the index. `check` fails if the revision before the event has been compacted.
         let before = event.revision.main - 1;
         let found = {
             let state = store.state();
@@ -143,6 +144,8 @@ impl Batch {
             return false;
         }
         let state = store.state();
+        // The budget is the reading that a Range may do on the calling thread. Charge it for reading each event's key at the previous
+        // revision. `visit` returns false once the budget is used up.
         let mut budget = InlineBudget::new(store, &state);
         let fits = |event: &Event| budget.visit(&KeyRange::Key(event.key.clone()), self.revision - 1, 1, |_| true);
         self.events.len() > PREV_INLINE || !self.events.iter().all(fits)
@@ -165,9 +168,11 @@ impl Batch {
             return Ok(());
         }
 
-        // The work below would have to start over after an interruption. So if this call has a turn, remove the allowance's limit.
+        // The work below would have to start over after an interruption. So if this call has a turn, remove the allowance's limit. Without
+        // a turn, a call that reaches the limit fails, and is repeated in a turn.
         allowance.lift_in_turn();
         let bytes = self.measure(store, allowance)?;
+        // Only a published batch has a charge, and so a memory pool that can be full. A small encoding is built even if the pool is full.
         let lacks_memory = |charge: &Charge| bytes > SMALL_BYTES && charge.pool().is_full(Buffer::Events);
         if bytes > ENCODED_BYTES_MAX || self.charge.get().is_some_and(lacks_memory) {
             self.is_prev_omitted.store(true, Ordering::Relaxed);
@@ -213,7 +218,9 @@ impl Batch {
     }
 }
 
+/// The size of an encoded `Event`, without the tag and length that make it a field of the response.
 fn event_len(event: &Event, prev_len: Option<usize>) -> usize {
+    // A deletion has a type field: one byte for the tag, and one for the value.
     let type_len = if event.delete { 2 } else { 0 };
     type_len + field_len(event.kv.encoded_len()) + prev_len.map_or(0, field_len)
 }
