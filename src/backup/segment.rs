@@ -73,8 +73,8 @@ pub(super) struct Segment {
     pub entries: Vec<LogEntry>,
 }
 
-/// A checksum that distinguishes different entries at the same index; never 0. The term is not enough, because a sole member that is copied
-/// or rolled back reuses its terms.
+/// A checksum that distinguishes different entries at the same index; never 0. The term is not enough: if the directory of a single-member
+/// cluster is copied or rolled back, the member writes other entries with the same terms and indexes.
 pub(super) fn fingerprint(entry: &LogEntry) -> u32 {
     crc32c_append(crc32c(&entry.id.term.to_le_bytes()), &entry.payload).max(1)
 }
@@ -85,8 +85,10 @@ impl Segment {
         Span { first: first.index, last: last.index, term: last.term, revision: self.revision }
     }
 
-    /// The fingerprint of the entry at `index`, if that is one of this segment's entries, or the known entry before the first.
+    /// The fingerprint of the entry at `index`. It is known for this segment's entries and, if `previous` is set, for the entry before
+    /// them.
     pub fn fingerprint_at(&self, index: u64) -> Option<u32> {
+        // Count from the entry before the first: 0 is that entry, and 1 is `entries[0]`.
         match index.checked_add(1)?.checked_sub(self.span().first)? {
             0 => self.previous,
             count => self.entries.get(usize::try_from(count - 1).ok()?).map(fingerprint),
@@ -148,6 +150,7 @@ impl Segment {
     }
 }
 
+/// Takes the next entry from `bytes`; `None` if it is cut short. A segment does not store the leader's id, so `node` is 0.
 fn take_entry(bytes: &mut Bytes, index: u64) -> Option<LogEntry> {
     let term = bytes.try_get_u64_le().ok()?;
     let length = bytes.try_get_u32_le().ok()? as usize;

@@ -60,7 +60,7 @@ pub enum NodeCommand {
     Token,
     /// Replace the cluster's CA.
     RotateCa,
-    /// Accept writes again, in a cluster that became read-only when it met an older cluster.
+    /// Accept writes again in a cluster that became read-only because it was bootstrapped beside an older cluster.
     Resume,
     /// Wait, for at most this long, until the cluster has all its servers.
     Wait(Duration),
@@ -142,6 +142,7 @@ fn parse_credentials(args: &ArgMatches, json: bool) -> Result<NodeCommand> {
     let has_options = options != CredentialsOptions::default();
 
     // A word such as `list` is probably meant as a command. Taking it for DIR would write credentials with full access to the cluster.
+    // `dir` is empty if `--list` is given.
     let dir: String = required(args, "DIR");
     if args.get_flag("list") || (dir == "list" && !has_options) {
         return Ok(NodeCommand::ListCredentials { json });
@@ -159,6 +160,8 @@ fn parse_credentials(args: &ArgMatches, json: bool) -> Result<NodeCommand> {
 
 pub(super) fn parse(matches: &ArgMatches) -> Result<NodeCommand> {
     let (name, args) = matches.subcommand().unwrap_or(("", matches));
+    // `--json` and `--even-alive` may stand before the subcommand (in `matches`) or after it (in `args`). Each arm below accepts only those
+    // of the two flags that apply to its subcommand; any other combination reaches the error in the last arm.
     let is_set = |flag| [matches, args].into_iter().any(|matches| matches!(matches.try_get_one::<bool>(flag), Ok(Some(true))));
     Ok(match (name, is_set("json"), is_set("even-alive")) {
         ("list", json, false) => NodeCommand::List { json },

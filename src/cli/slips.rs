@@ -53,12 +53,13 @@ pub(super) fn explain(command: &Command, error: &clap::Error, args: &[String]) -
         return of_flag(command, word, args).filter(|_| error.kind() == ErrorKind::UnknownArgument);
     }
 
-    // Leave the error to clap if it names something that was not typed. If no flag precedes the word, there is no cause to add.
+    // Leave the error to clap if `word` was not typed. If there is no stray word, `word` stands in for it, with an empty cause.
     let (stray, cause) = args.contains(word).then(|| cause_of(command, word, args))?.unwrap_or((word, String::new()));
     // The cause names the flag before the word. If that flag takes a secret, the word may be part of the secret, so hide it.
     let is_secret = SECRETS.iter().any(|secret| cause.contains(secret));
     let show = |word| if is_secret { "...".into() } else { without_user(word).escape_debug().to_string() };
     match error.kind() {
+        // clap took the stray word for an operand, and rejected a later word. Either may be the mistake, so name both.
         _ if stray != word => Some(format!("unexpected argument '{}', or else '{}'{cause}", show(word), show(stray))),
         ErrorKind::ArgumentConflict | ErrorKind::UnknownArgument => Some(format!("unexpected argument '{}'{cause}", show(word))),
         _ => None,
@@ -68,12 +69,13 @@ pub(super) fn explain(command: &Command, error: &clap::Error, args: &[String]) -
 /// The error for an unknown flag in two special cases: the "flag" is really the rest of an unquoted password, or it belongs to a command
 /// that is named later on the line.
 fn of_flag(root: &Command, flag: &str, args: &[String]) -> Option<String> {
-    // Matches `--password abc -def`. `match_args` has rewritten the last word as `--def`, so `flag` has one more dash than was typed.
+    // Matches `--password abc -def` in `args`, which are as typed. clap was given `-def` as `--def`, so `flag` has one more dash.
     let is_rest = |words: &&[String]| words[0].starts_with('-') && words[0].ends_with("password") && words[2] == flag[1..];
     if let Some([secret, ..]) = args.windows(3).find(is_rest) {
         return Some(format!("unexpected argument '...' after the value of {}; {QUOTE}", secret.escape_debug()));
     }
 
+    // Matches `--flag command`: the line begins with a flag, and names a command that has the rejected flag.
     let has_flag = |command: &&Command| command.get_arguments().any(|known| known.get_long() == Some(flag.trim_start_matches('-')));
     let command = args.iter().filter_map(|arg| root.find_subcommand(arg)).find(has_flag).filter(|_| args[0].starts_with('-'))?;
     Some(format!("{} is a flag of `quorate {command}`; a command comes before all flags", flag.escape_debug()))
@@ -93,7 +95,7 @@ fn of_command(word: &str) -> Option<String> {
 /// real operand. Returns the stray word, and a clause with its flag and the likely cause. The flag's value, maybe a secret, is left out.
 fn cause_of<'a>(root: &Command, word: &str, args: &'a [String]) -> Option<(&'a String, String)> {
     let mut command = root;
-    // The flag directly before the current word, with its value.
+    // The flag directly before the current word, with its value; `None` if the previous word was neither a flag nor a flag's value.
     let mut before: Option<(&str, Option<&str>)> = None;
     let mut stray = None;
     let mut args = args.iter();

@@ -40,7 +40,8 @@ pub(super) enum ClientBackend {
 /// A remote call runs in a task. Otherwise a caller that stops polling would leave its response unread, and a server delays all calls of a
 /// connection that has many unread bytes.
 ///
-/// If the client stops while a remote write is in flight, `in_flight` turns `Stopped` into `OutcomeUnknown`.
+/// `Error::Stopped` promises that a write was not executed. So if the client stops while a remote write is in flight, `Error::in_flight`
+/// turns that error into `OutcomeUnknown`.
 ///
 /// Each call uses some of the caller's cooperative tokio budget, because a loop of in-process calls that complete at once would otherwise
 /// never yield.
@@ -55,6 +56,7 @@ macro_rules! calls {
                     // A client that has already stopped sends nothing, so its `Stopped` must not become `OutcomeUnknown`.
                     let may_write = !$kind.is_read && remote.timers.check().is_ok();
                     let owned = remote.clone();
+                    // A proxy limits the memory of responses through a task-local value; `with_callers_memory` passes it to the new task.
                     let call = Box::pin(with_callers_memory(async move { owned.$call($($arg),*).await }));
                     let call = Task::call(remote.timers.runtime(), call);
                     call.map_err(move |err| if may_write { err.in_flight() } else { err })
@@ -69,8 +71,8 @@ macro_rules! calls {
                     ClientBackend::Remote(remote) => span.in_scope(|| call_remote(remote, $($arg),*)).await,
                     ClientBackend::Routed(router) => loop {
                         let route = router.route();
-                        // Try the member in this process, and then the other servers. `None` means that the route was replaced before
-                        // the call was sent, so the loop starts over.
+                        // Try the member in this process, unless the route bypasses it, and then the other servers. `None` means that the
+                        // route was replaced while the call waited for a server to become known. The loop then starts over.
                         let call = async {
                             if let Some(local) = route.local() {
                                 let outcome = match local.upgrade() {
@@ -78,9 +80,11 @@ macro_rules! calls {
                                     Err(stopped) => Err(stopped),
                                 };
                                 match outcome {
+                                    // The member has not executed the call, because it had stopped, lags, or is a learner. Go on to the
+                                    // other servers.
                                     Err(err) if router.can_fall_back(&route, &err) => {}
-                                    // The member has stopped during the call, and may have executed it. Only an idempotent call may be sent
-                                    // again.
+                                    // Unlike `Error::Stopped`, this error means that the member stopped during the call, and may have
+                                    // executed it. Only an idempotent call may be sent again.
                                     Err(Error::Apply(ApplyError::Stopped))
                                         if $kind.is_idempotent && router.can_fall_back(&route, &Error::Stopped) => {}
                                     outcome => return Some(outcome),
@@ -157,7 +161,7 @@ impl ClientBackend {
         }
     }
 
-    /// Returns the member in this process, even if calls currently bypass it, or else the remote backend.
+    /// As [`target`](Self::target), but returns the member in this process even while calls bypass it because it is unhealthy or leaving.
     pub fn nearest(&self) -> Target {
         let ClientBackend::Routed(router) = self else { return self.target() };
         router.route().member.clone().map_or_else(|| self.target(), Target::InProcess)
@@ -182,6 +186,7 @@ impl ClientBackend {
         }
     }
 
+    /// Tracks the replacements of the store, as by a restore, that this client has noticed.
     pub fn epochs(&self) -> &Epochs {
         match self {
             ClientBackend::InProcess(local) => local.epochs(),

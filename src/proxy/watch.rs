@@ -67,7 +67,7 @@ pub(super) fn open(proxy: &Arc<Proxy>, opened: OpenedStream<WatchRequest>) -> Bo
         compacted: BTreeMap::new(),
         next_id: 0,
         responses: VecDeque::new(),
-        // Only this crate's client sends that header, and it accepts a separate progress response for each watch.
+        // The header `REPORT_REWINDS` identifies this crate's client, which accepts a separate progress response for each watch.
         progress: StreamProgress::new(opened.headers.contains_key(REPORT_REWINDS)),
         retry_at: None,
         notify_at: Instant::now() + PROGRESS_INTERVAL,
@@ -77,8 +77,9 @@ pub(super) fn open(proxy: &Arc<Proxy>, opened: OpenedStream<WatchRequest>) -> Bo
 
 struct WatchState {
     request: WatchCreateRequest,
-    /// Shared with the watch's entry in [`WatchStream::messages`], which `abort` ends.
+    /// Shared with the watch's stream in [`WatchStream::messages`].
     watcher: Arc<Mutex<Watcher>>,
+    /// Ends that stream.
     abort: AbortHandle,
     is_local: bool,
     /// The memory of the watch itself, and that of its keys.
@@ -103,8 +104,9 @@ struct WatchStream {
     /// The messages of all watches, each with its watch's id.
     messages: SelectAll<BoxStream<'static, (i64, Result<WatchMessage>)>>,
     states: BTreeMap<i64, WatchState>,
-    /// As at a member, a compacted watch keeps its id until the caller cancels it.
+    /// The ids and charges of the watches that a compaction has ended. As at a member, they keep their ids until the caller cancels them.
     compacted: BTreeMap<i64, [Charge; 2]>,
+    /// Where the search for an unused watch id begins.
     next_id: i64,
     /// Responses waiting to be sent. They all result from a single client request or watcher message.
     responses: VecDeque<WatchResponse>,
@@ -146,11 +148,13 @@ impl WatchStream {
                     self.finish_creation(request, charge, created)?;
                 }
                 Some((id, message)) = self.messages.next() => self.take_message(id, message)?,
+                // The branch is disabled without `retry_at`, so `notify_at` is only a placeholder here.
                 () = sleep_until(self.retry_at.unwrap_or(self.notify_at)), if self.retry_at.is_some() => self.request_owed_progress(),
                 () = sleep_until(self.notify_at) => {
                     self.notify_at = Instant::now() + PROGRESS_INTERVAL;
                     self.request_progress(|_, state| state.is_local && state.request.progress_notify);
                 }
+                // Wakes the loop for the check at its top.
                 () = tokio::time::sleep(LEADER_CHECK_INTERVAL), if self.requires_leader => {}
             }
         }
@@ -240,6 +244,7 @@ impl WatchStream {
             self.next_id = id + 1;
         }
 
+        // Register the watch with its first revision. A `start_revision` of 0 means the one after `revision`.
         self.progress.add(id, if request.start_revision == 0 { revision + 1 } else { request.start_revision.max(1) });
         let watcher = Arc::new(Mutex::new(watcher));
         let polled = watcher.clone();
@@ -312,6 +317,7 @@ impl WatchStream {
 /// Creates a watch at the mirror if possible, and otherwise at the store.
 async fn create(proxy: &Proxy, client: &Client, request: WatchCreateRequest, account: Account) -> Created {
     if let Some(mirror) = &proxy.mirror {
+        // Give the mirror a moment to catch up with the last write through this proxy.
         proxy.await_own_writes(client).await;
         if let Some((watcher, revision)) = client.watch_from(mirror, &request, account.clone()).await {
             return Ok((watcher, revision, true));
@@ -320,10 +326,11 @@ async fn create(proxy: &Proxy, client: &Client, request: WatchCreateRequest, acc
 
     let is_from_now = request.start_revision == 0;
     let mut watcher = client.forward_watch(request, account);
-    // The host's watches have no timeout: it has no other endpoint to try, and its client library may not reopen the stream.
+    // `is_for_host` means that the callers are in this process. Their watches have no timeout: such a caller has no other endpoint to try,
+    // and its client library may not reopen the stream.
     let limit = if proxy.is_for_host { Duration::MAX } else { CREATE_TIMEOUT };
     let start = unless_silent(limit, watcher.started()).await.ok_or(Error::Timeout)??;
-    // For a watch of current changes, the response has the revision just before the watch's first one.
+    // `start` is the watch's first revision. For a watch that starts now, the response has the revision just before it.
     Ok((watcher, if is_from_now { start - 1 } else { client.revision() }, false))
 }
 

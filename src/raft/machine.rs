@@ -1,7 +1,7 @@
 //! The state machine: a member's applied state and its position in the log.
 //!
 //! [`StateMachine`] combines the [store](Store), the [leases](Lessor), the users, the alarms and the membership. It is modified by
-//! [`apply`](super::apply).
+//! [`apply`](super::apply). An entry that visits many keys or reaches many watches is *long*, and is applied on another thread.
 //!
 //! # Replacing the state
 //! A member that lags too far is sent a snapshot. It is [built into a new state](super::transfer::build) next to the current one, and
@@ -64,8 +64,9 @@ pub(crate) struct StateMachine {
     /// Delivers events to the watches.
     pub hub: Arc<WatchHub>,
     pub lessor: Mutex<Lessor>,
-    /// Set while the lessor's lists of keys reflect only a part of a long write. Read it with the lessor locked.
+    /// Set while a long write updates the lessor's lists of keys in steps, so that they are incomplete. Read it with the lessor locked.
     pub are_keys_moving: AtomicBool,
+    /// How long the long entries keep this member busy.
     pub long_entry_times: Mutex<LongEntryTimes>,
     /// Notified whenever a lease is granted, because the new lease may expire before all other leases.
     pub leases_changed: Notify,
@@ -90,7 +91,7 @@ pub(crate) struct StateMachine {
     /// An entry that takes longer than this to apply is logged.
     pub(super) slow: Duration,
     pub(super) slow_log: LogLimiter,
-    /// The applied position, and the durable one.
+    /// See [`StateMachine::applied`] and [`StateMachine::durable`].
     pub(super) applied: Mutex<Position>,
     durable: Mutex<Position>,
     /// See [`StateMachine::exposed`].
@@ -102,6 +103,7 @@ pub(crate) struct StateMachine {
     /// Holds large responses to this member's own proposals. The member builds them while it applies the commands, so that the leader need
     /// not send them. The claims outlive a replacement of the store.
     pub claims: Claims,
+    /// The thread that applies long entries. It starts with the first one.
     pub(super) long_entry_thread: Mutex<Option<Arc<JobThread>>>,
     gate: Gate,
     pub transfers: Arc<SnapshotTransfers>,
@@ -305,7 +307,7 @@ impl StateMachine {
             return Err(Error::behind());
         }
         let store = self.store();
-        // Two pins keep compactions from removing what the snapshot reads: `floor` for the history, and `pin` for the newest revision.
+        // Two pins keep compactions from removing what the snapshot reads: `floor` for the history, and `pin(0)` for the newest revision.
         let PinnedHistory { pin: floor, compacted, .. } = store.pin_history();
         let position = self.applied();
         let metas = self.metas();
@@ -315,7 +317,8 @@ impl StateMachine {
 
     /// As [`begin_snapshot`](Self::begin_snapshot), in a running member. Must be called in the task that applies Raft's entries.
     pub async fn begin_live_snapshot(self: &Arc<Self>) -> Result<SnapshotStart> {
-        // Check before `hold`, because the repair of a halted state may keep that lock for minutes.
+        // `hold` takes the lock that keeps the state from being replaced. Check first, because the repair of a halted state may keep that
+        // lock for minutes.
         if self.is_halted() {
             return Err(Error::behind());
         }
@@ -339,8 +342,8 @@ impl StateMachine {
     }
 
     /// The newest entry whose effects a reader may have seen: this member has begun to apply it, or has announced its commit to another
-    /// member. If this member is the leader and has applied an entry of its own term, no reader on any member can have seen a later entry,
-    /// so this entry serves as the read index.
+    /// member. If this member is the leader and has applied an entry of its own term, no reader on any member can have seen a later entry.
+    /// The leader therefore uses the exposed entry as the read index.
     pub fn exposed(&self) -> Option<LogId> {
         self.applied_log_id().max(*lock(&self.exposed))
     }
@@ -363,8 +366,8 @@ impl StateMachine {
         let log_id = applied.log_id.map(log_id_from_proto)?;
         let membership = {
             let now = lock(&self.applied);
-            // The applied membership may be newer than the sync. It is stored together with its entry, so it is durable only if the sync
-            // covers that entry.
+            // The applied membership may be newer than the sync. It is stored together with the entry that set it, so it is durable only if
+            // that entry is at or before `log_id`. A membership without an entry (`None`) passes this test.
             if *now.membership.log_id() <= Some(log_id) { Some(now.membership.clone()) } else { None }
         };
         let mut durable = lock(&self.durable);
@@ -425,7 +428,7 @@ impl StateMachine {
         let mut metas = BTreeMap::new();
         let mut next = Some(i64::MIN);
         while let Some(first) = next {
-            // There may be millions of leases, and renewals need the lock too.
+            // Copy the leases in steps, and release the lock in between: there may be millions of them, and renewals need the lock too.
             let step: Vec<Lease> = lock(&self.lessor).stored_from(first).take(STEP_LEASES).collect();
             metas.extend(step.iter().map(|lease| (lease_name(lease.id), Bytes::copy_from_slice(&lease.encode()))));
             next = step.last().and_then(|last| last.id.checked_add(1));
@@ -451,7 +454,8 @@ impl StateMachine {
         (self.clock)()
     }
 
-    /// The clock that expires leases and simple tokens: the time since the server started, plus any time that a test has skipped since.
+    /// The clock that expires leases and simple tokens: the time since the server started, plus the time that a test has skipped after that
+    /// start.
     pub fn expiry_time(&self) -> Duration {
         self.now() + self.skipped().saturating_sub(Duration::from_nanos(self.skipped_before.load(Ordering::Relaxed)))
     }

@@ -18,11 +18,12 @@
 //!
 //! - its `parent`: the point of the earlier timeline at which it began;
 //! - its `predecessors`: for each earlier timeline, the last point that this one contains or replaces;
-//! - its `forks`: the same ancestry, with what an operator has agreed to lose;
+//! - its [`forks`]: the same ancestry in more detail. A *fork* is the record of one earlier timeline: how much of it this one contains, and
+//!   which of its later writes an operator has agreed to lose (the fork's `consent`);
 //! - the peer URLs of its voters, by which a restore tells a deployment's own backups from those of a copy of its cluster.
 //!
 //! # Invariants
-//! - The first id that is committed (the timeline's *name*) stays until the timeline forks.
+//! - The first id that is committed (the timeline's *name*) stays until a new timeline begins.
 //! - Every release can read a log, a snapshot and a state with a timeline. Releases from before timelines apply the [command] without
 //!   effect, and ignore the metadata entry. So a member that has run such a release may lack the timeline, and then adopts the timeline of
 //!   its peers.
@@ -54,15 +55,17 @@ const FORMER_URLS_MAX: usize = 64;
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Branching {
     /// `--force-new-cluster`. The command carries a fork with `is_ancestor` set, which names the last entry shared with the old cluster.
-    /// The command's own index would not do, because other entries of the new cluster precede it.
+    /// The command's own index cannot mark that entry, because other entries of the new cluster precede the command.
     Forced,
-    /// The backup store has writes of this timeline that the cluster lacks. The command has a fork from the current timeline.
+    /// The backup store has writes of this timeline that the cluster lacks. The command has a fork from the current timeline, of the kind
+    /// `Automatic`: no operator has agreed to lose those writes.
     Contradicted,
     /// An operator has chosen to keep this cluster in a recovery, or the command comes from an earlier release, which sends no forks.
     Kept,
 }
 
 impl Branching {
+    /// Classifies a command by its forks. `own` is the cluster's point on its current timeline.
     fn of(forks: &[Fork], own: TimelinePoint) -> Branching {
         if forks.iter().any(|fork| fork.is_ancestor) {
             Branching::Forced
@@ -109,14 +112,16 @@ impl Timeline {
         Timeline { parent: Some(parent), predecessors, forks: self.known_forks(fork.cluster_id), ..Timeline::default() }
     }
 
-    /// Returns this timeline with the given id. `now` is the last point at which the timeline had no id. `incarnations` identify the
-    /// members' data directories, and through them the cluster's earlier backups, which have no timeline id.
+    /// Returns this timeline with the given id. `now` is the last point at which the timeline had no id. It becomes a predecessor, so that
+    /// the named timeline contains the history up to there. `incarnations` identify the members' data directories, and through them the
+    /// cluster's earlier backups, which have no timeline id.
     pub(crate) fn named(&self, id: u64, now: TimelinePoint, incarnations: Vec<u64>) -> Timeline {
         Timeline { id, predecessors: merged([&[now][..], &self.predecessors].concat()), incarnations, ..self.clone() }
     }
 
-    /// Records that another copy of the parent timeline has diverged from this one at an unknown point. None of the parent's writes then
-    /// counts as contained in this timeline. The field `parent` is left unchanged, because members of earlier releases compare it.
+    /// Records that another copy of the parent timeline has diverged from this one at an unknown point. The parent's predecessor and fork
+    /// are reset to position 0, so that none of the parent's writes counts as contained in this timeline. The field `parent` is left
+    /// unchanged, because members of earlier releases compare it.
     fn contradict_parent(&mut self) {
         let Some(parent) = self.parent else { return };
         for point in self.predecessors.iter_mut().filter(|point| point.key() == parent.key()) {
@@ -130,12 +135,13 @@ impl Timeline {
     /// Applies a change in the entry at `index` of `term`, at which the store has `revision`. Returns the metadata to store, if any.
     pub(super) fn apply(&mut self, change: &TimelineChange, revision: i64, term: u64, index: u64) -> Option<StoredChange> {
         *self = match change.change.as_ref()? {
-            // The first name wins. A name with another parent is ignored, because it was proposed before the timeline forked. Keep this
-            // timeline's forks and first revision, because a name that release 0.1.4 has proposed lacks them.
+            // The first name wins. A name with another parent is ignored, because it was proposed for the previous timeline. A member that
+            // knows no parent accepts any: it may have missed the parent while it ran an earlier release. Keep this timeline's forks and
+            // `first_revision` (the revision at which a restore created the cluster), because a name from release 0.1.4 lacks them.
             Change::Name(named) if self.id == 0 && (self.parent.is_none() || self.parent == named.parent) => {
                 Timeline { first_revision: named.first_revision.max(self.first_revision), ..named.clone() }.with_forks(&self.forks)
             }
-            // A timeline that an earlier release has named gets its URLs later.
+            // An earlier release names a timeline without its peer URLs. A second `Name` with the same id supplies them.
             Change::Name(named) if named.id == self.id && self.peer_urls.is_empty() => {
                 Timeline { peer_urls: named.peer_urls.clone(), ..self.clone() }
             }
@@ -156,12 +162,13 @@ impl Timeline {
         match branching {
             Branching::Forced => {
                 first_revision = point.revision;
-                // Complete the command's fork with the timeline and the revision that this state has.
+                // The command's fork lacks the timeline id and the revision. Take them from this state.
                 for parent in forks.iter_mut().filter(|fork| fork.is_ancestor) {
                     *parent = Fork { timeline: self.id, revision: point.revision, ..*parent };
                 }
             }
-            // Add no fork from a timeline without an id: it has no backups, and could not be told apart from the new timeline.
+            // The other two cases add a fork from the current timeline, unless that timeline has no id. It then has no backups, and could
+            // not be told apart from the new timeline, which has no id either.
             _ if self.id == 0 => {}
             Branching::Contradicted | Branching::Kept => forks.insert(0, Fork::at(point, term, Consent::None)),
         }
@@ -182,6 +189,7 @@ impl Timeline {
             return None;
         }
 
+        // Move only the URLs of voters that have left. `peer_urls` may also hold URLs from the member list of a restore, and those stay.
         let removed = self.peer_urls.extract_if(.., |url| before.contains_key(url) && !after.contains_key(url));
         self.former_urls.extend(removed);
         self.former_urls.retain(|url| !after.contains_key(url));
@@ -209,7 +217,8 @@ pub(crate) fn voter_urls(membership: &Membership) -> BTreeMap<String, u64> {
     membership.voter_ids().filter_map(|id| Some((membership.get_node(&id)?.peer_urls.first()?.clone(), id))).collect()
 }
 
-/// Keeps the last point of each timeline, in the order in which the timelines first appear.
+/// Keeps the furthest point of each timeline, in the order in which the timelines first appear. Timelines beyond the first
+/// [`PREDECESSORS_MAX`] are dropped, so callers pass the newest first.
 fn merged(points: Vec<TimelinePoint>) -> Vec<TimelinePoint> {
     let mut merged: Vec<TimelinePoint> = Vec::new();
     for point in points {

@@ -46,7 +46,8 @@ enum Peer {
     Etcd,
 }
 
-/// Converts the etcd data directory of `config`, once the other members are ready to migrate.
+/// Converts the etcd data directory of `config`, once the other members are ready to migrate. `given_up` says whether startup was
+/// cancelled.
 ///
 /// # Errors
 /// `Locked` while etcd uses the directory; `Stopped` if startup was cancelled; the errors of the conversion.
@@ -64,8 +65,8 @@ pub(super) async fn convert(config: &Config, tls: &mut Tls, given_up: &(dyn Fn()
     let converted = async {
         let mut etcd = etcd;
         if !config.force_new_cluster && etcd.members.members.len() > 1 {
-            // Once this member serves its peers, they count it towards the majority, and convert their own directories. So check first
-            // that its conversion can succeed.
+            // Once this member answers on its peer port, the other members count it towards the majority, and convert their own
+            // directories. So check first that its own conversion can succeed.
             let wal_dir = config.wal_dir.clone();
             let checked = tokio::task::spawn_blocking(move || etcd.check_feasible(wal_dir.as_deref()).map(|()| etcd));
             etcd = checked.await.map_err(Error::failed)??;
@@ -148,7 +149,8 @@ async fn wait_for_peers(
         } else if ready * 2 > voters.len() {
             return Ok(());
         } else if runs(Peer::Stranger) && is_removed(etcd, connector).await {
-            // With `initial-cluster-state=auto`, a removed member joins again by itself. Any other member waits for the operator.
+            // The peers of a removed member no longer list it, and so appear as strangers. With `initial-cluster-state=auto`, a removed
+            // member joins again by itself. Any other member waits for the operator.
             if config.is_auto {
                 return Err(Error::Removed);
             }
@@ -198,7 +200,7 @@ async fn probe(url: &str, etcd: &EtcdDirectory, id: u64, connector: &ChannelConn
 }
 
 /// Whether a reply is from the member `id`, and lists the member `own`. Earlier releases send 0 as their id, and an empty list until they
-/// serve, so less is required of them.
+/// serve. A reply of theirs is accepted if its list is empty, or has both members.
 fn confirms(reply: &MembersResponse, id: u64, own: u64) -> bool {
     let lists = |id| reply.members.iter().any(|member| member.id == id);
     match reply.member_id {

@@ -42,7 +42,7 @@ pub(crate) fn disable_copy_on_write(file: &File) {
     if retry_on_intr(|| fstatfs(file)).is_ok_and(|stat| stat.f_type as u32 == BTRFS_MAGIC)
         && file.metadata().is_ok_and(|meta| meta.len() == 0)
     {
-        // Without the flag, a full disk is merely noticed later.
+        // Ignore a failure: with copy-on-write still on, a full disk is merely noticed later.
         let _ = ioctl_getflags(file).and_then(|flags| ioctl_setflags(file, flags | IFlags::NOCOW));
     }
 }
@@ -52,7 +52,7 @@ pub(crate) fn evict(file: &File, offset: u64, len: u64) {
     let _ = rustix::fs::fadvise(file, offset, NonZeroU64::new(len), Advice::DontNeed);
 }
 
-/// Makes the kernel start writing a range, so that the disk works while the next one is copied.
+/// Makes the kernel start writing a range to disk, so that the disk works while the caller writes the next range.
 pub(crate) fn start_writeback(file: &File, offset: u64, len: u64) {
     // When asked to evict dirty pages, the kernel starts writing them back, but leaves them in the cache.
     evict(file, offset, len);
@@ -74,8 +74,8 @@ pub(crate) fn mount_id(path: &Path) -> Option<impl Eq + use<>> {
     Some((found.stx_dev_major, found.stx_dev_minor, found.stx_mnt_id))
 }
 
-/// The device and inode of a path. Unlike `stat`, this asks for no timestamps: once they have been read, the kernel keeps finer ones, and
-/// the next write has to update the inode.
+/// The device and inode of a path. Unlike `stat`, this asks for no timestamps. Once a file's timestamps have been read, the kernel records
+/// the next write with a finer timestamp, so that write has to update the inode.
 pub(crate) fn device_and_inode(path: &Path) -> Result<(u64, u64), Errno> {
     let found = rustix::fs::statx(CWD, path, AtFlags::empty(), StatxFlags::INO)?;
     Ok((rustix::fs::makedev(found.stx_dev_major, found.stx_dev_minor), found.stx_ino))
@@ -84,7 +84,7 @@ pub(crate) fn device_and_inode(path: &Path) -> Result<(u64, u64), Errno> {
 /// The path of a [`transient_file`].
 pub(crate) type TransientPath = PathBuf;
 
-/// Creates a file in memory, with a path that this user's processes can open for as long as the caller keeps both values.
+/// Creates a file in memory, with a path that this user's processes can open for as long as the caller keeps the file and the path.
 ///
 /// # Errors
 /// `Io`.

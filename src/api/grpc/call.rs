@@ -32,9 +32,9 @@ use crate::runtime::environment;
 use crate::telemetry::metrics::{CloseReason, InFlight};
 use crate::util::silence::unless_silent;
 
-/// A response that *pins the history*, such as a snapshot or a large range, keeps a revision from being compacted until it is sent. It is
-/// abandoned if the peer reads none of it for this long. It would otherwise delay compactions for ever, and use up capacity for snapshots
-/// and long reads. All other responses wait indefinitely.
+/// A response that *pins the history*, such as a snapshot or a large range, keeps a revision from being compacted until the response is
+/// sent. Such a response is abandoned if the peer reads none of it for this long. It would otherwise delay compactions for ever, and use up
+/// capacity for snapshots and long reads. All other responses wait indefinitely.
 pub(crate) const STREAM_STALL: Duration = Duration::from_secs(60);
 
 /// The requests of these services are charged at twice their size. Decoding copies their strings, while keys and values remain slices of
@@ -86,7 +86,8 @@ pub(super) struct ServerCall {
     pub message: Bytes,
     /// The interceptor that may delay or refuse this call, and the method's path. Set on a test server, and for a read-only caller.
     pub intercepted: Option<Box<(Arc<dyn Interceptor>, String)>>,
-    /// Whether the call may have waited for its message. The caller was identified before that wait, and so is identified again.
+    /// Whether the message missed the fast path of `receive`, so that the call may have waited for it. The users may have changed during
+    /// that wait, so the caller is identified again.
     pub is_late: bool,
     pub deadline: Option<Instant>,
     /// The largest message that is accepted, in bytes.
@@ -126,7 +127,7 @@ impl ServerCall {
         match fault_after_handler {
             None => self.until_reset(handling).await?,
             Some(after) => {
-                // A fault that the test server injects after the handler always fails the call.
+                // The test server lets the handler take effect, and discards its response. The injected fault then always fails the call.
                 drop(self.until_reset(handling).await?);
                 Err(self.interfere(*after).await.err().unwrap_or(Failure::Reset))
             }
@@ -172,7 +173,7 @@ impl ServerCall {
         Box::pin(async move { Ok(self.until_reset(pin!(interference.run())).await??) })
     }
 
-    /// Receives the single message of a request, without its prefix, and charges its memory to the stream.
+    /// Receives the single message of a request, without its prefix, and charges its memory to `self.open`.
     async fn receive(&mut self, in_flight: &InFlight) -> Result<Bytes, Failure> {
         self.check_encoding()?;
         let copies = if SERVICES_WITH_STRINGS.contains(&in_flight.service()) { 2 } else { 1 };
@@ -243,7 +244,8 @@ impl ServerCall {
                     let is_compressed = message.first() == Some(&COMPRESSED);
                     message.advance(PREFIX);
                     if is_compressed {
-                        // Decompression waits for memory of its own, and must hold none meanwhile, or such waits could deadlock.
+                        // Release the charge and the upload permit first. Decompression waits for memory of its own, and calls that hold
+                        // memory while they wait for more could deadlock.
                         drop((charge, arriving));
                         return Box::pin(self.decompress(message, is_stream, copies)).await.map(Some);
                     }
@@ -281,15 +283,16 @@ impl ServerCall {
         }
     }
 
-    /// Waits for [the memory of a request](ConnectionUsage::admit_request). For a single request, a reset by the client ends the wait. For
-    /// a stream of requests it does not: the response has already begun, so h2 reports the reset only to the code that sends the responses.
+    /// Waits for `bytes` of [memory for a request](ConnectionUsage::admit_request), of which `received` bytes have arrived and `missing`
+    /// bytes have not. For a single request, a reset by the client ends the wait. For a stream of requests it does not: the response has
+    /// already begun, so h2 reports the reset only to the code that sends the responses.
     async fn admit(&mut self, bytes: usize, received: usize, missing: usize, is_stream: bool) -> Result<Upload, Failure> {
         let admission = pin!(self.open.usage.admit_request(bytes, received, missing));
         Ok(unless_reset(admission, |cx| if is_stream { Poll::Pending } else { self.respond.poll_reset(cx) }).await??)
     }
 
-    /// Decompresses a message. The size of a large one is known only afterwards, so it first waits for enough memory for a message of
-    /// `self.limit` bytes.
+    /// Decompresses a message. `gunzip_small` returns `None` if the message is large. Its size is then known only after decompression, so
+    /// this first waits for enough memory for a message of `self.limit` bytes.
     async fn decompress(&mut self, compressed: Bytes, is_stream: bool, copies: usize) -> Result<(Bytes, Option<Charge>), Failure> {
         if let Some(message) = gunzip_small(compressed.clone(), self.limit)? {
             let charge = self.open.usage.charge_request(copies * message.len())?;
@@ -407,7 +410,7 @@ pub(in crate::api) async fn send_all(send: &mut SendStream<Bytes>, mut bytes: By
     Ok(())
 }
 
-/// Like [`send_all`], but resets the stream if its window stays closed for `stall`.
+/// Like [`send_all`], but resets the stream if its window stays closed for `stall`. `None` sets no limit.
 pub(in crate::api) async fn send_unless_stalled(
     send: &mut SendStream<Bytes>,
     mut bytes: Bytes,
@@ -434,7 +437,8 @@ pub(super) async fn wait_for_room(
 ) -> Result<(), Failure> {
     let mut room = pin!(usage.room(payload));
     loop {
-        // The connection's peer makes progress as long as any payload of this kind leaves, so each release restarts the timeout.
+        // `releases` counts the connection's payloads of this kind that were sent or dropped. If the count has grown when the timeout
+        // expires, the peer is still reading, so wait again.
         let released = usage.releases(payload);
         match unless_silent(stall, unless_reset(room.as_mut(), |cx| send.poll_reset(cx))).await {
             Some(outcome) => return outcome,

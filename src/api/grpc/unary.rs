@@ -107,17 +107,18 @@ pub(super) fn box_response<Resp: IntoEncoded, E: Into<Failure>>(outcome: Result<
 
 /// Serves a unary call.
 pub(super) fn serve(mut call: ServerCall, in_flight: InFlight, stats: Arc<CallStats>, handler: Arc<UnaryHandler>) -> CallFuture {
-    // Keep this future small, because the allocator's fast bins serve only sizes up to 1 kB. Rare paths are therefore boxed separately, and
-    // no value is moved into the future twice.
+    // Keep this future small, because the allocator's fast bins serve only sizes up to 1 kB. Rare paths are therefore boxed separately. The
+    // arguments are used where they were captured, because a value that is moved again takes space in the future twice.
     Box::pin(async move {
         let outcome = call.handle(&in_flight, &handler).await;
+        // Only a slow call is reported, or any call while calls are being sampled.
         if stats.wants(&in_flight) {
             stats.report_unary(&call, &in_flight, outcome.as_ref().map(|response| response.stats()));
         }
         // The largest response to encode on this thread. The limit is lower after a large request, which may be a Txn of many operations.
         // The response to such a Txn is slow to encode even if it is not very large.
         let inline_max = if call.message.len() > DIRECT_MAX { DIRECT_MAX } else { ENCODE_INLINE_MAX };
-        // Free the request, because the client may be slow to read the response.
+        // Free the request and release its memory charges now, because the client may be slow to read the response.
         call.message = Bytes::new();
         call.open.charges.clear();
 
@@ -134,13 +135,14 @@ pub(super) fn serve(mut call: ServerCall, in_flight: InFlight, stats: Arc<CallSt
                 }
             }
             Err(Failure::Status(status)) => call.fail(&status, &in_flight),
-            // The call counts as canceled.
+            // The stream was reset, so nothing can be sent. Dropping `in_flight` unfinished counts the call as canceled.
             Err(Failure::Reset) => {}
         }
     })
 }
 
-/// Encodes a response of `len` bytes. Waits first if other responses have used up the memory budget since the request was accepted.
+/// Encodes a response of `len` bytes, on a blocking thread if `len` exceeds `inline_max`. Waits first if other responses have used up the
+/// memory budget since the request was accepted.
 async fn encode_large(call: &mut ServerCall, response: Box<dyn IntoEncoded>, len: usize, inline_max: usize) -> Result<Encoded, Failure> {
     let usage = call.open.usage.clone();
     if !usage.has_room(Payload::Response) {
@@ -164,6 +166,7 @@ fn respond(mut call: ServerCall, encoded: Encoded, in_flight: InFlight) -> Optio
     match encoded {
         Encoded::Whole(bytes) if bytes.len() <= DIRECT_MAX && has_window(&mut send, bytes.len()) => {
             let len = bytes.len() - PREFIX;
+            // `counted_unless_small` charges the bytes to the connection's memory budget until h2 has sent and dropped them.
             if send.send_data(call.open.usage.counted_unless_small(Payload::Response, bytes), false).is_ok() {
                 in_flight.sent(len);
                 finish(&mut send, Ok(()), &in_flight);

@@ -41,11 +41,11 @@ pub(super) struct Census {
     pub unbound: BTreeSet<String>,
     /// The other addresses, each with its error.
     pub failures: BTreeMap<String, String>,
-    /// Warnings about the failed addresses at which a node answered, but did not complete its survey.
+    /// A warning for each address in `failures` whose node responded at first, but then failed to report its sources.
     incomplete: Vec<String>,
-    /// When the last answer arrived. If the survey then waits for silent nodes for longer than [`ANSWER_AGE_MAX`], it is repeated without
-    /// them, which is quick. The age is not measured from the survey's start, because a slow backup store would then cause a repetition
-    /// that is just as slow.
+    /// The time at which the last answer arrived. If the survey has then waited for silent nodes for longer than [`ANSWER_AGE_MAX`], the
+    /// answers are stale, and the survey is repeated without the silent nodes, which is quick. The age is not measured from the survey's
+    /// start, because a slow backup store would then cause a repetition that is just as slow.
     last_answer: Option<Instant>,
 }
 
@@ -53,8 +53,8 @@ pub(super) struct Census {
 pub(super) enum Scope {
     /// The current state of the given nodes.
     States,
-    /// Also the data from which each node could recover the cluster, apart from the `damaged` backups. The survey extends to every node that
-    /// an answer names.
+    /// Also the data from which each node could recover the cluster, apart from the `damaged` backups. The survey extends to every node
+    /// that an answer names.
     Sources { damaged: Vec<String> },
 }
 
@@ -62,7 +62,9 @@ pub(super) enum Scope {
 enum Surveyed {
     Answer(Box<Answer>),
     Unbound,
+    /// The node did not respond. Holds the error.
     Silent(String),
+    /// The node responded, but the request for its sources then failed with this error.
     Incomplete(String),
 }
 
@@ -75,8 +77,8 @@ impl Census {
         self.answers.values().map(|(url, answer)| (url.clone(), answer.who.clone()))
     }
 
-    /// Treats the nodes of other deployments as unreachable. The nodes whose `JOIN` list has this digest define the operator's deployment.
-    /// If no such node has answered, all answers are kept.
+    /// Moves the answers of *strangers*, the nodes of other deployments, to `failures`. The nodes whose `JOIN` list has this digest define
+    /// the operator's deployment. If no such node has answered, all answers are kept.
     fn dismiss_strangers(&mut self, join_digest: &[u8], scope: &Scope) {
         // A node's family is its cluster, and the clusters that this cluster has replaced. `listed` yields the answers of the nodes with
         // the operator's `JOIN` list, and `familiar` is the union of their families. A node whose family has no familiar cluster is a
@@ -85,13 +87,13 @@ impl Census {
         let listed = || self.answers().filter(|answer| !join_digest.is_empty() && answer.report.join_digest == join_digest);
         let familiar: Vec<u64> = listed().flat_map(family).collect();
 
-        // A staging cluster that has restored itself from a copy of this deployment's backups also claims to have replaced a familiar
-        // cluster. So a cluster that is related only through a self-restore is a stranger too, unless the listed nodes have data of it.
-        // `stored` has the ids of the clusters in the listed nodes' sources.
+        // In a self-restore, servers restore a backup without an operator. A staging cluster that did so from a copy of this deployment's
+        // backups also claims to have replaced a familiar cluster. So a cluster that is related only through a self-restore is a stranger
+        // too, unless the listed nodes have data of that cluster. `stored` has the ids of the clusters in the listed nodes' sources.
         let stored: Vec<u64> =
             listed().flat_map(Answer::sources).filter_map(|source| Some(source.log_summary.as_ref()?.cluster_id)).collect();
         let is_foreign_self_restore = |answer: &Answer| {
-            // Only a survey of the sources reads the backup store.
+            // Only a survey of the sources reads the backup store. In any other survey, `stored` proves nothing.
             let Scope::Sources { .. } = scope else { return false };
             let log_summary = answer.report.profile.as_ref().and_then(|profile| profile.log_summary.as_ref());
             !stored.contains(&answer.cluster()) && log_summary.is_some_and(|summary| rests_on_self_restore(&familiar, summary))
@@ -205,12 +207,14 @@ impl Admin {
         match scope {
             Scope::States => ask(&mut client, SurveyRequest::default(), client::REQUEST_TIMEOUT).await.unwrap_or_else(Surveyed::Silent),
             Scope::Sources { damaged } => {
-                // Reading the sources needs a long timeout. A hung node would delay the survey for that long, so first check with the usual
-                // timeout that the node answers at all.
+                // Reading the sources needs the long `REQUEST_TIMEOUT`. A hung node would delay the survey for that long, so first check
+                // that the node answers at all: `Present` asks only for its identity and its view of the cluster, with the short
+                // `client::REQUEST_TIMEOUT`.
                 if let Err(status) = client.request(None, &NodeRequest::Present { from: None }).await {
                     return Surveyed::Silent(status.message().to_owned());
                 }
 
+                // Without `knows_timelines`, the node would offer only the sources of its own timeline.
                 let request =
                     SurveyRequest { with_sources: true, knows_timelines: true, damaged: damaged.clone(), ..SurveyRequest::default() };
                 ask(&mut client, request, REQUEST_TIMEOUT).await.unwrap_or_else(Surveyed::Incomplete)
@@ -225,6 +229,7 @@ impl Admin {
 /// The message of a request that has failed or timed out.
 async fn ask(client: &mut NodeClient, request: SurveyRequest, timeout: Duration) -> Result<Surveyed, String> {
     loop {
+        // The survey travels as an extension of a `Present` request. Only a node that belongs to a cluster responds with `Present`.
         let command = Some(Command { kind: Some(Kind::Survey(request.clone())), ..Command::default() });
         let reply =
             client.exchange(timeout, None, &NodeRequest::Present { from: None }, Extension { command, ..Extension::default() }).await;

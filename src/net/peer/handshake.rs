@@ -64,7 +64,7 @@ pub(super) async fn dial(local: &Local, resolver: &Resolver, url: &str, to: u64,
         }
         Ok(Opened { socket, decoder, hello })
     };
-    // TCP, TLS, the upgrade and the hello take a round trip each.
+    // `connect_timeout` is meant for TCP and TLS, which take a round trip each. The upgrade and the hello take two more, so double it.
     let limit = 2 * local.connector.connect_timeout;
     timeout(limit, dialing).await.unwrap_or_else(|_| Err(failed(&format_args!("no connection within {limit:?}"))))
 }
@@ -73,6 +73,7 @@ pub(super) async fn dial(local: &Local, resolver: &Resolver, url: &str, to: u64,
 async fn connect(local: &Local, resolver: &Resolver, url: &Url, to: u64) -> io::Result<Option<Box<dyn ByteStream>>> {
     #[cfg(feature = "simulation")]
     if crate::runtime::environment::is_simulated() {
+        // The simulated network provides the stream directly, without TLS or an upgrade.
         let addresses = resolver.resolve(url.server_name()).await?;
         return timeout(local.connector.tcp_timeout, crate::net::channel::transport::simulated_stream(addresses)).await?;
     }
@@ -82,6 +83,7 @@ async fn connect(local: &Local, resolver: &Resolver, url: &Url, to: u64) -> io::
 }
 
 async fn upgrade(socket: Box<dyn ByteStream>, url: &Url) -> Result<Box<dyn ByteStream>, Box<dyn std::error::Error + Send + Sync>> {
+    // A URL without a port is that of a Unix socket, which has no host name.
     let host = url.port().map_or_else(|| "localhost".to_owned(), |port| format!("{}:{port}", url.host()));
     let request = http::Request::get(UPGRADE_PATH).header(HOST, host).header(CONNECTION, "upgrade").header(UPGRADE, UPGRADE_PROTOCOL);
     let request = request.body(Empty::<Bytes>::new())?;
@@ -121,6 +123,7 @@ pub(super) async fn accept<T, F: Future<Output = Result<T, Status>>>(
                 Ok((admitted, Opened { socket, decoder, hello }))
             }
             Err(refusal) => {
+                // `true` marks the refusal as `unserved`: it tells the dialer that nothing was executed.
                 send(&mut socket, kind::GOODBYE, &frame::failure(&refusal, true)).await?;
                 socket.shutdown().await?;
                 Err(refusal)
@@ -128,6 +131,7 @@ pub(super) async fn accept<T, F: Future<Output = Result<T, Status>>>(
         }
     };
     let limit = local.connector.connect_timeout;
+    // `unless_silent` is a timeout that does not blame the peer for a pause of this process.
     unless_silent(limit, accepting).await.unwrap_or_else(|| Err(Status::deadline_exceeded(format!("no hello within {limit:?}"))))
 }
 
@@ -138,7 +142,7 @@ async fn send(socket: &mut Box<dyn ByteStream>, kind: u8, message: &impl Message
     socket.flush().await
 }
 
-/// Reads the first frame: a hello, or a refusal.
+/// Reads the first frame. The inner `Err` is the peer's refusal; the outer one is a failure to read or decode the frame.
 async fn receive_hello(socket: &mut Box<dyn ByteStream>, decoder: &mut Decoder) -> io::Result<Result<Hello, Status>> {
     loop {
         match decoder.next(HELLO_BYTES_MAX)? {

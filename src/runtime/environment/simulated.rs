@@ -37,7 +37,8 @@ thread_local! {
     static PROCESS: RefCell<Option<Arc<Process>>> = const { RefCell::new(None) };
 }
 
-/// Simulates the environment on this thread, from a seed, until the guard is dropped. Call this on the simulation's runtime.
+/// Simulates the environment on this thread, from a seed, until the guard is dropped. `fault` is a bug to inject; see [`has_fault`]. Call
+/// this on the simulation's runtime.
 pub(crate) fn enter(seed: u64, fault: Option<super::Fault>) -> Entered {
     RNG.set(Some(StdRng::seed_from_u64(seed)));
     FAULT.set(fault);
@@ -57,7 +58,7 @@ impl Drop for Entered {
     }
 }
 
-/// Wraps work so that another thread runs it as part of this simulation and this process.
+/// Wraps work so that another thread runs it as part of this simulation and of the current simulated [`Process`].
 fn for_other_thread<T>(work: impl FnOnce() -> T + Send) -> impl FnOnce() -> T + Send {
     let runtime = Handle::current();
     let seed = random();
@@ -92,7 +93,7 @@ pub(crate) fn counts() -> BTreeMap<&'static str, u64> {
     COUNTS.with_borrow(|counts| lock(counts).clone())
 }
 
-/// The fault of this process's backup store; `None` outside a process.
+/// Follows the state of the backup store as the current simulated [`Process`] sees it; `None` outside such a process.
 fn store_faults() -> Option<watch::Receiver<StoreFault>> {
     PROCESS.with_borrow(|process| Some(process.as_ref()?.store_faults.clone()))
 }
@@ -107,7 +108,7 @@ pub(crate) fn has_fault(fault: super::Fault) -> bool {
     FAULT.get() == Some(fault)
 }
 
-/// Seconds since the Unix epoch; in a simulation, an arbitrary value determined by the seed.
+/// Seconds since the Unix epoch, for deriving member ids. In a simulation it is a seeded random value, unrelated to [`now`].
 pub(crate) fn unix_seconds() -> u64 {
     if is_simulated() {
         return random() >> 32;
@@ -136,6 +137,7 @@ pub(super) fn spawn_work(runtime: &Handle, work: BoxedWork) -> JoinHandle<BoxedO
         if work_ms > 0 {
             tokio::time::sleep(Duration::from_millis(random() % (work_ms + 1))).await;
         }
+        // Runs the work, and makes it wait in simulated time while the backup store is slow or hangs.
         backup_store::run(work).await
     }))
 }

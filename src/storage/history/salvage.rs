@@ -5,7 +5,8 @@
 //! are lost, and whether a loss has gone unnoticed. *Dead* records, which a compaction has removed, do not count as lost.
 //!
 //! A revision consists of `main`, which numbers the transaction, and `sub`, which numbers the write within it. Records are read in order. A
-//! lost record opens a range of lost revisions, and the next revision that is known for certain closes it:
+//! lost record opens a range of lost main revisions, starting at the last revision that is known for certain. The next such revision closes
+//! the range. In this example, the record at 9 is the first write of its transaction:
 //!
 //! ```text
 //! revision   5 intact   (unreadable)   9 intact        lost: 5..=8, because the record may be a later write of revision 5
@@ -109,6 +110,7 @@ impl DamagedHistory {
         let is_unlocated = (found.blocks, found.dead, found.metas) != (totals.blocks, totals.dead, totals.metas)
             || (!self.has_damaged_value && found.digest != totals.digest);
         let records = totals.records.saturating_sub(found.records);
+        // The collected ranges say only where records may be lost. They are void if every record that the manifest counts was found.
         let revisions = match records {
             _ if is_unlocated => vec![1..=newest],
             0 => Vec::new(),
@@ -142,7 +144,8 @@ impl DamagedHistory {
     }
 
     fn read_block(&mut self, first: Revision, value: &Bytes, newest: i64, visit: &mut dyn FnMut(Salvaged) -> Result<()>) -> Result<()> {
-        // If the bitmap of dead records is missing or damaged, all records count as live. `read` then finds too few dead ones.
+        // Bit `i` of `dead` is set if the block's record `i` is dead. If the bitmap is missing or damaged, all records count as live.
+        // If some were dead, `read` then finds fewer than the manifest counts, and reports the losses as unlocated.
         let dead_key = Key::DeadRecords(first).encode();
         let dead = self.store.get(&dead_key).and_then(|bits| block::decode_dead(&self.verified(&dead_key, &bits)?)).unwrap_or(0);
         self.found.blocks += 1;
@@ -154,6 +157,7 @@ impl DamagedHistory {
         }
         self.advance_to(first);
 
+        // `block` is `None` if the block is damaged. An item is a record's entry in the block, or `None` if that entry is unreadable.
         let block = self.verified(&Key::Block(first).encode(), value).and_then(|_| Block::read(first, value.clone()).ok());
         let items = match &block {
             Some((block, _)) => (0..block.count()).map(|index| Some(block.item(index))).collect(),
@@ -181,7 +185,7 @@ impl DamagedHistory {
             }
             self.lose_if(is_live && record.is_err());
             if block.is_some() {
-                // The lost record's revision is known exactly, so the range ends here.
+                // In an intact block, a lost record's revision is known exactly. So a range that this record has opened ends with it.
                 self.end_losses(item.rev.main);
             }
             if is_live {
@@ -193,7 +197,8 @@ impl DamagedHistory {
     }
 
     /// The items of a damaged block. The block's count of records may be damaged too, so every possible count is tried. The count
-    /// determines where the records' bytes begin, so a record matches its checksum only under the right count.
+    /// determines where the records' bytes begin, so a record matches its checksum only under the right count. If no count fits, the result
+    /// is the largest possible number of items, all unreadable.
     fn guess_items(&self, value: &Bytes) -> Vec<Option<BlockItem>> {
         let mut guesses = (1..=BLOCK_RECORDS_READ).map(|count| Block::unverified_items(value, count));
         let is_right = |items: &Vec<Option<BlockItem>>| items.iter().flatten().any(|item| self.record(item).is_ok());

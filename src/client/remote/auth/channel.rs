@@ -57,20 +57,23 @@ pub(crate) struct AuthChannel {
     pub(super) credentials: Credentials,
     /// The login in flight on this channel. It has no timeout: a call that times out discards the channel, which aborts the login.
     pub(super) login: Arc<SingleFlight<TokenVersion, Status>>,
-    /// What is known about the server on the current socket: whether it is a member, and whether the token works there.
+    /// What is known about the server on the current socket: whether it belongs to the client's cluster, and whether it has accepted the
+    /// user's token.
     pub(in crate::client::remote) server: Arc<ServerIdentity>,
     cluster: Option<HeaderValue>,
+    /// Set by [`forward`](Self::forward).
     forwarded: Option<Forwarded>,
+    /// Set by [`observed`](Self::observed).
     activity: Option<Activity>,
 }
 
 impl AuthChannel {
-    /// Returns a handle that records when bytes of its responses arrive.
+    /// Returns a clone of this channel that records in `activity` when bytes of its responses arrive.
     pub(in crate::client::remote) fn observed(&self, activity: &Activity) -> AuthChannel {
         AuthChannel { activity: Some(activity.clone()), ..self.clone() }
     }
 
-    /// Replaces this handle's own credentials with those of a caller.
+    /// Makes this clone of the channel send the token of a proxy's caller instead of the client's own.
     pub(in crate::client::remote) fn forward(&mut self, caller: Forwarded) {
         self.credentials = Credentials::default();
         self.forwarded = Some(caller);
@@ -84,6 +87,7 @@ impl AuthConnector {
     /// `Config`: a file is missing, unreadable or invalid.
     pub fn new(options: &RemoteOptions) -> Result<AuthConnector> {
         options.validate()?;
+        // The first arm that applies wins. A ready-made `connector` takes the place of the files in `options.tls`.
         let tls = match options {
             _ if options.connector.is_some() => options.connector.clone(),
             // A proxy's certificate must not name a user, so this connector refuses one with a common name.
@@ -136,6 +140,7 @@ impl AuthConnector {
         async move { connecting.await.map(|channel| this.authenticated(channel, server)) }.boxed()
     }
 
+    /// A connector whose sockets tell `server` when they close, because the next socket may lead to another server.
     fn connector_for(&self, server: &Arc<ServerIdentity>, order: AddressOrder) -> ChannelConnector {
         ChannelConnector { address_order: Some(order), ..server.follow(&self.connector) }
     }
@@ -169,8 +174,8 @@ impl Service<Request<Body>> for AuthChannel {
         if let Some(token) = self.forwarded.as_ref().map_or_else(|| self.credentials.token(), |caller| caller.token.clone()) {
             request.headers_mut().insert(TOKEN, token);
         }
-        // A Snapshot in etcd's format must not name the cluster, or a member would send a native backup instead. Omitting the header is
-        // safe, because the connection's cluster was checked before the call.
+        // A member answers a Snapshot call with a native backup if the call has the header `BACKUP` or names the cluster. So a call that
+        // wants etcd's format must omit the cluster ID. That is safe, because the connection's cluster was checked before the call.
         let is_etcd_snapshot = request.uri().path() == SNAPSHOT.path && !request.headers().contains_key(BACKUP);
         if !is_etcd_snapshot && let Some(cluster) = &self.cluster {
             request.headers_mut().insert(CLUSTER, cluster.clone());

@@ -91,6 +91,7 @@ impl<'a> KeyFile<'a> {
             Err(err) => {
                 // An operator may have put the secret itself in place of a path, so do not show a `priv-key` that names no file.
                 let path = if option == "priv-key" && !Path::new(path).exists() { "not a file" } else { path };
+                // Report a configuration error, unless the cause is a temporary shortage, as of file descriptors.
                 Err(Error::io("read", path, err)
                     .unless_shortage(|err| invalid(option, path, format_args!("the file cannot be read: {err}"))))
             }
@@ -101,7 +102,7 @@ impl<'a> KeyFile<'a> {
 }
 
 impl Key {
-    /// Reads the key files of a method.
+    /// Reads the key files of a method. `public` and `private` are their paths.
     ///
     /// # Errors
     /// `Config`, if a key is missing or of the wrong type, or if the two keys do not match.
@@ -117,11 +118,12 @@ impl Key {
         }
 
         let wrong_key = |option, file: &KeyFile<'_>| invalid(option, file.path, format_args!("{method} needs {}", scheme.needs(option)));
+        // `given` is the public key in the file `pub-key`.
         let given = public.as_ref().map(|file| scheme.public(&file.bytes).ok_or_else(|| wrong_key("pub-key", file))).transpose()?;
         let signer = private.as_ref().map(|file| scheme.signer(&file.bytes, given.as_deref()).ok_or_else(|| wrong_key("priv-key", file)));
         let signer = signer.transpose()?;
 
-        // If the private key reveals its public key, a configured public key must be the same.
+        // `own` is the public key that belongs to the private key. If both public keys are known, they must be the same.
         let own = signer.as_ref().and_then(Signer::public);
         if let (Some(given), Some(own), Some(file)) = (&given, &own, &public)
             && given != own
@@ -217,7 +219,7 @@ impl Scheme {
         fits.then_some(key)
     }
 
-    /// The private key in a file. Some programs omit the key's public part; `public` is used in that case.
+    /// Parses the private key in a file. Some programs omit the public part of a P-256 or P-384 key; `public` is used in that case.
     fn signer(self, file: &[u8], public: Option<&[u8]>) -> Option<Signer> {
         let der = first_section(file)?;
         match self {

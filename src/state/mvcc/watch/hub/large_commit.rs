@@ -4,7 +4,7 @@
 //! watch. If a group's events exceed a limit, its watches fall *behind*, and read the revision from the history instead.
 //!
 //! The revision counts as published from the first step on. A watch that is created or catches up afterwards therefore either starts after
-//! that revision, or reads it from the history. In both cases its queue ignores the events that are collected here.
+//! that revision, or reads it from the history. In both cases the queue ignores the events that are collected here for that watch.
 
 use std::sync::Arc;
 use std::task::Waker;
@@ -29,8 +29,9 @@ const BATCH_EVENTS_MAX: usize = 64 * STEP_KEYS;
 /// The events of all steps so far that match a group.
 struct Collected {
     watches: Vec<(i64, Arc<EventQueue>)>,
-    /// `None` once they exceed a limit, so that the watches have to read them from the history.
+    /// `None` once the events exceed a limit, so that the watches have to read them from the history.
     events: Option<Vec<Event>>,
+    /// The encoded size of the events plus the overhead of a batch, in bytes. It is compared with `Collector::group_bytes`.
     cost: usize,
 }
 
@@ -51,6 +52,8 @@ impl Collector {
     fn add(&mut self, event: &Event, groups: &GroupsByFilter) -> bool {
         let cost = event.kv.encoded_len();
         for (_, group) in groups.iter().filter(|(filters, _)| filters.passes(event.delete)) {
+            // `large_share` remembers the group's index in `self.groups`, with the revision for which that index is valid. Without a valid
+            // index, this is the group's first match in this commit.
             let known = group.large_share.get().filter(|(revision, _)| *revision == self.revision);
             let place = known.map_or(self.groups.len(), |(_, place)| place);
             if known.is_none() {
@@ -81,12 +84,15 @@ impl WatchHub {
     /// `History::commit`, after which the records may leave the tail.
     pub fn publish_in_steps(&self, committed: &Committed, store: &Store, pause: &dyn Fn()) {
         let events = &committed.events;
+        // A commit is small if it has few events, and they reach few watches: `add_key` returns false once the deliveries exceed a limit.
+        // `fan_out` is `None` if there is no watch.
         let is_small = |mut fan_out: FanOut<'_>| events.len() <= STEP_KEYS && events.iter().all(|event| fan_out.add_key(&event.key));
         if !committed.has_dropped_events && self.fan_out().is_none_or(is_small) {
             return self.publish(committed);
         }
 
-        // `awaits_commit` keeps the sessions from reporting progress up to this revision before its events are queued.
+        // A session is one watch stream, with one queue for all its watches. `awaits_commit` keeps it from reporting progress up to this
+        // revision before the events are queued.
         let mut registry = lock(&self.registry);
         registry.published = committed.revision;
         let queues: Vec<_> = registry.sessions.values().cloned().collect();
@@ -108,8 +114,8 @@ impl WatchHub {
 
     fn collect(&self, committed: &Committed, store: &Store, pause: &dyn Fn()) -> Vec<Collected> {
         let group_bytes = self.limits.queue_bytes;
-        // Use at most half of the memory for events, and leave the rest for their encoding. A commit with a single event needs no total
-        // limit, because all groups share that event.
+        // The total is limited to `COMMIT_QUEUES` full queues, and to half of the memory pool for events; the other half is left for their
+        // encoding. A commit with a single event needs no total limit, because all groups share that event.
         let of_pool = self.memory.get().map_or(usize::MAX, |memory| memory.limit(Buffer::Events) / 2);
         let bytes_left = if committed.events.len() == 1 { usize::MAX } else { group_bytes.saturating_mul(COMMIT_QUEUES).min(of_pool) };
         let mut collector = Collector { revision: committed.revision, groups: Vec::new(), group_bytes, bytes_left, work: 0 };
@@ -124,7 +130,8 @@ impl WatchHub {
                 collector.add(event, groups);
             }
 
-            // Even one event may match too many ranges for a step, so the search stops when the step is full, and resumes at `position`.
+            // Visit the watched ranges that contain the key. Even one event may match too many ranges for a step, so the search stops when
+            // the step is full, and resumes at `position`. That is `None` once the search is complete.
             let mut position = None;
             loop {
                 position = registry.spans.stab_while(&event.key, position.as_ref(), |groups| collector.add(event, groups));
