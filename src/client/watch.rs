@@ -54,7 +54,7 @@ struct Watch {
     backend: ClientBackend,
     namespace: Option<Namespace>,
     source: WatchSource,
-    /// For a node's watch, the route that the source was chosen for.
+    /// For a node's watch, the route that the source was chosen for. When the node replaces that route, the watch is reopened.
     route: Option<Arc<Route>>,
     /// Messages that precede those of the source.
     backlog: Inbox,
@@ -102,7 +102,8 @@ impl LocalWatch {
         Box::new(LocalWatch { store, cursor, requested_start, progress_due: Instant::now() + PROGRESS_INTERVAL })
     }
 
-    /// The next message; `None` if the watch has to continue elsewhere. Only a node's watch asks for progress by itself.
+    /// The next message; `None` if the watch has to continue elsewhere. A node's watch, whose backend is `Routed`, also asks its member for
+    /// progress every [`PROGRESS_INTERVAL`].
     async fn next(&mut self, backend: &ClientBackend) -> Result<Option<WatchMessage>> {
         let watch = match &mut self.store {
             LocalStore::Member(watch) => watch,
@@ -120,8 +121,8 @@ impl LocalWatch {
         }
     }
 
-    /// Requests progress. A store sends none to a watch that starts right after the store's revision, so in that case this returns
-    /// the notification itself.
+    /// Requests progress. A store sends no notification to a watch that starts right after the store's revision. In that case this method
+    /// makes the notification, and returns it.
     fn request_progress(&mut self) -> Option<WatchMessage> {
         let revision = match &mut self.store {
             LocalStore::Member(watch) => watch.request_progress().ok()?,
@@ -145,7 +146,8 @@ impl Watch {
         match self.backend.clone() {
             ClientBackend::InProcess(member) => self.open_locally(&member, cursor),
             ClientBackend::Remote(remote) => {
-                // The server sends periodic notifications if the request asks for them, so the client adds none of its own.
+                // `is_notified` would make this client produce a progress notification every few seconds. It adds none here, because the
+                // server sends periodic notifications if the request asks for them.
                 let is_notified = false;
                 self.source = WatchSource::Remote(remote.watch(cursor, is_notified));
             }
@@ -161,7 +163,7 @@ impl Watch {
                 if !is_avoided && let Some(member) = route.local() {
                     self.open_locally(member, cursor);
                 } else {
-                    // Notify the caller every few seconds, as a node's watch on its own member does.
+                    // If the caller wants progress notifications, give it one every few seconds, as a node's watch on its own member does.
                     let is_notified = cursor.request.progress_notify;
                     self.source = WatchSource::Remote(route.remote.watch(cursor, is_notified));
                 }
@@ -178,7 +180,9 @@ impl Watch {
     fn open_locally(&mut self, member: &LocalBackend, mut cursor: Cursor) {
         let header = member.header();
         let epoch = self.backend.epochs().current();
-        // A watch that no server has created yet has no epoch, but its start revision may belong to the former cluster.
+        // An *epoch* is the time between two replacements of the store, so the store was replaced if the watch was created in another
+        // epoch. A watch that no server has created yet has no epoch, but its start revision may belong to the former cluster.
+        // `cursor.next()` is 0 if the watch has no start revision, and `seen.cluster` is 0 if its cluster is unknown.
         let is_of_other_cluster = cursor.next() != 0 && ![0, header.cluster_id].contains(&cursor.seen.cluster);
         if is_of_other_cluster || *cursor.seen.epoch.get_or_insert(epoch) != epoch {
             self.start.get_or_insert(cursor.next());
@@ -205,6 +209,7 @@ impl Watch {
         let cursor = match &previous {
             WatchSource::Local(local) => Some(local.cursor.clone()),
             WatchSource::Remote(watch) => {
+                // Keep the first revision, if the server has already created the watch. `now_or_never` does not wait for that.
                 self.start = self.start.or_else(|| watch.started().now_or_never().flatten());
                 // The cursor is already past the unread messages, so they have to be kept.
                 let (unread, cursor) = watch.remove();
@@ -269,6 +274,7 @@ impl Watch {
                 WatchSource::Ended => return Ok(None),
                 _ if is_replaced => self.reopen(OwnMember::Allowed),
                 WatchSource::Remote(watch) => {
+                    // Wait for the watch's creation first, to record its first revision.
                     if self.start.is_none() {
                         self.start = tokio::select! {
                             biased;
@@ -293,6 +299,7 @@ impl Watch {
                             // Progress that the watch has requested for itself moves the cursor, but is not delivered.
                             let is_progress = matches!(message, WatchMessage::Progress { .. });
                             let is_wanted = !is_progress || self.wants_progress || local.cursor.request.progress_notify;
+                            // `advance` returns false for a progress notification from a source that is still behind the cursor.
                             if local.cursor.advance(&message) && is_wanted {
                                 return Ok(Some(message));
                             }
@@ -320,7 +327,7 @@ impl Watch {
     }
 }
 
-/// Returns when a node has replaced this route.
+/// Waits until the node has replaced this route. Waits forever if there is no route.
 async fn replaced(route: &Option<Arc<Route>>) {
     match route {
         Some(route) => route.replaced.cancelled().await,
@@ -398,13 +405,14 @@ impl Watcher {
         self.0.source().request_progress();
     }
 
-    /// Identifies the watch at its server, if that server ignores progress requests. The value changes whenever the watch is resumed.
+    /// If the watch's server ignores progress requests, returns a value that identifies the watch at that server; otherwise `None`. The
+    /// value changes whenever the watch is resumed.
     pub(super) fn opening_without_progress(&mut self) -> Option<Opening> {
         if let WatchSource::Remote(watch) = &self.0.source().source { watch.opening_without_progress() } else { None }
     }
 
-    /// Advances a watch whose server ignores progress requests. The caller knows the keys to be unchanged up to `revision`. Returns whether
-    /// the watch has advanced.
+    /// Advances a watch whose server ignores progress requests. The caller knows the keys to be unchanged up to `revision`, and has got
+    /// `opening` from [`opening_without_progress`](Self::opening_without_progress). Returns whether the watch has advanced.
     pub(super) fn assume_progress(&mut self, opening: Opening, revision: i64) -> bool {
         matches!(&self.0.source().source, WatchSource::Remote(watch) if watch.assume_progress(opening, revision))
     }

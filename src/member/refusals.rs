@@ -58,12 +58,13 @@ impl Refusals {
         let ctx = &self.ctx;
         let id = ctx.id();
         // The transport's `epoch` is the time at which this member started. After a restart, the leader needs a moment to find this member
-        // again.
+        // again, so the lack of a leader counts only after two election timeouts.
         let has_waited_for_leader = ctx.network.transport.epoch().elapsed() >= 2 * ctx.options.election_timeout;
 
         if reason == REMOVED {
-            // If this member knows the peer's incarnation, it has sent that incarnation with its call, and the peer has checked it before
-            // refusing. The peer thus still has the data directory that this member knows, so the two share a history.
+            // The removal is certain if this member has applied it, or shares a history with the peer. If this member knows the peer's
+            // incarnation, it has sent that incarnation with its call, and the peer has checked it before refusing. The peer thus still has
+            // the data directory that this member knows, so the two share a history.
             let members = lock(&ctx.machine.members);
             let is_certain = members.is_removed(id) || members.incarnation(by).is_some();
             drop(members);
@@ -111,8 +112,9 @@ impl Refusals {
         refusers.retain(|id| ctx.network.transport.get(*id).is_some_and(|link| !link.is_connected()));
         refusers.insert(by);
 
+        // The voters that do not refuse this member, including the member itself if it is a voter.
         let others = membership.voter_ids().filter(|id| !refusers.contains(id)).collect();
-        // Term 0 holds only the initial membership, which no leader has written.
+        // `leader_id` is the entry's term. Term 0 holds only the initial membership, which no leader has written.
         let is_empty = ctx.machine.applied_log_id().is_none_or(|id| *id.leader_id == 0);
         is_empty || membership.get_node(&ctx.id()).is_none() || !is_quorum(&others, membership.get_joint_config())
     }

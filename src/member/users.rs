@@ -41,7 +41,7 @@ pub(crate) enum Unidentified {
     InvalidToken,
     /// The token has a signature that has not been verified yet.
     NotVerified,
-    /// This member has not applied the log up to the token's login.
+    /// This member has not applied the log up to the token's login, which has this log index.
     NotApplied(u64),
 }
 
@@ -92,11 +92,13 @@ impl Users {
             TokenProvider::Jwt(jwt) => {
                 // `skipped` is the time by which a test has advanced the clock.
                 let now = SystemTime::now() + self.ctx.machine.skipped();
+                // `remembered` answers from the results of earlier verifications, and fails if it has none for this token.
                 let claims =
                     if can_wait { jwt.verify(token, now) } else { jwt.remembered(token, now).map_err(|_| Unidentified::NotVerified)? };
                 claims.map(|claims| Caller::user(claims.user, claims.revision)).ok_or(Unidentified::InvalidToken)
             }
             TokenProvider::Nothing => Err(Unidentified::InvalidToken),
+            // A simple token ends with the log index of its login, so an unknown token can be told from one that is not applied yet.
             TokenProvider::Simple { ttl } => {
                 let Some(token) = ParsedToken::parse(token) else { return Err(Unidentified::InvalidToken) };
                 let machine = &self.ctx.machine;
@@ -124,9 +126,9 @@ impl Users {
 
     /// Like [`identify`](Self::identify), but first catches up with the log. `index` is the log index of the token's login.
     pub async fn identify_later(&self, token: Option<&[u8]>, certificate: Option<&str>, index: u64) -> Result<Caller> {
-        // Catch up by a read index instead of waiting for `index`. The log restarts after a restore, so an old token's index may never be
-        // reached. The client would then time out without learning that its token is invalid. A learner cannot request a read index, so it
-        // has to wait for `index` anyway.
+        // Catch up by a read index (`barrier`) instead of waiting for `index`. The log restarts after a restore, so an old token's index
+        // may never be reached. The client would then time out without learning that its token is invalid. A learner cannot request a read
+        // index, so it has to wait for `index` anyway; if that wait times out, it goes on with the state that it has.
         if !self.ctx.leadership.is_learner() {
             self.reads.barrier().await?;
         } else if matches!(self.ctx.applied_upto(index, self.ctx.deadline()).await, Err(Error::Stopped)) {
@@ -169,8 +171,8 @@ impl Users {
         let AuthenticateRequest { name, password } = request;
         self.reads.barrier().await?;
 
-        // Check the password first, so that only valid logins wait in the pacer, which rate-limits logins. The check in the loop below is
-        // then cheap, because verified passwords are cached.
+        // Check the password first, so that only valid logins wait in the pacer. The pacer delays logins while the store's revision keeps
+        // changing, so that they do not slow down writes. The check in the loop below is then cheap, because verified passwords are cached.
         self.check_password(&name, &password).await?;
         self.pacer.turn(|| self.ctx.store().revision()).await;
 
@@ -193,6 +195,7 @@ impl Users {
                 TokenProvider::Simple { .. } => {}
             }
 
+            // A simple token is `LETTERS.INDEX`: random letters, and the log index of this login. The log gets only the letters' hash.
             let letters = tokens::random_letters(environment::random);
             let hash = tokens::hash(&letters);
             let login = Login { user: name.clone(), token_hash: Bytes::copy_from_slice(&hash), revision };
@@ -248,6 +251,7 @@ impl Users {
         // A cluster that has stopped its writes, because its history has diverged from that of another cluster, accepts no changes to users
         // either.
         self.ctx.controls.check_not_diverged()?;
+        // Before the first change, make sure that all members support users.
         self.check_members().await?;
 
         // Replace the password with its hash, so that it never reaches the log.

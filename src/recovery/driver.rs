@@ -1,7 +1,7 @@
 //! Carries out a plan that an operator has confirmed, for `quorate node recover` and `quorate cluster recover`.
 //!
 //! The plan chooses a *side*, which is one version of the data. The *order* tells the node or member with that data to carry out the
-//! choice. Each mode supplies a [`Transport`] for it.
+//! choice. The embedded and the standalone mode each supply a [`Transport`] that delivers the order.
 //!
 //! The order has to wait until the clusters that are presumed lost have written nothing to the backup store for long enough; a [`Watch`]
 //! measures that. The plan may become stale meanwhile, so it is recomputed on each poll. The order is given only if the new plan gives up
@@ -92,6 +92,7 @@ pub(crate) async fn recover<T: Transport>(transport: &mut T, confirmed: &Plan, m
             Ok(OrderStatus::Given) => return follow(transport).await,
             Ok(OrderStatus::Postponed(delay)) => {
                 sleep(delay).await;
+                // Waiting for the backup store does not count as a stall.
                 stall = StallTimer::start(T::STALL_TIMEOUT);
             }
             Err(err) if is_transient(&err) && !stall.is_stalled() => sleep(POLL_INTERVAL).await,
@@ -113,7 +114,8 @@ async fn try_order<T: Transport>(transport: &mut T, confirmed: &Plan, watch: &mu
     let Some((current, answers)) = transport.replan().await? else { return Ok(OrderStatus::Given) };
     let choice = current.choice.as_ref().ok_or_else(changed)?;
 
-    // The new plan has the current watermarks of the clusters that are presumed lost.
+    // A *watermark* is a cluster's last sign of life in the backup store. The new plan has the current watermarks of the clusters that are
+    // presumed lost, and `watch` compares them with the earlier ones.
     match watch.observe(&choice.resolution.watermarks) {
         Activity::Wait(delay, _) => Ok(OrderStatus::Postponed(delay)),
         Activity::Running(evidence) => Err(ineligible(
@@ -123,6 +125,7 @@ async fn try_order<T: Transport>(transport: &mut T, confirmed: &Plan, watch: &mu
                  again. If the servers here are a copy, give them a backup store of their own"
             ),
         )),
+        // `Unknown` means that the store gives no evidence either way. `is_within` holds if the new plan gives up no more data.
         Activity::Stopped | Activity::Unknown if !current.is_within(confirmed) => Err(changed()),
         Activity::Stopped | Activity::Unknown => transport.order(choice, answers).await.map(|()| OrderStatus::Given),
     }
@@ -169,6 +172,8 @@ pub(crate) async fn follow<T: Transport>(transport: &mut T) -> Result<Progress> 
             }
             Observation::Absent | Observation::Diverged(_) => {}
             Observation::Serving(progress) => {
+                // The stall timer restarts whenever `remaining` reaches a new low. `completed_at` is the time at which `is_complete` first
+                // held; the wait for the nodes to allow writes counts from then.
                 stall.record(progress.remaining);
                 let is_complete = progress.remaining == 0 || stall.is_stalled();
                 if is_complete && !awaits_writes(&progress, *completed_at.get_or_insert_with(Instant::now)) {

@@ -55,7 +55,7 @@ impl ServerDir {
             return Err(error.clone());
         }
 
-        // A missing log may be on a disk that is not mounted yet. It counts as complete only if the state is missing too, which means that
+        // A missing log may be on a disk that is not mounted yet. So it counts as whole only if the state is missing too, which means that
         // the server has never run.
         let is_whole = if log_dir::has_log(&wal_dir)? { damage.is_none() } else { !self.member().join("state").exists() };
         Ok((log, is_whole))
@@ -65,7 +65,7 @@ impl ServerDir {
     /// unusable.
     pub(super) fn stored_summary(&self, file: &VerdictFile) -> Result<Option<LogSummary>> {
         let mut timeline = file.timeline.clone();
-        // Release 0.1.4 stored the timeline only in the state, which is costly to open. Cache it in the verdict file for the next survey; a
+        // Release 0.1.4 stored the timeline only in the state, which is costly to open. Cache it in the verdict file for the next call; a
         // failed write is harmless.
         if timeline.is_none()
             && let Some(found) = self.timeline_in_state()?
@@ -76,9 +76,9 @@ impl ServerDir {
 
         let Some((log, _)) = if_usable(self.readable_log())? else { return Ok(None) };
         let log_summary = LogSummary::of_log(file.cluster_id, &timeline.unwrap_or_default(), &log, 0, None);
-        // `lost_writes` is set if this server has left for a successor that lacks its last writes, and health has to warn of that. Only
-        // then does it matter whether the server was still taking writes: if it was, a restore over the cluster's directories does not
-        // count as consent to the loss.
+        // `lost_writes` describes this server's last writes, if it has left for a successor cluster that lacks them. Health warns of that
+        // loss until an operator consents to it. A restore over the old cluster's directories counts as consent, unless this server was
+        // still taking writes, which `has_recent_write` records. Without lost writes the flag does not matter, and is cleared.
         let has_recent_write = file.has_recent_write && !file.lost_writes.is_empty();
         Ok(log_summary.end.is_some().then_some(LogSummary { has_recent_write, ..log_summary }))
     }
@@ -95,7 +95,7 @@ impl ServerDir {
     /// The last revision of data that was set aside, if it was [saved](Self::save_given_up) before. The revision is read from the saved
     /// backup, because the log does not record it.
     pub(super) fn given_up_revision(&self, log_summary: &LogSummary) -> Result<Option<i64>> {
-        // The data directory is at most two levels up.
+        // The backup is in the data directory. That is `path` itself, or one or two levels above it, as for `old-<time>/server`.
         for file in self.path.ancestors().take(3).map(|dir| given_up_file(log_summary, dir)) {
             let opened = std::fs::File::open(&file).map_err(|err| Error::io("open", &file, err));
             if let Some((_, revision)) = if_usable(opened.and_then(|opened| backup::header(opened, &file)))? {
@@ -110,7 +110,7 @@ impl ServerDir {
     pub(super) fn save_given_up(&self, log_summary: &LogSummary, data_dir: &Path) -> Option<(PathBuf, i64)> {
         let file = given_up_file(log_summary, data_dir);
         let save = || {
-            // The name identifies the content, so an existing file can only be left from an interrupted attempt, and may be replaced.
+            // The name identifies the content, so a `.partial` file can only be left from an interrupted attempt, and may be removed.
             let partial = file.with_extension("partial");
             files::if_existing(std::fs::remove_file(&partial)).map_err(|err| Error::io("remove", &partial, err))?;
             let found = self.save(&partial)?;

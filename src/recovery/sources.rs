@@ -36,7 +36,7 @@ use crate::util::sync::lock;
 const CLUSTERS_TIMEOUT: Duration = Duration::from_secs(1);
 const CLUSTERS_AGE_MAX: Duration = Duration::from_secs(5);
 
-/// Lists the servers that were set aside in a data directory. Blocks on the disk.
+/// Lists the servers that were set aside in a data directory; this module also calls them *copies*. Blocks on the disk.
 pub(crate) type ListCopies = Arc<dyn Fn() -> Result<Vec<ServerDir>> + Send + Sync>;
 
 #[derive(Clone, Debug)]
@@ -64,6 +64,7 @@ impl Offer {
         self.source.end = end;
         if let Some(log_summary) = &mut self.source.log_summary {
             log_summary.end = end;
+            // The last write cannot be after the new end. `None` sorts first, so the result is `None` if either is.
             log_summary.last_write = std::cmp::min_by_key(log_summary.last_write, end, |entry| entry.map(LogEnd::rank));
         }
     }
@@ -77,6 +78,7 @@ pub(crate) struct Sources {
     runtime: OnceLock<Handle>,
     reader: tokio::sync::Mutex<StoreReader<StoreContent>>,
     stored_clusters: tokio::sync::Mutex<StoredClusters>,
+    /// Limits the rate of the warnings about strangers.
     strangers: LogLimiter,
     state: Mutex<State>,
 }
@@ -118,12 +120,14 @@ impl Sources {
         self.find_lost_suffixes().await;
     }
 
-    /// Whether two clusters that do not have each other's addresses in their lists are strangers.
+    /// For two clusters that do not have each other's addresses in their lists: whether they are strangers, although one claims the other.
     ///
-    /// A staging cluster that restores itself from a copy of another cluster's backups *claims* to replace that cluster, just as a real
-    /// successor does. So the two are strangers if only such a [self-restore](rule::rests_on_self_restore) relates them, and the claimed
-    /// cluster's backup store has no backup of the self-restored cluster.
+    /// A cluster that has restored itself from another cluster's backups *claims* to replace that cluster. A staging cluster that was given
+    /// a copy of the backups makes this claim just as a real successor does, but only the successor writes its own backups to the original
+    /// store. So the two are strangers if only such a [self-restore](rule::rests_on_self_restore) relates them, and the claimed cluster's
+    /// backup store has no backup of the self-restored cluster.
     pub async fn is_foreign_self_restore(&self, own: &ServerProfile, other: &ServerProfile) -> bool {
+        // Whether only a self-restore relates `claimant` to the *family* of `claimed`: that cluster, and those that it replaces.
         let has_self_restored = |claimant: &ServerProfile, claimed: &ServerProfile| {
             let family: Vec<u64> = claimed.log_summary.iter().flat_map(LogSummary::family).chain([claimed.cluster_id]).collect();
             claimant.log_summary.as_ref().is_some_and(|it| rule::rests_on_self_restore(&family, it))
@@ -131,8 +135,9 @@ impl Sources {
         let is_foreign = if has_self_restored(other, own) {
             !self.is_in_store(other.cluster_id).await
         } else {
-            // If this cluster made the claim, only the other side can check its own store. If that side accepts the claim, it either joins
-            // this cluster or lists it as a rival, a cluster from which it has diverged.
+            // If this cluster made the claim, only the other cluster can check it against its store. If the other accepts the claim, it
+            // either joins this cluster or lists it as a *rival*, a cluster from which it has diverged. It has not joined, so the two
+            // count as strangers unless it lists this cluster as a rival.
             has_self_restored(own, other) && other.rivals.iter().all(|rival| rival.cluster_id() != own.cluster_id)
         };
 
@@ -166,6 +171,7 @@ impl Sources {
         let mut inventory = Inventory { damaged: damaged.keys().cloned().collect(), ..Inventory::default() };
 
         let content = self.read_store(request, &mut inventory).await;
+        // The store offers one source for each of its open timelines: the latest point to which that timeline can be restored.
         let ends = content.iter().flat_map(|content| content.ends.clone());
         let mut offers: Vec<Offer> = ends.map(|(source, point)| Offer { source, location: Location::Store(point) }).collect();
 
@@ -222,6 +228,7 @@ impl Sources {
                 inventory.warnings.extend(content.warning.clone());
                 return Some(Arc::new(content));
             }
+            // The read has not finished yet.
             Ok(None) => {
                 inventory.is_partial = true;
                 inventory.warnings.push("it is still reading the backup store".into());

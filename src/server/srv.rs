@@ -5,8 +5,8 @@
 //! _etcd-server._tcp.DOMAIN        members with http peer URLs
 //! ```
 //!
-//! `discovery-srv-name` adds `-NAME` to both service names. A member finds its own record by the addresses of its peer URLs. The others get
-//! numbers as names until they publish their own.
+//! `discovery-srv-name` adds `-NAME` to both service names. A member finds its own record by the addresses of its peer URLs. It names the
+//! other members by numbers until they publish their own names.
 //!
 //! # Invariants
 //! - A failed lookup never shortens the list of members, because members with different lists would bootstrap different clusters. Both
@@ -20,7 +20,8 @@ use crate::error::{Error, Result};
 use crate::net::dns::{REFUSED, Resolver, normalized};
 use crate::runtime::tasks::join_few;
 
-/// The URLs in the records of a service, with and without TLS, sorted. They come from the first name in the search list that has any.
+/// The URLs in the records of a service, with and without TLS, sorted. `name` is the suffix of the service's name, or empty. The resolver's
+/// search list expands the DNS name into several candidates, and the URLs come from the first candidate that has any.
 ///
 /// # Errors
 /// `Config` if a lookup fails, and the list may therefore be incomplete.
@@ -79,6 +80,8 @@ pub(super) async fn discover(config: &Config, resolver: &Resolver) -> Result<Con
     // The other members get numbers as names. A number that is this member's name is skipped.
     let mut numbers = (0u64..).map(|number| number.to_string()).filter(|number| *number != config.name);
     for (url, found) in urls.iter().zip(&found) {
+        // Whether the record `url` stands for `ours`, one of this member's peer URLs. The ports must be equal, and the hosts must have the
+        // same name or share an IP address. `found` are the addresses of the record, and `addresses` those of `ours`.
         let is_here = |(ours, addresses): &(&Url, &Vec<_>)| {
             ours.port() == url.port()
                 && (normalized(ours.host()) == normalized(url.host()) || found.iter().any(|ip| addresses.contains(ip)))

@@ -20,7 +20,7 @@ enum Mode {
     Members,
 }
 
-/// Recovers standalone members. Returns the command's last line of output.
+/// Recovers standalone members. `is_confirmed` stands for `--yes`. Returns the command's last line of output.
 pub async fn members(admin: &ClusterAdmin, keep: Option<&str>, is_confirmed: bool, without_backups: bool) -> Result<String, String> {
     let plan = admin.plan_recovery(keep, without_backups).await?;
     // Only embedded nodes issue credentials that a recovery could invalidate.
@@ -35,7 +35,7 @@ pub async fn members(admin: &ClusterAdmin, keep: Option<&str>, is_confirmed: boo
     admin.recover(&plan).await
 }
 
-/// Recovers embedded nodes. Returns the command's last lines of output.
+/// Recovers embedded nodes. Asks the operator unless `is_confirmed` (`--yes`) is set. Returns the command's last lines of output.
 pub async fn nodes(admin: &Admin, keep: Option<&str>, is_confirmed: bool) -> Result<String, String> {
     let plan = match keep {
         Some(side) => admin.plan_recovery_keeping(side).await,
@@ -47,6 +47,7 @@ pub async fn nodes(admin: &Admin, keep: Option<&str>, is_confirmed: bool) -> Res
     if outline.sides.is_empty() {
         print("A recovery has already begun; waiting for it to complete.\n");
     } else {
+        // Credentials are lost only if a new cluster is built (`rebuild`), at a node that lacks the key of the cluster's own CA.
         let chosen = show(outline, Mode::Nodes, plan.rebuild().is_none_or(|rebuild| rebuild.keeps_credentials))?;
         if is_confirmed {
             check_unattended(outline, chosen, keep)?;
@@ -102,6 +103,7 @@ fn show(outline: &Outline, mode: Mode, keeps_credentials: bool) -> Result<&Recov
             ));
         }
     }
+    // If the source is not a server, the new cluster may have none of the servers that the client nodes know.
     if mode == Mode::Nodes && outline.chosen().is_some_and(|chosen| chosen.source != Some(RecoverySource::Server)) {
         let advice = "know only their former servers. If none of those is left, name all remaining nodes in JOIN, now or in a second run";
         lines.push(("clients", advice.into()));
@@ -123,6 +125,7 @@ fn show(outline: &Outline, mode: Mode, keeps_credentials: bool) -> Result<&Recov
 }
 
 fn side_row(side: &RecoverySide, mode: Mode) -> [String; 6] {
+    // Each of the side's own revisions is one write. `own_revisions` is `None` if they are not known.
     let writes = match side.own_revisions.as_ref().map(|own| own.end() - own.start() + 1) {
         _ if !side.has_own_writes => "0".into(),
         Some(count) if side.may_have_more_writes => format!("at least {count}"),
@@ -140,6 +143,7 @@ fn source(side: &RecoverySide, mode: Mode) -> String {
         None => format!("out of reach; last seen at {holder}"),
         Some(RecoverySource::Backup { name, .. }) => format!("the backup {name}, at {holder}"),
         Some(RecoverySource::SetAside(dir)) => format!("the data that {holder} has set aside in {dir}"),
+        // The remaining source is a server.
         Some(_) if mode == Mode::Nodes => format!("the server of {holder}"),
         Some(_) => holder,
     }
@@ -165,6 +169,7 @@ fn check_unattended(outline: &Outline, chosen: &RecoverySide, keep: Option<&str>
     ))
 }
 
+/// The text that precedes the request for consent. It is empty unless the chosen side has no quorum and some of its servers are missing.
 fn advice(outline: &Outline, chosen: &RecoverySide) -> &'static str {
     if chosen.has_quorum || outline.missing.is_empty() {
         return "";

@@ -32,11 +32,13 @@ pub(super) fn is_beyond_limit(status: &Status, bytes_max: usize) -> bool {
     status.code() == Code::OutOfRange && status.message().ends_with(&format!("the limit is: {bytes_max} bytes"))
 }
 
-/// As [`classify`], for a proxy. etcd gives the code `Unknown` to every error that is missing from its table. Most of them are definitive
-/// answers, so they go to the caller unchanged. The exceptions begin with a text in `LOST_RESPONSES`, and leave the outcome unknown.
+/// As [`classify`], for a call that a proxy forwards. An etcd server sends the code `Unknown` for every error to which it has assigned no
+/// gRPC code. Most such errors are definitive answers, so they go to the proxy's caller unchanged. Two kinds are left to `classify`: the
+/// texts that [`ApplyError`] knows, and those that begin with an entry of `LOST_RESPONSES`, which leave the outcome unknown.
 pub(super) fn classify_forwarded(status: &Status) -> CallFailure {
     const LOST_RESPONSES: [&str; 5] = ["context ", "raft", "protocol error", "grpc-status", "etcdserver: request timed out"];
     let text = status.message();
+    // A status without a source error has come from the server, and not from the local transport.
     let is_from_server = status.code() == Code::Unknown && std::error::Error::source(status).is_none();
     if is_from_server && ApplyError::of_text(text).is_none() && !LOST_RESPONSES.iter().any(|lost| text.starts_with(lost)) {
         return CallFailure::Final(Error::Refused { code: Code::Unknown as i32, message: text.into() });
@@ -45,7 +47,7 @@ pub(super) fn classify_forwarded(status: &Status) -> CallFailure {
 }
 
 pub(super) fn classify(status: &Status) -> CallFailure {
-    // A status with a source was made by the local transport, and not by a server.
+    // A status with a source error was made by the local transport, and not by a server.
     if let Some(source) = std::error::Error::source(status) {
         let text = format!("{}: {source}", status.message());
         return if never_sent(source) {
@@ -106,7 +108,7 @@ pub(super) fn classify(status: &Status) -> CallFailure {
     }
 
     match status.code() {
-        // These are answers of the Lock and Election services, which have no codes.
+        // These are definitive answers of the Lock and Election services, whose errors have no gRPC codes of their own.
         Code::Unknown if text.starts_with("election: ") || text.starts_with("mutex: ") || text.ends_with("field must be provided") => {
             CallFailure::Final(Error::Refused { code: Code::Unknown as i32, message: text.into() })
         }

@@ -13,8 +13,9 @@
 //! | the deletion of a held lock | another client | lose that lock; the session's other keys are intact |
 //! | neither a held lock nor recent history | a restore with a bump, or a deletion compacted before a watch saw it | lose the session |
 //!
-//! A restore with a *bump* raises the store's revision, and compacts all history. A key is *unsettled* if a request for it had an unknown
-//! outcome or its deletion has failed, so that it may exist without an owner.
+//! An *epoch* is the time between two replacements of the store; sessions are lost when it ends. A restore with a *bump* raises the
+//! store's revision, and compacts all history. A key is *unsettled* if a request for it had an unknown outcome or its deletion has failed,
+//! so that it may exist without an owner.
 //!
 //! Each audit reads the held keys that no audit has seen yet, and the newest of the keys already seen. That is enough, because a restore
 //! that loses an older key also loses the newest. If any key was released or is unsettled, the audit also lists the keys of the
@@ -94,7 +95,7 @@ enum PastKey {
 }
 
 impl Audit {
-    /// Also returns the token that is cancelled when the session is lost, at the latest with the current epoch.
+    /// Returns the audit, and a token that is cancelled when the session is lost. The end of the current epoch cancels it too.
     pub(super) fn new(client: Client, lease: i64, key_locks: Arc<KeyLocks>) -> (Arc<Audit>, CancellationToken) {
         let (epoch, lost) = client.backend.epochs().subscribe();
         (Arc::new(Audit { client, lease, epoch, lost: lost.clone(), key_locks, keys: Mutex::default(), renewed: Notify::new() }), lost)
@@ -186,7 +187,8 @@ impl Audit {
             keys.verified_at = keys.held.values().filter_map(|held| held.seen_at).fold(verified_at, i64::max);
         }
 
-        // Look for keys of the lease that should be gone. The epoch is in doubt if the last renewal had a lower revision than expected.
+        // Look for keys of the lease that should be gone. The epoch is *in doubt* if the last renewal had a lower revision than an earlier
+        // response, which means a lagging member or a restore.
         let is_in_doubt = self.client.backend.epochs().is_in_doubt();
         if has_unsettled || is_in_doubt || (has_released && *listings_to_skip == 0) {
             let attached = self.client.lease_time_to_live(self.lease).await?.map(|lease| lease.keys).unwrap_or_default();
@@ -195,7 +197,7 @@ impl Audit {
             }
             *listings_to_skip = attached.len() / LISTED_KEYS_PER_RENEWAL;
 
-            // A linearizable read resolves the doubt: the backend ends the epoch if its revision is lower too. Any readable key will do.
+            // A linearizable read resolves the doubt: the backend ends the epoch if that revision is low too. Any readable key will do.
             if is_in_doubt {
                 self.read(attached.first().map_or(b"health", |key| &key[..]), 0).await?;
             }
@@ -226,7 +228,8 @@ impl Audit {
 
     /// Checks that a held key still exists. If it does not, finds out whether it was deleted, or lost in a restore.
     ///
-    /// `verified_at` must be from an earlier audit, because the other reads of this audit may already have reached a restored store.
+    /// `verified_at` is a revision at which the store had not lost the session's keys. It must be from an earlier audit, because the other
+    /// reads of this audit may already have reached a restored store.
     async fn check_held(&self, key: &Bytes, held: HeldKey, verified_at: i64) -> Result<()> {
         let is_same = |now: &HeldKey| now.created == held.created;
         let (created, revision) = self.read(key, 0).await?;
@@ -267,8 +270,9 @@ impl Audit {
             return Ok(true);
         }
 
-        // Search for a revision after the compaction at which the key still existed. If there is one, the key was in this store's own
-        // history, and only a deletion can have removed it.
+        // Bisect for a revision after the compaction at which the key still existed: compacted revisions are too early, and those without
+        // the key are too late. If there is such a revision, the key was in this store's own history, and only a deletion can have removed
+        // it.
         while !revisions.is_empty() {
             let middle = revisions.start.midpoint(revisions.end);
             match self.read_past(key, middle).await? {
@@ -291,6 +295,7 @@ impl Audit {
         if record() == (None, false) {
             return Ok(());
         }
+        // `None` means that a task of the session is using the key.
         let Some(guard) = self.key_locks.lock_for_release(key) else { return Ok(()) };
 
         // Another task may have used the key before the guard was taken, so look it up again.

@@ -11,7 +11,7 @@
 //! 3. If another run of n2 answers, n1 ignores n2', and tells it who the holder is. If nothing or another node answers, n2 has moved.
 //!
 //! n2' checks too, if its address has changed, or if another run of n2 answers at the URL that n2' advertises. It then asks the servers and
-//! JOIN first, and starts its server only if it is not a copy.
+//! the nodes in `JOIN` first, and starts its server only if it is not a copy.
 //!
 //! A copy notes on disk that it is one, moves its data out of use, and joins as a new node. Here *copy* always means a copied directory.
 //! Members guard their links in the same way; see [`crate::net::peer`].
@@ -40,7 +40,7 @@ use crate::util::sync::lock;
 /// sooner, and need no operator.
 const WARNING_DELAY: Duration = Duration::from_secs(5);
 
-/// How long a duplicate is remembered after its last message: longer than the interval of any poll by a server.
+/// How long a duplicate is remembered after the last message that showed it: longer than the interval of any poll by a server.
 const SIGHTING_LIFETIME: Duration = Duration::from_secs(15);
 
 /// Whether the view lists this node as a server at another address.
@@ -53,6 +53,7 @@ fn has_moved(view: &ClusterView, who: &NodeInfo) -> bool {
 pub(in crate::embed) fn previous_url<'a>(contact: Option<&'a NodeInfo>, view: &'a ClusterView, who: &NodeInfo) -> Option<&'a str> {
     let known = contact.or_else(|| view.servers.iter().find(|server| server.node == who.node))?;
     let is_elsewhere = host_port(&known.peer_url) != host_port(&who.peer_url);
+    // `has_fault` is true only in a simulation that injects a bug on purpose; this fault turns the detection of copies off.
     if is_elsewhere && !has_fault(Fault::CopiesAccepted) { Some(known.peer_url.as_str()) } else { None }
 }
 
@@ -77,7 +78,7 @@ impl<'a> Run<'a> {
 }
 
 /// Whether a process gives up its id to a twin. Only a process that is still checking whether it is a copy does so, because it has not
-/// served yet. If both are checking, the lower session keeps the id.
+/// served yet. If both are checking, the twin with the lower session number keeps the id.
 pub(in crate::embed) fn yields_to(own: &Report, twin: &Report) -> bool {
     own.is_checking && (!twin.is_checking || twin.session < own.session)
 }
@@ -100,6 +101,7 @@ impl Accused<'_> {
     ///   anyway.
     pub fn believes(&self, server: &NodeInfo, their_view: &ClusterView) -> bool {
         let is_known = self.view.servers.iter().any(|known| known.node == server.node && known.peer_url == server.peer_url);
+        // The view with the higher `as_of` is newer. So the accused was replaced if a newer view no longer lists it as a server.
         let was_replaced = their_view.as_of > self.view.as_of && their_view.servers.iter().all(|server| server.node != self.who.node);
         self.role == Role::Client || (!self.has_leader && (is_known || was_replaced))
     }

@@ -85,8 +85,8 @@ pub(super) struct NodeParts {
 }
 
 impl NodeParts {
-    /// Reads the state on disk, and starts searching for the other nodes. Stops waiting for the directory's lock, and for DNS, when `late`
-    /// is cancelled.
+    /// Reads the state on disk, and starts searching for the other nodes. `late` is cancelled when the start times out or the node stops;
+    /// that ends the waits for the directory's lock and for DNS.
     pub async fn open(
         config: &mut EmbedConfig,
         security: &mut Security,
@@ -103,6 +103,7 @@ impl NodeParts {
 
         advertise::detect(config, &state, dir.node(), late).await?;
         advertise::check_local(config)?;
+        // `security` may be from an earlier role. Set up its key again only if the node's id or the requirement of TLS has changed.
         if config.uses_own_ca() && security.own_key != Some(KeyUse { node: dir.node(), requires_tls: config.is_tls() }) {
             security.use_own_ca(config, dir.node(), dir.key()?)?;
         }
@@ -113,23 +114,28 @@ impl NodeParts {
         let list = JoinList::new(config.join.clone(), config.founders());
         warn_of_changed_list(&state, &list);
         let file = record_file::read(dir.path())?;
-        // Releases without cluster records did not derive ids from keys, so a node with a derived id has merely lost its file.
+        // `state.known()` is the node's cluster, if it has one. Such a node lacks the record's file either because its release had no
+        // records, or because it has lost the file. Those releases did not derive node ids from keys, so a derived id means a lost file.
         let lacks_record = file.is_none() && state.known().is_some() && !tls::is_derived(dir.node().0);
         let has_joined = state.known().is_some();
+        // `Enlisted` is a client that was promoted, and becomes a server at this start.
         let is_server = matches!(state, NodeState::Bound { role: Role::Server, .. } | NodeState::Enlisted { .. });
         let cluster_id = state.known().and_then(|known| raft_cluster_id(&known.decision));
-        // A server that restarts needs its arbiter before the join. A server that has yet to join opens it in `join`.
+        // The *verdicts* are the arbiter's stored decisions. A server that restarts needs its arbiter before `join`. A node that has no
+        // cluster yet opens the arbiter in `join`, if it becomes a server.
         let verdicts = cluster_id.filter(|_| is_server).map(|id| RecoveryState::read_verdicts(config, id)).transpose()?;
         let file = file.unwrap_or_default();
 
         let peer_url = config.peer_url()?.to_string();
         let client_url = config.client_url()?.to_string();
         let mut paxos = PaxosNode::new(NodeInfo { node: dir.node(), name: config.hostname.clone(), peer_url, client_url }, list, state);
-        // An unsupervised start fails after its timeout, so half of that time is kept for the bootstrap itself.
+        // For `delay` the node only listens, so that an existing cluster can announce itself. An unsupervised start fails after its
+        // timeout, so half of that time is kept for the bootstrap itself.
         let delay = if is_supervised { config.bootstrap_delay } else { config.bootstrap_delay.min(config.start_timeout / 2) };
         paxos.listen_for(delay.div_duration_f64(TICK).ceil() as u64);
         // With `KV_RESTORE=auto` the bootstrap stays allowed despite `KV_BOOTSTRAP=false`, because the self-restore then refuses an empty
-        // cluster by itself. A node that has left a cluster never bootstraps, and joins only the successor if it knows one.
+        // cluster by itself. `file.has_joined` means that the directory has belonged to a cluster before. Such a node never bootstraps. If
+        // it knows a *successor*, a cluster that was restored to replace its own, it joins only that cluster.
         if !(config.bootstrap || config.auto_restore) || file.has_joined {
             paxos.forbid_bootstrap(from_id(&file.successor));
         }
@@ -166,6 +172,7 @@ impl NodeParts {
                     && !environment::is_simulated()
                     && disks.iter().any(|disk| free_bytes(disk) < FREE_BYTES_MIN);
                 node.is_disk_full.store(is_full, Ordering::Relaxed);
+                // The clients of a large cluster poll less often.
                 tokio::time::sleep(node.slowdown().stretch(DIRECTORY_POLL)).await;
             }
             node.depart(Departure::Displaced);
@@ -176,7 +183,8 @@ impl NodeParts {
     /// Returns whether the directory's path now leads to a different directory. If the directory of a node that has joined a cluster is no
     /// longer at its path, also forbids a bootstrap and a restore in `config`.
     pub fn leave_if_displaced(&self, config: &mut EmbedConfig) -> bool {
-        // If the disk was unmounted, the next start finds an empty or missing directory. It must not bootstrap a new cluster from there.
+        // `check_in_place` fails if the path leads to a different directory or to nothing; `is_displaced` covers only the first case. If
+        // the disk was unmounted, the next start finds an empty or missing directory. It must not bootstrap a new cluster from there.
         if self.has_joined && self.dir.locked.check_in_place().is_err() {
             config.bootstrap = false;
             config.auto_restore = false;
@@ -199,6 +207,7 @@ impl NodeParts {
             biased;
             bound = bound(&node.driver, late) => bound?,
             _ = departure.wait_for(Option::is_some) => return Ok(()),
+            // The node waits for a successor that does not answer, and another cluster answers at `JOIN` instead.
             other = exchange::start_check::other_successor(node) => {
                 node.depart(Departure::Superseded(other));
                 return Ok(());
@@ -230,6 +239,7 @@ impl NodeParts {
             Role::Server => {
                 // Drop the keyless CAs that this node knew as a client, so that its next poll fetches them with their keys.
                 record.merge_authorities(&[]);
+                // `origin` holds the creation time. A server that was promoted later does not supply one.
                 if promotion.is_none() {
                     record.origin.get_or_insert(ClusterOrigin { created_ms, ..ClusterOrigin::default() });
                 }
@@ -298,12 +308,13 @@ impl NodeParts {
         let known = node.known().ok_or(Error::Stopped)?;
         let grant = node.driver.promotion.as_ref();
 
+        // A restored cluster is *abandoned* if the cluster that it was to replace still ran. Its servers must never start.
         if let Some(reason) = node.recovery.abandoned() {
             return Err(Error::Failed(reason));
         }
 
         // A grant is the stored promotion of this node. The node is not a member if the grant is for another cluster. Nor is it a member if
-        // its server's data is gone and it is no longer listed as a server, because then it was replaced.
+        // its server's data is gone and the node is no longer listed as a server, because then the server was replaced.
         let is_foreign = grant.is_some_and(|grant| raft_cluster_id(&known.decision) != Some(grant.cluster));
         if is_foreign || (node.server.id() == UNKNOWN_MEMBER && !node.is_server(node.me().node)) {
             return Err(Error::Removed);
@@ -316,7 +327,8 @@ impl NodeParts {
         let member =
             Config { divergence: node.profile().divergence(), ..server_config(config, &self.dir, node.me(), grant, &known, has_run)? };
 
-        // `others` is a log index at which the cluster had other voters. It lets the server detect that its data was rolled back.
+        // `others` is a log index at which the cluster had other voters, or 0. It lets the server detect that its data was rolled back to a
+        // time when it was the only voter.
         let others = other_voters(&known, node.me().node);
         let own = config.peer_url()?;
         let origin = match grant {
@@ -348,6 +360,7 @@ impl NodeParts {
         let report = Arc::downgrade(report);
         let tls = self.node.dialer.tls.as_ref().map(|tls| tls.for_server()).transpose()?;
         let notes = Arc::new(move || report.upgrade().map(|report| report.server_notes()).unwrap_or_default());
+        // A node with a mirror has a local etcd endpoint. If the server listens at the same address, its client port is that endpoint.
         let is_local_endpoint = !config.mirror.is_empty() && super::endpoint::is_taken_by_server(config);
         let hooks = NodeHooks {
             handler: peer_port::handler(&self.node),
@@ -377,8 +390,8 @@ impl NodeParts {
         if config.leader_priority == 0 {
             server.member().controls().avoid_leading();
         }
-        // An older cluster with the same `JOIN` list that has blocked this cluster's writes before may still run. Block the writes again
-        // until that cluster has had time to poll this node.
+        // The *claimants* are older clusters with the same `JOIN` list that have blocked this cluster's writes before. They may still run,
+        // so block the writes again until they have had time to poll this node.
         self.node.claims.presume(tokio::time::Instant::now(), &self.node.record.claimants());
         self.node.server.set_member(server.member());
         if let Some(arbiter) = self.node.recovery.arbiter() {
@@ -492,6 +505,7 @@ impl NodeParts {
             stop_server(server, limit).await
         };
         let (in_time, result) = tokio::join!(backups, server);
+        // If either call times out, `cut` records that a backup was cut off.
         if !(in_time && close_backups(self.backups, limit.remaining(backups::CANCEL_TIMEOUT)).await) {
             limit.cut("a backup");
         }

@@ -38,6 +38,7 @@ struct Upload<'a> {
     id: u64,
     term: u64,
     snapshot: &'a mut OutgoingSnapshot,
+    /// The chunks that were produced but not yet acknowledged, oldest first. They are kept so that they can be sent again.
     unacknowledged: VecDeque<PutSnapshotRequest>,
     /// When the member last acknowledged a chunk.
     progressed: Instant,
@@ -68,7 +69,7 @@ fn internal(err: Error) -> Status {
 }
 
 impl MemberClient {
-    /// Sends a snapshot and waits for its installation. Returns the member's vote.
+    /// Sends a snapshot and waits for its installation. `vote` is this leader's Raft vote; returns the vote that the member replies with.
     ///
     /// # Errors
     /// The cause of the failure; a retry needs a new snapshot. If the member is down, the error is returned only once it is up again,
@@ -91,6 +92,7 @@ impl MemberClient {
         };
 
         let counters = self.network.transport.counters().clone();
+        // `transfer` tracks this transfer in the member's metrics.
         let transfer = counters.peers.get(self.id()).map(|peer| peer.begin_sending());
         let peer = format!("{:x}", self.id());
         let id = environment::random();
@@ -100,6 +102,8 @@ impl MemberClient {
         let index = snapshot.last.map_or(0, |id| id.index);
         tracing::info!(peer, id = %format_args!("{id:x}"), index, revision, "sending a snapshot");
 
+        // Give up if the entry that follows the snapshot is *abandoned*: the log is no longer retained for it, so the member could not
+        // continue from this snapshot.
         tokio::select! {
             biased;
             status = self.network.until_abandoned(snapshot.last) => return Err(status),
@@ -116,6 +120,7 @@ impl MemberClient {
         Ok(vote)
     }
 
+    /// Reports that the snapshot has advanced: to the link, which extends the timeouts of calls during a transfer, and to the metrics.
     fn record_progress(&self) {
         self.link.record_transfer();
         if let Some(peer) = self.network.transport.counters().peers.get(self.id()) {
@@ -163,6 +168,7 @@ impl MemberClient {
         // The member accepts chunks only in order, so send one at a time if the route may reorder them.
         let window_max = if route.keeps_order() { WINDOW_BYTES / CHUNK_BYTES } else { 1 };
         let mut window = 1;
+        // The calls in flight belong to the first chunks of `unacknowledged`, in order. So their count is the index of the next chunk.
         let mut in_flight = VecDeque::new();
         loop {
             while in_flight.len() < window
@@ -178,8 +184,9 @@ impl MemberClient {
                 return Err(Failure::Temporary(Status::unavailable(refused)));
             }
 
-            // `have` is the number of bytes that the member has stored. If it lacks just this chunk, the chunk can be sent again. Earlier
-            // chunks are no longer kept, so their loss ends the transfer.
+            // `have` is the number of bytes that the member has stored, and is at least `range.end` if all went well. If it ends just
+            // before this chunk, the chunk can be sent again. Any other shortfall ends the transfer, because earlier chunks are no longer
+            // kept.
             if have == range.start {
                 return Err(Failure::Temporary(Status::data_loss("a chunk arrived damaged or out of order")));
             }

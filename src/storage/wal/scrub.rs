@@ -41,7 +41,10 @@ impl WalState {
     fn open_end(&self, segment: &Segment) -> Option<u64> {
         match segment.sequence.cmp(self.segments.last_key_value()?.0) {
             std::cmp::Ordering::Less => None,
+            // The current segment. Its frames end before the free `room`, and before the bytes reserved for the *mark*, the trailer that
+            // confirms the last frame as durable.
             std::cmp::Ordering::Equal => Some(segment.capacity.saturating_sub(MARK_BYTES + self.room)),
+            // The prepared segment, which has only its header.
             std::cmp::Ordering::Greater => Some(SEGMENT_HEADER_LEN as u64),
         }
     }
@@ -61,6 +64,7 @@ impl Wal {
             };
             (segment.clone(), state.open_end(segment))
         };
+        // If the cursor's segment was purged, or the scrub has just begun, start at the segment found. Its first frame number is unknown.
         if segment.sequence != cursor.segment {
             *cursor = LogCursor { segment: segment.sequence, offset: 0, frame: None, ..*cursor };
         }
@@ -83,7 +87,8 @@ impl Wal {
     /// Whether the log still has a segment in which a read or a scrub has found damage.
     pub(crate) fn is_damaged(&self) -> bool {
         let state = self.shared.lock();
-        // `damaged` is the newest damaged segment, and stays set after that segment is purged.
+        // `damaged` is the newest damaged segment, and stays set after that segment is purged. So the damage is gone once the oldest
+        // segment is newer. If `damaged` is `None`, the comparison is false.
         state.segments.first_key_value().is_some_and(|(oldest, _)| Some(*oldest) <= state.damaged)
     }
 
@@ -91,7 +96,7 @@ impl Wal {
     pub(crate) fn leave_damaged_segment(&self) {
         let mut state = self.shared.lock();
         // The writer switches segments only to write a frame, and checks for damage only if the frame has a vote. Saving the current vote
-        // again triggers that, and changes nothing else.
+        // again thus makes the writer switch, and changes nothing else.
         let Some(request) = state.log.vote.clone().map(WriteRequest::Vote) else { return };
         if state.should_leave_segment() && self.admit_control(&state, &request).is_ok() {
             state.enqueue(request, None);
@@ -125,7 +130,8 @@ impl LogCursor {
         while end.is_none_or(|end| self.offset < end) {
             let frame = peek_frame(&rest, segment.salt);
             if self.offset > start && rest.len() < frame.map_or(FRAME_HEADER_LEN, |(_, len)| len) {
-                // The next step reads the whole frame.
+                // The bytes of this step end within a frame, so the next step reads that frame whole. That needs progress (`offset >
+                // start`); without any, the next step would read the same bytes.
                 return Ok(());
             }
             let (sequence, len) = match frame {

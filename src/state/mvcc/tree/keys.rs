@@ -85,10 +85,11 @@ impl<'a> Parts<'a> {
         if fronts < shorter {
             return fronts;
         }
+        // The keys are equal up to the end of the shorter prefix. After skipping that much, only one key can have any prefix left.
         let a = self.skip(shorter);
         let b = other.skip(shorter);
-        // The keys are equal up to the end of the shorter prefix. `front` is the key with the longer prefix, of which `next` bytes remain.
-        // Compare these bytes with the rest of the other key, `back`. If they match, compare the remainders of both rests.
+        // That key is `front`, and `next` bytes of its prefix remain. Compare them with the rest of the other key, `back`. If they all
+        // match, compare the rest of `front` with what remains of `back`.
         let next = a.prefix.len().max(b.prefix.len());
         let (front, back) = if a.prefix.is_empty() { (b, a) } else { (a, b) };
         let middle = common(front.prefix, back.rest);
@@ -199,6 +200,7 @@ impl Keys {
         };
         let sought = head(rest);
         let heads = &self.heads[..self.len];
+        // `low..high` are the keys with the same head as `key`. Only they need a binary search by their bytes.
         let mut low = heads.partition_point(|head| *head < sought);
         let mut high = low;
         while high < heads.len() && heads[high] == sought {
@@ -279,9 +281,10 @@ impl Keys {
         !key.starts_with(self.prefix())
     }
 
-    /// Returns where to split a full leaf so that `key`, which belongs at position `i`, fits into its half. The cut is near the middle,
-    /// between the two neighbours with the shortest common prefix, because both halves then keep the longest prefixes and the separator is
-    /// short. Returns `None` if one half would still be too long.
+    /// Returns where to split a full leaf so that `key`, which belongs at position `i`, fits into its half. `key` must start with the
+    /// leaf's prefix, and goes to the left half if `i <= cut`. The cut is near the middle, between the two neighbours with the shortest
+    /// common prefix, because both halves then keep the longest prefixes and the separator is short. Returns `None` if the leaf has fewer
+    /// than two keys, or if the rests of the half with `key` could exceed [`RESTS_BYTES_MAX`].
     pub(super) fn cut_for(&self, i: usize, key: &[u8]) -> Option<usize> {
         let window = self.len * 3 / 8..self.len * 5 / 8 + 1;
         let cut = window.filter(|cut| (1..self.len).contains(cut)).min_by_key(|cut| {
@@ -299,6 +302,8 @@ impl Keys {
         right
     }
 
+    /// A copy of the keys in `range`, with their longest common prefix. The keys are sorted, so that is the common prefix of the first and
+    /// the last. Each rest shrinks by the bytes that the prefix gains.
     fn slice(&self, range: Range<usize>) -> Keys {
         let prefix_len = self.key(range.start).common(self.key(range.end - 1));
         let whole = self.start(range.end) - self.start(range.start);
@@ -326,6 +331,7 @@ impl Keys {
         packed.bytes.reserve_exact(prefix_len + rests);
         for key in keys {
             let Parts { prefix, rest } = key;
+            // The new prefix comes from the first key. If it is longer than that key's old prefix, it extends into the key's rest.
             if packed.len == 0 {
                 let from_rest = prefix_len.saturating_sub(prefix.len());
                 packed.bytes.extend_from_slice(&prefix[..prefix_len.min(prefix.len())]);

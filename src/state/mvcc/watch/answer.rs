@@ -36,12 +36,13 @@ pub(crate) struct WatchAnswer {
     pub allows_fragments: bool,
     /// The keys and the filter of the watch, for reading its events from the history. Set only if a batch may be [large](Batch::is_large).
     pub(super) selection: Option<Arc<(KeyRange, EventFilter)>>,
-    /// Part of the encoded events, if this is one of several fragments.
+    /// Set if this response is one of several fragments: its share of the encoded events. `batches` is then empty.
     pub(super) part: Option<Vec<Bytes>>,
 }
 
 impl WatchAnswer {
-    /// The batch whose encoding belongs on a thread that may block. Such a batch [gets a response of its own](Self::split_off_excess).
+    /// The response's long batch, if it has one; it must be encoded on a thread that may block. Only the first batch is checked, because a
+    /// long batch [gets a response of its own](Self::split_off_excess).
     pub(super) fn long_batch(&self, store: &Store) -> Option<&Arc<Batch>> {
         self.batches.first().filter(|batch| self.prev_kv && batch.is_long(store))
     }
@@ -50,8 +51,8 @@ impl WatchAnswer {
     /// [bodies](Self::bodies).
     pub fn large_revision(&self, store: &Arc<Store>) -> Option<LargeRevision> {
         let (range, filter) = self.selection.as_deref()?;
-        // A response with several batches never needs a reader. `split_off_excess` keeps batches together only if all are cheap to encode.
-        // They remain so even if another stream, which shares them, later marks one as large.
+        // A response with several batches never needs a reader, because `split_off_excess` keeps batches together only if all are cheap to
+        // encode. Streams share batches, so another stream may mark one of these as large later. It is still cheap to encode here.
         let [batch] = &self.batches[..] else { return None };
         batch.is_large(self.prev_kv).then(|| LargeRevision::new(store, batch.revision, range.clone(), *filter, self.prev_kv))
     }
@@ -64,8 +65,9 @@ impl WatchAnswer {
         }
     }
 
-    /// Keeps the revisions that fit into one response, and returns the others. The size of previous pairs is known only once they are read,
-    /// so this encodes the revisions that it keeps, and at most one more.
+    /// Keeps the batches that fit into one response, at least one, and returns the others as a further response. The size of the previous
+    /// key-value pairs is known only once they are read. So if the watch wants them, this encodes the batches that it keeps, and at most
+    /// one more.
     pub(super) fn split_off_excess(&mut self, limits: &WatchLimits, store: &Store) -> Result<Option<WatchAnswer>> {
         if self.batches.len() < 2 {
             return Ok(None);
@@ -79,6 +81,7 @@ impl WatchAnswer {
                 _ if batch.is_large(self.prev_kv) => limits.response_bytes + 1,
                 true if batch.is_long(store) => limits.response_bytes + 1,
                 true => batch.body(true, store)?.bytes.len(),
+                // `cost` is the size of the events plus the fixed overhead that a queue charges for a batch.
                 false => batch.cost - BATCH_OVERHEAD,
             };
             if !limits.has_room(bytes, size) {
@@ -109,7 +112,8 @@ impl WatchAnswer {
         let mut part_bytes = 0;
         for batch in &self.batches {
             let body = batch.body(self.prev_kv, store)?;
-            // The events before `taken` are in a part, and the next event begins at `from`.
+            // These are offsets in `body.bytes`, like the end of each event in `body.ends`. The bytes before `taken` are in an earlier
+            // fragment, those from `taken` to `from` will join `part`, and the next event begins at `from`.
             let mut taken = 0;
             let mut from = 0;
             for &end in &body.ends {
