@@ -12,8 +12,9 @@
 //!
 //! # Cancellation
 //! A future or stream that is dropped, or kept without being polled, delays no other call. The exceptions are by design: a wait for a lock
-//! or an election keeps its place in the queue, and a [`Backup`] holds back compaction. Every `next` is cancel-safe, keeps its progress,
-//! and pauses after an error, so it can be a branch of `select!` in a loop.
+//! or an election keeps its place in the queue, and a [`Backup`] holds back compaction. The `next` method of every stream is cancel-safe
+//! and keeps its progress. After an error, the following call of `next` first waits for a moment. So `next` can be a branch of `select!` in
+//! a loop.
 //!
 //! # Example
 //! [`Client`] lists its methods by subject, and the [guide](crate::guide#use-the-client) has a program for each common task.
@@ -55,7 +56,7 @@ use crate::error::Result;
 use crate::proto::etcdserverpb::ResponseHeader;
 use crate::util::backoff::Backoff;
 
-// rustdoc lists the methods of `Client` in the order of these modules. The blank lines keep rustfmt from sorting them.
+// rustdoc lists the methods of `Client` in the order of these modules. The blank lines keep rustfmt from sorting across the groups.
 mod connect;
 mod keys;
 mod kv;
@@ -155,7 +156,9 @@ const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration:
 #[derive(Clone)]
 pub struct Client {
     backend: ClientBackend,
+    /// The key prefix to which the client is [confined](Self::namespaced), if any.
     namespace: Option<Namespace>,
+    /// Set for the client of an embedded node; see [`gated`](Self::gated).
     gate: Option<Arc<Gate>>,
 }
 
@@ -218,12 +221,14 @@ impl Client {
         Client { backend, namespace: None, gate: None }
     }
 
-    /// The client of the program that runs a member.
+    /// The client of the *host*, the program that runs a member. It does not keep the member alive: its calls fail with `Stopped` once
+    /// `anchor` is dropped.
     pub(crate) fn of_host(anchor: &Anchor) -> Self {
         Client::of(ClientBackend::InProcess(anchor.backend()))
     }
 
-    /// An in-process client with the permissions that the member grants to these credentials. It keeps the member alive.
+    /// An in-process client that acts for a remote caller, with the permissions that the member grants to the caller's credentials. It
+    /// keeps the member alive.
     pub(crate) fn local_for(credentials: Credentials, api: Api) -> Self {
         let identity = Identity::Client(Arc::new(RemoteCaller::new(credentials, &api.member)));
         Client::of(ClientBackend::InProcess(LocalBackend::owning(api, identity)))
@@ -255,8 +260,8 @@ impl Client {
         self.remote_backend().is_ok_and(|remote| remote.is_ready())
     }
 
-    /// Makes a remote client check its login token before the next call. Use it after a call has had no response: a restored etcd lets
-    /// calls with an older token hang.
+    /// Makes a remote client check its login token before the next call. Use this after a call has had no response: an etcd that was
+    /// restored from a backup lets calls hang if their token was issued before the restore.
     pub(crate) fn doubt_token(&self) {
         if let Ok(remote) = self.remote_backend() {
             remote.doubt_token();

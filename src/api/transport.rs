@@ -102,7 +102,7 @@ pub(crate) use threads::ConnectionThreads;
 /// How long a new connection may take to send the bytes that identify its protocol.
 const PREFACE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How long a connection to a full port may take to begin its health check, and to finish it. Beyond it, the connection is closed.
+/// How long a probe connection may take to send its first byte, and then to finish its health check. A slower one is closed.
 const PROBE_PREFACE_TIMEOUT: Duration = Duration::from_secs(1);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -133,14 +133,15 @@ pub(crate) struct App {
     /// Separate limits and a restricted router for the clients of a node's peer port that have no certificate from the cluster's own CA.
     /// Anyone can connect as such a client, so they must not use up the limits of the members.
     pub uncertified: Option<(Arc<Limits>, Arc<Router>)>,
-    /// If set, the `grpc` and `http` of this other `App` handle the requests instead. It can be replaced while connections are open, so
-    /// that a restarted server can take over the port with its connections.
+    /// If set, the `grpc` and `http` of this other `App` handle the requests instead. The delegate can be replaced while connections are
+    /// open, so that a restarted server can take over the port with its connections.
     pub delegate: Option<Arc<Mutex<App>>>,
     /// While this member [is starting](Checks::is_starting), HTTP/2 connections are closed at once, so that gRPC clients use other endpoints.
     pub gate: Option<Arc<dyn Checks>>,
 }
 
 impl App {
+    /// The `App` that handles requests now: the delegate if there is one, or else this one.
     fn current(&self) -> Cow<'_, App> {
         self.delegate.as_ref().map_or(Cow::Borrowed(self), |delegate| Cow::Owned(lock(delegate).clone()))
     }
@@ -239,8 +240,8 @@ impl Listener {
         }
     }
 
-    /// Makes this listener accept both TLS and plaintext connections, for an `http` and an `https` URL with the same address. Returns the
-    /// listener for the second URL, which shares this one's socket.
+    /// Like [`with_optional_tls`](Self::with_optional_tls), for an `http` and an `https` URL with the same address. Changes this listener
+    /// in place, and returns the listener for the second URL, which shares this one's socket.
     ///
     /// # Errors
     /// `Config` for a Unix socket.
@@ -336,8 +337,8 @@ impl Serving {
     pub fn start_on(threads: Arc<ConnectionThreads>, listener: Listener, limits: Arc<Limits>, app: App) -> Self {
         let serving = Serving { tasks: TaskTracker::new(), stop: CancellationToken::new(), cut: CancellationToken::new() };
         let connections = Connections { threads, tasks: serving.tasks.clone(), cut: serving.cut.clone() };
-        // Two kinds of background tasks close connections: one when a certificate is no longer accepted, and one for each `Limits` when
-        // stalled clients cause a shortage of memory.
+        // Two kinds of background tasks close connections. `enforce_changes` closes those whose certificate is no longer accepted.
+        // `end_shortages`, which runs once for each `Limits`, closes those of stalled clients that cause a shortage of memory.
         if let Security::Tls(tls) | Security::Either(tls) = listener.security() {
             serving.tasks.spawn(serving.stop.clone().run_until_cancelled_owned(async move { tls.enforce_changes().await }));
         }
@@ -398,6 +399,8 @@ impl Connections {
         closing: CancellationToken,
         serve: impl FnOnce(SocketStream) -> F + Send + 'static,
     ) -> io::Result<()> {
+        // `runtime` is `None` if the connection stays on this thread. `counted` counts the connection in its thread's load until it is
+        // dropped.
         let (runtime, counted) = self.threads.next();
         // Boxed, or the task would hold the connection's future twice.
         let served = |connection: Pin<Box<F>>| async move {
@@ -437,7 +440,8 @@ async fn accept(listener: Listener, limits: Arc<Limits>, app: App, connections: 
         };
         backoff.reset();
 
-        // A full port that serves plain HTTP may still admit the connection as a probe.
+        // A `place` is the connection's slot and memory. If the port is full, a client port that also serves HTTP (not only gRPC) may still
+        // admit the connection as a probe.
         let Some(place) = limits.admit().or_else(|| app.current().http.as_ref().and_then(|_| limits.admit_probe())) else {
             limits.closed.record(CloseReason::TooManyConnections, address);
             continue;
@@ -506,7 +510,8 @@ async fn admitted_connection(
                 // Unreachable: a listener yields only TCP and Unix sockets.
                 SocketStream::Tls(_) | SocketStream::Pipe(_) => return,
             };
-            // The handshake's future is boxed, so that it does not enlarge the future of connections without TLS.
+            // The handshake's timeout is shorter when the port has few `free_places` for further connections. Its future is boxed, so that
+            // it does not enlarge the future of connections without TLS.
             let limits = usage.limits.clone();
             let free_places = || limits.free_places();
             let accepted = stop.run_until_cancelled(Box::pin(tls.accept(socket, &limits.closed, &free_places))).await;
@@ -528,9 +533,10 @@ async fn admitted_connection(
     };
 
     let mut io = ConnectionIo::new(stream, usage.clone());
-    // `is_http2` is `None` on timeout, and an error if the connection has closed.
+    // Return if the server stops first. Otherwise `is_http2` is `None` on timeout, and an error if the connection has closed.
     let Some(is_http2) = stop.run_until_cancelled(unless_silent(PREFACE_TIMEOUT, io.is_http2())).await else { return };
     match is_http2 {
+        // A probe may use only HTTP/1.
         Some(Ok(true)) if usage.is_probe() => usage.close(CloseReason::TooManyConnections),
         Some(Ok(true)) if app.gate.as_ref().is_some_and(|member| member.is_starting()) => usage.close(CloseReason::Starting),
         Some(Ok(true)) => http2::serve(io, usage, app, stop).await,

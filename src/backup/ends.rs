@@ -4,7 +4,8 @@
 //! `restore --latest` and a self-restore, in which servers without data restore their cluster by themselves, [choose](super::choice) among
 //! the same ends, and refuse if there are several. A recovery compares the ends with the data of the surviving servers.
 //!
-//! [`StoreContent`] holds the ends. The [`StoreReader`] methods in this file read it, and smaller facts about the store, on another thread.
+//! [`StoreContent`] holds the ends. The [`StoreReader`] methods in this file read that content, or smaller facts about the store, on
+//! another thread. They return `None` while the read is still in progress.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -42,8 +43,8 @@ pub(crate) struct StoreContent {
 impl StoreContent {
     /// Reads a store, without the backups that are named in `damaged`.
     pub(super) fn read(store: &dyn BackupStore, damaged: &[String]) -> Result<StoreContent> {
-        // A warning, an empty result or a gap may only mean that the store changed during the listing. `conclude` then reads the store
-        // again.
+        // A warning, an empty result or a gap may only mean that the store changed during the listing. After such a fault, `conclude` lists
+        // the backups again, and repeats the read if they have changed.
         let is_fault = |content: &StoreContent| {
             content.warning.is_some() || content.ends.is_empty() || content.ends.iter().any(|(source, _)| !source.gap.is_empty())
         };
@@ -53,6 +54,7 @@ impl StoreContent {
     /// The peer URLs of the *successors* of `cluster_id`: the other clusters that have an open timeline, and were restored or recovered to
     /// replace it. A node that has missed a recovery finds the new cluster through these URLs.
     pub fn successor_urls(&self, cluster_id: u64) -> Vec<String> {
+        // The backups from which the ends are restored, each with its lineage, which records its cluster and that cluster's ancestors.
         let bases = lineage::readable(&self.catalog.backups).filter(|(base, _)| self.ends.iter().any(|(_, end)| end.name == base.name));
         // `family` yields a cluster's own id, and the ids of the clusters that it claims to replace.
         let successors = bases.filter(|(_, other)| other.point.cluster_id != cluster_id && other.family().any(|id| id == cluster_id));
@@ -62,6 +64,8 @@ impl StoreContent {
     fn of(mut catalog: Catalog, store: &dyn BackupStore, damaged: &[String]) -> Result<StoreContent> {
         catalog.list_open_chains(store)?;
         let has_key = store.keys().encrypts();
+        // Warn if the latest state may be in data that cannot be used: a backup that cannot be read, a log without a backup (`NoBase`), or
+        // an unencrypted backup although there is a key (`Plain`).
         let warning = match choice::latest(&catalog, has_key) {
             Err(refusal @ (Refusal::Unreadable(_) | Refusal::NoBase(_) | Refusal::Plain(_))) => Some(refusal.explain_in_one_line(store)),
             _ => None,
@@ -72,7 +76,8 @@ impl StoreContent {
         let mut usable = catalog.clone();
         usable.backups.retain(|backup| !damaged.contains(&backup.name) && super::store::is_trusted(backup, has_key));
         usable.list_open_chains(store)?;
-        // The state at the end of a log has the name of its timeline's last backup, so the name leads from an open end to its base.
+        // `states` has the backups, and a synthetic backup for the end of each log. A synthetic one has the name of its timeline's last
+        // real backup, so the name of an open end always leads to its *base*, the backup from which it is restored.
         let states = usable.states();
         let bases = lineage::open_ends(&states).into_iter().filter_map(|end| usable.backups.iter().find(|base| base.name == end.name));
         let ends = bases.map(|base| describe(usable.chain(base), &usable, &catalog, store)).collect::<Result<_>>()?;
@@ -92,6 +97,7 @@ fn describe(chain: Chain, usable: &Catalog, all: &Catalog, store: &dyn BackupSto
     // `point` and `end` describe the last entry that can be restored: the end of the chain.
     let point = RestorePoint::of(chain.clone(), usable, &header);
     let end = Some(LogEnd { term: point.term, index: point.index });
+    // The last write is in the log or in the backup. If both have one, take the later, by term and index.
     let last_write = [last_write(&chain, store), of_base.last_write].into_iter().flatten().max_by_key(|entry| entry.rank());
 
     // `known` is the last entry that the store knows of. If it lies beyond the chain, segments are missing. Backups without a timeline id
@@ -117,12 +123,14 @@ fn describe(chain: Chain, usable: &Catalog, all: &Catalog, store: &dyn BackupSto
         log_summary: Some(LogSummary { end, last_write, committed: point.index, revision: point.revision, ..of_base }),
         watermark: Some(all.watermark(chain.end.key())),
         gap: gap.unwrap_or_default(),
+        // This flag concerns only data that a server has set aside.
         is_reported: false,
     };
     Ok((source, point))
 }
 
-/// The last entry in a chain's segments that may hold a write. A segment that cannot be read is assumed to end with one.
+/// The last entry in a chain's segments that may hold a write. A segment that cannot be read, or lies beyond the newest
+/// [`SEARCHED_SEGMENTS_MAX`], is assumed to end with a write.
 fn last_write(chain: &Chain, store: &dyn BackupStore) -> Option<LogEnd> {
     chain.segments.iter().rev().enumerate().find_map(|(searched, stored)| {
         match (searched < SEARCHED_SEGMENTS_MAX).then(|| stored.read(store)) {
@@ -164,8 +172,8 @@ impl StoreReader<Vec<Watermark>> {
 }
 
 impl StoreReader<Vec<LogSummary>> {
-    /// [Polls](Self::poll) for the ends of the timelines, if one of them may be a successor of this cluster. The store counts as
-    /// hung after `stall_timeout`, if that is given.
+    /// [Polls](Self::poll) for the log summaries at the ends of the open timelines. The list is empty unless a cluster in the store claims
+    /// to replace `cluster_id`. The store counts as hung after `stall_timeout`, by default [`STALL_TIMEOUT`].
     pub async fn successors(
         &mut self,
         config: &BackupConfig,

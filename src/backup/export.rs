@@ -1,26 +1,28 @@
-//! Turns the data directory of a stopped member into etcd's, with the same cluster and member IDs. The previous member is
-//! [kept](crate::storage::replace).
+//! Turns the data directory of a stopped member into etcd's, with the same cluster and member IDs. quorate's files are
+//! [kept](crate::storage::replace) in a subdirectory.
 //!
-//! Like the [conversion](crate::etcd_data), the export keeps Raft's state, so that each member can be exported on its own. The committed
-//! entries become etcd's database. The later ones become WAL entries of the same terms, which etcd's next leader commits or replaces.
+//! Like the [conversion](crate::etcd_data) from etcd, the export keeps Raft's state, so that each member can be exported on its own. The
+//! committed entries become etcd's database. The later ones become WAL entries of the same terms, which etcd's next leader commits or
+//! replaces.
 //!
 //! A quorate entry is a batch, but etcd needs an entry for each request. Indexes are therefore mapped by a rule that all members apply
 //! alike: a quorate entry ends at the etcd index `index * SLOTS + revision`, with the revision after that entry. That leaves an etcd index,
-//! or *slot*, for each request that creates a revision, and [`SLOTS`] more for others, such as lease grants. Unused slots are filled with
-//! empty entries. In this example entry 7 is committed, and entries 8 and 9 are not:
+//! or *slot*, for each request that creates a revision, and [`SLOTS`] (16) more for others, such as lease grants. Unused slots are filled
+//! with empty entries. In this example entry 7 is committed, and entries 8 and 9 are not:
 //!
 //! ```text
-//! quorate   7, revision 50   8: put, put, grant         9: failed txn
-//! etcd      162              163 164 165, 166..180      181..196
-//!           database         requests, then empty       empty
+//! quorate entry    7                   8: put, put, grant                 9: failed txn
+//! revision after   50                  52                                 52
+//! ends at          7 * 16 + 50 = 162   8 * 16 + 52 = 180                  9 * 16 + 52 = 196
+//! in etcd          the database        163..165 requests, the rest empty  181..196 empty
 //! ```
 //!
 //! # Invariants
 //! - Two logs match at an etcd index if, and only if, they matched at the quorate entry that maps to this index. So etcd elects a member
 //!   that quorate could have elected, and that member has every acknowledged write.
-//! - The export is refused unless a majority of the voters has run quorate. So a member that was never converted from etcd, and whose
-//!   indexes are therefore smaller, is never elected.
-//! - Only requests that succeed here are written, and only if etcd cannot reject them. Otherwise the export is refused.
+//! - The export is refused unless a majority of the voters has run quorate. A member that was never converted from etcd still has its old,
+//!   smaller indexes. Its log is behind the logs of that majority, so it is never elected.
+//! - An uncommitted request is written only if it succeeds when applied here. If etcd might reject such a request, the export is refused.
 
 use std::io::Write;
 use std::os::unix::fs::symlink;
@@ -57,7 +59,7 @@ const SLOTS: u64 = 16;
 const COMMIT_FIRST: &str = "start the members that are not exported yet, stop the clients, and stop the members with SIGTERM. If a majority \
                             is exported already, replace this member with `etcdctl member remove` and `member add`";
 
-/// The remedy if the move to quorate may not have been completed.
+/// The remedy if the move from etcd to quorate may not have been completed. [`COMMIT_FIRST`] continues its last sentence.
 const NEVER_SERVED: &str = "the member does not know that a majority has run quorate. If the cluster has never served since the move, put \
                             etcd's files back from `old-<time>` on each converted member. Otherwise";
 
@@ -98,7 +100,8 @@ pub fn export(data_dir: impl AsRef<Path>) -> Result<Option<Exported>> {
         let why = if data_dir.exists() { "it is not the data directory of a standalone member" } else { "it does not exist" };
         return Err(refused(data_dir, why));
     };
-    // A volume's top directory may belong to root, but the files in it belong to the server's user.
+    // The new files must get the server's user as their owner (`give`). Take it from `state`, because a volume's top directory may belong
+    // to root.
     let owner = Owner::of(&member.join("state"));
 
     let wal_dir = log_dir::last_used(&member)?;
@@ -109,8 +112,8 @@ pub fn export(data_dir: impl AsRef<Path>) -> Result<Option<Exported>> {
 
     // The log is outside the member if `--wal-dir` says so, or if the default path is a link. `linked` is the target of that link.
     let linked = if is_default { linked_log(data_dir)? } else { None };
-    // A log directory outside the member is not replaced with it, so for a moment it holds both the log and etcd's new WAL. Each program
-    // ignores the other's files.
+    // `outside` is the log's directory in either case. Replacing the member does not replace that directory, so for a moment it holds both
+    // quorate's log and etcd's new WAL. Each program ignores the other's files.
     let outside = if is_default { linked.clone() } else { Some(wal_dir.clone()) };
     // Lock the log too: this data directory may be a copy of one whose member is running on the same log.
     let _log_lock = outside.as_deref().map(|wal| log_dir::lock(&member, wal)).transpose()?;
@@ -130,6 +133,7 @@ pub fn export(data_dir: impl AsRef<Path>) -> Result<Option<Exported>> {
         owner.give(aside);
     }
     if let Some(wal) = &outside {
+        // Move quorate's log into a new subdirectory `old-<time>`, which leaves only etcd's WAL.
         let log_aside = free_names(wal).1;
         log_dir::set_log_aside(wal, &log_aside)?;
         owner.give(&log_aside);
@@ -157,10 +161,12 @@ impl ExportedMember<'_> {
         let log = self.read_log(&member)?;
         let scratch = scratch_dir(target)?;
         let state = OfflineState::open_copy(&member.join("state"), &scratch.path().join("state"))?;
+        // `uncommitted` is the index of the first entry that was not applied, if there is one.
         let uncommitted = state.replay(&log, self.wal_dir, Replay::Committed)?;
         let machine = &state.machine;
         let position = self.position(machine)?;
 
+        // `target` is a directory `member`, and `DATABASE` is `member/snap/db`. So `snap_dir` is `snap` within `target`.
         let database = target.with_file_name(DATABASE);
         let snap_dir = database.with_file_name("");
         files::make_dir(&snap_dir)?;
@@ -172,12 +178,13 @@ impl ExportedMember<'_> {
             files::move_into(segments(target_wal)?, &free_names(target_wal).1)?;
         }
         let mut wal = EtcdLogWriter::create(target_wal, self.identity.cluster_id, self.identity.member_id, &position)?;
-        // The WAL ends with the highest term that the member has seen, in its vote or in any entry.
+        // The WAL ends with the highest term that the member has seen, in its vote or in any entry. A log id's `leader_id` is its term.
         let mut term = log::vote(&log).map_err(Error::failed)?.map_or(0, |vote| vote_to_proto(&vote).term).max(position.term);
         for entry in uncommitted.into_iter().flat_map(|first| entries_from(&log, first)) {
             let entry = entry?;
             term = term.max(*entry.log_id.leader_id);
             self.translate(&entry, machine, &mut wal)?;
+            // Applied entries collect in memory, so write them to the scratch copy now and then.
             state.write_if_due()?;
         }
         Ok((machine.store().revision(), wal.finish(term)?))
@@ -210,18 +217,19 @@ impl ExportedMember<'_> {
         let applied = machine.applied();
         let membership = applied.membership.membership();
         let term = applied.log_id.map_or(0, |id| *id.leader_id);
+        // Refuse if nothing was applied (term 0), if this member is not listed, or if the membership is joint.
         if term == 0 || membership.get_node(&self.identity.member_id).is_none() || membership.get_joint_config().len() > 1 {
             return Err(refused(self.data_dir, &format!("the member is joining, or the members are changing: {COMMIT_FIRST}")));
         }
 
         let known = lock(&machine.members);
-        // An incarnation is the random id of a data directory, and only quorate members publish one. So a committed incarnation shows that
-        // a majority has followed a quorate leader.
+        // An incarnation is the random id of a data directory, and only quorate members publish one, through the log. So if any incarnation
+        // is known, a quorate leader has committed an entry, and a majority has run quorate.
         if membership.nodes().count() > 1 && membership.nodes().all(|(id, _)| known.incarnation(*id).is_none()) {
             return Err(refused(self.data_dir, &format!("{NEVER_SERVED} {COMMIT_FIRST}")));
         }
 
-        // A member that was added as a voter may stay a learner until it has caught up. etcd has no such state.
+        // A member that was added as a voter (`voter_to_be`) may stay a learner until it has caught up. etcd has no such state.
         if let Some((id, _)) = membership.nodes().find(|(id, member)| member.voter_to_be && !is_voter(membership, **id)) {
             return Err(refused(
                 self.data_dir,
@@ -266,7 +274,8 @@ impl ExportedMember<'_> {
             return Err(cannot("writes during an alarm"));
         }
 
-        // Fill the entry's slots with its requests, and the remaining slots with empty entries.
+        // Fill the entry's slots with its requests, and the remaining slots with empty entries. `encode_command` drops the commands that
+        // etcd can do without, such as lease checkpoints.
         let cleared = alarm_commands(&before, &after, AlarmAction::Deactivate);
         let raised = alarm_commands(&after, &before, AlarmAction::Activate);
         let mut requests = cleared.chain(effective).chain(raised).filter_map(encode_command);
@@ -303,12 +312,14 @@ fn write_database(machine: &StateMachine, position: &EtcdPosition, snap_dir: &Pa
     failure.map_or(written, Err)
 }
 
-/// The command that makes etcd reproduce the effect of a successful `command`. `None` if `command` had no effect, or concerns alarms.
+/// The command that makes etcd reproduce the effect of a successful `command`. `None` if `command` had no effect, or if it changes an
+/// alarm, which [`alarm_commands`] translates instead.
 fn effective_command(command: &Command, reply: &Reply) -> Option<Command> {
     let op = match (&command.op, reply) {
         (Some(Op::Alarm(_)), _) => return None,
         (_, Reply::DeleteRange(response)) if response.deleted == 0 => return None,
         (_, Reply::Txn(response)) if !has_written(response) => return None,
+        // Use the id and the TTL that were granted, which may differ from the requested ones.
         (_, Reply::LeaseGrant(granted)) => Op::LeaseGrant(LeaseGrantRequest { id: granted.id, ttl: granted.ttl }),
         (Some(Op::LeaseExpiry(expiry)), _) => Op::LeaseRevoke(LeaseRevokeRequest { id: expiry.id }),
         _ => return Some(command.clone()),

@@ -10,15 +10,16 @@
 //!   half of what remains after standing memory and an allowance for busy connections. They get only half because their data is copied on
 //!   its way, and because the allocator keeps each thread's peak.
 //!
-//! Buffers are limited by [*kind*](Buffer::kind), such as uploads or reads. A [`Charge`] counts memory in a part until it is dropped, and
-//! an [`Account`] sums the charges of one connection.
+//! Buffers are limited by [*kind*](Buffer::kind), such as uploads or reads: a kind is a group of parts whose bytes count towards one limit.
+//! Work waits only for the [`Queued`] buffers; the others hold what admitted work produces, such as responses. A [`Charge`] counts memory
+//! in a part until it is dropped, and an [`Account`] sums the charges of one connection.
 //!
 //! ```text
-//! pool 164 MiB, state 14, watches 10: buffers get 70
-//! lists of 20 MiB    a b c d run, since each found less than 70 in use; e and f wait
-//! a get of 20 kB     runs at once: it is small
-//! a put of 1 MB      runs at once: uploads always have a quarter of the 70
-//! a is sent          e runs
+//! pool 164 MiB, state 14, watches 10: buffers get (164 - 14 - 10) / 2 = 70
+//! six lists a..f of 20 MiB each: a b c d run, since each found less than 70 in use; e and f wait
+//! a get of 20 kB           runs at once: it is small
+//! a put of 1 MB            runs at once: uploads always have a quarter of the 70
+//! list a has been sent     e runs
 //! ```
 //!
 //! # Invariants
@@ -65,8 +66,8 @@ pub(crate) const STREAM_BYTES: usize = 4 << 10;
 /// The memory of a watch besides its keys.
 const WATCH_BYTES: usize = 768;
 
-/// Work up to this size is *modest*. It may use a reserve of an eighth beyond the limit of its kind, so that many slow transfers do not
-/// hold it up. It overtakes only larger work: once other modest work is waiting, it queues like any work.
+/// Work up to this size is *modest*. It may exceed the limit of its kind by an eighth, the *reserve*, so that many slow transfers do not
+/// hold it up. Modest work overtakes only larger work: once other modest work is waiting, it queues like any work.
 const MODEST_BYTES: usize = 256 << 10;
 
 /// The upper bound on the limit of each kind of buffer, however large the pool is.
@@ -150,8 +151,10 @@ impl ClientMemory {
         // Each part is refused once all standing memory reaches its level, in sixteenths of the clients' share, or once the part itself
         // reaches its maximum.
         let (sixteenths, bytes_max) = match part {
+            // `Idle` is for watches and for calls that may wait for days, such as Lock; `Keys` is for their keys and requests.
             Standing::Idle => (12, usize::MAX),
             Standing::Keys => (12, 256 << 20),
+            // Calls that wait in the queue of a buffer.
             Standing::Waiters => (13, BUFFER_BYTES_MAX.min(self.for_clients() / 2)),
             Standing::Connections => (14, usize::MAX),
             Standing::Requests => (15, BUFFER_BYTES_MAX),
@@ -170,7 +173,8 @@ impl ClientMemory {
         (self.for_clients() / 16 * sixteenths).saturating_sub(self.total(&Standing::ALL))
     }
 
-    /// The memory for all buffers together.
+    /// The memory for all buffers together: half of what remains of the clients' share. At least an eighth of the share counts as
+    /// remaining.
     fn for_buffers(&self) -> usize {
         let for_clients = self.for_clients();
         // A busy connection outgrows its estimate, because h2 keeps the buffers of its largest frames. This growth shrinks the buffers, but
@@ -187,6 +191,7 @@ impl ClientMemory {
     /// The current limit of a kind of buffer: the buffer memory that the other kinds leave free, but at least a quarter of the total.
     pub fn limit(&self, part: impl Into<Buffer>) -> usize {
         let buffers = self.for_buffers();
+        // `buffers` minus the use of the other kinds, which is the use of all buffers minus that of this kind.
         let left_by_others = (buffers + self.used_by_kind(part)).saturating_sub(self.total_of_buffers());
         left_by_others.max(buffers / 4).clamp(1, BUFFER_BYTES_MAX)
     }
@@ -217,6 +222,7 @@ impl ClientMemory {
     /// The lowest limit among the buffers that currently hold up work; `None` if there is no shortage.
     pub fn scarcest_limit(&self) -> Option<usize> {
         let awaited = Queued::ALL.into_iter().filter(|part| self.waiting(*part) > 0).map(Buffer::Queued);
+        // These two have no queue, but slow their clients when full: responses go out one at a time, and watches read from the history.
         let full = [Buffer::Responses, Buffer::Events].into_iter().filter(|part| self.is_full(*part));
         awaited.chain(full).map(|part| self.limit(part)).min()
     }
@@ -254,7 +260,7 @@ impl ClientMemory {
     /// Records the memory of the state; 0 once the member has stopped.
     pub fn set_state(&self, bytes: usize) {
         self.used[Part::State.index()].store(bytes, SeqCst);
-        // A running member reports its needs to the ceiling itself. A stopped one no longer does, so clear them here.
+        // A running member reports its memory need to the ceiling itself. A stopped member no longer does, so reset that need here.
         if let Some(ceiling) = self.ceiling.as_ref().filter(|_| bytes == 0) {
             ceiling.set_needed(0, 0);
         }
@@ -392,9 +398,9 @@ impl Charge {
         self.memory.release(self.part, freed);
     }
 
-    /// Resizes a charge for [headers](Part::Headers). Returns whether the headers are acceptable. A small charge always is. A larger one
-    /// must be within [`HEADER_BYTES_MAX`], and the headers of all connections together must fit into a quarter of the pool and into
-    /// [`BUFFER_BYTES_MAX`].
+    /// Resizes a charge for [headers](Part::Headers). Returns whether the headers are acceptable. A small charge always is; "small" grows
+    /// with the pool, from 256 KiB to 4 MiB. A larger charge must be within [`HEADER_BYTES_MAX`], and the headers of all connections
+    /// together must fit into a quarter of the pool and into [`BUFFER_BYTES_MAX`].
     pub fn resize_headers(&mut self, bytes: usize) -> bool {
         self.resize(bytes);
         let pool = self.memory.bytes;

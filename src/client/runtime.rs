@@ -22,7 +22,7 @@ use crate::runtime::environment;
 use crate::runtime::tasks::TaskHandle;
 use crate::util::sync::{read, write};
 
-/// A task that is aborted when this handle is dropped.
+/// A task that is aborted when this handle is dropped. The field is `None` only after [`detach`](Self::detach).
 pub(super) struct Task<T = ()>(Option<TaskHandle<T>>);
 
 impl Task {
@@ -40,6 +40,7 @@ impl<T: Send + 'static> Task<Result<T>> {
     /// Runs a call within the current span, whether or not the handle is polled. The handle is a future of the call's result, or of
     /// `Stopped` if the runtime shuts down first.
     pub fn call(runtime: &Handle, call: BoxFuture<'static, Result<T>>) -> Self {
+        // `owned` matters only in a simulation, where it assigns the task to the calling process.
         Task(Some(TaskHandle::of_future(call, |call| runtime.spawn(environment::owned(call.in_current_span())))))
     }
 }
@@ -76,8 +77,9 @@ pub(crate) struct RuntimeShutdown {
 }
 
 impl RuntimeShutdown {
-    /// For a runtime whose owner makes no announcement. The returned future, the *sentinel*, must run on that runtime, and completes when
-    /// no client is left. A runtime drops its tasks before it stops its timers, so the future makes the announcement when it is dropped.
+    /// For a runtime whose owner does not call [`announce`](Self::announce). The returned future, the *sentinel*, must run on that runtime,
+    /// and makes the announcement when it is dropped. That is early enough, because a runtime drops its tasks before it stops its timers.
+    /// The sentinel completes when no client is left.
     pub fn with_sentinel() -> (RuntimeShutdown, impl Future<Output = ()> + Send) {
         struct AnnounceOnDrop(RuntimeShutdown);
 
@@ -87,6 +89,8 @@ impl RuntimeShutdown {
             }
         }
 
+        // The clones of `shutdown` share a guard that cancels `unused` when the last of them is dropped. The sentinel waits for that. Its
+        // own copy, in `announcer`, has no guard, or the wait would never end.
         let unused = CancellationToken::new();
         let announcer = AnnounceOnDrop(RuntimeShutdown::default());
         let shutdown = RuntimeShutdown { _in_use: Some(Arc::new(unused.clone().drop_guard())), ..announcer.0.clone() };
@@ -138,7 +142,8 @@ impl Timers {
         let mut timer = pin!(timer);
         let over = poll_fn(|cx| {
             let _polling = read(&self.shutdown.polling);
-            // If shutdown was announced since the last check, the other branch below is woken.
+            // After the announcement, the timer must not be polled. `Pending` needs no waker here: the `select!` below also waits for the
+            // announcement, and is woken by it.
             if self.shutdown.announced.is_cancelled() { Poll::Pending } else { timer.as_mut().poll(cx) }
         });
         tokio::select! {

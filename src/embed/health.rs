@@ -61,10 +61,12 @@ mod compat;
 pub(super) struct Report {
     name: String,
     zone: String,
+    /// A warning for each setting that is still parsed as an earlier release parsed it.
     misread_settings: Vec<String>,
     has_backup_store: bool,
     pub availability: watch::Receiver<Availability>,
     peers: watch::Receiver<Vec<Peer>>,
+    /// The nodes of other clusters that the probes have found.
     foreign_clusters: watch::Receiver<Vec<ForeignCluster>>,
     pub replacement: ReplacementStatus,
     pub client_status: ClientStatus,
@@ -82,7 +84,7 @@ pub(super) struct NodeFacts {
     pub role: Option<Role>,
     /// `None` until the node has joined a cluster, and always with an external etcd.
     pub cluster: Option<u128>,
-    /// Whether this client was promoted, once it has a cluster.
+    /// Whether this client was promoted to a server; `None` until it has a cluster.
     pub promoted: Option<watch::Receiver<bool>>,
     /// A server's own health.
     pub checks: Option<Arc<dyn Checks>>,
@@ -161,6 +163,7 @@ impl Report {
     /// Adds this node's warnings, the age of its mirror and the expiry of its certificates to a set of metrics.
     pub fn export_warnings(self: &Arc<Self>, metrics: &Metrics) {
         let report = Arc::downgrade(self);
+        // `parts` returns a warning's stable id and its text.
         let ids = move || report.upgrade().iter().flat_map(|report| report.notes().warnings).map(|warning| warning.parts().0).collect();
         metrics.counters.node.set_warnings(ids);
 
@@ -254,6 +257,7 @@ impl Report {
 
         let reports = node.iter().flat_map(|node| node.server_reports());
         let assessment = node.as_ref().and_then(|node| warnings::assessment(node)).unwrap_or_default();
+        // The access is `Starting` until the first probe of the servers has finished.
         let is_unprobed = self.availability.borrow().access == Access::Starting;
         NodeNotes {
             surplus_member: assessment.surplus_member,
@@ -272,6 +276,7 @@ impl Report {
             uses_other_servers: router.is_some_and(|router| !router.uses_member()),
             is_starting: is_unprobed && self.waiting_for().is_none(),
             awaits_restore: self.awaits_restore(),
+            // Only a standalone member can have `initial-cluster-state=auto`.
             is_auto: false,
             has_backup_store: self.has_backup_store,
             clients: None,
@@ -282,17 +287,18 @@ impl Report {
         self.facts().expiries.into_iter().filter_map(|expiry| expiry.warning(environment::now()))
     }
 
-    /// As [`notes`](Self::notes), with the clients, which take longer to collect.
+    /// As [`notes`](Self::notes), plus the client nodes that this server has heard from. They take longer to collect.
     pub fn server_notes(&self) -> NodeNotes {
         NodeNotes { clients: self.facts().node.upgrade().map(|node| warnings::clients(&node)), ..self.notes() }
     }
 
-    /// The readiness for a service manager; `/readyz` does not use it. A client is always ready. A server's node is ready if its server is,
-    /// if it has a mirror, or if it can write through other servers.
+    /// The readiness for a service manager; `/readyz` does not use it. A client is always ready. A node that is a server is ready if its
+    /// server is ready, if the node has a mirror, or if the node can write through other servers.
     pub fn readiness(&self) -> Readiness {
         let NodeFacts { checks, mirror, server_failure, .. } = self.facts();
         let server = match checks {
             Some(server) => server.local_health(),
+            // No server runs. If it has failed, `startup_delay` makes its health not ready, with the failure as the reason.
             None => LocalHealth { startup_delay: server_failure, ..LocalHealth::default() },
         };
         let server = server.readiness();
@@ -313,7 +319,8 @@ impl Report {
         progress.is_some_and(|progress| matches!(*progress.borrow(), BootstrapProgress::Waiting(WaitCause::Restore, _)))
     }
 
-    /// Whether this node is due to take the place of a server, and does not vote yet. Forgets a replacement that is over.
+    /// Whether this node is due to take the place of the dead server on its machine, and does not vote yet. Clears `succession` once that
+    /// replacement is over.
     fn is_replacing_server(&self) -> bool {
         let NodeFacts { succession: Some(succession), node, .. } = self.facts() else { return false };
         let is_pending = succession.is_pending(node.upgrade().as_deref());
@@ -359,12 +366,13 @@ impl Checks for Report {
             if let Some(server) = self.checks() {
                 return server.read(serializable).await;
             }
+            // The node still waits for other nodes, and belongs to no cluster.
             if !serializable && let Some(why) = self.waiting_for() {
                 return Err(Error::Founding(why));
             }
 
             let now = self.availability.borrow();
-            // A client has no data of its own: it is alive if it answers.
+            // A client has no data of its own: it is alive if it answers. It is ready if a write would have succeeded at the last probe.
             if serializable || now.kv_write { Ok(()) } else { Err(Error::Unavailable(now.reason.clone())) }
         })
     }
@@ -389,6 +397,7 @@ impl StatusSource for Report {
                 _ => NodeRole::Client,
             };
             let (servers, store) = self.client_status.ask().await;
+            // The write access is unknown until the first probe. Until then, report writes as refused, with what the node is waiting for.
             let access = metrics.counters.node.write_access().unwrap_or_else(|| {
                 let Availability { reason, since, .. } = self.availability.borrow().clone();
                 WriteAccess { refusal: Some(self.waiting_for().unwrap_or(reason)), since }
@@ -397,7 +406,9 @@ impl StatusSource for Report {
             let at = environment::now();
             let samples = self.client_status.samples.list();
             let backups = metrics.counters.backups.state(at);
+            // `store` is the status response of the most up-to-date server.
             let mut health = store.as_ref().map(LocalHealth::from_status).unwrap_or_default();
+            // Whether puts are refused because too many servers' disks are full.
             health.is_quorum_full = node.upgrade().is_some_and(|node| node.is_quorum_full());
             health.shortage = shortage;
             Status { at, name: self.name.clone(), role, health, access, servers, store, backups, samples, notes: self.notes() }

@@ -5,15 +5,15 @@
 //! [`fetch`](crate::raft::transfer::fetch).
 //!
 //! ```text
-//! GetSnapshot {id 7, offset 0}        ->  512 KiB, of entry 900
+//! GetSnapshot {id 7, offset 0}        ->  512 KiB of the state as of entry 900
 //! GetSnapshot {id 7, offset 524288}   ->  1 MiB, but the connection breaks
 //! GetSnapshot {id 7, offset 524288}   ->  the same chunk again
 //! GetSnapshot {id 7, offset 1572864}  ->  the rest, marked as the end
 //! ```
 //!
 //! # Invariants
-//! - One snapshot is served at a time. Its pinned revision and history are released when no chunk was requested for [`IDLE_TIMEOUT`]; a
-//!   later request must start over.
+//! - One snapshot is served at a time. It pins its revision and history, which are released when no chunk was requested for
+//!   [`IDLE_TIMEOUT`]; a later request must start over.
 //! - A quarantined member, whose state is known to differ from the majority's, serves no snapshots.
 
 use std::sync::Arc;
@@ -69,8 +69,8 @@ impl SnapshotServer {
 
         let Ok(mut slot) = self.served.try_lock() else { return refused("it is busy producing a snapshot chunk") };
 
-        // The first request of a new fetch replaces the served snapshot, unless another member is still fetching it. A snapshot is *given
-        // up* if producing one of its chunks has failed or was cancelled.
+        // The first request of a new fetch replaces the served snapshot, unless another member is still fetching that snapshot. Its fetch
+        // is over once the last chunk was produced (`end`), or producing a chunk has failed or was cancelled (`is_given_up`).
         if request.offset == 0 && slot.as_ref().is_none_or(|served| served.id != request.id) {
             let is_running = |served: &ServedSnapshot| !served.snapshot.end && !served.snapshot.is_given_up();
             if slot.as_ref().is_some_and(|served| is_running(served) && served.last_request.elapsed() < IDLE_TIMEOUT) {
@@ -93,8 +93,9 @@ impl SnapshotServer {
         // The time since the previous request determines the size of the next chunk.
         let round_trip = std::mem::replace(last_request, Instant::now()).elapsed();
 
-        // Produce the next chunk, unless the request asks again for the latest one (`piece`), which was lost in transit. `piece` is empty
-        // before the first chunk.
+        // `snapshot.piece` is the latest chunk, and `snapshot.offset` is where it begins. A request for that offset means that the chunk
+        // was lost in transit, so it is sent again. Any other request needs the next chunk. So does the first request, whose offset 0
+        // matches too, but which finds `piece` empty.
         if request.offset != snapshot.offset || snapshot.piece.is_empty() {
             if request.offset != snapshot.next_offset() || snapshot.end {
                 return refused("the snapshot has no chunk at this offset");

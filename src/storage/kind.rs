@@ -8,8 +8,8 @@
 //!
 //! # Invariants
 //! - Only the names of files are examined. Nothing is read, locked or changed, so a damaged directory keeps its kind.
-//! - No standalone member is created in a node's directory, where the node would ignore it. Releases up to 0.1.3 did create one, so a
-//!   directory may hold both. Such a directory counts as a member's, and opens with a warning.
+//! - No standalone member is created in a node's directory, where the node would ignore it. Releases up to 0.1.3 did create members there,
+//!   so a directory may hold both a node and a member. Such a directory counts as a member's, and opens with a warning.
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -36,6 +36,8 @@ pub(crate) enum DirKind {
 
 impl DirKind {
     pub fn of(dir: &Path) -> DirKind {
+        // The order matters. A member with an identity wins over a node in the same directory. A bare `member` directory is tested last,
+        // because etcd has one too.
         if dir.join("member/identity").exists() {
             DirKind::Member
         } else if dir.join("member/snap/db").is_file() {
@@ -55,7 +57,7 @@ fn refused(dir: &Path, what: impl Into<String>) -> Error {
     Error::Format { path: dir.to_owned(), what: what.into() }
 }
 
-/// Refuses a node's directory. `remedy` names the command for a node.
+/// Refuses a node's directory, and only warns if it holds a member as well. `remedy` names the command to use for a node.
 ///
 /// # Errors
 /// `Format`.
@@ -79,13 +81,15 @@ fn warn_of_node(dir: &Path) {
 /// # Errors
 /// `Format` if the directory holds a node, even beside a member.
 pub(crate) fn check_restore_target(dir: &Path) -> Result<()> {
+    // A node beside a member has the kind `Member`, hence the second test.
     if DirKind::of(dir) == DirKind::Node || dir.join(NODE_STATE).exists() {
         return Err(refused(dir, format!("it is the data directory of an embedded node, which would ignore a member: {RESTORE_NODE}")));
     }
     Ok(())
 }
 
-/// Checks that a directory is not that of a node's server. The node would refuse a member of another cluster there.
+/// Checks that the target of a restore is not the subdirectory `server` of a node's directory. The restored member would belong to another
+/// cluster, so the node would refuse it.
 ///
 /// # Errors
 /// `Format`.

@@ -50,12 +50,13 @@ pub struct Controls {
 struct State {
     /// The most recently started instance of each member, by name.
     members: BTreeMap<String, Weak<Member>>,
-    /// The members' names, by number.
+    /// The members' names. A member's index here is its *number*, by which faults and streams refer to it.
     names: Vec<String>,
     /// The members' client ports. Embedded nodes register none.
     ports: Vec<Weak<ClientPort>>,
     /// The members that a partition separates from any majority.
     isolated: BTreeSet<String>,
+    /// The open streams, and the leases that keep-alive streams have renewed.
     streams: Streams,
     /// The time of the last LeaseGrant request.
     last_grant: Option<Instant>,
@@ -78,6 +79,7 @@ impl TestHooks for Controls {
         lock(&member.machine.lessor).disable_checkpoints();
 
         state.members.insert(member.identity.name.clone(), Arc::downgrade(member));
+        // A member that was not registered with `add_member` gets a number that is not in `names`.
         let number = state.names.iter().position(|name| *name == member.identity.name).unwrap_or(usize::MAX);
         Arc::new(MemberControls { controls: self.clone(), number })
     }
@@ -176,6 +178,7 @@ impl Controls {
         join_few(ports.iter().map(|port| port.catch_up())).await;
         let spared = {
             let state = lock(&self.state);
+            // Count only the streams at members that are not isolated. `member` is a number.
             state.streams.kept_alive(|member| state.names.get(member).is_none_or(|name| !state.isolated.contains(name)))
         };
         self.advance_sparing(by, &spared).await
@@ -191,7 +194,8 @@ impl Controls {
             }
         };
 
-        // Wait until the leader has revoked the expired leases. Without a quorum it never will, and the last step then reports `NoLeader`.
+        // Wait until the leader has revoked the expired leases. Without a quorum it never will, and `report_ended_leases` then fails with
+        // `NoLeader`.
         let is_done = || self.running().iter().any(|member| skip.is_complete_at(member)) || !self.has_quorum();
         self.until("the expiry of leases", is_done).await?;
         self.report_ended_leases().await
@@ -241,8 +245,8 @@ impl Controls {
     /// Waits until all members have caught up, and then tells the open keep-alive streams which of their leases have ended.
     async fn report_ended_leases(&self) -> Result<()> {
         let leader = self.leader().await?;
-        // A revoked lease disappears before its log entry counts as applied, so `catch_up` could miss that entry. `applied_point` returns
-        // only between two entries.
+        // A revoked lease disappears before its log entry counts as applied, so `catch_up` might not wait for that entry. `applied_point`
+        // returns only between two entries, so afterwards the entry does count.
         leader.applied_point().await?;
         self.catch_up().await?;
         let header = leader.header_now();
@@ -347,14 +351,14 @@ impl Controls {
         members.into_iter().filter(|member| matches!(*member.health().borrow(), Health::Running)).collect()
     }
 
-    /// Whether the running members that are not isolated are a majority of the voters. They may know different memberships, and one that
-    /// agrees is enough.
+    /// Whether the running members that are not isolated are a majority of the voters. The members may know different memberships; it is
+    /// enough that they are a majority in one of these.
     pub(super) fn has_quorum(&self) -> bool {
         let running = self.running();
         let is_running = |id: &u64| running.iter().any(|member| member.identity.member_id == *id);
         running.iter().any(|member| {
             let voters: Vec<u64> = member.machine.applied().membership.voter_ids().collect();
-            // A member that has just started may not have applied its membership yet.
+            // A member that has just started may not have applied its membership yet. Then count all known members as voters.
             if voters.is_empty() {
                 return 2 * running.len() > lock(&self.state).members.len();
             }
@@ -383,7 +387,7 @@ impl Controls {
             return Ok(());
         }
         let leader = self.leader().await?;
-        // The wait is skipped if the leader is the only member.
+        // `attributes` are the name and client URLs that a member has published. A leader that is the only member need not wait for them.
         let is_published = |id| !leader.leadership.has_peers() || lock(&leader.machine.members).attributes(id).is_some();
         self.until("the members' names", || self.running().iter().all(|member| is_published(member.identity.member_id))).await?;
         self.catch_up().await
@@ -392,6 +396,7 @@ impl Controls {
     /// Waits until all running members have applied the newest entry that any of them has applied so far.
     pub(super) async fn catch_up(&self) -> Result<()> {
         let applied = || self.running().iter().map(|member| member.machine.applied_log_id()).collect::<Vec<_>>();
+        // A member that has applied nothing has `None`, which is less than any log id.
         let newest = applied().into_iter().max().flatten();
         self.until("the members to catch up", || applied().iter().all(|own| *own >= newest)).await
     }
@@ -425,13 +430,13 @@ impl Controls {
 /// The leases that a skip of the clock has expired.
 struct TimeSkip {
     expired: Vec<i64>,
-    /// The last leader that knows these leases to be expired: its member id, and the number of times that it had become the primary. If
-    /// either changes, there has been an election.
+    /// The last leader that knows these leases to be expired: its member id, and its *epoch*, the number of times that it had become the
+    /// primary. If the current leader differs in either, there has been an election.
     primary: (u64, u32),
 }
 
 impl TimeSkip {
-    /// Whether this member leads, and has revoked the leases.
+    /// Whether this member leads, and has revoked all expired leases. If it is a new leader, first makes it expire the leases again.
     fn is_complete_at(&mut self, member: &Member) -> bool {
         let mut lessor = lock(&member.machine.lessor);
         let Some(epoch) = lessor.primary_epoch() else { return false };

@@ -2,7 +2,7 @@
 //!
 //! Calls share the *current* connection. The [renewal](super::renew) of a lease that is about to expire goes to all members at once, over
 //! one *spare* connection for each destination. A *destination* is an endpoint, or one of its addresses if its name has several. A member
-//! is *silent* if it has not answered a health probe or a renewal that another member has answered.
+//! is *silent* if it has not answered a health probe or a renewal, although another member has.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -41,7 +41,7 @@ pub(super) struct MemberConnection {
 }
 
 impl MemberConnection {
-    /// As [`AuthChannel::observed`].
+    /// A handle to the same connection that records in `activity` when bytes of its responses arrive.
     pub fn observed(&self, activity: &Activity) -> MemberConnection {
         MemberConnection {
             destination: self.destination.clone(),
@@ -56,8 +56,10 @@ impl MemberConnection {
 pub(super) struct Connections {
     /// The endpoints that the caller configured.
     configured: Receiver<Vec<Url>>,
+    /// The addresses that each endpoint's name had at its last lookup.
     addresses: AddressBook,
-    /// The only destination of a *pinned* client, which probes one member. If it has no address, any address of its endpoint may be used.
+    /// The only destination of a *pinned* client, which probes one member. If this destination names no address, any address of its
+    /// endpoint may be used.
     pinned: Option<Destination>,
     state: Mutex<ConnectionState>,
     connector: AuthConnector,
@@ -116,7 +118,7 @@ impl Connections {
         })
     }
 
-    /// Separate connections to one destination, with the same certificates and login.
+    /// The connections for a client that is pinned to `destination`. They are separate from these, but use the same certificates and login.
     pub fn to_one(&self, destination: Destination, tcp_timeout: Duration, connect_timeout: Duration) -> Connections {
         Connections {
             configured: tokio::sync::watch::channel(vec![destination.url.clone()]).1,
@@ -139,20 +141,21 @@ impl Connections {
         urls
     }
 
-    /// The destinations of all endpoints.
+    /// The destinations of all endpoints, in the order of failover: the first address of each endpoint comes before any second address.
     pub fn destinations(&self) -> Vec<Destination> {
         match &self.pinned {
             Some(pinned) if pinned.address.is_some() => vec![pinned.clone()],
+            // This includes a client that is pinned without an address, whose only configured endpoint is the pinned one.
             _ => self.addresses.interleaved(&self.endpoints()),
         }
     }
 
-    /// As [`AddressBook::destinations`].
+    /// The destinations of one endpoint. There is at least one.
     pub fn destinations_of(&self, url: &Url) -> Vec<Destination> {
         self.addresses.destinations(url)
     }
 
-    /// The destination of the current connection, or else the one that has been found to answer.
+    /// The destination of the current connection, or else the preferred one, which is known to answer.
     pub fn in_use(&self) -> Option<Destination> {
         self.current().map(|connection| connection.destination).or_else(|| lock(&self.state).preferred.clone())
     }
@@ -190,7 +193,7 @@ impl Connections {
         Error::Unavailable(format!("timed out connecting to {}", urls.join(", ")))
     }
 
-    /// Stops using a connection. The next call connects to the following destination.
+    /// Stops using `connection`, if it is still the current one. Its destination counts as failed, so the next call tries the one after it.
     pub fn discard(&self, connection: &MemberConnection) {
         let mut state = lock(&self.state);
         if state.current.as_ref().is_some_and(|current| current.id == connection.id) {
@@ -199,7 +202,8 @@ impl Connections {
         }
     }
 
-    /// Sends further calls to a destination that has just answered, and signals that the `silent` ones have not.
+    /// Sends further calls to `answering`, which has just answered. The destinations in `silent` have not: their spares are dropped, and
+    /// their [`MemberConnection::silent`] tokens are cancelled.
     pub fn move_to(&self, answering: &Destination, silent: &[Destination]) {
         let mut state = lock(&self.state);
         state.preferred = Some(answering.clone());
@@ -239,6 +243,7 @@ impl Connections {
         let mut state = lock(&self.state);
         state.spares.retain(|_, (_, created)| created.elapsed() < SPARE_AGE_MAX);
         if !connection.silent.is_cancelled() {
+            // If the current connection is not `earlier`, another call has connected meanwhile, and its connection stays.
             state.current.take_if(|current| earlier.is_some_and(|earlier| earlier.id == current.id));
             state.current.get_or_insert(connection);
         }
@@ -261,7 +266,8 @@ impl Connections {
         while let Some(next) = self.destinations_from(first.as_ref()).into_iter().find(|destination| !tried.contains(destination)) {
             let connected = self.connect(&next, timers).await;
             tried.push(next.clone());
-            // The lookup may have changed the name's addresses, so find out which destination was really tried.
+            // Connecting has looked up the name, which may have changed its destinations. `resolve` returns the one that was really tried:
+            // `next` if it still exists, or else the first of its endpoint. On failure, both count as tried.
             let destination = self.addresses.resolve(next);
             let mut state = lock(&self.state);
             match connected {
@@ -281,7 +287,8 @@ impl Connections {
         Err(Error::Unavailable(if errors.is_empty() { NO_ENDPOINTS.into() } else { errors.join("; ") }))
     }
 
-    /// Chooses the destination of the next connection; `None` means the start of the list. Also forgets the destinations that are gone.
+    /// Chooses the destination of the next connection: the preferred one, or else the one after the last failure. `None` means the start of
+    /// the list. Also forgets the destinations that are gone.
     fn first_to_try(&self) -> Option<Destination> {
         if self.pinned.is_none() {
             self.addresses.retain(&self.endpoints());
@@ -294,6 +301,7 @@ impl Connections {
         state.preferred.take().filter(|preferred| all.contains(preferred)).or(after_failed.cloned())
     }
 
+    /// All destinations, rotated so that `first` comes first.
     fn destinations_from(&self, first: Option<&Destination>) -> Vec<Destination> {
         let mut all = self.destinations();
         let position = all.iter().position(|destination| Some(destination) == first);

@@ -58,6 +58,7 @@ pub(in crate::embed) async fn execute(node: &NodeContext, command: &Command, ide
             Kind::Issue(request) => return credentials::issue(node, request).await,
             Kind::Revoke(revocation) => return credentials::revoke(node, revocation).await,
             Kind::Drain(_) => drain(node).await?,
+            // `Promise`, `Recover`, `Invite` and `Keep`, like `Survey` above, belong to a recovery.
             Kind::Promise(chosen) => node.recovery.promise(NodeId(wire::from_id(chosen).unwrap_or_default()))?,
             Kind::Recover(order) => rebuild::accept(node, order)?,
             Kind::Invite(invitation) => rebuild::invite(node, invitation.urls.clone()).await,
@@ -85,6 +86,7 @@ fn list(node: &NodeContext) -> Vec<ListedNode> {
     let Some(known) = node.known() else { return Vec::new() };
 
     let now = Instant::now();
+    // A `Contact` is the roster's entry for another node: who it is, its last report, and when it was heard. Make one for this node.
     let own = Contact { who: node.me().clone(), report: node.report(), last: now, since: now, clock_offset_ms: 0 };
     let listed = |contact: Contact| ListedNode {
         who: Some(wire::node_to(&contact.who)),
@@ -96,13 +98,15 @@ fn list(node: &NodeContext) -> Vec<ListedNode> {
     let mut nodes = Vec::new();
     let ids = node.member_nodes();
     for (id, info) in member.membership.members().1 {
-        // A member that was added by hand has no node.
+        // A member that was added by hand has no node, so its member id stands in for the node id.
         let node_id = ids.get(&id).copied().unwrap_or(NodeId(id.into()));
         let contact = if node_id == own.who.node { Some(own.clone()) } else { node.roster.get(node_id) };
-        // Ignore the node's last report if it names another member, or none: the node was rolled back, and this voter does not run. There
-        // are two exceptions: a learner's node may still be a client, and early releases, whose `version` is empty, report no member id.
+        // A report names the member that its node runs. If a voter's node reports another member, or none, the node was rolled back and
+        // this voter does not run, so ignore the report. Keep it in two cases: for a learner, whose node may still be a client, and for
+        // early releases, which report neither a `version` nor a member id.
         let contact = contact.filter(|contact| contact.report.member == id || !info.votes || contact.report.version.is_empty());
 
+        // The entry for a member without a usable contact.
         let silent = || {
             let url = info.member.peer_urls.first().cloned().unwrap_or_default();
             let unknown = NodeInfo { node: node_id, name: info.member.name.clone(), peer_url: url.clone(), client_url: url };
@@ -113,17 +117,20 @@ fn list(node: &NodeContext) -> Vec<ListedNode> {
         nodes.push(ListedNode { member: id, is_member: true, votes: info.votes, is_leader, ..contact.map_or_else(silent, listed) });
     }
 
+    // A node has *departed* if it was not heard from for a day.
     nodes.extend(node.non_members().into_iter().filter(|client| !client.has_departed()).map(listed));
     nodes
 }
 
-/// Makes this node ineligible, and promotes the best client in the place of its server, unless the cluster has enough others.
+/// Makes this node ineligible for promotion. If it is a server, promotes the best client in its place, unless the cluster has enough other
+/// servers.
 ///
 /// # Errors
 /// The errors of any membership change. On error the node's previous eligibility is restored.
 pub(in crate::embed) async fn drain(node: &NodeContext) -> Result<()> {
     let was_drained = node.is_drained.swap(true, Ordering::Relaxed);
-    // If an earlier drain has already promoted a replacement, the leader completes that change, and no second one is needed.
+    // If an earlier drain has already promoted a replacement, that member lists this server in `replaces`. The leader then completes that
+    // change, and no second one is needed.
     let members = node.member().map(|member| member.membership.members().1).unwrap_or_default();
     let is_in_progress = was_drained && members.values().any(|listed| listed.member.replaces.contains(&node.server.id()));
 
@@ -141,6 +148,7 @@ fn is_surplus(node: &NodeContext) -> bool {
     let members = member.membership.members().1;
     let is_up = |id: u64| member.transport().get(id).is_some_and(|link| link.is_connected());
     let others = members.iter().filter(|(id, listed)| **id != own && listed.votes && is_up(**id)).count();
+    // A change is in progress while a promoted node does not vote yet, or a member that it replaces has not been removed.
     let is_changing =
         members.values().any(|listed| listed.is_being_promoted() || listed.member.replaces.iter().any(|id| members.contains_key(id)));
     others >= desired.max(3) && !is_changing
@@ -157,8 +165,9 @@ async fn hand_over_vote(node: &NodeContext) -> Result<()> {
     let staying: Vec<Placement> = staying.iter().map(|server| Placement::from(&server.report)).collect();
     let mut clients = node.clients();
     clients.retain(|client| Placement::from(&client.report).is_eligible);
-    // Among equally ranked clients, prefer the most recently heard: in a large cluster a dead client still counts as up for minutes. The
-    // second sort is stable, and keeps that order.
+    // Prefer clients that accept automatic promotion, and then those with the lowest `rank`: the fewest servers in their zone, then the
+    // highest priority. Among equals, prefer the most recently heard, because in a large cluster a dead client still counts as up for
+    // minutes. The second sort is stable, so the first one breaks its ties.
     clients.sort_by_key(|client| std::cmp::Reverse(client.last));
     clients.sort_by_key(|client| (!client.report.accepts_promotion, Placement::from(&client.report).rank(&staying)));
 
@@ -167,6 +176,7 @@ async fn hand_over_vote(node: &NodeContext) -> Result<()> {
         let server = format!("{:x}", node.server.id());
         let by = host_port(&client.who.peer_url).to_owned();
         match execute_or_forward(node, MembershipChange::Replace { server, by, even_alive: true }).await {
+            // These refusals concern only this client, so try the next.
             Err(Error::Ineligible { reason, what }) if [UNREACHABLE, NOT_ELIGIBLE, NOT_A_CLIENT].contains(&&*reason) => {
                 failure = Error::Ineligible { reason, what };
             }
@@ -176,8 +186,8 @@ async fn hand_over_vote(node: &NodeContext) -> Result<()> {
     Err(failure)
 }
 
-/// Re-enables the writes, by dismissing the older clusters with the same `JOIN` that have stopped them. That includes the claimants, which
-/// are older clusters without a quorum.
+/// Re-enables the writes, which a cluster stops when it finds an older cluster with the same `JOIN`. Dismisses both kinds of older
+/// clusters: those with a quorum, which the record lists, and the *claimants*, which have none and are stored separately.
 pub(in crate::embed) async fn resume(node: &NodeContext) -> Result<()> {
     let claimants = node.record.claimants();
     let dismiss = |record: &mut Record| {
@@ -192,12 +202,12 @@ async fn rotate_ca(node: &NodeContext) -> Result<()> {
     let barrier = node.member().ok_or(Error::Stopped)?.reads.barrier().await;
     barrier.map_err(|err| ineligible(reason::NOT_READY, format!("this server reaches no quorum: {err}")))?;
 
-    // Two CAs are trusted during a rotation.
+    // The node trusts one CA normally, and two during a rotation. `certificates` is set only if the cluster has its own CA.
     match node.trust().authorities.len() {
         1 if node.certificates.is_some() => certificates::add_authority(&node.record, ACTIVATION_DELAY).await?,
         2.. => return Err(ineligible(reason::BUSY, "the previous rotation of the CA is not complete; try again in a minute")),
         _ => return Err(no_own_ca()),
     }
-    // The record has the new CA already. This waits until a majority has stored it.
+    // The record has the new CA already. The empty change only waits until a majority of the servers has stored the record.
     change_record(node, |_| {}).await
 }

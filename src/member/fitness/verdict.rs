@@ -1,6 +1,8 @@
 //! Decides whether a leader should keep leading. This module performs no I/O and reads no clock.
 //!
-//! Each member reports its *condition*: its most serious problem, and the voters that it reaches. A member without a problem is *fit*.
+//! Each member reports its *condition*: its most serious problem, and the healthy voters that it reaches, including itself. A member
+//! without a problem is *fit*. A leader *serves* a voter that it reaches, unless that voter reports that its requests fail or that entries
+//! do not arrive.
 //!
 //! A leader hands over only to a follower (the *transferee*) that is fit and reaches a quorum of fit voters. Leadership therefore does not
 //! flap when all members are equally slow or full. The exception is a leader that must not lead at all, such as a corrupt or stopping one:
@@ -53,7 +55,7 @@ pub(in crate::member) struct LeaderView {
     pub followers: Vec<Follower>,
     /// The other voters that this leader currently fails to serve.
     pub unserved: BTreeSet<u64>,
-    /// Pairs of a voter and a leader, present or past, that has recently failed to serve it.
+    /// Pairs `(voter, leader)`, where `leader` has recently failed to serve `voter`. It may be the present leader or a former one.
     pub failures: BTreeSet<(u64, u64)>,
     /// The voters: one set, or two while the membership is joint.
     pub voter_sets: Vec<BTreeSet<u64>>,
@@ -92,6 +94,7 @@ pub(in crate::member) struct StepDown {
     pub transferee: Option<u64>,
 }
 
+/// Whether the follower's disk is more than [`SLOWER_BY`] times as fast as the leader's.
 fn is_faster(follower_delay_ms: u64, leader_wait: Duration) -> bool {
     Duration::from_millis(follower_delay_ms).saturating_mul(SLOWER_BY) < leader_wait
 }
@@ -119,22 +122,23 @@ impl LeaderView {
         // An unfit leader hands over only to a follower that does not share its problem.
         let problem = self.condition.problem();
         let transferee = self.best(|follower| match problem {
-            // The leader is fit, or the cause may lie with another member.
+            // The leader is fit (`None`), or the cause may lie with another member (the other three).
             Problem::None | Problem::NotReplicating | Problem::Behind | Problem::RequestsFailing => false,
             Problem::LogStalled => is_faster(follower.condition.log_delay_ms, self.log_wait) && self.can_replace(follower),
             Problem::StateStalled => self.has_faster_state_disk(follower),
             Problem::DiskFull => self.can_replace(follower) && !environment::has_fault(Fault::NoHandoverOnFullDisk),
             Problem::ApplyBacklog => !self.has_long_entry && self.can_replace(follower),
-            // This member still stores entries, so it counts towards the transferee's quorum.
+            // As `can_replace`, except that this member counts towards the transferee's quorum, because it still stores entries.
             Problem::Damaged => can_lead(&follower.condition, None, &self.voter_sets),
-            // This member must not lead, so any follower that may lead is an improvement.
+            // This member must not lead, so any follower that may lead is an improvement. `best` considers only such followers.
             Problem::Corrupt | Problem::Stopping | Problem::LostEntries | Problem::Rebuilding => true,
         });
         if transferee.is_some() {
             return Some(StepDown { reason: Reason::Unfit(problem), transferee });
         }
 
-        // A fit leader hands over to a follower that would serve more of the other voters. Neither count includes this leader.
+        // The leader is fit, or no follower would solve its problem. It still hands over to a follower that would serve more voters than it
+        // does. Both counts leave out this leader, and include the follower if it is served.
         let served = self.condition.reaches.iter().filter(|id| **id != self.id && !self.unserved.contains(id)).count();
         let transferee = self.best(|follower| {
             let voters = self.served_by(follower);
@@ -171,11 +175,12 @@ impl LeaderView {
     /// now, because the follower's report may predate the leader's problem.
     fn can_replace(&self, follower: &Follower) -> bool {
         let is_fit = self.can_commit && self.condition.problem() == Problem::None;
+        // The second argument is the voter to leave out of the quorum.
         can_lead(&follower.condition, (!is_fit).then_some(self.id), &self.voter_sets)
     }
 
-    /// Picks the best of the eligible followers that may lead, ranked by fitness, then by the voters reached and served, then by log
-    /// length.
+    /// Picks the best of the eligible followers that may lead, which excludes those that are corrupt, stopping, rebuilding or have lost
+    /// entries. They are ranked by fitness, by keeping up, by the voters reached, by the voters served, and by log length.
     fn best(&self, is_eligible: impl Fn(&Follower) -> bool) -> Option<u64> {
         let eligible = self.followers.iter().filter(|follower| follower.condition.problem().may_lead() && is_eligible(follower));
         let rank = |follower: &&Follower| {

@@ -60,7 +60,7 @@ mod simulated {
     use crate::net::channel::ByteStream;
     use crate::runtime::environment::process;
 
-    /// A message's prefix: one byte of flags, four of length.
+    /// The length of a gRPC message's prefix: one byte of flags, four of length.
     const PREFIX: usize = 5;
 
     pub(crate) struct SimulatedCall {
@@ -75,11 +75,11 @@ mod simulated {
         fn deliver(&self, call: SimulatedCall) -> BoxFuture<'static, Result<Bytes, Status>>;
     }
 
-    /// The network of a simulation. Each method takes the id of the calling process.
+    /// The network of a simulation. In each method, `process` is the number of the simulated process that calls it.
     pub(crate) trait SimulatedNetwork {
         fn channel(&self, process: u64, url: &str) -> BoxFuture<'static, Result<PeerTransport, Status>>;
         fn lookup(&self, process: u64, name: &str) -> BoxFuture<'static, io::Result<Vec<IpAddr>>>;
-        /// Opens a connection and upgrades it to a stream; `None` if the upgrade fails.
+        /// Opens a connection to a peer, and upgrades it to a peer stream; `None` if the upgrade fails.
         fn stream(&self, process: u64, addresses: &[IpAddr]) -> BoxFuture<'static, io::Result<Option<Box<dyn ByteStream>>>>;
     }
 
@@ -151,6 +151,7 @@ mod simulated {
         }
     }
 
+    /// Wraps a simulated answer in the HTTP response that a gRPC server would send.
     fn to_response(answer: Result<Bytes, Status>) -> Response<Body> {
         let message = match answer {
             Ok(message) => message,

@@ -21,8 +21,8 @@ use x509_parser::signature_algorithm::RsaSsaPssParams;
 
 use super::certificate::significant;
 
-/// Size limits for RSA keys. Keys below the minimum are insecure. Go limits the size of the keys that the other side presents, but not
-/// the size of a trusted CA's key.
+/// Size limits for RSA keys. Keys below the minimum are insecure. Go limits the keys that the other side presents in a handshake to
+/// `RSA_HANDSHAKE_BITS_MAX`, but not a trusted CA's key, which may have up to `RSA_BITS_MAX` here.
 pub(super) const RSA_BITS_MIN: usize = 2048;
 pub(super) const RSA_HANDSHAKE_BITS_MAX: usize = 8192;
 const RSA_BITS_MAX: usize = 16_384;
@@ -91,7 +91,8 @@ impl Algorithm {
         if identifier.algorithm != oids::OID_PKCS1_RSASSAPSS {
             return known.into_iter().find(|(oid, _)| *oid == identifier.algorithm).map(|(_, algorithm)| algorithm);
         }
-        // The verification requires that the salt has the size of the hash, and that the mask uses the same hash.
+        // A PSS identifier names its hash in its parameters. The other parameters are not read: the verification succeeds only if the salt
+        // has the size of the hash, and the mask uses the same hash.
         let parameters = RsaSsaPssParams::try_from(identifier.parameters.as_ref()?).ok()?;
         let hashes = [
             (oids::OID_NIST_HASH_SHA256, Hash::Sha256),
@@ -118,7 +119,7 @@ impl KeyKind {
         curves.into_iter().find(|(oid, _)| *oid == curve).map(|(_, kind)| kind)
     }
 
-    /// The only algorithm that TLS 1.3 allows for a curve; `None` for RSA.
+    /// The only algorithm that TLS 1.3 allows for a key on this curve; `None` for RSA, which has several.
     pub(super) fn algorithm(self) -> Option<Algorithm> {
         match self {
             KeyKind::Rsa(_) => None,
@@ -136,6 +137,7 @@ pub(crate) fn bits(number: &[u8]) -> usize {
     bytes.first().map_or(0, |first| 8 * bytes.len() - first.leading_zeros() as usize)
 }
 
+/// Whether `signature` is valid. An unsupported key, or an algorithm that does not fit the key, gives `false`.
 pub(super) fn verify(key: &SubjectPublicKeyInfo<'_>, algorithm: Algorithm, message: &[u8], signature: &[u8]) -> bool {
     use Algorithm::{Ecdsa, Pkcs1, Pss};
     let public = &*key.subject_public_key.data;
@@ -149,6 +151,7 @@ pub(super) fn verify(key: &SubjectPublicKeyInfo<'_>, algorithm: Algorithm, messa
 
     let Some(kind) = KeyKind::of(key) else { return false };
     let with_ring: &dyn VerificationAlgorithm = match (kind, algorithm) {
+        // *ring* supports RSA keys only up to this size.
         (KeyKind::Rsa(bits), _) if bits > RSA_HANDSHAKE_BITS_MAX => return verify_large_rsa(key, algorithm, message, signature).is_some(),
         (KeyKind::Rsa(_), Pkcs1(Hash::Sha256)) => &ring_signature::RSA_PKCS1_2048_8192_SHA256,
         (KeyKind::Rsa(_), Pkcs1(Hash::Sha384)) => &ring_signature::RSA_PKCS1_2048_8192_SHA384,
@@ -161,10 +164,12 @@ pub(super) fn verify(key: &SubjectPublicKeyInfo<'_>, algorithm: Algorithm, messa
         (KeyKind::P384, Ecdsa(Hash::Sha256)) => &ring_signature::ECDSA_P384_SHA256_ASN1,
         (KeyKind::P384, Ecdsa(Hash::Sha384)) => &ring_signature::ECDSA_P384_SHA384_ASN1,
         (KeyKind::Ed25519, Algorithm::Ed25519) => &ring_signature::ED25519,
+        // Only SHA-512 is left for these two curves.
         (KeyKind::P256, Ecdsa(hash)) => ecdsa!(p256, hash.digest(message)),
         (KeyKind::P384, Ecdsa(hash)) => ecdsa!(p384, hash.digest(message)),
         (KeyKind::P521, Ecdsa(hash)) => {
-            // The crate refuses a digest of less than half the curve's size. Leading zeros do not change the number.
+            // `p521` refuses a digest of less than half the curve's size, such as that of SHA-256. So pad the digest with leading zeros:
+            // ECDSA reads it as a big-endian number, which they do not change.
             let digest = hash.digest(message);
             ecdsa!(p521, [vec![0; Sha512::output_size() - digest.len()], digest].concat())
         }

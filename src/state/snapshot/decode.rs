@@ -18,11 +18,12 @@ use crate::util::checksum::Sha256;
 pub struct Decoder<R> {
     frames: FrameReader<R>,
     header: Header,
+    /// Checks the order, sizes and revisions of the items, and counts them.
     checker: ItemChecker,
-    /// The rest of the current items frame, and the offset of its end in the stream.
+    /// The unread rest of the current frame of items, and the offset in the stream at which that frame ends.
     frame: Bytes,
     frame_end: u64,
-    /// Whether the current frame exceeds the normal frame size, in which case it must contain exactly one item.
+    /// Whether the current frame is larger than [`FRAME_MAX`], in which case it must contain exactly one item.
     single: bool,
     state: DecoderState,
 }
@@ -134,7 +135,8 @@ impl<R: Read> Decoder<R> {
         Ok(Some(item))
     }
 
-    /// Checks the end frame and everything that must follow it.
+    /// Checks the end frame, which begins at offset `at` and has the payload `end`, and what must follow it: the padding frame, the sha256,
+    /// and nothing more.
     fn end(&mut self, at: u64, mut end: Bytes) -> Result<Summary> {
         let checker = &self.checker;
         let counted = [checker.metas, checker.records, checker.content_bytes];
@@ -148,6 +150,7 @@ impl<R: Read> Decoder<R> {
             return Err(self.frames.corrupt(at, "invalid padding after the end frame"));
         }
         let at = self.frames.offset;
+        // Take the hash before the stored one is read, since reading extends it. A transfer without a sha256 must end in zeros.
         let sha256 = self.frames.sha.as_ref().map_or([0; SHA_LEN], Sha256::hash);
         let mut stored = [0; SHA_LEN];
         self.frames.fill(&mut stored)?;
@@ -176,12 +179,14 @@ pub(super) struct FrameReader<R> {
     pub(super) path: PathBuf,
     /// Bytes read so far.
     pub(super) offset: u64,
+    /// The sequence number that the next frame must have.
     pub(super) sequence: u64,
     /// The hash of all bytes read so far; `None` for a transfer between members that has zeros in place of the sha256.
     pub(super) sha: Option<Sha256>,
 }
 
 impl<R: Read> FrameReader<R> {
+    /// Reads one frame, and returns its kind and its payload.
     fn next(&mut self) -> Result<(u8, Bytes)> {
         let at = self.offset;
         let mut head = [0; FRAME_HEAD];
@@ -193,6 +198,7 @@ impl<R: Read> FrameReader<R> {
         // The checksum can only be verified after reading the payload, so first reject a length that is impossible for this kind of frame.
         let possible = match kind {
             kind::HEADER => (HEADER_FIXED..=HEADER_FIXED + VERSION_MAX).contains(&len),
+            // From one empty meta to one record of the maximum size.
             kind::ITEMS => (META_HEAD..=RECORD_HEAD + ITEM_MAX).contains(&len),
             kind::END => len == END_LEN,
             kind::PADDING => len < BLOCK as usize,
@@ -205,6 +211,7 @@ impl<R: Read> FrameReader<R> {
         if payload.len() < len {
             return Err(self.corrupt(self.offset, "the snapshot is truncated"));
         }
+        // The head ends with the checksum, and `frame_head` computes it anew.
         if head != frame_head(kind, sequence, &payload) {
             return Err(self.corrupt(at, "frame checksum mismatch"));
         }
@@ -253,6 +260,7 @@ fn parse_item(frame: &mut Bytes) -> Option<Item> {
             Some(Item::Meta { key: Bytes::copy_from_slice(&key), value: Bytes::copy_from_slice(&value) })
         }
         tag @ (tag::RECORD | tag::TOMBSTONE) => {
+            // `main` is the revision, and `sub` numbers the writes within it.
             let main = frame.try_get_i64_le().ok()?;
             let sub = frame.try_get_u32_le().ok()?;
             let len = frame.try_get_u32_le().ok()? as usize;

@@ -5,8 +5,9 @@
 //! - Each rename is on disk before the next, so a power cut leaves the state after a complete step.
 //! - If a step fails, the earlier ones are undone.
 //! - One of several [`Parts`] is the *marker*, a file that shows that the others are complete. The old marker is moved out first, and the
-//!   new marker is moved in last. So a directory with a marker never has a mix of old and new parts. And if the staging directory has a
-//!   marker, each new part is either still staged or already in place.
+//!   new marker is moved in last. So a directory with a marker never has a mix of old and new parts.
+//! - The marker is also staged last. So if the staging directory has a marker, all new parts were written, and each is either still staged
+//!   or already in place.
 
 use std::fs;
 use std::io;
@@ -91,12 +92,13 @@ impl Parts {
     /// # Errors
     /// As [`rename_all`].
     pub fn finish_interrupted(&self, dir: &Path) -> Result<bool> {
-        // A part that is no longer staged is already the new one.
+        // Only the parts that are still staged have to be moved. The other new parts are in place already.
         let new = present(&self.all(), &dir.join(RESTORING));
         // An installation was interrupted only if the old marker is gone, and the new one is still staged.
         if dir.join(self.marker).exists() || !new.contains(&self.marker) {
             return Ok(false);
         }
+        // Move aside the old parts that are still in the way of a staged one. An old optional part without a staged counterpart stays.
         self.swap(dir, &present(&new, dir), &new, RENAME).map(|_| true)
     }
 
@@ -104,9 +106,10 @@ impl Parts {
         [&[self.marker, self.data][..], self.optional].concat()
     }
 
-    /// Moves the `old` parts aside, and the `new` ones into place. Both lists begin with the marker. It must leave first and arrive last,
-    /// so `new` is moved in reverse order.
+    /// Moves the `old` parts aside, and the `new` ones into place. A list that has the marker has it first. The marker must leave first and
+    /// arrive last, so `new` is moved in reverse order.
     fn swap(&self, dir: &Path, old: &[&str], new: &[&str], rename: Rename<'_>) -> Result<Option<PathBuf>> {
+        // `aside` is a new subdirectory for the old parts: `old-<time>`, the second of the free names.
         let aside = (!old.is_empty()).then(|| free_names(dir).1);
         if let Some(aside) = &aside {
             fs::create_dir(aside).map_err(|err| Error::io("create directory", aside, err))?;
@@ -117,12 +120,13 @@ impl Parts {
         // On failure, remove `aside`. That succeeds only if the rollback has emptied it, so no old part is lost.
         rename_all(&away.chain(into).collect::<Vec<_>>(), rename).inspect_err(|_| drop(aside.as_ref().map(fs::remove_dir)))?;
 
-        // If this fails, the next restore removes the directory.
+        // If this fails, the next restore removes the staging directory.
         let _ = self.discard(dir);
         Ok(aside)
     }
 }
 
+/// Those of `parts` that exist in `dir`, in the same order.
 fn present(parts: &[&'static str], dir: &Path) -> Vec<&'static str> {
     parts.iter().copied().filter(|part| dir.join(part).exists()).collect()
 }

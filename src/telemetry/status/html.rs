@@ -16,6 +16,7 @@ impl Status {
     /// Renders the page. Auto-refresh is opt-in, because a refresh takes the focus away from keyboard users.
     pub fn to_html(&self, refreshes: bool) -> String {
         let problems = self.problems();
+        // `state` is a CSS class: the severity of the worst problem, or "healthy". It and `verdict` are fixed texts, so not escaped.
         let (state, verdict) = self.verdict(&problems);
         let writes = if self.access.refusal.is_some() { "Metadata has not been writable" } else { "Metadata has been writable" };
         let role = match self.role {
@@ -98,6 +99,8 @@ impl Status {
     }
 
     fn backups_html(&self) -> String {
+        // With continuous backups, which ship the log to the backup store, show how far the writes are saved. `saved_revision` is 0 until a
+        // restorable revision is known, and `unsaved_since` is set while some entry is not saved.
         if let Some(shipping) = self.backups.as_ref().and_then(|backups| backups.shipping.as_ref()) {
             return match (shipping.saved_revision, shipping.unsaved_since) {
                 (0, _) => "<p>No write is saved yet.</p>".into(),
@@ -109,6 +112,8 @@ impl Status {
             };
         }
 
+        // Otherwise show the time of the newest backup. `None` means that backups are not enabled, and `Some(None)` that they are enabled
+        // but none is known.
         match self.backups.as_ref().map(|backups| backups.newest) {
             None if matches!(self.role, NodeRole::Starting | NodeRole::Waiting) => "<p>Unknown until the node has started.</p>".into(),
             None if self.role == NodeRole::Member => {
@@ -144,9 +149,10 @@ fn problem(problem: &Problem) -> String {
 
 /// Escapes text, and marks the parts between backquotes as code.
 fn with_code(text: &str) -> String {
-    // A browser would break a line after the dashes of a flag.
+    // A browser could break the line after a flag's dashes; the class `flag` prevents that.
     let word = |word: &str| if word.starts_with('-') { format!(r#"<span class="flag">{word}</span>"#) } else { word.into() };
     let code = |part: &str| format!("<code>{}</code>", part.split(' ').map(word).collect::<Vec<_>>().join(" "));
+    // After the split at the backquotes, the parts at odd positions are those that were quoted.
     escape(text).split('`').enumerate().map(|(at, part)| if at % 2 == 1 { code(part) } else { part.into() }).collect()
 }
 
