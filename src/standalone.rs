@@ -4,11 +4,14 @@
 //! answers. No member manages another: each decides only about itself. A new cluster is bootstrapped by the member whose name sorts first,
 //! with ids that the others have [reserved](#reserved-ids).
 //!
+//! A member is *empty* if its data directory has no member's data. A *successor* of a cluster is one that was restored or recovered to
+//! replace it. In the diagram, "it" is the member that decides:
+//!
 //! ```text
-//!           +-- a leader answers ------------ join, in place of its former member --+
-//! waiting --+-- all are empty, it is first -- bootstrap or restore, for all --------+--> running
-//!    ^      +-- a cluster lists its reserved id -- become that member --------------+       |
-//!    +------------------- its cluster has a successor, or can never form -------------------+
+//!           +-- a leader answers ----------------------- join, and replace its former member id --+
+//! waiting --+-- all are empty, and its name is first --- bootstrap or restore a cluster for all --+--> running
+//!    ^      +-- a cluster lists its reserved id -------- become that member ----------------------+       |
+//!    +------------------------- its cluster has a successor, or can never form ---------------------------+
 //! ```
 //!
 //! | module | job |
@@ -16,7 +19,7 @@
 //! | [`decision`] | the rules, without I/O |
 //! | [`lifecycle`] | the loop above, which the simulation runs too |
 //! | [`peers`], [`port`] | the two ends of `proto/quorate/standalone.proto` |
-//! | [`meeting`] | compares the member's cluster with its list, by the [rule](crate::recovery::rule) |
+//! | [`meeting`] | compares the member's cluster with those of the listed members, by the [rule](crate::recovery::rule) |
 //! | [`directory`], [`restore`] | changes to the data directory |
 //! | [`first_start`] | holds clients back until the member has caught up, and the root password is set |
 //! | [`root_password`] | reports a password that is not in effect, and resets a lost one |
@@ -24,9 +27,10 @@
 //!
 //! # Reserved ids
 //! Only the member whose name sorts first bootstraps. It asks each of the other members to reserve a random id, and then asks them all
-//! again. A process keeps its reserved id only in memory, and drops it when it reserves another id or stops being empty. So if the ids are
-//! unchanged, all members were empty at the same moment. These ids become the member ids, so all listed members vote from the first entry
-//! on. A process joins only under the id that it still holds, so a bootstrap from an outdated answer cannot include it.
+//! again. A process keeps its reserved id only in memory, and drops it when it reserves another id or stops being empty. So if the second
+//! answers have the same ids, every member stayed empty between its two answers, and all were empty at the same moment. These ids become
+//! the member ids, so all listed members vote from the first entry on. A process joins only under the id that it still holds, so it never
+//! joins a cluster that was bootstrapped from an outdated answer.
 //!
 //! # Invariants
 //! - A member id is used by one data directory only, and each bootstrap has a new cluster id.
@@ -72,6 +76,7 @@ use crate::telemetry::status::Readiness;
 pub struct Standalone {
     config: Config,
     options: StandaloneOptions,
+    /// Answers the other members, with or without a server. It also holds the running member, if there is one.
     port: Arc<Port>,
     stop: CancellationToken,
 }
@@ -92,7 +97,8 @@ impl Standalone {
 
         // If root runs the member in a service's directory, the service could not open the new files later. The keeper therefore hands them
         // to the directory's owner while the member runs. It gets only the member's own subdirectories, because the data directory may hold
-        // other programs' files too. In each call, the first path tells the owner, and the second is handed over.
+        // other programs' files too; `fixtures` has the generated certificates. `add(marker, dir)` has the files in `dir` handed over,
+        // unless root owns `marker`, which shows that the member usually runs as root.
         let [member, certificates] = [MEMBER, "fixtures"].map(|name| config.effective_data_dir().join(name));
         let mut keeper = OwnerKeeper::default();
         keeper.add(&member, &member);
@@ -140,6 +146,7 @@ impl Standalone {
     /// As [`Server::ping`].
     pub async fn ping(&self) {
         if let Some(member) = self.port.member() {
+            // An empty task shows that the member's thread still runs tasks.
             // An error means that the thread has exited, which `run` reports.
             let _ = member.runtime().spawn(async {}).await;
         }
@@ -182,7 +189,8 @@ impl Machine for Host<'_> {
     async fn start_server(&mut self, config: Config, startup_delay: Option<&'static str>) -> Result<Server> {
         self.show("opening the data directory");
         let mut waiting = self.waiting.take().map(|(waiting, _)| waiting);
-        // The conversion of an etcd data directory opens the ports itself.
+        // The server takes over the open listeners. But the conversion of an etcd data directory opens the ports itself, so close them
+        // first in that case.
         if EtcdDirectory::exists(&config.effective_data_dir())
             && let Some(waiting) = waiting.take()
         {

@@ -17,14 +17,16 @@ use crate::util::sync::lock;
 
 use super::Api;
 
-/// A long write attaches and detaches the keys of leases in several steps. A request for a lease's keys polls at this interval until the
-/// write has finished.
+/// A *long write*, one that changes very many keys, attaches keys to leases and detaches them in several steps. A request for a lease's
+/// keys polls at this interval until the write has finished.
 const MOVING_KEYS_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// The estimated memory of one item in a list of leases or of keys, not counting the key's own bytes.
 const LISTED_BYTES: usize = 48;
 
 impl Api {
+    /// Grants a lease. Like every call of this service, it first runs `check_known`: if authentication is enabled, the caller must be
+    /// authenticated, as any user.
     pub async fn lease_grant(&self, caller: &Caller, request: LeaseGrantRequest) -> Result<LeaseGrantResponse> {
         self.check_known(caller)?;
         self.member.lease_grant(request).await
@@ -42,15 +44,15 @@ impl Api {
             self.check_known(caller)?;
             self.member.auth().check_lease_write(caller, id, &lock(&self.member.machine.lessor))?;
         }
-        // Take the revision before the renewal. If the response shows the lease alive, the client can then rely on the lease from that
-        // revision on.
+        // Take the header's revision before the renewal. If the renewal finds the lease alive, the lease had therefore not expired at that
+        // revision, and the client can rely on the lease from that revision on.
         let header = Some(self.member.header_now());
         let ttl = self.member.leases.renew(id).await?;
         Ok(LeaseKeepAliveResponse { header, id, ttl })
     }
 
-    /// Returns a lease's remaining time and, on request, its keys. `account` is the memory account of the caller's connection; if it is
-    /// given, a long list of keys first waits for its memory.
+    /// Returns a lease's remaining time and, on request, its keys. `account` is the memory account of the caller's connection. If there is
+    /// one, the call waits until that account can be charged for a long list of keys.
     pub async fn time_to_live(
         &self,
         caller: &Caller,
@@ -73,7 +75,8 @@ impl Api {
             None => None,
         };
 
-        // Only the leader knows the remaining time, which is -1 for an unknown lease. The other fields come from the local state.
+        // There are two lookups. `remaining` comes from the leader, which alone knows the remaining time; it is -1 for an unknown lease.
+        // `found` has the other fields, from the local state.
         let remaining = self.member.leases.remaining(request.id).await?;
         let found = loop {
             if let Some(found) = self.try_time_to_live(caller, &request) {
@@ -107,7 +110,7 @@ impl Api {
     }
 
     /// Lists the leases that this member knows. As in etcd, no other member is consulted, so it works without a quorum but may miss the
-    /// newest leases. The caller needs the permission to read the keys of every lease. With an `account`, a long list waits for its memory.
+    /// newest leases. The caller needs the permission to read the keys of every lease. `account` is as in `time_to_live`.
     pub async fn leases(&self, caller: &Caller, account: Option<&Account>) -> Result<LeaseLeasesResponse> {
         self.check_known(caller)?;
         let count = lock(&self.member.machine.lessor).len();
@@ -119,8 +122,8 @@ impl Api {
         let header = Some(self.member.header_now());
         let is_admin = self.check_admin(caller).is_ok();
 
-        // Collect the leases in steps, and release the lock between them. Iterate in the order of ids rather than of expiry times, because
-        // a renewal between two steps would change the latter.
+        // Collect the leases in steps, and release the lock between them; `next` is the id at which the next step begins. Iterate in the
+        // order of ids rather than of expiry times, because a renewal between two steps would change the latter.
         let mut expiries = Vec::new();
         let mut next = Some(i64::MIN);
         while let Some(first) = next {

@@ -1,5 +1,5 @@
 //! Chooses the backup and the segments to restore from a [`Catalog`]. The choice is pure; only warnings and explanations read the store.
-//! The warnings, from [`review`] and [`rival_warning`], tell a running cluster that a restore from its store would be in doubt.
+//! [`review`] and [`rival_warning`] produce the warnings of a running cluster whose store could not be restored without an operator.
 //!
 //! A *segment* is one object of the shipped log. A [`Chain`] is a backup, called its *base*, and the segments that follow it without a gap.
 //! A *deployment* is one set of machines, and is identified by their peer URLs. A *bystander* is a copy of the deployment's cluster that
@@ -7,7 +7,8 @@
 //! [timeline](crate::raft::timeline), one unbroken sequence of revisions.
 //!
 //! # Invariants
-//! - The latest state lacks no entry that the store knows of. A gap is refused, and the operator accepts the loss by naming a revision.
+//! - The latest state lacks no entry that the store knows of. A chain with a gap is refused; the operator can accept the loss by naming a
+//!   revision.
 //! - Once there is an encryption key, only encrypted backups are *trusted*. An unencrypted backup is restored only if the operator names
 //!   it, because anyone who can write to the store could have forged it.
 
@@ -49,11 +50,12 @@ pub(super) enum Refusal {
     NothingBefore(SystemTime),
 }
 
-/// The latest state of a store.
+/// The chain that leads to the latest state of a store. `has_key`, here and below, tells whether an encryption key is configured.
 pub(super) fn latest(catalog: &Catalog, has_key: bool) -> Result<Chain, Refusal> {
     let end = latest_end(catalog)?;
 
-    // A log without a backup has no known ancestry. Revisions rise across restores, so it may be the latest if its revision is higher.
+    // A log without a backup has no known ancestry, so `latest_end` has ignored it. Revisions rise across restores, so that log may be the
+    // latest if it has entries, and its revision is higher than that of `end`.
     for (timeline, log) in &catalog.logs {
         let (index, revision) = log.end();
         if index > 0 && catalog.backups_of(*timeline).is_empty() && end.is_none_or(|end| end.revision < revision) {
@@ -80,8 +82,9 @@ pub(super) fn latest_for(catalog: &Catalog, own_urls: &[String], has_key: bool) 
 
 /// Refuses `base` if it belongs to a copy of this deployment's cluster that has run at none of `own_urls`.
 ///
-/// The caller has already dropped the [bystanders](lineage::bystanders). But a copy of the cluster is no bystander if its machine was still
-/// a voter in the deployment's last backup. Such a copy may be a trial or a real restore, so the operator has to choose.
+/// The caller has already dropped the [bystanders](lineage::bystanders). But a copy of the cluster is no bystander if it has run on a
+/// machine that was still a voter in the deployment's last backup. Such a copy may be a trial or a real restore, so the operator has to
+/// choose between the copy and its original.
 pub(super) fn refuse_copy(base: &BackupInfo, catalog: &Catalog, own_urls: &[String]) -> Result<(), Refusal> {
     match lineage::own_original(base, &catalog.backups, own_urls) {
         Some(original) => Err(Refusal::Diverged(vec![original.clone(), base.clone()])),
@@ -99,6 +102,7 @@ pub(super) fn without_bystanders(mut catalog: Catalog, own_urls: &[String]) -> C
 
 /// The end of the timeline that supersedes all others; `None` if there are no backups.
 fn latest_end(catalog: &Catalog) -> Result<Option<TimelinePoint>, Refusal> {
+    // `states()` has the backups and the ends of the logs.
     match lineage::latest(&catalog.states()) {
         Ok(end) => Ok(Some(end.point())),
         Err(Doubt::Empty) => Ok(None),
@@ -110,7 +114,8 @@ fn latest_end(catalog: &Catalog) -> Result<Option<TimelinePoint>, Refusal> {
 /// The chain from a backup to the end of its timeline. Refuses a chain that ends earlier.
 pub(super) fn continued(catalog: &Catalog, base: &BackupInfo) -> Result<Chain, Refusal> {
     let chain = catalog.chain(base);
-    // Backups without a timeline id have no log, and may stem from different bootstraps.
+    // The chain is complete if it reaches the end of its timeline. A backup without a timeline id is taken as it is: it has no log, and
+    // other such backups may stem from a different bootstrap, so their indexes prove no gap.
     if base.timeline.is_none() || chain.end.index >= catalog.end(chain.end.key()).index {
         return Ok(chain);
     }
@@ -129,8 +134,8 @@ pub(super) fn gap_after(catalog: &Catalog, chain: Chain) -> Refusal {
     Refusal::Gap(chain.into(), next.copied())
 }
 
-/// The chain that leads to a revision. Only a replay shows whether the chain reaches the revision, because the names of segments give only
-/// lower bounds.
+/// The chain that leads to a revision. Only a replay shows whether the chain reaches the revision, because a segment's name gives only a
+/// lower bound of the revision at its end.
 pub(super) fn at_revision(catalog: &Catalog, revision: i64, has_key: bool) -> Result<Chain, Refusal> {
     let timelines: BTreeSet<TimelineKey> = readable(&catalog.backups).map(|(_, lineage)| lineage.point.key()).collect();
     let chains = timelines.into_iter().filter_map(|timeline| {
@@ -139,7 +144,8 @@ pub(super) fn at_revision(catalog: &Catalog, revision: i64, has_key: bool) -> Re
         chain_towards(catalog, &backups, revision)
     });
 
-    // If several timelines reach the revision, the operator has to choose. If none is known to, take the one that comes closest.
+    // Split the chains by whether their timelines are known to reach the revision. If several do, the operator has to choose. If none does,
+    // take the chain that comes closest.
     let (mut reaching, short): (Vec<Chain>, Vec<Chain>) = chains.partition(|chain| catalog.end(chain.end.key()).revision >= revision);
     if reaching.len() > 1 {
         return Err(Refusal::Diverged(reaching.into_iter().map(|chain| chain.base).collect()));
@@ -161,6 +167,7 @@ pub(super) fn at_revision(catalog: &Catalog, revision: i64, has_key: bool) -> Re
 /// The base for a restore to `time`: the last backup before that time, on the timeline that was the latest then.
 pub(super) fn before_time(catalog: &Catalog, time: SystemTime, has_key: bool) -> Result<BackupInfo, Refusal> {
     let mut earlier = catalog.clone();
+    // No write in a backup is later than its `state_ms`.
     earlier.backups.retain(|backup| backup.state_ms < unix_ms(time));
     let end = latest_end(&earlier)?.ok_or(if catalog.backups.is_empty() { Refusal::Empty } else { Refusal::NothingBefore(time) })?;
 
@@ -177,14 +184,14 @@ fn chain_towards(catalog: &Catalog, backups: &[&BackupInfo], revision: i64) -> O
     let before = backups.iter().rfind(|backup| backup.revision < revision).map(|base| catalog.chain(base));
     let Some(exact) = backups.iter().find(|backup| backup.revision == revision) else { return before };
 
-    // Users and leases change without a new revision, so a backup at exactly this revision may already contain later changes. Prefer an
-    // earlier backup whose log reaches the revision.
+    // Users and leases change without a new revision, so the `exact` backup may already contain changes from after the revision's write.
+    // Prefer the chain of the earlier backup, provided that it reaches the revision, or the last entry of `exact`.
     let before = before.filter(|chain| chain.end.revision >= revision || chain.end.index >= exact.point().index);
     Some(before.unwrap_or_else(|| catalog.chain(exact)))
 }
 
-/// Checks, for the health of a running cluster, that its store could be restored. Returns the catalog, now with the chains that a restore
-/// would choose from, and a warning if there is a problem.
+/// Checks, for the health of a running cluster, that its store could be restored. `ends` is the result of [`Catalog::read_ends`]. Returns
+/// the catalog, now with the chains that a restore would choose from, and a warning if there is a problem.
 pub(super) fn review(ends: Catalog, store: &dyn BackupStore, own_urls: &[String]) -> Result<(Catalog, Option<String>), Error> {
     let read = |mut catalog: Catalog| {
         catalog.list_open_chains(store)?;
@@ -214,6 +221,7 @@ fn warning(catalog: &Catalog, store: &dyn BackupStore, own_urls: &[String]) -> O
 pub(super) fn rival_warning(member: &Member, catalog: &Catalog) -> Option<String> {
     let cluster_id = member.identity.cluster_id;
     let timeline = member.timeline();
+    // Describe the running cluster as a `Lineage`, a place among the timelines, so that it can be compared with the backups.
     let live = Lineage {
         point: TimelinePoint { cluster_id, ..TimelinePoint::default() },
         forks: timeline.known_forks(cluster_id),
@@ -223,12 +231,14 @@ pub(super) fn rival_warning(member: &Member, catalog: &Catalog) -> Option<String
     };
 
     Some(match lineage::rival_of(&live, &catalog.backups)? {
+        // One of the two clusters claims to replace the other, or both claim to replace a third, so a recovery can compare them.
         RivalBackup::Claimed(backup) => format!(
             "the backup store has different timelines, and {} may have writes that this cluster lacks. On nodes and `auto` members, \
              `quorate node recover` or `quorate cluster recover` compares them, and lets you keep one. If you do not need that timeline, \
              move its backups away",
             backup.path.display()
         ),
+        // There is no such claim, so only the operator can sort the two clusters out.
         RivalBackup::Unclaimed(backup) => format!(
             "the backup store has different timelines: {} is of another cluster, such as a copy, its original, or one that started empty on \
              these machines, so a restore may refuse or take the wrong one. If you need keys from it, copy them (docs/recovery.md). Then \
@@ -239,7 +249,7 @@ pub(super) fn rival_warning(member: &Member, catalog: &Catalog) -> Option<String
 }
 
 impl Refusal {
-    /// As [`explain`](Self::explain), for health and the log.
+    /// As [`explain`](Self::explain), for health and the log. The lines of a list are joined with semicolons.
     pub fn explain_in_one_line(&self, store: &dyn BackupStore) -> String {
         self.explain(store).replace(":\n ", ":").replace("\n ", ";")
     }

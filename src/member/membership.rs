@@ -2,22 +2,23 @@
 //!
 //! Any member accepts a change from a client and forwards it to the leader, which validates it as etcd does and appends it as one log
 //! entry. A change affects one member or one group of servers, and starts only after the previous change is committed. *Servers* are the
-//! members of the embedded mode, and `Enlist` is the request that adds them.
+//! members of the embedded mode, and `Enlist` is the request that adds them. Each request has this effect in Raft:
 //!
 //! ```text
-//! add d as a learner   ->  Raft: learner          promote d  ->  Raft: voter, if d has the log
-//! add d to 2, 4 voters ->  Raft: voter, because the quorum stays the same
-//! add d to 1, 3 voters ->  Raft: learner, promoted automatically, at the latest once it has the log; clients see a voter at once
-//! remove d             ->  Raft: removed, and its id is never reused; d finishes its calls first: see `departure`
-//! add servers d, e     ->  Raft: learners, promoted automatically in one change: see `promotion`
+//! add d as a learner              d is a learner
+//! promote the learner d           d is a voter; refused unless d has the log
+//! add d to 2 or 4 voters          d is a voter at once, because the quorum stays the same
+//! add d to 1 or 3 voters          d is a learner, and is promoted automatically, at the latest once it has the log; clients see a voter
+//! remove d                        d is removed, and its id is never reused; d finishes its calls first: see `departure`
+//! add the servers d and e         both are learners, and are promoted automatically in one change: see `promotion`
 //! ```
 //!
 //! # Invariants
 //! - A new voter raises the quorum only once it runs, so a member that never starts or has wrong URLs does no harm. While it waits for its
 //!   promotion, it is *pending*. etcd's checks apply to the member list that clients see, in which a pending member is a voter.
-//! - Despite that wait, a new voter helps to form a quorum as early as in etcd, with two exceptions. If a removal lets a pending member
-//!   vote without raising the quorum, its promotion takes one more commit. And while a voter is down, two pending members wait until one of
-//!   them has the log.
+//! - Despite that wait, a new voter helps to form a quorum as early as in etcd, with two exceptions. First, a removal may let a pending
+//!   member vote without raising the quorum; its promotion then takes one more commit after the removal. Second, two running pending
+//!   members are normally promoted without waiting for the log; but while a voter is down, they wait until one of them has it.
 //! - A change that the leader rejected or never received was not made. The outcome is reported as unknown only if the change may have been
 //!   made.
 //! - Without a leader, a change waits only while [a quorum is up](quorum). Otherwise it is rejected immediately.
@@ -73,7 +74,7 @@ pub(crate) struct ClusterMembership {
     one_change: Mutex<()>,
     /// How long an added server may make no progress before it is removed again. Unlimited if unset.
     promotion_timeout: OnceLock<Duration>,
-    /// The progress of the added servers that were promoted early, and are still catching up.
+    /// The progress of the added servers that were [promoted](promotion) before they had the log, and are still catching up.
     lagging_voters: std::sync::Mutex<promotion::StallTimers>,
 }
 
@@ -132,9 +133,11 @@ impl ClusterMembership {
     pub async fn remove_dead(&self, id: u64) -> Result<()> {
         let term = self.ctx.leadership.term();
         let leads = || self.ctx.leadership.is_leader() && self.ctx.leadership.term() == term;
-        // Wait as long as if a dead server were being replaced. The `Enlist` only selects that duration, and is not executed.
+        // Wait for as many election timeouts as if a dead server were being replaced. The `Enlist` only selects that duration, and is not
+        // executed.
         let still_leads = self.wait_for_contact(&Enlist { replaces: vec![id], ..Enlist::default() }, leads).await?;
 
+        // `recent` means that this leader has heard from the member within an election timeout.
         if self.ctx.leadership.contact(&self.ctx.raft.metrics().borrow_watched(), id).recent {
             return Err(promotion::ineligible(promotion::reason::STILL_ALIVE, format!("member {id:x} is up")));
         }
@@ -194,9 +197,11 @@ impl ClusterMembership {
     /// Submits a change to the leader, and waits until this member has applied it too. Returns the id of the affected member.
     async fn change(&self, change: Change) -> Result<u64> {
         self.ctx.check_running()?;
+        // A learner accepts no changes from clients.
         self.ctx.leadership.check_voter()?;
 
-        // Extend the deadline when adding servers, because the leader first waits to hear from the other members.
+        // Extend the deadline when adding servers, because the leader first waits to hear from the other members, for up to `DEAD_TIMEOUTS`
+        // election timeouts.
         let timeouts = if matches!(change, Change::Enlist(_)) { promotion::DEAD_TIMEOUTS } else { 0 };
         let deadline = self.ctx.deadline() + timeouts * self.ctx.options.election_timeout;
         let mut backoff = LEADER_BACKOFF;
@@ -235,13 +240,15 @@ impl ClusterMembership {
                     }
                     return Ok(id);
                 }
+                // `Refused` here is a failed check, as the text of an `ApplyError`. Unlike `Sent::Refused`, it is final.
                 Some(Outcome::Refused(text)) => return Err(refusal(&text).into()),
                 Some(Outcome::Ineligible(Ineligible { reason, what })) => return Err(Error::Ineligible { reason, what }),
                 Some(Outcome::NotLeader(_)) => {
                     has_leader = false;
                     self.ctx.back_off(&mut backoff).await?;
                 }
-                // The leader may close the stream of a removed member before its response is sent.
+                // This member has asked for its own removal, and the leader may have closed the stream to it before the response was sent.
+                // So wait to see whether the removal has happened.
                 Some(Outcome::Unknown(_)) | None if change == Change::Remove(self.ctx.id()) && self.learns_of_removal().await => {
                     return Ok(self.ctx.id());
                 }
@@ -288,9 +295,11 @@ impl ClusterMembership {
 
     // ---- As the leader
 
-    /// Executes a change while this member leads, and only in `term` if that is set. Returns the entry's index and the member's id.
+    /// Executes a change while this member leads, and only in `term` if that is set. Returns the entry's index and the affected member's
+    /// id. `Sent::Refused` means that this member no longer leads, and has appended nothing; a failed check is an error instead.
     async fn change_as_leader(&self, change: &Change, term: Option<u64>) -> Result<Sent<(u64, u64)>> {
         let leads = || self.ctx.leadership.is_leader() && term.is_none_or(|term| self.ctx.leadership.term() == term);
+        // A new leader has heard from no member yet. Before it adds servers, it waits, so that it does not take live members for dead.
         if let Change::Enlist(servers) = change
             && !self.wait_for_contact(servers, leads).await?
         {
@@ -339,14 +348,15 @@ impl ClusterMembership {
                 planned => planned?,
             };
 
-            // Let the leaving member finish its calls. If that is this leader, it hands over instead, and the caller retries at the new
-            // leader.
+            // Let the leaving member finish its calls. If the leaving member is this leader, it tries to hand over its leadership instead.
+            // `prepare_departures` returns false if another member leads now, and the caller then retries there.
             if let (Change::Remove(_), Plan::Replace(next)) = (change, &plan)
                 && !self.prepare_departures(next).await
             {
                 return Ok(Sent::Refused);
             }
 
+            // After a timeout the entry may already be in the log, so the outcome is unknown.
             match self.ctx.by(deadline, self.append(plan, view.at)).await {
                 Ok(appended) => match appended? {
                     Appended::Done(index) => {
@@ -395,11 +405,13 @@ impl ClusterMembership {
         let result = match plan {
             Plan::Replace(membership) => {
                 let has_other_voters = !is_only_voter(&membership, self.ctx.id());
-                // From here on, this member must not serve reads as the sole voter, because another voter could be elected.
+                // Until the append ends, the guard keeps this member from serving reads as the sole voter, because another voter could be
+                // elected.
                 let _adding = has_other_voters.then(|| self.ctx.leadership.adding_voters());
                 Box::pin(raft.append_membership(membership, EntryPayload::Blank, is_current)).await
             }
             Plan::Update(id, member) => {
+                // `true` is openraft's `retain`, which keeps removed voters as learners. An update removes none.
                 Box::pin(raft.change_membership_if(ChangeMembers::SetNodes([(id, member)].into()), true, is_current)).await
             }
         };
@@ -426,6 +438,7 @@ impl ClusterMembership {
         let metrics = self.ctx.raft.metrics();
         let now = metrics.borrow_watched();
         let membership = now.membership_config.membership();
+        // The latest membership must be committed, and must not be *joint*: in transition between two sets of voters.
         let is_change_complete =
             now.membership_config.log_id() == now.committed_membership_config.log_id() && membership.get_joint_config().len() == 1;
         let voters: Vec<u64> = membership.voter_ids().collect();
@@ -437,7 +450,8 @@ impl ClusterMembership {
         let known = lock(&self.ctx.machine.members);
         let members = membership.nodes().map(|(&id, member)| {
             // `voter_to_be` marks a member that was added as a voter, even while it is pending. A member has started if it has published
-            // its attributes. An initial member counts as started too; unlike an added one, it has a name in the membership.
+            // its attributes, such as its name. A member of the initial cluster counts as started too; it is recognized by having a name in
+            // the membership, which an added member lacks.
             let status = MemberStatus {
                 voter: member.voter_to_be || voters.contains(&id),
                 started: known.attributes(id).is_some() || !member.name.is_empty(),

@@ -25,7 +25,9 @@ const DRAIN: Duration = Duration::from_secs(1);
 pub struct GrpcProxy {
     ports: ProxyPorts,
     addrs: Vec<SocketAddr>,
+    /// Saves the mirror, the local copy of some prefixes, to the data directory. `None` without a mirror.
     saver: Option<MirrorSaver>,
+    /// The key that announces this proxy to the other proxies; see [`Proxies`].
     registration: Option<Registration>,
     _executor: Executor,
 }
@@ -57,6 +59,7 @@ impl GrpcProxy {
             follow_members: !config.auto_sync_interval.is_zero(),
             member_list_interval: config.auto_sync_interval,
             skip_verify: config.insecure_skip_tls_verify,
+            // Refuse a client certificate with a common name, which a server would take as a user name.
             is_certificate_anonymous: true,
             memory: Some(config.server.budget().memory),
             ..RemoteOptions::default().with_tls(config.tls.clone())
@@ -64,6 +67,7 @@ impl GrpcProxy {
         let store = Client::remote(endpoints(&config).await?, options)?;
         let client = store.namespaced(config.namespace.clone());
         let mut acceptors = Tls::open(&config.server)?;
+        // Add the self-signed certificates, if the settings ask for them.
         acceptors.open_generated(&config.server)?;
 
         // Open the mirror before the ports. It waits for the lock on its directory, which a proxy that is still stopping releases only
@@ -72,22 +76,25 @@ impl GrpcProxy {
         let mut saver = None;
         if !config.mirror.is_empty() {
             let prefixes = config.mirror.iter().cloned().map(Into::into).collect();
+            // The store may have users, so the mirror is served only while the store allows anonymous reads.
             let checks_access = true;
             let mirror = mirror.insert(Mirror::new(&client, prefixes, config.mirror_max_bytes, checks_access)?);
-            // This identifies the store, so that a mirror which was saved for other endpoints is discarded.
+            // This text identifies the store, so that a mirror which was saved for other endpoints is discarded.
             let store = format!("{:?} {}", config.endpoints, config.discovery_srv);
             saver = Some(MirrorSaver::open(mirror, config.server.effective_data_dir().join("mirror"), store).await?);
             mirror.start();
         }
 
-        // The ports are not shared with other processes, and `http` URLs accept no TLS.
+        // The two `false` arguments: the ports are not shared with other processes, and `http` URLs accept no TLS.
         let bind = async |urls, setting| bind_all(urls, &acceptors.client, false, false).await.map_err(|err| err.of_setting(setting));
         let listeners = bind(&config.server.listen_client_urls, "listen-addr").await?;
         let monitoring = bind(&config.server.listen_metrics_urls, "metrics-addr").await?;
         let addrs: Vec<_> = listeners.iter().filter_map(Listener::local_addr).collect();
 
+        // With an advertised URL, MemberList returns the proxies. Otherwise it returns the cluster's members.
         let proxies = (!config.advertise_client_url.is_empty()).then(|| Proxies::new(&config, client.clone()));
         let registration = proxies.as_ref().and_then(|proxies| proxies.register(config.resolver_ttl));
+        // With `orders_reads`, forwarded serializable reads are made linearizable, so that they never go back in time.
         let orders_reads = config.serializable_ordering;
         let member_list = proxies.map(Box::new).map_or(MemberList::Members, MemberList::Proxies);
         let proxy = Proxy { member_list, orders_reads, ..Proxy::new(client, mirror.clone()) };
@@ -104,7 +111,8 @@ impl GrpcProxy {
 
     /// Withdraws the registration, closes the ports, and saves the mirror.
     pub async fn shutdown(self) {
-        // Without a runtime the proxy is dropped, which closes it without waiting.
+        // `with_runtime` fails only if there is no tokio runtime and none can be started. The proxy is then dropped, which closes it
+        // without waiting.
         let _ = with_runtime(self.close().map(Ok)).await;
     }
 
@@ -157,7 +165,7 @@ async fn discover(_: &ProxyConfig) -> Result<Vec<Url>> {
 pub(super) struct Proxies {
     client: Client,
     own: Member,
-    /// The key prefix under which proxies register, including the trailing slash.
+    /// The key prefix under which proxies register, including the trailing slash. `None` if proxies do not register.
     prefix: Option<String>,
 }
 
@@ -188,7 +196,7 @@ impl Proxies {
             let name = metadata["name"].as_str().unwrap_or_default().to_owned();
             Some(Member { name, client_urls: vec![entry["Addr"].as_str()?.to_owned()], ..Member::default() })
         };
-        // If the listing fails, return only this proxy, which the caller is known to reach.
+        // List the keys without credentials. If that fails, return only this proxy, which the caller is known to reach.
         let registered = match &self.prefix {
             Some(prefix) => self.client.on_behalf_of(None).prefix(prefix).list().await.ok(),
             None => None,

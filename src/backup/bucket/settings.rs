@@ -19,14 +19,18 @@ use crate::config::{StoreOptions, without_user};
 
 /// The clients of one store.
 pub(super) struct Stores {
+    /// The client without checksums on uploads.
     pub plain: Arc<dyn ObjectStore>,
     /// For S3, a client that sends a checksum with each upload. Buckets with Object Lock require one, but some other stores refuse it.
     pub with_checksums: Option<Arc<dyn ObjectStore>>,
 }
 
-/// Builds the clients, and returns them with the URL's prefix. The options override the environment variables, and the URL overrides both.
+/// Builds the clients, and returns them with the prefix of the objects' names, from the URL's path. The options override the environment
+/// variables, and the URL overrides both.
 pub(super) fn connect(url: &str, options: &StoreOptions) -> Result<(Stores, Key), Box<dyn std::error::Error>> {
     let (scheme, prefix) = ObjectStoreScheme::parse(&url::Url::parse(url)?)?;
+    // Configures a provider's builder, which has already read the environment, with the checked settings. `$key` is the provider's type for
+    // the names of settings, and `$variables` is the prefix of its environment variables.
     macro_rules! builder {
         ($from_env:expr, $key:ty, $variables:literal) => {{
             let settings = read::<$key>($variables, options)?.into_iter();
@@ -57,7 +61,8 @@ pub(super) fn connect(url: &str, options: &StoreOptions) -> Result<(Stores, Key)
 
 /// Collects and checks the settings from the environment variables that begin with `prefix`, and from the options.
 fn read<K: FromStr + AsRef<str>>(prefix: &str, options: &StoreOptions) -> Result<Vec<(K, String)>, String> {
-    // Keyed by canonical name, because most settings have aliases.
+    // Keyed by canonical name (`key.as_ref()`), because most settings have aliases. Each entry has the parsed key, the name as the user
+    // wrote it, for error messages, and the value. The options are set last, so they override the variables.
     let mut settings = BTreeMap::new();
     let mut set =
         |key: K, name: &str, value: &str| settings.insert(key.as_ref().to_owned(), (key, name.to_owned(), value.trim().to_owned()));
@@ -93,6 +98,7 @@ fn check(canonical: &str, value: &str, allows_http: bool) -> Result<(), String> 
     match canonical {
         "aws_endpoint" | "aws_endpoint_url_s3" | "azure_storage_endpoint" | "google_base_url" => {
             let shown = without_user(value);
+            // The value must pass two parsers, that of `url` and that of `http`, which accept different texts.
             let url = url::Url::parse(value).ok().filter(|url| ["http", "https"].contains(&url.scheme()));
             let has_host = value.parse::<Uri>().is_ok_and(|uri| uri.scheme().is_some() && uri.host().is_some());
             let (Some(url), true) = (url, has_host) else {
@@ -103,9 +109,11 @@ fn check(canonical: &str, value: &str, allows_http: bool) -> Result<(), String> 
             }
             Ok(())
         }
+        // These values become part of a host name, so test them at the end of a dummy one.
         "aws_region" | "aws_default_region" | "azure_storage_account_name" if format!("https://a.{value}").parse::<Uri>().is_err() => {
             Err(format!("is {value:?}; it must be valid as part of a host name"))
         }
+        // These settings take the path of a JSON file. A value that begins with `{` is the file's content instead.
         "google_service_account" | "google_application_credentials" if value.trim_start().starts_with('{') => {
             Err("is set to a key; save that in a file, and set the file's path".into())
         }

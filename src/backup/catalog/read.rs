@@ -1,9 +1,10 @@
 //! Builds a [`Catalog`] by listing a store. Only the needed parts of the logs are listed.
 //!
 //! The shipped log consists of *segments*. A *chain* is a backup, called its *base*, and the segments that follow it without a gap. The
-//! *heartbeat* is an object that names the last shipped entry.
+//! *heartbeat* is an object that names the last shipped entry. Each *timeline*, an unbroken sequence of revisions, has a log of its own.
 //!
-//! A store may hold hundreds of thousands of segments. Their names sort by their first entries, so a listing can begin anywhere:
+//! A store may hold hundreds of thousands of segments. Their names sort by their first entries, so a listing can begin anywhere. The
+//! diagram shows one log, and the part of it that each method adds to the catalog:
 //!
 //! ```text
 //! | earlier chains ........ | base | its chain ........ | heartbeat | later segments |
@@ -38,7 +39,7 @@ use crate::backup::store::{AFTER_DIGITS, BackupStore, is_archived, is_missing, i
 use crate::error::{Error, Result};
 use crate::proto::internal::TimelinePoint;
 
-/// The first index that is too long for a segment's name. It stands for the end of any log.
+/// The first index that exceeds the 16 digits in a segment's name. It stands for the end of any log.
 const INDEX_END: u64 = 10_u64.pow(16);
 
 /// The search for the segment that holds an entry goes backwards, and multiplies its distance by this factor in each step.
@@ -59,7 +60,8 @@ impl Catalog {
     /// # Errors
     /// `Io`, as for all methods that list.
     pub fn read_ends(store: &dyn BackupStore) -> Result<Catalog> {
-        // The top level of the log's folder has a subfolder for each timeline, and the reserved revisions. Sizes do not matter here.
+        // The top level of the log's folder has a subfolder for each timeline, and an object for each revision that a restored cluster has
+        // reserved as its start. `of_objects` takes names with sizes, but the sizes do not matter here.
         let entries: Vec<(String, u64)> = store.list_log()?.into_iter().map(|name| (name, 0)).collect();
         let mut catalog = Catalog::of_objects(&entries);
 
@@ -77,7 +79,8 @@ impl Catalog {
         catalog.backups = store.list()?;
 
         // Without a heartbeat, nothing of a log has been listed yet. List it from the last entry that the backups know of: the timeline's
-        // own last backup, or the point at which a restore has replaced the timeline.
+        // own last backup, or the point at which a restore has replaced the timeline. The backups of later timelines record such points as
+        // their `predecessors`.
         for (timeline, refusal) in without_heartbeat {
             let predecessors = readable(&catalog.backups).flat_map(|(_, lineage)| &lineage.predecessors);
             let replaced_at = predecessors.filter(|point| point.key() == timeline).map(|point| point.index).max();
@@ -96,7 +99,8 @@ impl Catalog {
     /// Calls `read` with this catalog, and guards against a store that changes meanwhile.
     ///
     /// If `read` reports a fault, the backups are listed again. If they have changed, `read` is repeated with a fresh catalog; otherwise
-    /// the fault is returned. A fault is an error that [needs confirmation](needs_confirmation), or a result for which `is_fault` holds.
+    /// the fault is returned. A fault is an error that [needs confirmation](needs_confirmation), or a result for which `is_fault` holds. A
+    /// failed decryption is returned as `Corrupt`.
     pub fn conclude<T>(
         mut self,
         store: &dyn BackupStore,
@@ -113,10 +117,12 @@ impl Catalog {
             match store.list() {
                 Ok(again) if again == backups => return outcome,
                 Ok(_) => self = Catalog::read_ends(store)?,
+                // The fault cannot be confirmed. Return the error of `read` if there is one, and otherwise that of the listing.
                 Err(error) => return outcome.and(Err(error)),
             }
         }
 
+        // The last attempt, whose result is not confirmed.
         read(self).map_err(|error| match as_damage(error) {
             error if needs_confirmation(&error) => Error::Failed(format!(
                 "the backups kept changing while they were read, so try again; the last attempt failed with: {error}"
@@ -129,6 +135,7 @@ impl Catalog {
     pub fn list_all(&mut self, store: &dyn BackupStore) -> Result<()> {
         self.logs.iter_mut().try_for_each(|(timeline, log)| log.list_from(store, *timeline, 0))?;
         for timeline in Vec::from_iter(self.logs.keys().copied()) {
+            // The log up to `last_expired` may have been removed on purpose, so only later gaps matter.
             self.confirm_gaps(store, timeline, self.last_expired(timeline))?;
         }
         Ok(())
@@ -136,7 +143,9 @@ impl Catalog {
 
     /// Lists the newest chain of each timeline that has not been replaced by another.
     pub fn list_open_chains(&mut self, store: &dyn BackupStore) -> Result<()> {
+        // `states()` has the backups and the ends of the logs. `open_ends` picks the ends from which a restore may have to choose.
         for end in lineage::open_ends(&self.states()) {
+            // Take the newest backup that may be restored automatically. If the store has a key, that backup must be encrypted.
             let base = self.backups_of(end.point().key()).into_iter().rfind(|backup| is_trusted(backup, store.keys().encrypts()));
             if let Some(base) = base {
                 self.list_after(store, base.point())?;
@@ -155,7 +164,8 @@ impl Catalog {
         let Some(log) = self.logs.get_mut(&timeline) else { return Ok(()) };
         let next = index.saturating_add(1);
 
-        // A backup may end in the middle of a segment. That segment's name sorts before `next`, so search backwards until it is listed.
+        // The entry `next` may be in the middle of a segment, whose name then sorts before `next`. So extend the listing backwards, until
+        // the first listed segment begins at or before `next`, or the log is listed from its start (`listed_from` is at most 1).
         let mut distance = 0;
         while log.listed_from > 1 && log.segments.first().is_none_or(|segment| segment.span.first > next) {
             log.list_from(store, timeline, next.saturating_sub(distance))?;
@@ -164,11 +174,13 @@ impl Catalog {
         self.confirm_gaps(store, timeline, index)
     }
 
-    /// If a log lacks an entry between `index` and the end of its timeline, lists it again, and adds the segments that were missed.
+    /// If the listed segments lack an entry between `index` and the end of the timeline, lists the log again, and adds the missed segments.
     fn confirm_gaps(&mut self, store: &dyn BackupStore, timeline: TimelineKey, index: u64) -> Result<()> {
         let end = self.end(timeline).index;
         let Some(log) = self.logs.get_mut(&timeline) else { return Ok(()) };
         let spans = log.segments.iter().map(|segment| segment.span);
+        // `reached` is the last entry that follows `index` without a gap: a segment extends it only by beginning at `reached + 1` or
+        // earlier.
         let reached = spans.fold(index, |reached, span| if span.first - 1 <= reached { reached.max(span.last) } else { reached });
         if reached >= end {
             return Ok(());
@@ -191,9 +203,9 @@ impl Catalog {
 }
 
 impl StoredLog {
-    /// Reads the heartbeat, and then lists the segments after it. In this order, an upload in between cannot put the heartbeat ahead of the
-    /// log. Without a heartbeat, no segment is listed. If the store [denies access](is_withheld) to the heartbeat, that error is returned
-    /// too, for the caller to judge.
+    /// Reads the heartbeat, and then lists the segments after it. In the opposite order, an upload in between could put the heartbeat ahead
+    /// of the listed log. Without a heartbeat, no segment is listed. If the store [denies access](is_withheld) to the heartbeat, that error
+    /// is returned beside the empty log, for the caller to judge.
     fn read_end(store: &dyn BackupStore, timeline: TimelineKey) -> Result<(StoredLog, Option<Error>)> {
         let mut log = StoredLog { listed_from: INDEX_END, ..StoredLog::default() };
         match read_heartbeat(store, timeline) {
@@ -203,11 +215,12 @@ impl StoredLog {
                 Ok((log, None))
             }
             Err(error) if !is_withheld(&error) => Err(error),
+            // There is no heartbeat, or access to it was denied.
             unread => Ok((log, unread.err())),
         }
     }
 
-    /// Adds the segments that begin at the entry `first` or later.
+    /// Extends the listing backwards, so that it has all segments that begin at the entry `first` or later.
     fn list_from(&mut self, store: &dyn BackupStore, timeline: TimelineKey, first: u64) -> Result<()> {
         if first < self.listed_from {
             self.segments.splice(..0, list_segments(store, timeline, first, self.listed_from)?);
@@ -219,6 +232,7 @@ impl StoredLog {
 
 /// The segments that begin at the entry `start` or later, and before `end`.
 fn list_segments(store: &dyn BackupStore, timeline: TimelineKey, start: u64, end: u64) -> Result<Vec<StoredSegment>> {
+    // Turn the indexes into bounds for names. `AFTER_DIGITS` sorts after the name of every segment.
     let [start, end] = [start, end].map(|index| if index < INDEX_END { format!("{index:016}") } else { AFTER_DIGITS.into() });
     let objects = store.list_folder(&folder(timeline), start.as_str()..end.as_str())?;
     Ok(Catalog::of_objects(&objects).logs.remove(&timeline).unwrap_or_default().segments)

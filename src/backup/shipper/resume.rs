@@ -1,7 +1,8 @@
 //! Finds the entry after which a member ships its log, when it starts or is elected.
 //!
 //! A *chain* is a full backup, called its *base*, and the log segments that follow it without a gap. Each chain belongs to one
-//! [timeline](crate::raft::timeline).
+//! [timeline](crate::raft::timeline), which is identified by a pair: the cluster's id and the timeline's own id. A *cursor* marks the last
+//! entry that the store has.
 //!
 //! | the store has | the member |
 //! |---|---|
@@ -9,6 +10,8 @@
 //! | entries that the member lacks or contradicts, as after the rollback of a machine | begins a new timeline, which preserves them |
 //! | an unbroken log whose base is from another release or key, or that ends before a later backup | makes a new base, and fills the gap |
 //! | anything else | makes a new base |
+//!
+//! The *gap* in the third row is the part of the log between the old chain's end and the new base.
 //!
 //! # Caveats
 //! - A rollback goes unnoticed if the member has since written past the end of the stored log, and has purged that part of its own log. The
@@ -42,8 +45,10 @@ pub(super) struct Stored {
 }
 
 impl Shipper {
-    /// Returns the cursor, and the end of the stored chain if a new base is to replace it; `None` if the caller has to start over.
+    /// Returns the cursor from which to ship, and a second cursor at the end of the stored chain if a new base is to supersede that chain.
+    /// Returns `None` if the caller has to start over.
     pub(super) async fn resume(&self) -> Result<Option<(Cursor, Option<Cursor>)>> {
+        // A read barrier waits until this member has applied every write that was acknowledged before it.
         self.member.reads.barrier().await?;
         // Have the cluster commit an id for its timeline, if it has none yet.
         self.member.name_timeline().await;
@@ -53,7 +58,8 @@ impl Shipper {
             return Err(Error::Config("continuous backups begin once all members are upgraded, and the cluster accepts writes".into()));
         }
 
-        // Report a chain that has vanished meanwhile. The result is not needed, because the listing decides how to go on.
+        // If the chain that this shipper wrote earlier has vanished from the store, report that. The result is not needed, because the
+        // listing decides how to go on.
         self.check_chain().await?;
         let stored = self.read_stored(timeline).await?;
         // The store may have backups of a cluster that was restored to replace this one. If so, wait until the member has decided whether
@@ -62,6 +68,7 @@ impl Shipper {
 
         // After this barrier, the member has every entry that its cluster could have shipped before the listing.
         self.member.reads.barrier().await?;
+        // Start over if this process is no longer responsible for the backups, or if the timeline has changed meanwhile.
         if !self.maker.is_on_duty() || timeline != self.timeline() {
             return Ok(None);
         }
@@ -71,13 +78,15 @@ impl Shipper {
                  and the cluster begins a new timeline"
             );
             self.state().forget_position();
+            // `Consent::None` records that no operator has agreed to lose the writes of the old timeline.
             self.member.fork_timeline(vec![Fork::replacing(timeline.0, timeline.1, Consent::None)]).await?;
             environment::count("timelines forked by the shipper");
             return Ok(None);
         }
 
-        // A restored cluster already hands out revisions, and may be lost again before its first base is complete. Reserve its revision in
-        // the store, so that the next restore starts above it.
+        // A restored cluster, whose timeline has a `parent`, already hands out revisions, and may be lost again before its first base is
+        // complete. Reserve its revision in the store, so that the next restore starts above it. That is skipped if the store already knows
+        // of so high a revision, or has a log of this timeline.
         let (_, revision) = self.committed();
         let is_restored = self.member.timeline().parent.is_some();
         let needs_reservation = is_restored && stored.catalog.revision() < revision && !stored.catalog.logs.contains_key(&timeline);
@@ -89,6 +98,7 @@ impl Shipper {
         self.maker.run_tracked(prepare).await?;
         self.record_store().await;
 
+        // The new heartbeats carry over two facts from the stored log: how far it was shipped, and when all writes were last saved.
         let shipped_before = stored.catalog.logs.get(&timeline).map(StoredLog::end).unwrap_or_default();
         let saved_before = stored.catalog.logs.get(&timeline).and_then(|log| log.heartbeat?.saved_at());
         let cursor_at = |end: TimelinePoint| {
@@ -103,11 +113,13 @@ impl Shipper {
             Some(chain) => self.set_chain(chain.base.name.clone(), chain.segments.last().map(StoredSegment::name)),
             None => self.state().chain = None,
         }
+        // If a chain is continued, keep the listing, which the first round of maintenance reuses.
         self.state().resumed_from = stored.chain.is_some().then_some((cursor, stored));
         Ok(Some((cursor, superseded)))
     }
 
-    /// Lists the member's own chain, and passes the backups on to the supervisor.
+    /// Lists the member's own chain. Also leaves the listing for the supervisor, which updates the member's health from it. The count of
+    /// the backups made so far lets the supervisor recognize an outdated listing.
     pub(super) async fn read_stored(&self, timeline: TimelineKey) -> Result<Stored> {
         let made = self.member.counters().backups.made.get();
         let stored = self.maker.read_store(move |store| read(store, timeline)).await?;
@@ -124,6 +136,7 @@ impl Shipper {
             return Ok(true);
         }
 
+        // The member has got at least as far as the store. Compare the last shipped entry with its own, if it still has that entry.
         let Some((last, expected)) = stored.last else { return Ok(false) };
         Ok(self.entries(last, last).await?.first().is_some_and(|own| fingerprint(own) != expected))
     }
@@ -135,10 +148,12 @@ fn read(store: &dyn BackupStore, timeline: TimelineKey) -> Result<Stored> {
 }
 
 fn stored_in(mut catalog: Catalog, store: &dyn BackupStore, timeline: TimelineKey) -> Result<Stored> {
+    // The base is the newest one that is encrypted if, and only if, the store has a key. List the log after it, or else only the log's end.
     let base = catalog.current_base(timeline, store.keys().encrypts()).cloned();
     catalog.list_after_index(store, timeline, base.as_ref().map_or_else(|| catalog.end(timeline), BackupInfo::point).index)?;
 
     let last = match catalog.segments(timeline).iter().max_by_key(|segment| segment.span.last) {
+        // `link_of` gives the index and the fingerprint of the segment's last entry.
         Some(segment) => if_usable(segment.read(store))?.as_ref().and_then(link_of),
         None => None,
     };

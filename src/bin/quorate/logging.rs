@@ -4,8 +4,8 @@
 //! keys in that order. A console line has the same parts, separated by tabs. Only the binary installs this subscriber; a program that
 //! embeds the library has its own subscriber.
 //!
-//! A server's log comes with a panic hook, and optionally exports spans. A command that ends by itself gets a
-//! [simpler subscriber](install_for_command), which only prints warnings and errors; the invariants below do not apply to it.
+//! A server's log comes with a panic hook, and optionally exports spans. A command that ends by itself, unlike a server, gets a [simpler
+//! subscriber](install_for_command), which only prints warnings and errors; the invariants below do not apply to that subscriber.
 //!
 //! # Invariants
 //! - Each line is one write per output, so lines from different threads do not interleave. All outputs are in timestamp order.
@@ -79,7 +79,7 @@ fn flush(limit: Duration) {
 /// Installs a panic hook that flushes the log, because a panic may abort the process.
 ///
 /// If standard error is an output of the log, the panic message goes through that output's queue. The default hook would block on a full
-/// pipe. That would hang a thread that could have continued, because some panics, such as sled's, are caught.
+/// pipe, and so hang the panicking thread. That thread might otherwise have continued, because some panics, such as sled's, are caught.
 fn handle_panics(stderr: Option<Output>) {
     let default_hook = panic::take_hook();
     panic::set_hook(Box::new(move |info| {
@@ -116,7 +116,8 @@ pub fn install(config: &LogConfig, now: fn() -> SystemTime) -> Result<Installed,
         Output::start(open(output, &config.rotation, now)?, dropped.clone(), report)
     };
 
-    // `Output::start` catches the panic of a thread that cannot be started, and returns an error. Keep that panic from being printed.
+    // If a thread cannot be started, the attempt panics; `Output::start` catches that panic, and returns an error. An empty hook keeps the
+    // panic from being printed.
     let default_hook = panic::take_hook();
     panic::set_hook(Box::new(|_| {}));
     let outputs = config.outputs.iter().map(start).collect::<Result<Vec<_>, Error>>();
@@ -138,6 +139,7 @@ pub fn install(config: &LogConfig, now: fn() -> SystemTime) -> Result<Installed,
         None => Targets::new().with_default(dependencies).with_target("quorate", own).with_target("openraft", openraft),
     };
     let zap = ZapLayer { format: config.format, outputs, order: Mutex::default(), now };
+    // The level for the target of the requests' spans. It is added to the filter last, so only the tracing setting decides it.
     let spans = if config.tracing.is_enabled { LevelFilter::DEBUG } else { LevelFilter::OFF };
     // As a layer, `dropped` does nothing. It is added so that the metrics can find the counter in the global subscriber.
     let subscriber = tracing_subscriber::registry().with(zap).with(dropped);
@@ -186,6 +188,7 @@ impl<S: Subscriber> Layer<S> for WarningLayer {
 pub fn parse_filter(text: &str) -> Result<Targets, String> {
     let expected = "it must be levels and modules such as info,quorate::embed=debug,openraft=off";
     let filter = text.parse::<Targets>().map_err(|err| format!("the log filter is {text:?}: {err}; {expected}"))?;
+    // A filter may name modules by their paths in earlier releases, so add the same directives for their current paths.
     Ok(compat::with_moved_targets(filter))
 }
 
@@ -250,6 +253,7 @@ impl Visit for EventFields {
             "message" => {
                 let _ = write!(self.message, "{value:?}");
             }
+            // The `log.*` fields hold the metadata of an event from the `log` crate. They are not printed as fields.
             name if name.starts_with("log.") => {}
             _ => self.push(field, quoted(&format!("{value:?}"))),
         }

@@ -2,7 +2,7 @@
 //!
 //! The mirror is fetched with the proxy's own credentials, and only the store knows a caller's permissions. So the proxy serves the mirror
 //! only while the store has authentication disabled, which it checks with an anonymous read. Otherwise every call is forwarded. The servers
-//! of embedded nodes cannot enable authentication, so their mirrors need no such checks.
+//! of embedded nodes cannot enable authentication, so their mirrors need no such checks: `Shared::checks_access` is false there.
 //!
 //! A *copy* is the mirror's replica of the keys in memory. Its *public* revision is the newest one that the checks allow any caller to see.
 //!
@@ -62,7 +62,8 @@ impl PublicAccess {
         PublicAccess { changed: AtomicI64::new(revision), last: Mutex::new(LastCheck { public, ..LastCheck::default() }) }
     }
 
-    /// Whether a call has to wait for a new check. `changed` is the revision of the last change, which the check has to cover.
+    /// Whether a call has to wait for a new check. The argument `changed` is the revision of the last change before the call, which a check
+    /// has to cover.
     fn is_due(&self, changed: i64) -> bool {
         let last = *lock(&self.last);
         let has_expired = last.ended.is_none_or(|ended| ended.elapsed() > VALIDITY);
@@ -73,7 +74,7 @@ impl PublicAccess {
         is_outdated && last.next_began.is_none_or(|began| began.elapsed() < CALL_TIMEOUT)
     }
 
-    /// Checks access with the store, and returns whether it was denied. Any permanent error counts as a denial.
+    /// Checks access with the store, and returns whether it was denied. Any permanent error ([`is_lasting`]) counts as a denial.
     pub async fn check(&self, shared: &Shared) -> bool {
         let changed = self.changed.load(Ordering::SeqCst);
         lock(&self.last).next_began = Some(Instant::now());
@@ -81,6 +82,7 @@ impl PublicAccess {
         let refusal = answer.as_ref().err().filter(|err| is_lasting(err));
 
         let mut last = lock(&self.last);
+        // Log a refusal only if access was allowed until now, or if this is the first check.
         let is_new_refusal = last.public > 0 || last.ended.is_none();
         if is_new_refusal && let Some(err) = refusal {
             tracing::info!(error = %err, "the store has refused a read without a login: calls are forwarded, not answered from the mirror");
@@ -94,12 +96,13 @@ impl PublicAccess {
         *last = LastCheck { ended: Some(Instant::now()), changed, public, next_began: None };
         drop(last);
 
+        // Wake the calls that wait for this check in `admit`.
         shared.updated.send_replace(());
         refusal.is_some()
     }
 }
 
-/// Reads at a revision without credentials, and returns the store's current revision.
+/// Reads at `revision` (0 for the newest) without credentials, and returns the store's current revision.
 async fn read_anonymously(shared: &Shared, revision: i64) -> Result<i64> {
     // etcd's proxy answers a repeated serializable read from its cache. A limit changes nothing here, but makes each request unique.
     let limit = i64::from(environment::random() as u32);
@@ -125,7 +128,8 @@ pub(super) async fn keep_checked(shared: &Shared) -> Result<Infallible> {
             has_unchecked_change = copy.public_revision(shared) < copy.access.changed.load(Ordering::SeqCst);
         }
 
-        // After the pause, check again as soon as there is an unchecked change. After a refusal, changes do not matter: nothing is shown.
+        // The next check is `due` after the pause, as soon as there is an unchecked change, or else after the idle interval. After a
+        // refusal, changes do not matter: nothing is shown. A call's request starts the next check at once, even during the pause.
         let due = async {
             shared.client.sleep(CHECK_PAUSE).await?;
             tokio::select! {
@@ -167,15 +171,16 @@ impl LocalCopy {
 
         let changed = self.access.changed.load(Ordering::SeqCst);
         let mut updated = shared.updated.subscribe();
-        // Waits for a check if one is due. The result is whether the store refuses a read at `past`.
+        // This future first waits for a check if one is due. Its result is whether the store refuses a read at `past`.
         let ask_store = async {
             if shared.checks_access && self.access.is_due(changed) {
                 shared.check_requested.notify_one();
-                // Only the current copy is checked.
+                // `keep_checked` checks only the current copy, so stop waiting if another copy has replaced this one.
                 let is_current = || shared.copy().is_some_and(|current| std::ptr::eq(&*current, self));
                 while self.access.is_due(changed) && is_current() && updated.changed().await.is_ok() {}
             }
-            // The copy may still have history that the store has compacted, so ask the store about a past revision.
+            // The copy may still have history that the store has compacted. So if `past` is older than the copy's newest revision, ask the
+            // store whether it still serves that revision.
             (1..self.replica.store().revision()).contains(&past) && read_anonymously(shared, past).await.is_err_and(|err| is_lasting(&err))
         };
 
@@ -191,7 +196,8 @@ impl LocalCopy {
 }
 
 impl Shared {
-    /// Returns the copy that a proxy may serve, if there is one. A proxy never serves a member's store; the member's own server does that.
+    /// Returns the copy that a proxy may serve, if there is one. The mirror's source may instead be the store of a local member. A proxy
+    /// never serves that store; the member's own server does.
     pub(super) fn copy(&self) -> Option<Arc<LocalCopy>> {
         if let MirrorSource::Copy(copy) = &*read(&self.source) { Some(copy.clone()) } else { None }
     }
@@ -207,6 +213,7 @@ impl Mirror {
         }
 
         let public = copy.admit(&self.shared, request.revision, is_store_lost).await.filter(|public| request.revision <= *public)?;
+        // Read at the requested revision, or else at the public one. The response's header has the public revision in either case.
         let pin = copy.replica.store().pin(if request.revision > 0 { request.revision } else { public }).ok()?;
         self.answer_at(pin, public, request).await
     }

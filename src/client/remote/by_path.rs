@@ -30,7 +30,7 @@ use crate::proto::etcdserverpb::{
 use crate::proto::internal::auth_change::Change;
 use crate::util::sync::lock;
 
-/// Decodes a response, and keeps it for the caller.
+/// Decodes a response, and stores the result in a variable of the caller of `exchange`.
 type Decode<'a> = dyn Fn(Bytes) -> Result<(), prost::DecodeError> + Sync + 'a;
 
 async fn ready(connection: MemberConnection) -> Result<Grpc<AuthChannel>, Status> {
@@ -39,12 +39,14 @@ async fn ready(connection: MemberConnection) -> Result<Grpc<AuthChannel>, Status
     Ok(grpc)
 }
 
-/// Fails a stream that ends without a status, as when a proxy cuts it off. Before 0.14.6, tonic takes that for a success.
+/// Yields the responses, and then an error if the stream ends without a status, as when a proxy cuts it off. Before 0.14.6, tonic takes
+/// such an end for a success.
 pub(super) fn until_trailers<T>(responses: Streaming<T>) -> impl Stream<Item = Result<T, Status>> {
     stream::try_unfold(responses, |mut responses| async move {
         if let Some(message) = responses.message().await? {
             return Ok(Some((message, responses)));
         }
+        // The messages have ended. gRPC sends the status in the trailers: with trailers the stream ends normally, without them it fails.
         responses.trailers().await?.map(|_| None).ok_or_else(|| Status::unavailable("the stream ended without a status"))
     })
 }
@@ -52,7 +54,8 @@ pub(super) fn until_trailers<T>(responses: Streaming<T>) -> impl Stream<Item = R
 impl RemoteBackend {
     pub async fn unary(&self, method: Method, request: RawMessage) -> Result<RawMessage> {
         let response: RawMessage = self.request_encoded(method, request).await?;
-        // Remember the TTL of a new lease. When a proxy forwards the renewals of a short lease, it gives up on a slow member sooner.
+        // Remember the TTL of a new lease. When a proxy forwards a renewal, it waits for the current member for a limited time before it
+        // tries all members. A short TTL shortens that time.
         if method.path == methods::LEASE_GRANT.path
             && let Ok(lease) = LeaseGrantResponse::decode(response.0.clone())
         {
@@ -64,17 +67,19 @@ impl RemoteBackend {
     /// Like [`unary`](Self::unary), with decoded messages.
     pub(super) async fn request<R: Message + Default>(&self, method: Method, request: impl Message) -> Result<R> {
         let encoded = RawMessage::of(&request);
+        // Free the decoded request, so that only one form of it is in memory during the call.
         drop(request);
         self.request_encoded(method, encoded).await
     }
 
     async fn request_encoded<R: Message + Default>(&self, method: Method, request: RawMessage) -> Result<R> {
+        // The callback has to be `Fn + Sync`, so it stores the response through a mutex.
         let response = Mutex::new(R::default());
         self.exchange(method, request, &|bytes| R::decode(bytes).map(|decoded| *lock(&response) = decoded)).await?;
         Ok(std::mem::take(&mut *lock(&response)))
     }
 
-    /// Makes a unary call. It is not generic, so it returns the response through `decode`.
+    /// Makes a unary call, with the retries of `call`. This function is not generic, so it returns the response through `decode`.
     ///
     /// `decode` is part of each attempt, so that a member with an undecodable response counts as failed, and the outcome as unknown.
     #[inline(never)]
@@ -99,6 +104,7 @@ impl RemoteBackend {
             let request = request.map(|message| stream::iter([message]));
             ready(to).await?.streaming(request, path.clone(), ProstCodec::<RawMessage, RawMessage>::default()).await
         });
+        // `classify` interprets the status with which the stream fails. It has other rules for a backend that relays the calls of others.
         let classify = self.classifier();
         Ok(until_trailers(responses.await?).map_err(move |status| classify(&status).into_error()).boxed())
     }

@@ -9,7 +9,7 @@
 //!
 //! # Invariants
 //! - A member that has applied all commits keeps its clients, unless it is replacing its state.
-//! - Requests are not held against a leader that this member does not hear, because elections handle that case.
+//! - While this member does not hear the leader, unanswered requests do not count against that leader, because elections handle that case.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
@@ -42,7 +42,8 @@ pub(super) struct Service {
 struct State {
     term: u64,
     lag: LagDetector,
-    /// On a follower, one detector for each kind of call to the leader. A leader uses only the first, for its own uncommitted entries.
+    /// On a follower, one detector for each kind of call to the leader: the first for writes, the second for read confirmations and lease
+    /// renewals. A leader uses only the first, for its own uncommitted entries.
     requests: [FailureDetector; CALL_KINDS],
     /// The index that this member had committed at the last poll.
     committed: u64,
@@ -52,7 +53,7 @@ struct State {
     suspects: Suspects,
 }
 
-/// The inputs of a poll that [`Fitness`](super::Fitness) has determined.
+/// The inputs of a poll that come from the other checks of [`Fitness`](super::Fitness).
 pub(super) struct Findings {
     /// The election timeout, extended for the slowest voter's disk.
     pub election_timeout: Duration,
@@ -75,7 +76,7 @@ impl Service {
         (lag.lag() >= self.ctx.request_timeout() / 2).then_some(lag.target())
     }
 
-    /// The fields of this member's condition that concern its clients.
+    /// The fields of this member's `Condition`, its report to its peers, that concern its clients. A `failing_leader` of 0 means none.
     pub fn condition(&self) -> Condition {
         let is_lagging = self.overdue_entry().is_some();
         let state = lock(&self.state);
@@ -94,8 +95,8 @@ impl Service {
         self.ctx.set_shedding(false);
     }
 
-    /// Updates the detectors, and starts or stops shedding clients. Returns whether entries or requests are waiting, so that the next poll
-    /// should come soon.
+    /// Updates the detectors, and starts or stops shedding clients. `period` is the time since the previous poll. Returns whether entries
+    /// or requests are waiting, so that the next poll should come soon.
     pub fn poll(&self, findings: Findings, period: Duration) -> bool {
         let ctx = &self.ctx;
         let leadership = &ctx.leadership;
@@ -104,20 +105,23 @@ impl Service {
             let now = metrics.borrow_watched();
             (now.local_committed.map_or(0, |id| id.index), now.last_log_index.unwrap_or(0))
         };
+        // `leader` is 0 if no leader is known.
         let leader = leadership.leader();
         let term = leadership.term();
 
-        // Collect the conditions that the other voters report. Add the leader explicitly, because this member's membership may be too old
-        // to list it.
+        // Collect the conditions that the other voters report. A joining member does not know the voters yet, and presumes that all its
+        // peers vote. Add the leader explicitly, because this member's membership may be too old to list it.
         let links: Vec<_> =
             leadership.presumed_voters().into_iter().chain([leader]).filter_map(|id| ctx.network.transport.get(id)).collect();
         let peers: Vec<Condition> =
             links.iter().filter(|link| link.is_connected()).map(|link| link.condition().unwrap_or_default()).collect();
 
         let is_leader = leadership.is_leader();
+        // `timeout` is the configured election timeout; `findings.election_timeout` is the one that is extended for slow disks.
         let timeout = ctx.options.election_timeout;
         // A large append or a snapshot explains a wait. A leader considers all its links, and a follower only its link to the leader.
         let is_transferring = links.iter().filter(|link| is_leader || link.id() == leader).any(|link| link.has_transferred_within(timeout));
+        // `heard()` is the time of the last message from a leader, or of the last progress on a large append.
         let hears_leader =
             leader != 0 && (is_leader || leadership.heard().is_some_and(|heard| heard.elapsed() < findings.election_timeout));
         let applied = ctx.machine.applied_log_id().map_or(0, |id| id.index);
@@ -138,7 +142,8 @@ impl Service {
         let cluster_commit = peers.iter().map(|peer| peer.committed).fold(committed.max(announced), u64::max);
         state.lag.poll(applied, cluster_commit, period);
 
-        // A leader sends no calls to itself, so its uncommitted entries count as waiting requests, and a commit counts as an answer.
+        // Find out, for each detector, whether requests wait and whether any was answered since the last poll. A leader sends no calls to
+        // itself, so its uncommitted entries count as waiting requests, and a commit counts as an answer.
         let own_log = CallActivity { is_waiting: last > committed, has_answer: state.committed != committed };
         state.committed = committed;
         let activities = if is_leader { [own_log, CallActivity::default()] } else { self.leader.take_activity() };
@@ -151,8 +156,8 @@ impl Service {
             detector.poll(activity, is_transferring, period, limits);
         }
 
-        // Report a leader that fails this member, and remember it unless it is this member itself. `has_fault` is true only in a simulation
-        // that injects this bug on purpose.
+        // Report a leader that fails this member, and remember that leader as a suspect unless it is this member itself. `has_fault` is
+        // true only in a simulation that injects the named bug on purpose.
         let fails = hears_leader && (findings.is_starved || state.requests.iter().any(FailureDetector::is_failing));
         state.failing_leader = (fails && !has_fault(Fault::OutcomesIgnored)).then_some(leader);
         let suspect = if is_leader { None } else { state.failing_leader.map(|leader| (leader, term)) };

@@ -1,9 +1,9 @@
 //! Keeps long entries off Raft's thread, which has to send and answer heartbeats meanwhile.
 //!
 //! Most entries are short, and are applied at once. An entry is *long* if it visits many keys, or its events reach many watches. Its
-//! commands run on a blocking thread, and any command that is long by itself runs as a [long write](crate::state::mvcc::long_write). An
-//! entry has the same effect either way, so members may differ in which entries they treat as long. Later entries wait for a long entry,
-//! and so do the reads that must see it.
+//! commands run on a blocking thread, and any command that is long by itself runs as a [long write](crate::state::mvcc::long_write): in
+//! *steps*, with a *pause* after each. An entry has the same effect whether it is treated as long or as short, so members may differ in
+//! that choice. Later entries wait for a long entry, and so do the reads that must see it.
 //!
 //! ```text
 //! Raft's thread      estimate | heartbeats, appends, serializable reads, renewals ...  | commit the entry, respond
@@ -41,10 +41,13 @@ fn commands_of(entry: &RaftEntry) -> &[Command] {
 }
 
 impl StateMachine {
-    /// Takes a committed entry from Raft. The state may be paused for a repair, and not follow Raft. The entry then *passes* without effect
-    /// for now, and the outcomes of its commands are reported as unknown. Adds the operations that have run on this thread to `inline_ops`.
+    /// Takes a committed entry from Raft, and applies it. Adds the operations that have run on this thread to `inline_ops`.
+    ///
+    /// The state does not *follow Raft* while it is paused for a repair (which is unrelated to the pauses between steps), or is behind or
+    /// ahead of Raft after one. The entry then *passes* without effect for now, and the outcomes of its commands are reported as unknown.
     pub(super) async fn receive(self: &Arc<Self>, entry: &RaftEntry, wants_outcomes: bool, inline_ops: &mut usize) -> Result<Vec<Outcome>> {
         if self.follows_raft() {
+            // `applied` is `None` if the entry was not attempted after all.
             let applied = match self.short_ops(commands_of(entry)) {
                 Some(ops) => {
                     *inline_ops += ops;
@@ -58,6 +61,7 @@ impl StateMachine {
             };
             match applied {
                 Some(Ok(outcomes)) => return Ok(outcomes),
+                // `halt_at` returns the error unless it is damage that a peer's state can repair. After such damage, the entry passes.
                 Some(Err(error)) => self.halt_at(entry.log_id.index, error)?,
                 None => {}
             }
@@ -69,7 +73,8 @@ impl StateMachine {
         Ok(vec![Err(ApplyError::TimeoutLeaderFail); commands_of(entry).len()])
     }
 
-    /// Applies an entry that has passed while the state was paused, if it is the next one.
+    /// Applies an entry that has passed while the state was paused. Does nothing unless the entry directly follows the last applied one, or
+    /// if the state is *halted*: unusable until it is replaced.
     ///
     /// # Errors
     /// A fault that stops the member.
@@ -102,7 +107,7 @@ impl StateMachine {
         Some(ops + self.few_deliveries(commands)?)
     }
 
-    /// The number of deliveries to watches that short commands may cause; `None` if those are many.
+    /// The number of events that these commands may deliver to watches; `None` if that is too many for Raft's thread.
     fn few_deliveries(&self, commands: &[Command]) -> Option<usize> {
         // `fan_out` is `None` if there are no watches. Its `add_*` methods return whether the deliveries so far are still few.
         let Some(mut fan_out) = self.hub.fan_out() else { return Some(0) };
@@ -131,7 +136,7 @@ impl StateMachine {
     /// Applies an entry of commands. The caller holds the state.
     async fn apply_long(self: &Arc<Self>, entry: &RaftEntry, wants_outcomes: bool) -> Result<Vec<Outcome>> {
         let EntryPayload::Normal(proposal) = &entry.payload else { return self.apply_entry(entry, wants_outcomes) };
-        // A reader may see the entry's effects before it counts as applied, so the read index must cover it from now on.
+        // A reader may see the entry's effects before it counts as applied. `expose` makes the read index cover the entry from now on.
         self.expose(entry.log_id);
         let began = self.now();
 
@@ -143,8 +148,10 @@ impl StateMachine {
         let apply = move || {
             let pause = || runtime.iter().for_each(wait_for_turn_of);
             let mut ops = 0;
+            // `None` sets no last revision at which to stop. `tally` sums up the entry's work and the size of its responses.
             machine.apply_commands(proposal.commands(), wants_outcomes, None, |command, tally| {
-                // A long command pauses by itself. Short commands get a pause whenever they add up to a step.
+                // A long command (`short_ops` is `None`) is handed `pause`, and calls it between its own steps. Short commands get a pause
+                // here, whenever their operations add up to a step.
                 let short_ops = machine.short_ops(std::slice::from_ref(command));
                 ops += short_ops.unwrap_or(0);
                 if ops > STEP_KEYS {
@@ -155,6 +162,7 @@ impl StateMachine {
             })
         };
 
+        // Record how long the entry takes: a leader that lags because of a long entry gains nothing by a handover.
         lock(&self.long_entry_times).begin(began);
         let outcomes = match self.long_entry_thread() {
             // Wait for the result on the blocking pool, because a shutdown waits for that pool, and so for this entry.
@@ -173,7 +181,7 @@ fn add_delete(fan_out: &mut FanOut<'_>, delete: &DeleteRangeRequest) -> bool {
     if delete.range_end.is_empty() { fan_out.add_key(&delete.key) } else { fan_out.add_any_keys() }
 }
 
-/// Adds the writes in both branches of a Txn.
+/// Adds the writes in both branches of a Txn. Like `add_delete`, returns whether the deliveries so far are still few.
 fn add_txn(fan_out: &mut FanOut<'_>, txn: &TxnRequest) -> bool {
     txn.success.iter().chain(&txn.failure).all(|op| match &op.request {
         Some(Request::RequestPut(put)) => fan_out.add_key(&put.key),

@@ -1,9 +1,10 @@
 //! Watches: event delivery, and catch-up for watchers that fall behind.
 //!
-//! The [`WatchHub`] knows which ranges are watched. Apply [publishes](WatchHub::publish) each commit once. The hub finds the groups of
-//! watchers whose range the commit matches, and hands each watcher a pointer to one shared [`Batch`]. The batch is encoded once, and then
-//! copied into each stream. A [`Session`] is the receiving side: the watches of one client stream, polled by the task that sends to the
-//! client. A watch may ask for each event's *previous pair*: the key-value pair that the event has replaced.
+//! The [`WatchHub`] knows which ranges are watched. The code that applies Raft's entries [publishes](WatchHub::publish) each commit once.
+//! The hub finds the groups of watchers whose range the commit matches, and hands each watcher a pointer to one shared [`Batch`] of events.
+//! The batch is encoded once, and then copied into each stream. A [`Session`] is the receiving side: the watches of one client stream,
+//! polled by the task that sends to the client. A watch may ask for each event's *previous pair*: the key-value pair that the event has
+//! replaced.
 //!
 //! | file | purpose |
 //! |---|---|
@@ -25,8 +26,8 @@
 //! been read and all later events will be queued, so there are no gaps or duplicates.
 //!
 //! ```text
-//! publish 7 8 9 10 11        the queue holds 7 8 and is full at 9: the watch is behind, from 7 on
-//!                            the client reads again: history 7..=11, published is 11: synced, next 12
+//! revisions 7 to 11 are published    the queue takes 7 and 8, but not 9: it drops both, and the watch is behind, with `next` = 7
+//! the client resumes reading         the watch reads 7 to 11 from the history; 11 is the last published: synced, with `next` = 12
 //! ```
 //!
 //! # Snapshots
@@ -36,20 +37,21 @@
 //! the new history continues the old one.
 //!
 //! # The cost of catching up
-//! Catch-up proceeds in steps. One step serves the stream's watches that are behind. The step visits each record once, matches its key
-//! against the watches as publishing does, and reads the rest of a large value only if a watch matches. It stops after 512 records or 256
-//! KiB, which takes 1 to 2 ms when everything comes from disk. Only indivisible work takes longer: one large value (5 ms per MiB), one
-//! revision with many records, and one extra read for each requested previous pair, up to one response for each watch. A member's
-//! sessions run their steps on threads that may block ([`Session::reading_elsewhere`]); the runtime only delivers the results. Sessions
-//! take turns, so that requests are served in between: see `member/catch_up_queue.rs`.
+//! Catch-up proceeds in steps. One step serves the stream's watches that are behind. The step visits each *record*, one change of one key
+//! in the history, once. It matches the record's key against the watches as publishing does, and reads a large value in full only if a
+//! watch matches. It stops after 512 records or 256 KiB, which takes 1 to 2 ms when everything comes from disk. Only indivisible work takes
+//! longer: one large value (5 ms per MiB), one revision with many records, and one extra read for each requested previous pair, up to one
+//! response for each watch. A member's sessions run their steps on threads that may block ([`Session::reading_elsewhere`]); the runtime
+//! only delivers the results. Sessions take turns, so that requests are served in between: see `member/catch_up_queue.rs`.
 //!
 //! A stream that watches few of the written keys does not visit the other records at all: it [looks up](lookup) the records of its keys in
 //! the index. A thousand streams that resume together therefore cost about as much as their events, not a thousand scans.
 //!
 //! A step also spends time on each of its watches. With more than 512 watches, as when a proxy resumes, the step's limits therefore grow in
-//! proportion. Under steady writes, a new commit would always arrive before the result of such a step, and the watches would never become
-//! synced. So the last, short step runs directly on the polling thread, unless one of the new commits is a *long write*, a request that may
-//! have changed very many keys. One step serves at most 2048 watches; any others are served by later steps, in rotation.
+//! proportion. Such a step takes so long that, under steady writes, a new commit would always arrive before its result, and the watches
+//! would never become synced. So when only the commits since the previous step are left to read, the step runs directly on the thread that
+//! polls the session. The exception is a step that would read a *long write*, a request that may have changed very many keys. One step
+//! serves at most 2048 watches; any others are served by later steps, in rotation.
 //!
 //! While a step is in flight, its watches stay in the *behind* state, and only the step's result advances them; the next step reads the
 //! events published in the meantime. A watch that is canceled during the step receives none of the step's events. Each watch has a serial
@@ -105,9 +107,9 @@ pub(crate) struct WatchLimits {
     /// a step takes 1 or 2 ms from a cold disk. A single revision that exceeds these limits gets a step of its own.
     pub catch_up_records: usize,
     pub catch_up_bytes: usize,
-    /// Maximum number of events that one step collects for all groups of watches together. Once a step exceeds this limit or `queue_bytes`
-    /// of events, only some of the matching groups finish the current revision. The other groups leave that revision and all later ones to
-    /// the next step.
+    /// Maximum number of events that one step collects for all groups of watches together. A step that reaches this number, or
+    /// `queue_bytes` of events, in the middle of a revision completes that revision for only some of the matching groups. The other groups
+    /// get that revision and all later ones from the next step.
     pub catch_up_events: usize,
     /// Maximum number of index entries that one step visits to find its records. A step whose ranges have more keys scans the history.
     pub lookup_entries: usize,
@@ -117,7 +119,8 @@ pub(crate) struct WatchLimits {
 }
 
 impl WatchLimits {
-    /// Whether a response with `bytes` of events has room for a further revision of `size` bytes.
+    /// Whether a response with `bytes` of events has room for a further revision of `size` bytes. An empty response takes any revision.
+    /// Otherwise the two sizes are checked separately, so their sum may exceed `response_bytes`.
     pub fn has_room(&self, bytes: usize, size: usize) -> bool {
         bytes == 0 || (bytes < self.response_bytes && size <= self.response_bytes)
     }
@@ -153,6 +156,7 @@ pub(crate) struct EventFilter {
 }
 
 impl EventFilter {
+    /// Whether an event gets through the filter. `delete` is true for a deletion, and false for a put.
     pub fn passes(self, delete: bool) -> bool {
         if delete { !self.no_delete } else { !self.no_put }
     }

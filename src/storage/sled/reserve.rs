@@ -1,7 +1,7 @@
 //! The file `reserve`: allocated space that is given back when the disk is full, so that space can still be freed.
 //!
 //! Freeing needs space first. A deletion writes a tombstone, a compaction can be stored only after all earlier changes, and live values
-//! must be copied out of a value file before it shrinks. The reserve therefore has two parts:
+//! must be copied out of a *value file* (a file of large values, outside sled) before it shrinks. The reserve therefore has two parts:
 //!
 //! | part | covers |
 //! |---|---|
@@ -23,13 +23,13 @@ use crate::storage::files::{free_bytes, is_sparse};
 use crate::system;
 use crate::util::sync::lock;
 
-/// The base is a quarter of the size of the value files, within these bounds, but never larger than the files themselves. It is rounded
-/// down to a multiple of `UNIT_BYTES`. The maximum covers all changes that a member holds in memory.
+/// The base part is sized in multiples of this; see [`Reserve::adjust`].
 const UNIT_BYTES: u64 = 4 << 20;
+/// The bounds of the base part. The maximum covers all changes that a member holds in memory.
 const BASE_BYTES_MIN: u64 = 16 << 20;
 const BASE_BYTES_MAX: u64 = 64 << 20;
 
-/// The last part of the reserve, which only batches that free space may use.
+/// The last bytes of the reserve, which are given back only for a batch of writes that frees space.
 const FREEING_BYTES: u64 = 2 << 20;
 
 /// The free space that is left for writes in flight. Neither the reserve nor new puts may take it.
@@ -73,12 +73,16 @@ impl Reserve {
     /// Sizes the reserve for value files of `file_bytes`. If the file system cannot allocate space in advance, there is no reserve.
     pub fn adjust(&self, file_bytes: u64) {
         let ReserveState { len, deletion_bytes, .. } = *lock(&self.state);
+        // The base is a quarter of the size of the value files, within its bounds, but never larger than the files themselves. It is then
+        // rounded down to whole units.
         let base = (file_bytes / 4).clamp(BASE_BYTES_MIN, BASE_BYTES_MAX).min(file_bytes);
         let wanted = base / UNIT_BYTES * UNIT_BYTES + deletion_bytes;
 
         let free = free_bytes(&self.dir);
-        // Tolerate an excess while there is room, because the size of the files swings with every compaction.
+        // The size of the value files swings with every compaction. So shrink the reserve only if it is more than about twice the wanted
+        // size, or if the disk is nearly full.
         let is_excessive = len > wanted && (len > 2 * wanted + UNIT_BYTES || free < BASE_BYTES_MAX);
+        // Growth that would take the margin fails as if the disk were full.
         let resized = if len < wanted && free < wanted - len + MARGIN_BYTES {
             Err(Errno::NOSPC)
         } else if len < wanted || is_excessive {
@@ -93,6 +97,7 @@ impl Reserve {
     /// if nothing was given.
     pub fn release(&self, bytes: usize, frees_space: bool) -> bool {
         let len = lock(&self.state).len;
+        // `rest` is the size that the file keeps: `bytes` less, rounded up to whole MiB, but not less than this batch has to leave.
         let rest = len.saturating_sub((bytes as u64).next_multiple_of(1 << 20)).max(if frees_space { 0 } else { FREEING_BYTES });
         let is_released = rest < len && self.resize(len, rest).is_ok();
         lock(&self.state).is_incomplete |= is_released;
@@ -111,6 +116,7 @@ impl Reserve {
 
     fn resize(&self, from: u64, to: u64) -> Result<(), Errno> {
         let errno = |err: std::io::Error| Errno::from_io_error(&err).unwrap_or(Errno::IO);
+        // A file that counts as empty may be a sparse copy (see `open`), so truncate it.
         let file =
             File::options().write(true).create(true).truncate(from == 0).mode(0o600).open(self.dir.join("reserve")).map_err(errno)?;
         if to < from {

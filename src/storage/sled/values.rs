@@ -51,7 +51,8 @@ pub(super) const LARGE_VALUE_BYTES: usize = 1024;
 /// Values are joined into writes of about this size, because the kernel's cost per write is high.
 const WRITE_BYTES: usize = 512 << 10;
 
-/// Whether a value belongs in a value file: it is large, or it would be mistaken for a pointer if sled held it.
+/// Whether a value belongs in a value file: it is large, or its bytes happen to be a valid pointer for `key`, so that it would be mistaken
+/// for one if sled held it.
 pub(super) fn belongs_in_file(key: &[u8], value: &[u8]) -> bool {
     value.len() >= LARGE_VALUE_BYTES || Pointer::decode(key, value).is_some()
 }
@@ -76,6 +77,7 @@ impl ValueFiles {
     /// `Corrupt`, `Io`.
     pub fn open_files(&self) -> Result<()> {
         let found = if length_if_existing(&self.dir)?.is_some() { list_with_prefix(&self.dir, "")? } else { Vec::new() };
+        // Keep only the files whose names are exactly those that `path` gives to a number.
         let mut numbers: Vec<u32> = found.iter().filter_map(|(name, path)| name.parse().ok().filter(|n| self.path(*n) == *path)).collect();
         numbers.sort_unstable();
         // The previous process may have died before it synced the name of its last file.
@@ -178,7 +180,9 @@ impl ValueFiles {
     /// `Io`. The call may be repeated even after a failed sync, because it writes all values again.
     pub fn append(&self, values: &[&[u8]]) -> Result<Vec<Pointer>> {
         let position = self.ledger().append_position();
+        // There is no position if there is no active file, or if the active file is large enough. The values then begin a new file.
         let (number, start) = position.map_or_else(|| self.create_file().map(|number| (number, 0)), Ok)?;
+        // The file is absent only after `close`.
         let file = self.file(number).ok_or(Error::Stopped)?;
         let mut end = start;
         let mut locate = |value: &&[u8]| {
@@ -231,7 +235,7 @@ impl ValueFiles {
             return Ok(());
         }
         if_existing(fs::remove_file(&path)).map_err(|err| Error::io("remove", &path, err))?;
-        // Closing the file frees its blocks, which must not happen under the lock.
+        // Closing the file frees its blocks, which can be slow. So drop the handle only after the lock on `files` is released.
         let file = write(&self.files).remove(&number);
         drop(file);
         self.ledger().remove_file(number);
@@ -251,7 +255,7 @@ impl ValueFiles {
         make_dir(&self.dir)?;
         let number = self.ledger().next_file();
         let path = self.path(number);
-        // Opened first, so that a shortage of descriptors leaves no file behind.
+        // Open the directory, for the sync below, before the file is created, so that a shortage of descriptors leaves no file behind.
         let dir = File::open(&self.dir).map_err(|err| Error::io("open", &self.dir, err))?;
         let created = File::options().read(true).write(true).create(true).truncate(true).mode(0o600).open(&path);
         let file = created.map_err(|err| Error::io("create", &path, err))?;

@@ -15,9 +15,11 @@
 //! ```
 //!
 //! A frame's *digest* is a checksum over the checksums of its records. So each payload byte is checksummed only once, and a single record
-//! can still be verified when it is read back. A *mark* is a frame with a different magic number. It states that the preceding frame is
-//! durable, and repeats that frame's sequence number. Later damage to the marked frame is then not mistaken for a torn write. The next
-//! frame overwrites the mark.
+//! can still be verified when it is read back.
+//!
+//! A *mark* has the format of a frame, with a different magic number, but does not count as a frame. It states that the preceding frame is
+//! durable, and repeats that frame's sequence number. Later damage to the marked frame is then not mistaken for a torn write. A mark may
+//! hold a record with the committed log id. The next frame overwrites the mark.
 //!
 //! The *salt* is a random number, new for each use of a file. It invalidates the former content of a recycled file, and because
 //! no client can know the salt, no stored value can be mistaken for a frame.
@@ -125,7 +127,7 @@ pub enum LogRecord<'a> {
     /// The committed log id, as opaque bytes.
     Committed(&'a [u8]),
     /// The state of the log before this segment, so that older segments can be removed. It is the first record of the segment's first
-    /// frame.
+    /// frame. The fields are those of [`LogState`]; `first` is the first index that the log holds.
     Checkpoint { first: u64, vote: Option<&'a [u8]>, committed: Option<&'a [u8]>, purged: Option<LogId>, last: Option<LogId> },
 }
 
@@ -278,7 +280,7 @@ fn frame_header(bytes: &[u8], salt: u64) -> Option<FrameHeader> {
     })
 }
 
-/// The sequence number and the padded length of the frame whose header begins `bytes`. A mark is not a frame.
+/// The sequence number and the padded length of the frame whose header begins `bytes`. `None` for a mark, or without a valid header.
 pub(super) fn peek_frame(bytes: &[u8], salt: u64) -> Option<(u64, usize)> {
     let header = frame_header(bytes, salt).filter(|header| !header.mark)?;
     Some((header.sequence, (FRAME_HEADER_LEN + header.body as usize).next_multiple_of(ALIGN)))
@@ -289,7 +291,7 @@ pub(super) fn is_frame_intact(bytes: &[u8], salt: u64) -> bool {
     frame_at(bytes, 0, salt).is_some()
 }
 
-/// The intact frame at `offset`: its header, its body, and where the next frame starts.
+/// The intact frame or mark at `offset`: its header, its body, and where the next frame starts.
 fn frame_at(bytes: &[u8], offset: usize, salt: u64) -> Option<(FrameHeader, &[u8], usize)> {
     let header = frame_header(bytes.get(offset..)?, salt)?;
     let start = offset.checked_add(FRAME_HEADER_LEN)?;
@@ -312,7 +314,7 @@ fn frame_at(bytes: &[u8], offset: usize, salt: u64) -> Option<(FrameHeader, &[u8
 /// A record with its location.
 #[derive(Debug, Clone, Copy)]
 pub struct ScannedRecord<'a> {
-    /// The sequence number of the record's frame. A mark has the sequence number of the preceding frame.
+    /// The sequence number of the record's frame. For a record in a mark, that of the preceding frame.
     pub frame: u64,
     /// The record's offset and length in the segment.
     pub offset: u64,
@@ -389,13 +391,15 @@ pub fn decode_segment<'a>(
     let mut offset = SEGMENT_HEADER_LEN;
     while let Some((header, body, end)) = frame_at(bytes, offset, salt) {
         if header.mark {
-            // A mark with an older sequence number is a leftover and proves nothing.
+            // A mark counts only if it names the frame just before `next`. One with an older sequence number is a leftover and proves
+            // nothing.
             if next.is_some() && header.sequence.checked_add(1) == next {
                 visit_records(&header, body, offset, salt, visit)?;
                 scan.tail = SegmentTail::Marked;
             }
             break;
         }
+        // A wrong sequence number is a gap between two segments if this is the segment's first frame, and damage otherwise.
         match next {
             Some(expected) if expected != header.sequence && scan.frames == 0 => {
                 return Err(SegmentError::Gap { expected, found: header.sequence });
@@ -428,7 +432,8 @@ pub fn decode_segment<'a>(
         return Err(SegmentError::Damaged { offset: offset as u64, what });
     }
 
-    // Classify the bytes after the last frame. If they have this segment's salt where a frame header would, they are a torn frame.
+    // Classify the bytes after the last frame. They are a torn frame if they have this segment's salt where a frame header has it (at byte
+    // 8), and do not begin with the magic number of a mark.
     if scan.tail != SegmentTail::Marked {
         let blank = rest.iter().take(FRAME_HEADER_LEN).all(|byte| *byte == 0);
         let is_own_frame = u64_at(rest, 8) == Some(salt) && u32_at(rest, 0) != Some(MARK_MAGIC);
@@ -443,9 +448,9 @@ pub fn decode_segment<'a>(
     Ok(scan)
 }
 
-/// Finds a header in `rest` that can only have been written after frame `next` was durable. Only headers are checked, which keeps the
-/// search linear. A header of frame `next` itself at offset 0 does not count, because it may be a torn write; the mark of frame `next` does
-/// count.
+/// Finds a header in `rest` that can only have been written after frame `next` was durable: that of a later frame, or of the mark of frame
+/// `next` or a later one. Any header with a sequence number of at least `next` counts, except that of frame `next` itself at offset 0,
+/// which may be a torn write. Only headers are checked, which keeps the search linear.
 fn later_frame(rest: &[u8], salt: u64, next: u64) -> Option<(usize, FrameHeader)> {
     (0..rest.len()).step_by(ALIGN).find_map(|at| {
         let header = frame_header(rest.get(at..)?, salt)?;
@@ -486,7 +491,7 @@ pub(super) struct FrameBuilder {
 }
 
 impl FrameBuilder {
-    /// Begins a new frame. A buffer that has grown beyond `keep` bytes is freed.
+    /// Begins a new frame. A buffer that has grown beyond `keep` bytes is shrunk to that size.
     pub(super) fn begin(&mut self, salt: u64, keep: usize) {
         self.bytes.clear();
         self.bytes.shrink_to(keep);
