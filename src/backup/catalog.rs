@@ -123,6 +123,7 @@ pub(super) struct Chain {
     pub end: TimelinePoint,
 }
 
+/// The backups and the shipped logs that a read of a store has found.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Catalog {
     pub backups: Vec<BackupInfo>,
@@ -170,6 +171,7 @@ impl Catalog {
         let mut end = base.point();
         let mut segments = Vec::new();
         for segment in self.segments(end.key()).iter().filter(|segment| segment.is_encrypted == base.is_encrypted()) {
+            // A segment continues the chain if it has the entry after `end`. It may also repeat earlier entries.
             if segment.span.first - 1 <= end.index && end.index < segment.span.last {
                 end.index = segment.span.last;
                 end.revision = end.revision.max(segment.span.revision);
@@ -191,15 +193,16 @@ impl Catalog {
             let (index, revision) = log.end();
             end.index = end.index.max(index);
             end.revision = end.revision.max(revision);
-            // The heartbeat's time shows that an idle cluster still runs. A restore supersedes a timeline only up to the end that it saw,
-            // and of two ends with the same state, the one with the later time is later. So a trial restore cannot supersede that cluster.
+            // Include the heartbeat's time, so that the end of an idle cluster keeps advancing: of two ends with the same state, the one
+            // with the later time is later. A restore supersedes a timeline only up to the end that it saw. So a trial restore cannot
+            // supersede a cluster that is idle but still runs.
             end.created_ms = end.created_ms.max(log.heartbeat.unwrap_or_default().at_ms);
         }
         end
     }
 
     /// All backups, plus one synthetic backup for the end of each log, so that [`lineage`](super::lineage) can compare logs and backups
-    /// alike.
+    /// alike. The synthetic one is the timeline's latest backup, moved to that end. A log without a readable backup gets none.
     pub fn states(&self) -> Vec<BackupInfo> {
         let ends = self.logs.keys().filter_map(|timeline| {
             let mut state = self.backups_of(*timeline).pop()?.clone();
@@ -211,18 +214,21 @@ impl Catalog {
         self.backups.iter().cloned().chain(ends).collect()
     }
 
-    /// The last time at which a chain is known to have had all of its cluster's writes.
+    /// The last time at which a chain is known to have had all of its cluster's writes: the later of the heartbeat's time and the creation
+    /// of the base. A time in the future is ignored if the heartbeat shows that it came from a wrong clock.
     pub fn saved_at(&self, chain: &Chain) -> SystemTime {
         heartbeat::latest_credible(self.heartbeat_time(chain), [chain.base.created], environment::now())
     }
 
-    /// As [`saved_at`](Self::saved_at), according to the heartbeat alone.
+    /// As [`saved_at`](Self::saved_at), according to the heartbeat alone. `None` if there is no heartbeat, or if it names an entry beyond
+    /// the chain's end: the chain then lacks writes that the heartbeat counts as saved.
     pub fn heartbeat_time(&self, chain: &Chain) -> Option<SystemTime> {
         let beat = self.logs.get(&chain.end.key())?.heartbeat.filter(|beat| beat.index <= chain.end.index)?;
         beat.saved_at()
     }
 
-    /// A timeline's last entry and heartbeat, which advance while its cluster runs.
+    /// A timeline's last entry and heartbeat, which advance while its cluster runs. `quiet_ms` is how long they must stay unchanged until
+    /// the cluster counts as stopped; 0 for a timeline without a shipped log.
     pub fn watermark(&self, key: TimelineKey) -> Watermark {
         let log = self.logs.get(&key);
         let beat = log.and_then(|log| log.heartbeat);
@@ -238,7 +244,8 @@ impl Catalog {
         timelines.into_iter().map(|key| self.watermark(key)).collect()
     }
 
-    /// The highest revision that the store knows of.
+    /// The highest revision that the store knows of. Revisions above [`REVISION_MAX`], the highest at which a cluster may start, are
+    /// ignored.
     pub fn revision(&self) -> i64 {
         let of_backups = self.backups.iter().map(|backup| backup.revision);
         let of_logs = self.logs.values().map(|log| log.end().1);

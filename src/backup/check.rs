@@ -60,12 +60,14 @@ pub fn check_import(etcd_dir: impl AsRef<Path>, options: &RestoreOptions) -> Res
     check.cluster_id = Some(etcd.cluster_id);
     check.member_id = Some(etcd.member_id);
     check.members = etcd.members.list();
+    // `refusals` are about the data. `member_refusal` is the reason, if any, why this member cannot stay in its cluster.
     check.refusals.clone_from(&etcd.refusals);
     check.refusals.extend(etcd.member_refusal());
     check.warnings.clone_from(&etcd.notes);
 
-    // Only a refusal matters here: the conversion may reject the location of the log.
+    // `converted_log` chooses the location of the new log. Only its error matters here: the log may be unable to stay where etcd has it.
     check.unless_refused(converted_log(&options.data_dir, options.etcd_wal_dir.as_deref()))?;
+    // The trial below applies the whole WAL, including the entries that are not known to be committed.
     if etcd.uncommitted() > 0 && check.members.len() > 1 {
         let count = etcd.uncommitted();
         check.warnings.push(format!("the revision and the hash include {count} entries that the next leader may commit or replace"));
@@ -96,6 +98,8 @@ impl ImportCheck {
         }
     }
 
+    /// Converts `etcd` into a temporary directory, and applies the whole converted log, as a first start would. Records the duration since
+    /// `began`, the resulting store, its size on disk, and the warnings that depend on its content.
     fn try_conversion(&mut self, etcd: &EtcdDirectory, options: &RestoreOptions, began: Instant) -> Result<()> {
         let scratch = scratch_dir(&std::env::temp_dir())?;
         let mut dir = DataDir::open(scratch.path(), None)?;
@@ -107,6 +111,7 @@ impl ImportCheck {
         self.duration = Some(began.elapsed());
 
         let machine = &state.machine;
+        // Revision 0 stands for the newest.
         let mut hashing = machine.store().begin_hash(0)?;
         while hashing.step(usize::MAX)? {}
         let hash = hashing.finish();

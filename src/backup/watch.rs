@@ -1,16 +1,17 @@
 //! Tells from successive reads of a backup store whether the clusters that write to it have stopped. This has nothing to do with etcd's
 //! watches of keys.
 //!
-//! A cluster that is merely cut off from the reader still ships its log, and renews its heartbeat. So it counts as stopped only after its
-//! *quiet time*, a little over two heartbeat periods, has passed without a change. Servers that restore by themselves, the `recover`
-//! commands and a restored server all decide by the following rule. The *watermark* of a [timeline](crate::raft::timeline) is its last
-//! index in the store, and the time in its heartbeat.
+//! The *watermark* of a [timeline](crate::raft::timeline) is its last index in the store, and the time in its heartbeat. A cluster that is
+//! merely cut off from the reader still ships its log and renews its heartbeat, so its watermark *moves*. A cluster therefore counts as
+//! stopped only after its *quiet time*, a little over two heartbeat periods, has passed without a move. Servers that restore by themselves,
+//! the `recover` commands and a restored server all decide by the following rule.
 //!
-//! | a timeline's [`Watermark`] | conclusion |
+//! | observation | conclusion |
 //! |---|---|
-//! | is unchanged for its quiet time | its cluster has stopped |
-//! | appears, or moves for the first time | the quiet time restarts: this may be the last upload of a leader that has lost its quorum |
-//! | moves again | its cluster runs |
+//! | no [`Watermark`] changes for the longest of the quiet times | the clusters have stopped |
+//! | a new timeline appears | the quiet time restarts |
+//! | a read shows a move for the first time | the quiet time restarts: this may be the last upload of a leader that has lost its quorum |
+//! | a later read shows another move, of any timeline | that timeline's cluster runs |
 //!
 //! # Invariants
 //! - The reader never compares its own clock with a writer's.
@@ -28,7 +29,8 @@ const READS: u32 = 4;
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Activity {
     Stopped,
-    /// No evidence either way: there is no store, it is unreadable, or it does not have the cluster. Callers go on as for `Stopped`.
+    /// No evidence either way: there is no store, it is unreadable, or it does not have the cluster. Only the code that reads the store
+    /// reports this; a [`Watch`] never does. Callers go on as for `Stopped`.
     Unknown,
     /// Read the store again after this delay. The string is the reason for waiting.
     Wait(Duration, String),
@@ -36,9 +38,10 @@ pub(crate) enum Activity {
     Running(String),
 }
 
+/// Applies the rule of the module docs to successive reads of one store.
 #[derive(Clone, Debug)]
 pub(crate) struct Watch {
-    /// The watermarks that have been read. The latest of each timeline counts.
+    /// The watermarks that have been read. A timeline may have several, and a new read is compared with the highest of them.
     watermarks: Vec<Watermark>,
     quiet_since: Instant,
     /// Whether one more move of a watermark is tolerated, as the last upload of a cluster that has stopped.
@@ -69,12 +72,14 @@ impl Watch {
     /// Records a read. Returns the id of a cluster if the read proves that it still runs.
     pub(super) fn record(&mut self, watermarks: &[Watermark]) -> Option<u64> {
         let moved = watermarks.iter().find(|watermark| watermark.is_beyond(&self.watermarks));
+        // The first move is tolerated, and clears `allows_move`. Any further move proves that the cluster runs.
         if let Some(watermark) = moved
             && !std::mem::take(&mut self.allows_move)
         {
             return Some(watermark.cluster_id);
         }
 
+        // The tolerated move, or a new timeline, restarts the quiet time.
         if moved.is_some() || watermarks.iter().any(|watermark| !watermark.is_among(&self.watermarks)) {
             self.watermarks.extend(watermarks);
             self.quiet_since = Instant::now();
@@ -117,8 +122,8 @@ impl Watermark {
         watermarks.iter().any(|other| self.is_of_timeline(other))
     }
 
-    /// Whether the timeline has passed its `earlier` watermark. The index is compared before the heartbeat's time, because a new leader's
-    /// clock may be behind, whereas its first entry always raises the index.
+    /// Whether this watermark is higher than all those of its timeline in `earlier`; false if there is none. The index is compared before
+    /// the heartbeat's time, because a new leader's clock may be behind, whereas its first entry always raises the index.
     fn is_beyond(&self, earlier: &[Watermark]) -> bool {
         let last = earlier.iter().filter(|other| self.is_of_timeline(other)).map(|other| (other.index, other.beat_ms)).max();
         last.is_some_and(|last| (self.index, self.beat_ms) > last)

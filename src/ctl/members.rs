@@ -75,7 +75,7 @@ impl Connected {
 }
 
 /// Reduces the outcomes for the addresses of one host name to the successes, or to the first failure if there is no success. The other
-/// failures can be dropped, because the members that answer reveal which members are missing.
+/// failures can be dropped, because the member lists of those that answer reveal which members are missing.
 pub(super) fn best_of<T>(mut outcomes: Vec<Result<T, String>>) -> Vec<Result<T, String>> {
     if outcomes.iter().any(Result::is_ok) {
         outcomes.retain(Result::is_ok);
@@ -133,12 +133,13 @@ pub(super) async fn connect(client: &Client, endpoints: &[Url]) -> Result<(Vec<C
     let mut search = Search::default();
     search.try_urls(client, endpoints).await?;
 
+    // Use the member list of the member with the highest revision, among those that have sent a list.
     let newest = search.found.values().filter(|member| !member.listed.is_empty()).max_by_key(|member| member.header.revision);
     let listed = newest.map(|member| member.listed.clone()).unwrap_or_default();
 
     // Try the advertised URLs of the members that were not found, and of those that may have been reached only through a proxy. An embedded
-    // node's local endpoint is such a proxy: it answers with a member's id, and appends its own URL to that member's client URLs. So an
-    // endpoint that is not a member's first URL may be a proxy.
+    // node's local endpoint is such a proxy: it answers with a member's id, and in the member list it appends its own URL to that member's
+    // client URLs. So an endpoint that is among a member's URLs, but is not the first, may be a proxy.
     let may_be_proxied = |member: &Member| client_urls(member).skip(1).any(|url| endpoints.contains(&url));
     let remaining = listed.iter().filter(|member| !search.found.contains_key(&member.id) || may_be_proxied(member));
     let further: Vec<Url> = remaining.flat_map(client_urls).filter(|url| !endpoints.contains(url)).collect();
@@ -147,6 +148,7 @@ pub(super) async fn connect(client: &Client, endpoints: &[Url]) -> Result<(Vec<C
     // Name the members that were found, and report the others. Failures that belong to no listed member are reported by URL.
     let mut missing = MissingMembers::default();
     for member in &listed {
+        // The id 0 leaves the id out of the label. The peer URL stands in for the name of a member that has never started.
         let name = member_label(0, &member.name, member.peer_urls.first().map_or("", String::as_str));
         let reasons: Vec<String> = client_urls(member).filter_map(|url| search.failures.remove(&url.to_string())).collect();
         match search.found.get_mut(&member.id) {

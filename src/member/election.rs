@@ -4,6 +4,9 @@
 //! first collects pre-votes, which start no new term. A member that wrongly believes the leader is gone therefore does not disturb the
 //! cluster. openraft runs both rounds; `raft::config` explains why it does not decide their timing.
 //!
+//! The transport reports the leader as *lost* if the connection has closed and a new dial has failed, or if this member hears the leader
+//! but cannot dial it.
+//!
 //! ```text
 //! leader silent or lost -> openraft: pre-votes of a quorum, new term, votes -> leader
 //! ```
@@ -72,14 +75,15 @@ struct State {
     /// This member does not stand until this time, so that another can go first. It is set when this member grants a pre-vote to a
     /// candidate, and when this member has failed as the leader.
     yields_until: Option<Instant>,
-    /// When this process resumed after the first pause since it heard a leader.
+    /// When this process resumed from a pause. Only the first pause after a leader's message is recorded.
     resumed: Option<Instant>,
     /// This member's latest round of pre-votes.
     round: Option<Arc<PreVotes>>,
 }
 
 impl State {
-    /// Records that this process has just resumed from a pause. Only the first pause after it last `heard` a leader is recorded.
+    /// Records that this process has just resumed from a pause, unless a pause is already recorded since `heard`, the time of the last
+    /// message from a leader. `None` is less than any time, so no pause is recorded before a leader was heard.
     fn record_pause(&mut self, heard: Option<Instant>) {
         if self.resumed < heard {
             self.resumed = Some(Instant::now());
@@ -87,7 +91,7 @@ impl State {
     }
 }
 
-/// A candidate's last log id and member id. Of two simultaneous candidates, the greater proceeds.
+/// A candidate's last log id and member id. Of two simultaneous candidates, the one with the greater rank proceeds.
 type Rank = (Option<LogId>, Reverse<u64>);
 
 /// A random duration below `most`.
@@ -118,7 +122,8 @@ impl Election {
         let mut spread = jitter(timeout / 4);
         let mut is_hurried = self.is_hurried.subscribe();
 
-        // In a new single-member cluster, openraft has already started the first election.
+        // In a new single-member cluster, openraft has already started the first election. Count that as this member's vote, so that the
+        // loop does not start a second election at once.
         let has_begun = self
             .ctx
             .raft
@@ -144,8 +149,9 @@ impl Election {
                 continue;
             }
 
-            // Recheck periodically, because the wait may shorten when this member's condition improves, and a learner may be promoted.
-            // As long as heartbeats arrive, the tick fires before the due time, and shares its wake-up with the fitness monitor.
+            // Wake up at least once per tick (`timeout / IDLE_POLLS`), because the wait may shorten when this member's condition improves,
+            // and a learner may be promoted. As long as heartbeats arrive, the tick fires before the due time, and shares its wake-up with
+            // the fitness monitor.
             let slept = Instant::now();
             tokio::select! {
                 biased;
@@ -165,7 +171,8 @@ impl Election {
         }
     }
 
-    /// Returns when this member should stand for election, or `None` if it must not stand at present.
+    /// Returns the time at which this member should stand for election, or `None` if it must not stand at present. `started` is the time at
+    /// which `run` began, and `spread` the random extra wait.
     fn due(&self, started: Instant, spread: Duration) -> Option<Instant> {
         let own = self.ctx.id();
         let timeout = self.ctx.options.election_timeout;
@@ -189,11 +196,13 @@ impl Election {
         };
         let heard = self.ctx.leadership.heard();
         let wait = self.fitness.election_timeout() + spread;
+        // Here and below, `None` is less than any time: `max` picks the latest of the events that have happened.
         let due = match self.ctx.leadership.leader_lost().filter(|lost| Some(*lost) >= voted) {
             // The leader is known to be gone, and this member has not voted since: stand at once.
             Some(lost) => lost,
             // The only voter has no leader to wait for. It only spaces out its own candidacies.
             None if is_alone => voted.map_or(started, |voted| voted + wait),
+            // A test cluster skips the wait after startup.
             None if heard.max(voted).is_none() && *self.is_hurried.borrow() => started,
             // Otherwise the wait begins at the latest of three events: a leader's message, this member's vote, or the end of a pause. If
             // there was none since startup, use a shorter wait, because the cluster may have no leader yet.
@@ -203,6 +212,7 @@ impl Election {
         // Let better candidates go first.
         let penalty = match problem {
             _ if is_alone => Duration::ZERO,
+            // An embedded server with the leader priority 0 avoids leading.
             Problem::None if self.ctx.controls.avoids_leading() => timeout,
             Problem::None => Duration::ZERO,
             // This member is unfit only because of a disk stall that has ended. Wait only briefly: if all members share that disk, there is
@@ -210,6 +220,7 @@ impl Election {
             _ if self.fitness.is_recovering() => timeout / 4,
             _ => UNFIT_TIMEOUTS * timeout,
         };
+        // `yields_until`, if it is set, can only postpone the result.
         Some(due + penalty).max(yields_until)
     }
 
@@ -229,7 +240,8 @@ impl Election {
             self.ctx.raft.trigger().elect(false).await.map_err(Error::failed)?;
         }
 
-        // Wait until this member's own vote is on disk, because the other voters are asked only after that.
+        // `position` waits until this member's own vote is on disk; the other voters are asked only after that. The vote's `leader_id` is
+        // its term and its candidate. If that has changed and names this member, an election has begun.
         let candidate = self.position().await?.0.leader_id;
         if candidate != before.leader_id && candidate.voted_for == self.ctx.id() {
             tracing::info!(term = candidate.term, "standing for election");
@@ -238,8 +250,9 @@ impl Election {
         Ok(())
     }
 
-    /// Runs a round of pre-votes until the term advances or the round is abandoned. The term advances when openraft starts the election, or
-    /// learns of a later term from a voter. `vote` and `last` are this member's vote and last log id before the round.
+    /// Runs a round of pre-votes until the term advances, or the round is abandoned, expires or is no longer due. The term advances when
+    /// openraft starts the election, or learns of a later term from a voter. `vote` and `last` are this member's vote and last log id
+    /// before the round.
     async fn pre_vote(&self, vote: Vote, last: Option<LogId>, is_due: impl Fn() -> bool) -> Result<()> {
         let round = self.ctx.network.begin_pre_vote(last);
         let _round = round.abandon.clone().drop_guard();
@@ -283,6 +296,7 @@ impl Election {
         Ok(())
     }
 
+    /// Whether the pre-votes granted in this round, with this member's own, are a quorum.
     fn has_quorum(&self, round: &PreVotes) -> bool {
         let granted = lock(&round.granted).iter().copied().chain([self.ctx.id()]).collect();
         is_quorum(&granted, self.ctx.raft.metrics().borrow_watched().membership_config.membership().get_joint_config())
@@ -353,7 +367,8 @@ impl Election {
         // - The candidate lacks entries that this member has acknowledged and then lost.
         // - This member is the only voter, and can lead.
         // - This member prefers another leader or candidate, and the request is not part of a leadership transfer.
-        // - For a pre-vote: the candidate's log is older than this member's, or this member has just voted in another election.
+        // - For a pre-vote: the candidate's log is older than this member's, or this member has just voted in another election. `yield_to`
+        //   checks the latter. It comes last because it also delays this member's own candidacy.
         let is_refused = self.fitness.lost_entries.is_missing(rpc.last_log_id)
             || (self.ctx.votes_alone() && self.fitness.problem().may_lead())
             || (!request.transfer && prefers_another())
@@ -396,12 +411,13 @@ impl Election {
     /// calls in both directions.
     fn waits_for_reachable(&self, candidate: u64) -> bool {
         let transport = &self.ctx.network.transport;
+        // `leaderless` is the time since a leader was last heard, or else since the transport was created.
         let leaderless = self.ctx.leadership.heard().unwrap_or_else(|| transport.epoch()).elapsed();
         transport.get(candidate).is_some_and(|link| link.unreachable().is_some())
             && leaderless < HEAD_START_TIMEOUTS * self.fitness.election_timeout()
     }
 
-    /// Abandons this member's round of pre-votes if a candidate of this rank goes first.
+    /// Abandons this member's round of pre-votes if its own rank is below `rank`, that of another candidate.
     fn abandon_round_below(&self, rank: Rank) {
         if let Some(round) = lock(&self.state).round.as_ref().filter(|round| (*lock(&round.last), Reverse(self.ctx.id())) < rank) {
             round.abandon.cancel();
@@ -413,10 +429,12 @@ impl Election {
     fn yield_to(&self, rank: Rank, own_vote: Vote) -> bool {
         self.abandon_round_below(rank);
         let mut state = lock(&self.state);
-        // Refuse the pre-vote, because the election in which this member last voted may still succeed.
+        // A vote that is not `committed` is for a candidate that is not known to have won. If this member has cast such a vote recently,
+        // that election may still succeed, so refuse the pre-vote.
         if !own_vote.committed && state.voted.is_some_and(|voted| voted.elapsed() < self.support_period()) {
             return false;
         }
+        // Delay this member's candidacy, unless a round of its own is still running. Such a round outranks the candidate.
         if state.round.as_ref().is_none_or(|round| round.abandon.is_cancelled()) {
             let timeout = self.ctx.options.election_timeout;
             state.yields_until = state.yields_until.max(Some(Instant::now() + timeout / 4 + jitter(timeout / 4)));

@@ -1,4 +1,4 @@
-//! A [plan](super::plan) as the operator sees it, in both modes.
+//! A recovery's [plan](super::plan) as the operator sees it, in the embedded and in the standalone mode.
 //!
 //! A *side* is one version of the data that a recovery could keep. There are several if clusters have diverged.
 
@@ -81,12 +81,14 @@ pub struct Outline {
 }
 
 impl Outline {
-    /// The name prefix of the backup files that the servers of the other sides leave in their data directories.
+    /// The name prefix of the backup files in which the servers of the sides that were not chosen leave their data, in their data
+    /// directories.
     pub const GIVEN_UP: &str = GIVEN_UP;
 
     /// `sources` are all the sources from which the plan was made.
     pub(crate) fn new(plan: Option<&Plan>, sources: &[&Source], mut missing: Vec<String>, mut warnings: Vec<String>) -> Outline {
         missing.sort();
+        // `gaps` describes the writes that may be missing from every side.
         warnings.extend(plan.iter().flat_map(|plan| plan.gaps.clone()));
         let sides = plan.iter().flat_map(|plan| plan.sides.iter().map(|side| describe(side, plan, sources))).collect();
         Outline { sides, missing, warnings, watch: plan.map(|plan| plan.watch().duration()).unwrap_or_default() }
@@ -104,7 +106,7 @@ impl Plan {
         Watch::new(self.choice.as_ref().map_or(&[], |choice| &choice.resolution.watermarks))
     }
 
-    /// Whether the chosen side serves already, and nothing has to be decided.
+    /// Whether the chosen side serves already, and all other clusters join it by themselves, so that the recovery has nothing to do.
     pub fn is_settled(&self) -> bool {
         self.choice.as_ref().is_some_and(|choice| choice.action == Action::None)
     }
@@ -124,11 +126,13 @@ pub fn explain(error: Error) -> String {
 
 /// Describes a side for the operator, by comparing its log summary with those of the other sides.
 fn describe(side: &Side, plan: &Plan, sources: &[&Source]) -> RecoverySide {
+    // A side's *head* is the copy of its data that has all its writes. `own` summarizes that copy's log.
     let Candidate { log_summary: own, source: head, .. } = &side.head;
     let others = || plan.sides.iter().filter(|other| other.name != side.name).map(|other| &other.head.log_summary);
 
-    // The side's own revisions start after the last point at which another side branched off this cluster (a *fork*), or else after the
-    // cluster's first revision. Two sides on one timeline have no record of where they diverged, so no range is reported for them.
+    // A *fork* records the point at which one timeline branched off another, and either of two sides may hold that record. The side's own
+    // revisions start after the last fork from its cluster, or else after the cluster's first revision. Two sides on one timeline have no
+    // record of where they diverged, so no range is reported for them.
     let forks = others().flat_map(|other| rule::forks_from(other, own).chain(rule::forks_from(own, other)));
     let last_shared = forks.filter(|fork| fork.cluster_id == own.cluster_id).map(|fork| fork.revision).fold(own.first_revision, i64::max);
     let revision = own.revision.max(head.revision);
@@ -141,8 +145,9 @@ fn describe(side: &Side, plan: &Plan, sources: &[&Source]) -> RecoverySide {
         Kind::SetAside => true,
         Kind::Backup => false,
     };
-    // Without its last write, the summary has only the writes inherited from ancestors. If another side lacks any of those, this side has
-    // more writes of its own than `own_revisions` shows.
+    // `rule::loss(a, b)` tells which of `b`'s writes are lost if `a` takes its place. Without its last write, the summary has only the
+    // writes inherited from earlier clusters. If another side lacks any of those, this side has more writes of its own than `own_revisions`
+    // shows.
     let inherited = LogSummary { last_write: None, ..own.clone() };
     // Writes carry no timestamps, so the earliest backup that has all of the side's writes gives the best bound on their time.
     let has_all_writes = |saved: &LogSummary| saved.shares_timeline(own) && rule::loss(saved, own) == Loss::None;
@@ -154,6 +159,7 @@ fn describe(side: &Side, plan: &Plan, sources: &[&Source]) -> RecoverySide {
         cluster_id: own.cluster_id,
         servers: side.servers.clone(),
         node: side.head.holder_name.clone(),
+        // A head has no holder if its data is unreachable.
         source: side.head.holder.map(|_| source(head)),
         term: end.term,
         index: end.index,

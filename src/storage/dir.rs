@@ -8,7 +8,7 @@
 //!     removed                 the member was removed from its cluster
 //!     forced                  --force-new-cluster was applied; removed by the first start without that flag
 //!     restored-at             the revision at which a restore created this member
-//!     verdict                 the outcome of meetings with other clusters; see `verdict_file`
+//!     verdict                 whether this cluster joins another after a recovery, or has diverged from it; see `verdict_file`
 //!     backup-store            the backup directory in which the member has seen its continuous backup
 //!     peers                   the last known addresses of the other members
 //!     lost-entries            the term and index of an entry that the member acknowledged and then lost; restricts its votes
@@ -22,6 +22,8 @@
 //!   given-up-*.backup         a backup of data that a recovery discarded in favour of another cluster
 //!   old-<time>/               the data that a restore, a conversion or an export has replaced
 //! ```
+//!
+//! A parameter named `member` is the path `<data-dir>/member`.
 //!
 //! `identity` is a text file that ends in a checksum line, so that operators can read it and the server can distinguish corruption from a
 //! directory written by another program:
@@ -121,6 +123,7 @@ impl DataDir {
     /// - `Config` when the member's log is not in `wal_dir`.
     /// - `Io`.
     pub fn open(dir: &Path, wal_dir: Option<&Path>) -> Result<DataDir> {
+        // An embedded node's data directory has another layout. The string is the remedy that the error names.
         super::kind::refuse_node(dir, "start it with `quorate embed`, with KV_DATA_DIR and the node's other variables")?;
         // The host may change its working directory later.
         let absolute = |path: &Path| std::path::absolute(path).map_err(|err| Error::io("resolve", path, err));
@@ -241,7 +244,7 @@ impl DataDir {
     pub fn set_state_aside(&self) -> Result<Option<PathBuf>> {
         let state = self.state();
         if is_rebuilding(&self.member) {
-            // An earlier start has set the damaged state aside.
+            // An earlier start has already set the damaged state aside, so `state` is only the incomplete replacement.
             return remove_tree(&state).map(|()| None);
         }
 
@@ -333,8 +336,8 @@ pub(crate) fn identity_in(member: &Path) -> Result<Option<Identity>> {
 }
 
 /// Verifies the identity in a `member` directory, bypassing the page cache, and writes it again if it is damaged. A damaged file does not
-/// reveal its format version, so the caller must know whether the directory [`is_upgraded`]. If it is not, the new file has version 1, so
-/// that the repair does not lock out the first release.
+/// reveal its format version, so the caller passes what it knows from [`is_upgraded`]. If that is false, the new file has version 1, so
+/// that the first release can still open the directory.
 ///
 /// # Errors
 /// `Io`.
@@ -352,7 +355,7 @@ pub(crate) fn scrub_peers(member: &Path, peers: &[(u64, Vec<String>)]) -> Result
     scrub_whole(member, PEERS, &content, |found| found == content)
 }
 
-/// Verifies that the disk holds the result of [`set_lost_entries`], and writes it again otherwise.
+/// Verifies that the disk holds the result of [`set_lost_entries`] for the term and index `id`, and writes it again otherwise.
 ///
 /// # Errors
 /// `Io`.
@@ -455,7 +458,7 @@ fn with_checksum(text: String) -> String {
     format!("{text}crc32c {crc:08x}\n")
 }
 
-/// The text before the checksum line of a file.
+/// Verifies a file's checksum line, and returns the text before it. `path` is only for the error.
 fn verify_checksum<'a>(path: &Path, bytes: &'a [u8]) -> Result<&'a str> {
     let text = std::str::from_utf8(bytes).map_err(|err| damaged(path, err.valid_up_to(), "invalid UTF-8"))?;
     let at = text.rfind("crc32c ").ok_or_else(|| damaged(path, text.len(), "the checksum is missing"))?;

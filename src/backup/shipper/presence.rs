@@ -1,6 +1,6 @@
-//! Detects within one heartbeat period that the store has lost the *chain*: the base backup, and the log segments that follow it. That
-//! happens when a network share is unmounted, emptied or rolled back. Uploads do not reveal the loss, because they still succeed after a
-//! gap.
+//! Detects within one heartbeat period that the backup store has lost the *chain*: the base backup, and the log segments that follow it.
+//! That happens when a network share is unmounted, emptied or rolled back. Uploads do not reveal the loss, because a segment can be written
+//! even if those before it are gone.
 //!
 //! Only the ends of the chain are checked, so that an idle cluster stays cheap. [Maintenance](super::maintenance) finds a lost segment in
 //! between.
@@ -32,6 +32,7 @@ const STORE_FILE: &str = "backup-store";
 #[derive(Clone, PartialEq)]
 pub(super) struct ChainEnds {
     pub base: String,
+    /// The newest segment; `None` while the chain has only its base.
     pub last: Option<String>,
     /// The segment that was the last at the previous check. `last` alone is not enough, because it may have been uploaded after the loss.
     checked: Option<String>,
@@ -43,6 +44,7 @@ pub(super) struct ChainEnds {
 /// A [shortage](Error::is_shortage) of file descriptors or threads.
 pub(super) fn has_used(member: &Member, store: &Path) -> Result<bool> {
     let Some(file) = member.dir().map(|dir| dir.join(STORE_FILE)) else { return Ok(false) };
+    // An unreadable file counts as missing, unless the cause is a shortage.
     let recorded = if_usable(std::fs::read(&file).map_err(|err| Error::io("read", file, err)))?;
     // Releases up to 0.1.5 recorded a relative path as it was given.
     Ok(recorded.is_some_and(|path| absolute(Path::new(OsStr::from_bytes(&path))) == absolute(store)))
@@ -64,6 +66,7 @@ impl Shipper {
         }
     }
 
+    /// Checks the chain once per heartbeat period.
     pub(super) async fn watch_chain(&self) {
         loop {
             sleep(heartbeat::period(self.interval)).await;
@@ -72,19 +75,21 @@ impl Shipper {
         }
     }
 
-    /// Checks that the store still has the chain's base and newest segments. Returns false if this call has found one of them missing.
+    /// Checks that the store still has the objects of [`ChainEnds`]. Returns false only if this call has found one of them missing, and has
+    /// recorded the loss. So the result is true if the shipper has no chain at present.
     pub(super) async fn check_chain(&self) -> Result<bool> {
         let Some(ChainEnds { base, last, checked }) = self.state().chain.clone() else { return Ok(true) };
         let mut names: Vec<String> = [Some(base.clone()), checked, last.clone()].into_iter().flatten().collect();
         names.dedup();
 
-        // Only a "not found" answer proves a loss; a store that fails or denies access may still have the chain. `find` stops at the
-        // first missing name or the first error.
+        // Only a "not found" answer proves a loss; a store that fails or denies access may still have the chain. `find` returns the first
+        // missing name or the first error, and `None` if all objects exist.
         let store = self.maker.store.clone();
         let find = move || names.into_iter().find_map(|name| store.exists(&name).map(|exists| (!exists).then_some(name)).transpose());
         let missing = environment::blocking(find).await.map_err(Error::of_task)?.transpose()?;
 
-        // Record the checked segment, unless another chain has begun meanwhile. In that case the result no longer applies.
+        // Store `last` as `checked`, for the next check. `is_current` is false if the chain was lost or replaced during this check: nothing
+        // is stored then, and the result no longer applies.
         let is_current = self.state().chain.as_mut().filter(|ends| ends.base == base).map(|ends| ends.checked = last).is_some();
         match missing {
             Some(name) if is_current => {
@@ -101,7 +106,8 @@ impl Shipper {
         self.member.counters().backups.set_problem(StoreProblem::ChainLost, None);
     }
 
-    /// Stops reporting writes as saved, until the shipper has found the chain again, or has begun another.
+    /// Records that the object at the path `missing` is gone or damaged. No write is reported as saved until the shipper, which now reads
+    /// the store again, has found the chain or has begun another.
     pub(super) fn lose_chain(&self, missing: &str) {
         environment::count("lost chains");
         self.state().chain = None;
@@ -127,7 +133,8 @@ impl Shipper {
         self.report_saved();
     }
 
-    /// Reports the cursor's revision as saved, or 0 if the chain is lost or disputed.
+    /// Reports as saved the revision of the *cursor*, the last entry that the store has. Reports 0 if the chain is lost or disputed, or if
+    /// there is no cursor because another member ships the log.
     pub(super) fn report_saved(&self) {
         let state = self.state();
         let revision = state.cursor.filter(|_| state.is_restorable()).map_or(0, |cursor| cursor.revision);

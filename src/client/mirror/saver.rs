@@ -5,8 +5,8 @@
 //! - the *confirmation*: the mirror has all writes that were acknowledged before this time;
 //! - the *public* revision, up to which a proxy may show the keys to any caller.
 //!
-//! Saving lags behind the mirror and never delays it. The changes are read from the replica's own history, so nothing is queued. If that
-//! history is gone, the file is rewritten.
+//! The file has a *listing* of all keys at one revision, followed by the changes since. Saving lags behind the mirror and never delays it.
+//! The changes are read from the replica's own history, so nothing is queued. If that history is gone, the file is rewritten.
 
 use std::path::PathBuf;
 use std::sync::atomic::Ordering;
@@ -54,9 +54,11 @@ struct Saver {
 
 /// The content of the file.
 struct Saved {
+    /// The copy that was saved. Used only to recognize that the mirror has switched to another copy.
     copy: Weak<LocalCopy>,
     stamp: Stamp,
-    /// `None` after loading, because the file may end in a torn frame.
+    /// The file, if changes may be appended to it. `None` after loading, because the file may end in a torn frame, and after a failed
+    /// append. The next save that has something to write then writes a new file.
     file: Option<MirrorFile>,
 }
 
@@ -148,7 +150,8 @@ impl Saver {
         Ok(())
     }
 
-    /// Brings the file up to date: appends the changes since the last save if possible, and otherwise writes a new file.
+    /// Brings the file up to date: appends the changes since the last save if possible, and otherwise writes a new file. `is_last` is set
+    /// for the final save, when the saver closes.
     fn save(&self, is_last: bool) -> Result<()> {
         // Read the confirmation before the revision, because a later confirmation may refer to a later revision than the one that is saved.
         let confirmed = self.shared.confirmed.load(Ordering::Acquire);
@@ -157,9 +160,11 @@ impl Saver {
         let copy = match source {
             MirrorSource::Copy(copy) => copy,
             MirrorSource::Loading => return Ok(()),
-            // There is no copy any more, so the file would only grow stale.
+            // The mirror reads from this process's member, or has outgrown its size limit. It has no copy, so the file would only grow
+            // stale.
             MirrorSource::Member(_) | MirrorSource::TooLarge => return saved.take().map_or(Ok(()), |_| file::remove(&self.dir)),
         };
+        // A pin keeps a revision readable. 0 stands for the newest revision, which `at` then returns.
         let pin = copy.replica.store().pin(0).map_err(Error::from)?;
         let stamp = Stamp { revision: pin.at(), confirmed, public: copy.public_revision(&self.shared).min(pin.at()) };
 
@@ -170,9 +175,10 @@ impl Saver {
             let mut changes = Vec::new();
             since.changes_upto(stamp.revision, |change| changes.push(change))?;
 
-            // Without changed keys, a sync is worthwhile only if:
-            // - the saved confirmation is old or missing;
-            // - the public revision has dropped to 0, or has moved while it did not yet cover all saved changes; or
+            // Without changed keys, a new stamp is worth a sync only if:
+            // - the saved confirmation is old, or missing (0);
+            // - the public revision has dropped to 0, which means that no revision is public;
+            // - the public revision has moved, and the saved one was below the saved revision, so that it hid some saved changes; or
             // - this is the last save.
             let is_old = stamp.confirmed.abs_diff(saved.stamp.confirmed) > CONFIRMATION_INTERVAL.as_micros() as u64;
             let has_new_access = stamp.public != saved.stamp.public && (stamp.public == 0 || saved.stamp.public < saved.stamp.revision);
@@ -192,7 +198,8 @@ impl Saver {
         }
 
         // After a restart, a proxy has to serve the public revision from this file. If that revision is not the newest, write the listing
-        // at the public revision, and append the later changes. That is impossible if the copy's history no longer has the public revision.
+        // at the public revision, and append the later changes. If the copy's history no longer has the public revision, or there is none,
+        // the listing is written at the newest revision.
         let earlier = if (1..stamp.revision).contains(&stamp.public) { copy.replica.store().pin(stamp.public).ok() } else { None };
         let file = match earlier {
             None => MirrorFile::create(&self.dir, self.origin(), &pin, stamp)?,

@@ -3,9 +3,12 @@
 //! The [driver](crate::client::remote::watch) sends the engine's requests, runs its history checks, and passes on the responses. When the
 //! stream breaks, the driver [starts another](Engine::restart), and all watches continue there.
 //!
-//! Each watch has a *cursor*, which is its position, and an *inbox* of the messages that its caller has not read. Two steps detect a store
-//! that was restored while a watch was disconnected. First, a *history check* reads the last writes that the watch has seen. Then the watch
-//! asks the server to *replay* some revisions before its position, which must have no unknown events.
+//! Each watch has a *cursor*, which is its position and the history that it has seen, and an *inbox* of the messages that its caller has
+//! not read. Two steps detect a store that was restored while a watch was disconnected. First, a *history check* reads the last writes that
+//! the watch has seen. Then the watch asks the server to *replay* some revisions before its position. An event in the replay that the watch
+//! has not seen ends the watch.
+//!
+//! The states of a watch:
 //!
 //! ```text
 //! add, restart ──> Waiting ── history check ──> Creating ──> Open ── an error, or Compacted ──> Ended
@@ -21,7 +24,7 @@
 //! - The stream is always read. A watch whose caller does not read is cancelled at the server, and later created again at its position, so
 //!   it delays no other watch. A proxy's watch is paused in the same way when there is no [memory] for its events.
 //! - No watch prevents progress responses for long. Servers send none while a watch of the stream starts in the future, or has been
-//!   compacted and not cancelled. So the engine replaces the first kind of watch, and cancels the second.
+//!   compacted and not cancelled. So the engine replaces the first kind by a watch of current changes, and cancels the second.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -74,6 +77,7 @@ pub(in crate::client) enum Reaction {
     Unauthorized {
         watch: WatchId,
         error: Error,
+        /// How often in a row the server has rejected this watch.
         rejections: u32,
     },
 }
@@ -84,6 +88,7 @@ pub(in crate::client) struct Engine {
     last_id: WatchId,
     /// The number of watches that have not ended.
     active: usize,
+    /// The size of the unread events of all watches.
     unread: Unread,
     stream: StreamState,
     is_stopped: bool,
@@ -170,13 +175,15 @@ struct Creation {
 struct StreamState {
     /// Incremented for each new stream.
     number: u64,
-    /// The client's epoch, cluster ID and highest revision from before the stream was opened. It tells which epoch a response belongs to.
+    /// The client's epoch, cluster ID and highest revision from before the stream was opened. They tell which epoch a response belongs to.
+    /// An *epoch* ends when the client notices that the store was restored or replaced.
     baseline: Baseline,
     /// The watches that wait for a history check, grouped by the history that they have seen: their last source (`Origin`), their epoch and
     /// their cluster ID. Each group shares one check. The last part of the key is 0, or the ID of a watch that needs a check of its own.
     unchecked: BTreeMap<(Origin, Option<Epoch>, u64, WatchId), Vec<WatchId>>,
     /// The watches whose create requests are yet to be sent.
     unsent: VecDeque<(WatchId, StartAt)>,
+    /// The create requests in flight, oldest first.
     creations: VecDeque<Creation>,
     /// The number of watch IDs that were requested.
     requested_ids: i64,
@@ -185,6 +192,7 @@ struct StreamState {
     is_pipelined: bool,
     /// The open watches, by their ID on this stream.
     open: BTreeMap<i64, WatchId>,
+    /// The IDs on this stream of the watches whose cancel requests are yet to be sent.
     cancellations: VecDeque<i64>,
     /// The open watches that started after the server's revision.
     future: BTreeSet<WatchId>,
@@ -258,8 +266,8 @@ impl Engine {
         if watch.inbox.bytes() == 0 {
             watch.memory.release();
         }
-        // A proxy's watch that was denied memory has to queue for it. Do that only when the caller has run out of messages. A stalled
-        // caller would reserve memory, and never use it.
+        // A proxy's watch that was denied memory has to queue for its *turn*, a reservation of that memory. It queues only when its caller
+        // has run out of messages. Otherwise memory would be reserved for a stalled caller, which never uses it.
         if message.is_none()
             && let Err(err) = watch.memory.poll_turn(waker)
         {
@@ -267,7 +275,8 @@ impl Engine {
             return Poll::Ready(Err(err));
         }
 
-        // A paused watch resumes once its caller has read all events. Its history needs another check only if the stream has changed.
+        // A paused watch resumes once its caller has read all events, and it no longer waits for a turn. `origin` is the source that the
+        // watch has last followed. Its history needs another check only if that is not the current stream.
         if matches!(watch.state, State::Paused) && watch.inbox.bytes() == 0 && !watch.memory.is_short() {
             watch.state = State::Waiting;
             if watch.cursor.seen.origin == Origin::Stream(self.stream.number) {
@@ -287,7 +296,7 @@ impl Engine {
         }
     }
 
-    /// Asks for a progress notification. The request of a watch that is not open is sent once it is.
+    /// Asks for a progress notification. For a watch that is not open, the request is sent when the watch opens.
     pub fn request_progress(&mut self, id: WatchId) {
         let Some(watch) = self.watches.get_mut(&id) else { return };
         watch.wants_progress.get_or_insert(self.stream.progress.sent + 1);
@@ -299,7 +308,7 @@ impl Engine {
 
 /// The calls of the driver.
 impl Engine {
-    /// Sets the baseline. It holds for the whole stream, because the driver ends the stream if the store is replaced.
+    /// Sets the stream's `baseline`. It holds for the whole stream, because the driver ends the stream if the store is replaced.
     pub fn set_baseline(&mut self, baseline: Baseline) {
         self.stream.baseline = baseline;
     }
@@ -309,9 +318,11 @@ impl Engine {
         self.active > 0
     }
 
-    /// Whether the driver has something to do that does not depend on time or on a response.
+    /// Whether the driver has something to do that does not depend on time or on a response. That includes giving up the stream when no
+    /// watch needs it.
     pub fn has_work(&self) -> bool {
         let stream = &self.stream;
+        // While `retry_at` is set, the next progress request has to wait for that time or for a response.
         let is_progress_due = stream.needs_progress() && stream.progress.retry_at.is_none();
         !self.is_active()
             || is_progress_due
@@ -330,7 +341,7 @@ impl Engine {
         if self.stream.needs_progress() { self.stream.progress.retry_at } else { None }
     }
 
-    /// A key that the stream's user may read.
+    /// The first key of an open watch, and so a key that the stream's user may read. `None` if no watch is open.
     pub fn watched_key(&self) -> Option<Bytes> {
         let id = self.stream.open.values().next()?;
         Some(first_key(&self.watches.get(id)?.cursor.request.key))
@@ -377,15 +388,16 @@ impl Engine {
         }
     }
 
-    /// Takes the result of [`HistoryCheck::find_divergence`]. `Some` has the revision of a store whose history differs. An error must be a
-    /// definitive one: the driver handles the others.
+    /// Takes the result of [`HistoryCheck::find_divergence`] for the watches `ids`. `Some` has the revision of a store whose history
+    /// differs; the watches then end with `Compacted`. An error must be a definitive one: the driver handles the transient ones.
     pub fn finish_check(&mut self, ids: Vec<WatchId>, divergence: Result<Option<i64>>) {
         let is_shared = ids.len() > 1;
         for id in ids {
             match &divergence {
                 Ok(None) => self.stream.unsent.push_back((id, StartAt::Cursor)),
                 Ok(Some(revision)) => self.end(id, Ok(WatchMessage::Compacted { revision: *revision })),
-                // The user may have lost the permission for only some of the watches, so check each one on its own.
+                // The user may have lost the permission for only some of the watches, so check each one on its own. The watch's ID in the
+                // key makes a group of one; the rest of the key is a placeholder.
                 Err(Error::Apply(ApplyError::PermissionDenied)) if is_shared => {
                     self.stream.unchecked.insert((Origin::Unknown, None, 0, id), vec![id]);
                 }
@@ -446,7 +458,8 @@ impl Engine {
         if self.close(id, State::Ended)
             && let Some(watch) = self.watches.get_mut(&id)
         {
-            // A watch that ends with `Compacted` still counts as started, so that its caller goes on to read that message.
+            // A watch that ends with `Compacted`, the only `Ok` here, gets a start revision even if it was never created. `poll_start` then
+            // returns `Some`, so that the caller goes on to read that message.
             if last.is_ok() {
                 watch.cursor.start.get_or_insert(watch.cursor.request.start_revision);
             }
@@ -470,8 +483,8 @@ impl Engine {
         true
     }
 
-    /// Replaces each watch that starts in the future, and so blocks progress responses, by a watch of current changes. Its events before
-    /// the start are then dropped like replayed ones.
+    /// Replaces each watch that still starts in the future, and so blocks progress responses, by a watch of current changes. Its events
+    /// before the start are then dropped like replayed ones.
     fn recreate_future_watches(&mut self) {
         for id in std::mem::take(&mut self.stream.future) {
             if matches!(self.watches.get(&id), Some(Watch { state: State::Open(open), .. }) if open.first_sent > self.stream.revision) {
@@ -508,8 +521,8 @@ impl Engine {
             let Some(watch) = self.watches.get_mut(&id).filter(|watch| matches!(watch.state, State::Waiting)) else { continue };
             watch.state = State::Creating;
 
-            // Start early, to replay history for the detection of a restore, but not within history that is known to be compacted. Never
-            // start after `next`: if that revision was compacted too, the server has to report it.
+            // Start before `next`, the first undelivered revision, to replay history for the detection of a restore. Skip the history that
+            // is known to be compacted, but never start after `next`: if that revision was compacted too, the server has to report it.
             let next = watch.cursor.next();
             let start = watch.cursor.seen.replay_from(next).max(stream.compacted.min(next));
 
@@ -533,6 +546,7 @@ impl StreamState {
     /// Queues a watch for its check or, if it has seen no history, for its creation.
     fn admit(&mut self, id: WatchId, cursor: &Cursor) {
         let seen = &cursor.seen;
+        // `revision` is a revision that the watch knows the store to have reached, or 0 if it knows none.
         if seen.revision == 0 {
             return self.unsent.push_back((id, StartAt::Cursor));
         }

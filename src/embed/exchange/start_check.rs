@@ -1,18 +1,20 @@
-//! Asks the other nodes before a server starts from a directory that may be outdated, or a copy of another node's ([`run`]). Also holds
-//! back a restored cluster while the cluster that it replaces may still run ([`confirm_successor`]), and finds another cluster for a node
-//! that cannot reach the one that it was told to join ([`other_successor`]).
+//! The checks in which a node asks the other nodes before it starts its server or joins a cluster:
+//! - [`run`] finds out whether a server's directory is outdated, or a copy of another node's.
+//! - [`confirm_successor`] holds back a restored cluster while the cluster that it replaces may still run.
+//! - [`other_successor`] finds another cluster for a node that cannot reach the one that it was told to join.
 //!
-//! Two kinds of server get the full check, which polls the other servers and `JOIN`. The first may run on a copied directory, because it
-//! has moved, or another process with its id answers at its own URL; it reports `is_checking`. The second is a sole server, which may have
-//! been rolled back, and needs no vote to accept writes.
+//! A cluster that was restored to replace another is the *successor*, and the other is its *predecessor*. The server's *arbiter* decides by
+//! the [recovery rule](crate::recovery::rule) what to do about other clusters; each decision is a *verdict*. The rule compares *profiles*:
+//! the servers' descriptions of themselves and their logs. A node that has to leave its role records a *departure*. The arbiter also runs
+//! the checks of a start, including those of the backup store, in the order of the [lifecycle](crate::recovery::lifecycle).
 //!
-//! Any other server only asks whether a recovery has replaced its cluster, because a majority that returns together would accept writes
-//! too. The wait is short, and silence lets the server start: a restart needs no network.
+//! In [`run`], two kinds of server get the full check, which polls the other servers and `JOIN`:
+//! - A server that may run on a copied directory, because its address has changed, or another process with its id answers at its own URL.
+//!   Its report has `is_checking` set.
+//! - A sole server, whose directory may have been rolled back, and which needs no vote to accept writes.
 //!
-//! The [lifecycle](crate::recovery::lifecycle) orders these checks, and adds those of the backup store. The server's *arbiter* runs them,
-//! and decides by the [recovery rule](crate::recovery::rule) what to do about other clusters; each decision is a *verdict*. A node that has
-//! to leave its role records a *departure*. A cluster that was restored to replace another is the *successor*, and the other is its
-//! *predecessor*.
+//! Any other server that restarts only asks whether a recovery has replaced its cluster, because a majority that returns together would
+//! accept writes too. The wait is short, and silence lets the server start: a restart needs no network.
 
 use std::collections::BTreeSet;
 use std::future::{pending, ready};
@@ -41,7 +43,7 @@ use crate::recovery::lifecycle::{Facts, Peers, Step, Subject};
 const CHECK_TIMEOUT: Duration = Duration::from_secs(3);
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
-/// How long a server that restarts waits to hear of a successor of its cluster. Only nodes that hang make it wait that long.
+/// How long a server that restarts waits to hear of a successor of its cluster. The wait lasts that long only if a node hangs.
 const SUCCESSOR_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How long a node that has left its cluster waits only for the successor, before it considers other clusters.
@@ -50,8 +52,8 @@ const SUCCESSOR_WAIT: Duration = Duration::from_secs(15);
 /// Records a departure if this node runs on a copied directory, and stores any newer view of the servers. `is_restart` says that the node
 /// already belonged to its cluster when it opened its directory.
 pub(in crate::embed) async fn run(node: &NodeContext, config: &EmbedConfig, is_restart: bool) {
-    // This node's URL may lead to another machine if it has a DNS name or a forwarded address. Check whether another run of this node, a
-    // twin, answers there.
+    // This node's URL may lead to another machine if it has a DNS name or a forwarded address. Check whether a *twin* answers there: a
+    // process with this node's id but another `session`, which is random for each start. `set_url_taken` then sets `is_checking`.
     let is_indirect = config.advertise_name.is_some() || config.listen_ip.is_some();
     let own = Run { who: node.me(), session: node.driver.session };
     if node.role() == Role::Server && is_indirect && twin_at(node, &own.who.peer_url, own).await.is_some() {
@@ -64,7 +66,7 @@ pub(in crate::embed) async fn run(node: &NodeContext, config: &EmbedConfig, is_r
     // sole server.
     let mut wait = if node.report().is_checking { CHECK_TIMEOUT } else { Duration::ZERO };
     if is_sole && !config.is_on_loopback() {
-        // `JOIN` may list no other server, so this is also the time for their polls to arrive.
+        // `JOIN` may list no other server. The server then learns of the others only when they poll it, so it also waits for their polls.
         wait = wait.max(CHECK_TIMEOUT.min(config.bootstrap_delay).min(config.start_timeout / 2));
     }
 
@@ -75,6 +77,7 @@ pub(in crate::embed) async fn run(node: &NodeContext, config: &EmbedConfig, is_r
             return if is_restart && is_server { meet_others(node, &known).await } else { Peers::default() };
         }
 
+        // The full check. A sole server listens for the whole of `wait`, even if all addresses have answered. A departure ends the check.
         let mut departure = node.departure.subscribe();
         let listen = sleep(if is_sole { wait } else { Duration::ZERO });
         tokio::select! {
@@ -82,21 +85,23 @@ pub(in crate::embed) async fn run(node: &NodeContext, config: &EmbedConfig, is_r
             _ = departure.wait_for(Option::is_some) => {}
             _ = join(ask_all(node, &known, wait), listen) => {}
         }
-        // The answers may have sent a newer view to the driver. It handles its inputs in order, so that view is in effect once the driver
-        // has responded to this request.
+        // The answers may have sent a newer view of the servers to the driver, the task that owns the node's bootstrap state. The driver
+        // handles its inputs in order, so that view is in effect once it has responded to this request.
         let _ = node.driver.request(NodeRequest::Hello).await;
+        // Any departure counts as a removal, except one for a successor, which still has to be checked against the server's log.
         Peers { is_removed: node.departure.borrow().is_some() && !node.is_superseded(), ..Peers::default() }
     };
 
-    // `confirm_successor` has already checked the predecessor. The arbiter's result is dropped, because it takes effect in other ways. The
-    // arbiter either records a departure, or marks the cluster as abandoned. The server of an abandoned cluster fails to start.
+    // `confirm_successor` has already checked the predecessor, so it is passed as `Stopped`. The step that the arbiter returns is dropped,
+    // because its decision takes effect in other ways: it records a departure, or marks the cluster as abandoned. The server of an
+    // abandoned cluster fails to start.
     match node.recovery.arbiter().filter(|_| is_restart && is_server) {
         Some(arbiter) => drop(arbiter.decide(Facts { predecessor: Some(Activity::Stopped), ..Facts::new(Subject::Node) }, peers).await),
         None => drop(peers.await),
     }
 
-    // A node on a copied directory keeps reporting `is_checking`. Otherwise it would look like the original, and another process might give
-    // up the id to it.
+    // `set_checked` clears `is_checking`. A node on a copied directory has a departure by now, and keeps the flag. Otherwise it would look
+    // like the original, and another process might give up the id to it.
     if node.departure.borrow().is_none() {
         node.identity.set_checked();
     }
@@ -120,7 +125,8 @@ pub(in crate::embed) async fn profiles(node: &NodeContext) -> Vec<ServerProfile>
     ask_around(node, urls).collect::<Vec<_>>().await.iter().filter_map(Identified::profile).collect()
 }
 
-/// Applies the rule to the nodes that answer. Returns as soon as a server of this cluster has a quorum, as in a rolling restart.
+/// Applies the recovery rule to the nodes that answer. Stops waiting for answers as soon as one reports that this cluster has a quorum, as
+/// in a rolling restart.
 async fn meet_others(node: &NodeContext, known: &ClusterView) -> Peers {
     let is_ours = |found: &Identified| found.view.decision.cluster == known.decision.cluster;
     let mut answers = Vec::new();
@@ -151,8 +157,8 @@ async fn meet_others(node: &NodeContext, known: &ClusterView) -> Peers {
     Peers { has_leader: has_quorum, ..Peers::default() }
 }
 
-/// Holds back a restored cluster that has never served, until neither the backup store nor a node shows that its predecessor runs. If one
-/// does, the cluster is abandoned. `show` gets the reason for a wait.
+/// Holds back a restored cluster that has never served, until neither the backup store nor a node shows that its predecessor runs. If the
+/// predecessor turns out to run, the restored cluster is *abandoned*: it must never serve. `show` gets the reason for a wait.
 ///
 /// Call this before the peer port opens, because nodes of release 0.1.4 or earlier leave the predecessor at any answer from that port.
 pub(in crate::embed) async fn confirm_successor(node: &NodeContext, show: impl Fn(String)) {
@@ -161,7 +167,8 @@ pub(in crate::embed) async fn confirm_successor(node: &NodeContext, show: impl F
         // Skip the search for a successor in the backup store, because `run` does that search once the node has joined.
         let facts = Facts { has_read_store: true, ..Facts::new(Subject::Node) };
         let peers = async {
-            // A rollback is a restore over a directory of the cluster that it replaces. It is abandoned if that cluster still serves.
+            // A rollback is a restore over a directory of the cluster that it replaces, and the log summary records it as a fork of that
+            // kind. `check_rollback` abandons the restored cluster if the replaced one still serves.
             if arbiter.profile().log_summary.is_some_and(|own| own.forks.iter().any(|fork| fork.kind() == ForkKind::Rollback)) {
                 arbiter.check_rollback(&former_servers(node, &known).await, Subject::Node).await;
             }
@@ -186,6 +193,7 @@ async fn former_servers(node: &NodeContext, known: &ClusterView) -> Vec<ServerPr
     let further = named.filter(|url| !urls.contains(url)).collect();
     found.extend(ask_around(node, further).collect::<Vec<_>>().await);
 
+    // Keep only servers: a client reports the member id 0.
     found.retain(|answer| answer.report.as_ref().is_some_and(|report| report.member != 0));
     found.iter().filter_map(Identified::profile).collect()
 }
@@ -199,12 +207,13 @@ pub(in crate::embed) async fn other_successor(node: &NodeContext) -> u128 {
         sleep(SUCCESSOR_WAIT).await;
         let mut found: Vec<Identified> = ask_around(node, node.join_urls().into_iter().collect()).collect().await;
 
-        // Ignore a cluster that has another `JOIN` list and replaces no cluster: it is a stranger at a reused address.
+        // Ignore a cluster that has another `JOIN` list and replaces no cluster: it is a stranger at a reused address. `adopts` lists the
+        // clusters that a restored cluster replaces. An answer without a report, from an early release, is kept.
         let join_digest = node.report().join_digest;
         let replaces_another = |report: &Report| report.origin.as_ref().is_some_and(|origin| !origin.adopts.is_empty());
         found.retain(|answer| answer.report.as_ref().is_none_or(|report| report.join_digest == join_digest || replaces_another(report)));
 
-        // Keep waiting if the awaited successor answers. Otherwise prefer a cluster with a quorum.
+        // The awaited successor ranks first, so the node keeps waiting if it answers. Among the others, a cluster with a quorum is best.
         let best = found
             .iter()
             .max_by_key(|answer| (answer.view.decision.cluster == awaited, answer.report.as_ref().and_then(|report| report.has_quorum)));
@@ -227,6 +236,7 @@ async fn ask_all(node: &NodeContext, known: &ClusterView, retry_for: Duration) {
         let (request, extension) = announcement(node, known);
         if let Ok(reply) = node.client(url.clone()).exchange(REQUEST_TIMEOUT, None, &request, extension).await {
             absorb(node, &reply).await;
+            // An answer with this node's own id is not that of another node, so the address is tried again.
             if reply.response.who() != node.me().node {
                 return;
             }

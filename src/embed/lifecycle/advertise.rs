@@ -3,13 +3,18 @@
 //! The node's address is the source address that the system would use to reach another node. Detecting it sends no packets, but host names
 //! must be resolved first. Detection runs at startup, without blocking the node's thread, and again if the machine loses the address.
 //!
+//! The first row that yields an address applies:
+//!
 //! ```text
-//! ADVERTISE_IP, or the route to an IP in JOIN     no name is resolved
-//! else the route to a name in JOIN                the first name of another machine; retried until the start timeout
-//! else, with data on disk                         the node's previous address
-//! else, if all names resolve to this machine      loopback, for nodes on one machine
-//! else, with data on disk                         the source address of the route to the internet
+//! address                                           condition
+//! ADVERTISE_IP, or the route to an IP in JOIN       none; no name is resolved
+//! the route to a name in JOIN                       the name is the first that resolves to another machine
+//! the node's previous address                       the data on disk lists this node as a server or founder
+//! loopback, for nodes on one machine                all names resolve to this machine
+//! the route to the internet                         the node has data on disk
 //! ```
+//!
+//! If no row applies, the names are resolved again, until the start timeout.
 //!
 //! # Invariants
 //! - A node that already has data does not wait for DNS resolution: it tries each name only once.
@@ -37,7 +42,8 @@ const RETRY: Duration = Duration::from_secs(1);
 /// How often a detected address is checked.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Detects the node's address, if none is set, and stores it in `advertise_ip`. Gives up when `late` is cancelled.
+/// Detects the node's address, if none is set, and stores it in `advertise_ip`. `state` is the node's state on disk, and `node` its id.
+/// Gives up when `late` is cancelled, which means that the start has to stop waiting for other nodes.
 ///
 /// # Errors
 /// `Founding` if the address was not detected in time; `Config` if the address conflicts with `JOIN` or the certificates.
@@ -48,6 +54,7 @@ pub(in crate::embed) async fn detect(config: &mut EmbedConfig, state: &NodeState
     let ip = match config.advertised_ip() {
         Ok(ip) => ip,
         Err(_) => {
+            // `own` is this node's entry among the servers and founders of its cluster. `known` is that cluster, if it has joined one.
             let before = state.own(node).and_then(|own| own.peer_url.parse::<Url>().ok()?.listen_ip());
             tokio::select! {
                 biased;
@@ -78,11 +85,13 @@ pub(in crate::embed) fn check_local(config: &EmbedConfig) -> Result<()> {
     Err(Error::io("listen on", ip.to_string(), io::Error::new(err.kind(), format!("{err}; {hint}"))))
 }
 
-/// Waits until the machine has lost the detected address and has another one. Returns the new address.
+/// Waits until the node has to give up its `detected` address, and returns the new one. Never returns if `detected` is `None`.
 ///
-/// While a link is merely down there is no other address, so the node stays as it is. A node that `has_moved` before may have fallen back
-/// to another interface. So a node that has moved also moves if it still has the detected address, but no route to another node uses that
-/// address.
+/// Normally that happens when the machine has lost the address and has another one. While a link is merely down there is no other address,
+/// so the node stays as it is.
+///
+/// `has_moved` says that the node has changed its address before, perhaps to a fallback interface. Such a node also moves while the machine
+/// still has the detected address, if no route to another node uses that address.
 pub(super) async fn until_changed(detected: Option<IpAddr>, has_moved: bool, node: &NodeContext) -> IpAddr {
     let Some(detected) = detected else { return std::future::pending().await };
     until_confirmed(|| replacement(detected, has_moved, node)).await
@@ -109,7 +118,8 @@ fn replacement(detected: IpAddr, has_moved: bool, node: &NodeContext) -> Option<
 
     // Collect the source addresses of the routes to the other nodes. The node stays as it is if any route still uses `detected`.
     let servers = node.known().into_iter().flat_map(|known| known.servers).map(|server| host_port(&server.peer_url).to_owned());
-    // Only IP addresses are used, so nothing is resolved here. If the address is lost, the route to the internet is the last resort.
+    // `expand` replaces the names in `JOIN` by the DNS records that are already known. Only IP addresses are used, so nothing is resolved
+    // here. If the address is lost, the route to the internet is the last resort.
     let others: Vec<String> = servers.chain(node.driver.records.borrow().expand(&node.join)).collect();
     let others = others.iter().filter_map(|address| address.parse::<SocketAddr>().ok()).filter(|address| address.ip() != detected);
     let sources: Vec<IpAddr> = others.chain(is_lost.then_some(INTERNET)).filter_map(source_ip).collect();
@@ -117,7 +127,8 @@ fn replacement(detected: IpAddr, has_moved: bool, node: &NodeContext) -> Option<
     if sources.contains(&detected) { None } else { sources.into_iter().find(|ip| !ip.is_loopback()) }
 }
 
-/// Returns the source address for reaching the first usable name. `before` is the node's previous address.
+/// Returns the source address for reaching the first of `names` that leads to another machine, or else a fallback. Retries until there is
+/// either. `before` is the node's previous address, and `has_data` says that the node already belongs to a cluster.
 async fn resolve(names: &[String], before: Option<IpAddr>, has_data: bool) -> IpAddr {
     let mut is_logged = false;
     loop {

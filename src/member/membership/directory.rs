@@ -1,7 +1,8 @@
 //! The member list as applied from the log, the `Members` call between peers, and the publication of this member's name and client URLs.
 //!
 //! The `Members` call doubles as a general query. Its response also has the responder's applied index, clock, health, backup settings and
-//! supported features. Its request can announce the first user, or the responder's removal.
+//! supported features. Its request can announce that the first user account is about to be created, or that the responder is about to be
+//! removed.
 //!
 //! [`members`](ClusterMembership::members) returns the list with the index of its log entry. In the embedded mode, the message that
 //! promotes a client node to a server carries that index, so that the node can tell a newer promotion from an older one.
@@ -71,7 +72,8 @@ impl ClusterMembership {
             self.ctx.with_dir(dir::upgrade).await?;
         }
 
-        // The leader is about to remove this member, and waits for this response until the calls in flight have finished.
+        // The leader is about to remove this member, and waits for this response. Delay it until this member's calls in flight have
+        // finished.
         if request.removal_follows {
             self.finish_calls().await?;
         }
@@ -99,6 +101,7 @@ impl ClusterMembership {
 
         let dir::Identity { cluster_id, member_id, .. } = self.ctx.identity;
         let unix_ms = wall_clock_ms();
+        // `knows_users` and `rewrites_queue_keys` announce features of this release; earlier releases leave them unset.
         Ok(MembersResponse {
             cluster_id,
             member_id,
@@ -142,15 +145,16 @@ impl ClusterMembership {
         Some((member_label(id, name, ""), Condition::decode(&answer.condition?[..]).ok()?.backups?))
     }
 
-    /// Publishes this member's name and client URLs through the log, unless it is the only member. A member that was added as a voter first
-    /// waits for its promotion, because published members count as started.
+    /// Publishes this member's name and client URLs through the log. Waits while it is the only member. A member that was added as a voter
+    /// (`voter_to_be`) may be a Raft learner until it has caught up. It first waits for its promotion, because published members count as
+    /// started.
     pub async fn publish(self: Arc<Self>, client_urls: Vec<String>) {
         let id = self.ctx.id();
         let machine = &self.ctx.machine;
 
         // `knows_users` says that this member supports authentication, and that its data directory is marked to keep older releases out. An
-        // in-memory member needs no mark. If the mark cannot be read, publish `false`. The other members then ask this member directly
-        // whether it supports users.
+        // in-memory member, for which `with_dir` returns `None`, needs no mark. If the mark cannot be read, publish `false`. The other
+        // members then ask this member directly whether it supports users.
         let knows_users = self.ctx.with_dir(dir::is_upgraded).await.is_ok_and(|known| known.unwrap_or(true));
         let name = self.ctx.identity.name.clone();
         let incarnation = self.ctx.identity.incarnation;

@@ -32,7 +32,9 @@ enum Shape {
     Fields(u8, &'static [Shape]),
     /// An element that contains this shape any number of times.
     Each(u8, &'static Shape),
+    /// The first of these shapes that can start with the next element's tag. No other is tried if that one does not match.
     OneOf(&'static [Shape]),
+    /// This shape if the next element has its tag, and otherwise nothing.
     Optional(&'static Shape),
     /// Any one element.
     Any,
@@ -43,7 +45,8 @@ enum Shape {
 const BOOLEAN: Shape = Value(1, |bytes| matches!(bytes, [0 | 0xff]));
 const INTEGER: Shape = Value(2, is_integer);
 const OCTETS: Shape = Value(4, |_| true);
-/// An object identifier whose arcs fit into 31 bits. The arcs of a [`POLICY_ID`] may be larger.
+/// An object identifier whose *arcs*, its numbers, fit into 31 bits. Each byte holds 7 bits of an arc, so an arc has at most five bytes,
+/// and the first of five holds only 3 bits. The arcs of a [`POLICY_ID`] may be larger.
 const OID: Shape = Value(6, |bytes| is_oid(bytes) && arcs(bytes).all(|arc| arc.len() < 5 || matches!(arc, [..=0x87, _, _, _, _])));
 const POLICY_ID: Shape = Value(6, is_oid);
 /// A bit string without padding.
@@ -62,6 +65,7 @@ const TEXT: Shape = OneOf(&[
     Value(0x1e, is_ucs2),
 ]);
 
+/// An issuer or subject: a sequence of sets of attributes, each with a type and a value.
 const NAME: Shape = Each(SEQUENCE, &Each(SET, &Fields(SEQUENCE, &[OID, TEXT])));
 
 /// `TBSCertificate`: version, serial number, signature algorithm, issuer, validity, subject, public key, two unique ids, and extensions.
@@ -83,7 +87,8 @@ const SIGNED_PART: Shape = Fields(
 
 const CERTIFICATE: Shape = Fields(SEQUENCE, &[SIGNED_PART, ALGORITHM, BYTES]);
 
-/// The kinds of names that are not enforced.
+/// The kinds of names for which constraints are not enforced: `otherName`, `x400Address`, `directoryName`, `ediPartyName` and
+/// `registeredID`. Their content is not checked.
 const OTHER_NAME: Shape =
     OneOf(&[Fields(0xa0, &[Rest]), Fields(0xa3, &[Rest]), Fields(0xa4, &[Rest]), Fields(0xa5, &[Rest]), Fields(0x88, &[Rest])]);
 
@@ -104,8 +109,10 @@ const SUBTREE_BASE: Shape = OneOf(&[
     OTHER_NAME,
 ]);
 
+/// One name constraint: its base, and the optional `minimum` and `maximum`.
 const SUBTREE: Shape = Fields(SEQUENCE, &[SUBTREE_BASE, Optional(&Value(0x80, is_count)), Optional(&Value(0x81, is_count))]);
 
+/// The location of a revocation list. Only its optional name is checked, which must be a `fullName`.
 const DISTRIBUTION_POINT: Shape = Fields(SEQUENCE, &[Optional(&Fields(0xa0, &[Each(0xa0, &Any)])), Rest]);
 
 /// The extensions that Go parses, whether they are critical or not.
@@ -138,6 +145,7 @@ impl Shape {
                 *der = &[];
                 true
             }
+            // An optional element is absent if the input has ended, or continues with another tag.
             Optional(shape) => !der.first().is_some_and(|tag| shape.starts_with(*tag)) || shape.consume(der),
             OneOf(shapes) => {
                 shapes.iter().find(|shape| der.first().is_some_and(|tag| shape.starts_with(*tag))).is_some_and(|it| it.consume(der))
@@ -146,6 +154,7 @@ impl Shape {
         }
     }
 
+    /// Whether an element with this tag can begin this shape.
     fn starts_with(&self, tag: u8) -> bool {
         match self {
             Value(own, _) | Fields(own, _) | Each(own, _) => *own == tag,
@@ -158,6 +167,7 @@ impl Shape {
         match self {
             Value(_, is_valid) => is_valid(content),
             Fields(_, fields) => fields.iter().all(|field| field.consume(&mut content)) && content.is_empty(),
+            // Consume items until the content is used up, or one does not match.
             Each(_, item) => std::iter::from_fn(|| (!content.is_empty()).then(|| item.consume(&mut content))).all(|is_valid| is_valid),
             _ => true,
         }
@@ -184,6 +194,7 @@ fn children(mut der: &[u8]) -> impl Iterator<Item = (u8, &[u8])> {
     elements(next_element(&mut der).map_or(&[], |(_, content)| content))
 }
 
+/// The tags and contents of the consecutive elements in `der`.
 fn elements(mut der: &[u8]) -> impl Iterator<Item = (u8, &[u8])> {
     std::iter::from_fn(move || next_element(&mut der))
 }
@@ -198,7 +209,7 @@ fn is_domain_constraint(bytes: &[u8]) -> bool {
     text.is_empty() || is_domain(text.strip_prefix('.').unwrap_or(text))
 }
 
-/// Whether the bytes are an integer in its shortest form.
+/// Whether the bytes are an integer in its shortest form: not empty, and without a first byte that only repeats the sign of the second.
 fn is_integer(bytes: &[u8]) -> bool {
     !matches!(bytes, [] | [0, 0..=0x7f, ..] | [0xff, 0x80..=0xff, ..])
 }
@@ -218,6 +229,7 @@ fn arcs(oid: &[u8]) -> impl Iterator<Item = &[u8]> {
     oid.split_inclusive(|byte| *byte < 0x80)
 }
 
+/// Whether the last arc is complete, and no arc begins with a zero digit (0x80).
 fn is_oid(bytes: &[u8]) -> bool {
     matches!(bytes, [.., ..0x80]) && arcs(bytes).all(|arc| arc.first() != Some(&0x80))
 }
@@ -227,6 +239,7 @@ fn is_time(text: &[u8], digits: usize) -> bool {
     matches!(text, [number @ .., b'Z'] if number.len() == digits && number.iter().all(u8::is_ascii_digit))
 }
 
+/// Whether the text consists of big-endian 16-bit units, none of which is a surrogate or a noncharacter.
 fn is_ucs2(text: &[u8]) -> bool {
     let (units, rest) = text.as_chunks();
     rest.is_empty() && !units.iter().any(|unit| matches!(u16::from_be_bytes(*unit), 0xd800..=0xdfff | 0xfdd0..=0xfdef | 0xfffe..))
@@ -254,15 +267,17 @@ fn has_one_algorithm(certificate: &[u8]) -> bool {
 fn has_well_formed_key(certificate: &X509Certificate<'_>) -> bool {
     let key = certificate.public_key();
     let bytes = &*key.subject_public_key.data;
+    // The key begins with its algorithm, which is an OID followed by optional parameters.
     let parameters = children(key.raw).next().and_then(|(_, algorithm)| elements(algorithm).nth(1));
     match KeyKind::of(key) {
         Some(KeyKind::Rsa(_)) => {
+            // The first byte has no sign bit set. If it is 0, further bytes must follow, or the number would be zero.
             const POSITIVE: Shape = Value(2, |bytes| is_integer(bytes) && matches!(bytes, [1..0x80, ..] | [0, _, ..]));
-            // The parameters must be NULL, and the key a modulus and an exponent.
+            // The parameters must be NULL (tag 5), and the key a modulus and an exponent.
             parameters == Some((5, &[])) && Fields(SEQUENCE, &[POSITIVE, POSITIVE]).matches(bytes)
         }
         Some(KeyKind::Ed25519) => parameters.is_none() && bytes.len() == 32,
-        // The parameters must be the OID of a curve, and the point must not be compressed.
+        // An elliptic curve key: the parameters must be a curve's OID (tag 6), and the point must be uncompressed (first byte 4).
         Some(_) => parameters.is_some_and(|(tag, _)| tag == 6) && bytes.first() == Some(&4),
         // The kind of key is not supported. It need not be checked, because no signature by it is accepted.
         None => true,
@@ -276,6 +291,7 @@ fn is_well_formed_extension(extension: &X509Extension<'_>) -> bool {
         return false;
     }
     let value = extension.value;
+    // An extension that is not in `EXTENSIONS` passes with any content.
     let has_shape = EXTENSIONS.iter().all(|(oid, shape)| *oid != extension.oid || shape.matches(value));
 
     // Two rules are beyond the grammar: no policy may be listed twice, and name constraints must not be empty.

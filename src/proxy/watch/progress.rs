@@ -4,13 +4,16 @@
 //! A client resumes all watches of the stream after the revision of the answer. A revision that is too high would make it skip events, and
 //! one that is too low would make it repeat them.
 //!
+//! The *position* of a watch is the revision up to which it has sent all events; at first, that is its start revision minus one. For each
+//! request of the caller, every watch is asked for its progress, and *owes* it until it has reported. After the last report, the answer is
+//! the lowest position of all watches, if the invariants allow that. For example:
+//!
 //! ```text
-//! a/ at the mirror    has sent everything up to 7
-//! b/ at the store     was created to start at 10      no answer; a/ is asked again until it has reached 9
+//! a/ at the mirror    has sent everything up to 7     an answer above 7 would make the client skip events of a/
+//! b/ at the store     was created to start at 10      an answer below 9 would make the client resume b/ before its start
 //! ```
 //!
-//! For each request of the caller, every watch is asked for its progress, and *owes* it until it has reported. After the last report, the
-//! answer is the lowest position of all watches, if the invariants allow that.
+//! No revision fits both watches, so there is no answer yet, and `a/` is asked again until it has reached 9.
 //!
 //! # Invariants
 //! - Every watch has sent all its events up to the revision of an answer.
@@ -73,11 +76,12 @@ impl StreamProgress {
         self.sent
     }
 
+    /// Adds a watch whose first revision is `start`.
     pub fn add(&mut self, id: i64, start: i64) {
         self.watches.insert(id, WatchProgress { before_start: start - 1, position: start - 1, part: Part::NotAsked });
     }
 
-    /// Removes a watch. A request no longer waits for it.
+    /// Removes a watch. Returns the answer to the open request, if that request waited only for this watch and can now be answered.
     pub fn remove(&mut self, id: i64) -> Option<Answer> {
         if self.watches.remove(&id)?.part == Part::Owed { self.finish_owed() } else { None }
     }
@@ -86,7 +90,7 @@ impl StreamProgress {
         self.watches.get(&id).is_some_and(|watch| watch.part == Part::Owed)
     }
 
-    /// Takes a request. The watches that [owe](Self::is_owed) their progress must then be asked for it.
+    /// Records a progress request of the caller. The watches that [owe](Self::is_owed) their progress must then be asked for it.
     pub fn request(&mut self) {
         // A repeated request must not start over, or a caller that repeats quickly would never get a response.
         if self.owing == 0 {
@@ -113,8 +117,8 @@ impl StreamProgress {
         }
     }
 
-    /// Records the progress of a watch. `is_notified` means that the watch was created with `progress_notify`, so its progress is passed on
-    /// even if the caller has not requested it.
+    /// Records the progress of a watch, and returns the response that is due, if any. `is_notified` means that the watch was created with
+    /// `progress_notify`, so its progress is passed on even if the caller has not requested it.
     pub fn record_progress(&mut self, id: i64, revision: i64, is_notified: bool) -> Option<Answer> {
         let watch = self.watches.get_mut(&id)?;
         watch.position = watch.position.max(revision);
@@ -122,11 +126,12 @@ impl StreamProgress {
             watch.part = Part::Reported;
             return self.finish_owed();
         }
+        // Nobody has requested this report. It is dropped if it is behind the watch's position.
         (is_notified && revision == watch.position).then(|| self.answer_separately(vec![(id, revision)]))
     }
 
-    /// Records that a watch ends as compacted. If the watch has already passed `revision`, the cause is a restore of the store. The
-    /// revisions that were sent then no longer count.
+    /// Records that a watch ends as compacted at `revision`. A real compaction ends only a watch that lags behind it. So if the watch has
+    /// already reached `revision`, the cause is a restore of the store, and the higher revisions that were sent no longer limit an answer.
     pub fn record_compaction(&mut self, id: i64, revision: i64) {
         if self.watches.get(&id).is_some_and(|watch| revision <= watch.position) {
             self.sent = self.sent.min(revision);
@@ -154,7 +159,8 @@ impl StreamProgress {
             let positions = reported().map(|(id, watch)| (*id, watch.position)).collect();
             Some(self.answer_separately(positions))
         } else {
-            // Ask the lagging watches again, but not for ever: a watch that owes its progress sends no periodic notifications.
+            // Ask the lagging watches again, but only while retries are left. A watch sends no periodic notifications while it owes its
+            // progress, so the request must not stay open for ever.
             if self.retries_left > 0 {
                 self.ask_below(floor);
             }

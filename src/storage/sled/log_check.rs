@@ -5,13 +5,18 @@
 //! Elsewhere in the log, sled drops the damaged pages and reuses their space. The whole log is therefore checked read-only before opening,
 //! and if anything is suspect a [copy is retained](super::retained) until the state is verified.
 //!
+//! The log is one file, divided into *segments* of equal size. A segment has a header, followed by messages. Its *log position* orders it
+//! in the log, and is unrelated to its offset in the file, because sled reuses segments.
+//!
 //! ```text
-//! segment   20 bytes  crc32 of the rest, !(first log position), !(position known to be stable)   (i64, the top bit kept)
-//!                  …  messages, one after the other
-//! message          4  crc32 of body and header
-//!                  1  kind: 1 to 11; 0 is no message
-//!           1 to 9 x3  body length, segment number and page, in sled's variable-length integer encoding
-//!                  …  body
+//!                  bytes
+//! segment header       4  crc32 of the rest of the header
+//!                      8  the segment's log position: an i64 with all bits but the sign inverted
+//!                      8  a log position that is known to be stable, in the same encoding
+//! message              4  crc32 of body and header
+//!                      1  kind: 1 to 11; 0 is no message
+//!            1 to 9 each  body length, segment number and page, in sled's variable-length integer encoding
+//!                      …  body
 //! ```
 //!
 //! # Suspect content
@@ -79,8 +84,8 @@ pub(super) fn check_log(path: &Path, segment_bytes: usize) -> Result<LogFindings
     File::open(path).and_then(|file| check_file(&file, segment_bytes)).map_err(|err| Error::io("read", path, err))
 }
 
-/// Checks each segment on its own, and then examines those that *end early*: their messages are followed by invalid bytes. That is normal
-/// only in the newest segment, which the first step has to find.
+/// Works in two steps. The first checks each segment on its own, and finds the newest. The second examines the segments that *end early*:
+/// their messages are followed by invalid bytes. That is normal only in the newest segment.
 fn check_file(file: &File, segment_bytes: usize) -> io::Result<LogFindings> {
     let offsets: Vec<u64> = (0..file.metadata()?.len()).step_by(segment_bytes.max(1)).collect();
     let segments = if offsets.len() < PARALLEL_SEGMENTS {
@@ -124,6 +129,7 @@ fn check_log_end(file: &File, end: &EarlyEnd, segment_bytes: usize, findings: &m
         findings.report(end.file_offset(), "a message does not match its checksum, and valid messages follow it");
     }
     findings.ambiguous_end = true;
+    // `parse_message` also accepts a message with a wrong checksum, so it tells whether the header is still recognizable.
     findings.damaged_end = parse_message(bytes, end.offset, number).map(|_| end.file_offset());
     Ok(())
 }
@@ -188,7 +194,7 @@ fn check_segment(bytes: &[u8], segment_bytes: usize) -> Segment {
     }
 }
 
-/// Checks the `bytes` of the segment at offset `at` of a log that is in use, and so has no torn write.
+/// Checks one segment of a log that is in use, and so has no torn write. `bytes` is the segment's content, and `at` its offset in the file.
 ///
 /// # Errors
 /// `Corrupt` if the segment is suspect; `Io`.
@@ -254,7 +260,8 @@ fn segment_position(header: &[u8]) -> Option<i64> {
     (position >= 0).then_some(position)
 }
 
-/// Walks over the messages. Returns the offset of the first bytes that are neither a message nor zeros.
+/// Walks over the messages, which must carry the segment `number`. Returns the offset of the first bytes that are neither a message nor
+/// zeros, or `None` if there are no such bytes.
 fn find_early_end(bytes: &[u8], segment_bytes: usize, number: u64) -> Option<usize> {
     let mut at = SEGMENT_HEADER;
     while at + MESSAGE_HEADER_MAX <= segment_bytes {

@@ -65,7 +65,8 @@ enum SpaceTask {
     Discard { segment: Segment, keep: bool },
     /// Remove the spares, whose names and lengths are given.
     RemoveSpares(Vec<(String, u64)>),
-    /// Prepare the next segment, from a spare if there is one. If there is too little space, the segment may be smaller, down to `least`.
+    /// Prepare the next segment with `capacity` bytes, from the file `spare` if there is one. If there is too little space, the segment may
+    /// be smaller, down to `least` bytes.
     Prepare { sequence: u64, capacity: u64, least: u64, spare: Option<String> },
 }
 
@@ -100,7 +101,8 @@ pub(super) fn run(shared: Arc<WalShared>) {
     }
 }
 
-/// Runs the next task, if there is one: a simulation calls this instead of running the thread. Returns whether a task ran without failing.
+/// Runs the next task, if there is one: a simulation calls this instead of running the thread. Returns true if a task ran and needs no
+/// retry.
 pub(super) fn step(shared: &WalShared) -> bool {
     let mut paused = Paused::default();
     let task = {
@@ -130,6 +132,7 @@ fn next_task(state: &mut WalState, paused: &Paused, usual: u64) -> Option<SpaceT
         let keep = segment.capacity == usual && state.spares.len() < MAX_SPARES;
         return Some(SpaceTask::Discard { segment: segment.clone(), keep });
     }
+    // The writer thread sets `drops_spares` when a write fails on a full disk.
     if std::mem::take(&mut state.drops_spares) && !state.spares.is_empty() {
         return Some(SpaceTask::RemoveSpares(std::mem::take(&mut state.spares)));
     }
@@ -143,7 +146,8 @@ fn next_task(state: &mut WalState, paused: &Paused, usual: u64) -> Option<SpaceT
     state.next = None;
     let (_, last) = state.segments.last_key_value()?;
     let sequence = last.sequence + 1;
-    // Segments grow up to the usual size. A request that needs more gets at least the usual size at once.
+    // Each segment is larger than the last, up to the usual size. If a waiting request needs more than that next step, the segment gets the
+    // usual size at once, or the request's size if that is larger.
     let grown = usual.min(last.capacity * SEGMENT_GROWTH);
     let capacity = if state.next_bytes_min > grown { usual.max(state.next_bytes_min.next_multiple_of(OVERSIZE_STEP)) } else { grown };
     let spare = state.spares.iter().position(|spare| spare.1 >= capacity).map(|at| state.spares.swap_remove(at).0);
@@ -154,10 +158,10 @@ fn next_task(state: &mut WalState, paused: &Paused, usual: u64) -> Option<SpaceT
 /// Whether to delay preparing the next segment until an older segment is purged and can be reused without zeroing. There is no delay if a
 /// request waits for the next segment, or if the last preparation has failed.
 ///
-/// The delay covers at most the first quarter of the current segment. If the disk then turns out to be full, the rest of the segment still
-/// has room for everything that a member has in flight.
+/// The delay ends when a quarter of the current segment is written; `room` is the number of bytes left in it. If the disk then turns out to
+/// be full, the rest of the segment still has room for everything that a member has in flight.
 pub(super) fn expects_spare(state: &WalState, usual: u64) -> bool {
-    // Only an older segment of the full size would be kept as a spare.
+    // Only a segment of the usual size is kept as a spare. `skip(1)` leaves out the current segment.
     let has_older = || state.segments.values().rev().skip(1).any(|segment| segment.capacity == usual);
     usual >= SPARE_WORTH_WAITING
         && state.next_bytes_min == 0
@@ -205,8 +209,8 @@ fn run_task(shared: &WalShared, task: SpaceTask, paused: &mut Paused) {
                 capacity = half;
             }
             let mut made = prepare(shared, sequence, capacity, spare.as_deref());
-            // Keep halving while the preparation fails for lack of space. A *shortage* is a lack of file descriptors instead, against which
-            // a smaller file does not help.
+            // Keep halving while the preparation fails for lack of space. `is_shortage` means a lack of file descriptors instead, against
+            // which a smaller file does not help.
             while matches!(&made, Err(SpaceFailure::Temporary(error)) if !error.is_shortage())
                 && let Some(half) = smaller(capacity)
             {
@@ -230,8 +234,9 @@ enum SpaceFailure {
 
 type SpaceResult<T> = std::result::Result<T, SpaceFailure>;
 
-/// Classifies the error of an operation on the file `name`, or on the directory if `name` is empty. A failed sync must never be retried.
-/// For the directory, it is therefore always final. For a file it may be temporary, because the file is removed and written anew.
+/// Classifies the error of an operation on the file `name`, or on the directory if `name` is empty. A failed sync must never be retried,
+/// and the only operation on the directory is a sync, so its errors are always final. An error of a file may be temporary, because the
+/// retry writes a new file.
 fn failure(disk: &dyn Disk, operation: &'static str, name: &str) -> impl FnOnce(io::Error) -> SpaceFailure {
     let path = disk.path(name);
     let is_directory = name.is_empty();
