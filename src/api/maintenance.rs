@@ -40,7 +40,8 @@ pub(crate) const BACKUP: &str = "quorate-backup";
 pub(crate) const SNAPSHOTS_MAX: usize = 8;
 
 /// While clients are writing, a backup pauses after each step, so that it does not delay their writes. The pause is this multiple of the
-/// step's duration. A backup runs at full speed if the member is idle, or if the backup has blocked a compaction for long.
+/// step's duration. A backup runs at full speed if the member is idle, or if long reads such as this backup have blocked a compaction for
+/// too long (`must_hurry_reads`).
 const PAUSE_FACTOR: u32 = 2;
 
 impl Api {
@@ -54,6 +55,7 @@ impl Api {
             let name = AlarmType::try_from(alarm.alarm).ok()?.as_str_name();
             Some(format!("memberID:{} alarm:{name} ", alarm.member_id))
         });
+        // `leader()` still names a leader that is gone, so report it only while `has_leader()` finds it alive.
         let leader = if member.leadership.has_leader() { member.leadership.leader() } else { 0 };
         let leaderless = (leader == 0).then(|| ApplyError::NoLeader.to_string());
         let signed = |number: u64| i64::try_from(number).unwrap_or(i64::MAX);
@@ -86,6 +88,7 @@ impl Api {
     }
 
     pub async fn alarm(&self, caller: &Caller, request: AlarmRequest) -> Result<AlarmResponse> {
+        // Any authenticated user may list the alarms, but only an administrator may change them.
         if CallKind::of_alarm(&request).is_read { self.check_known(caller) } else { self.check_admin(caller) }?;
         self.member.alarm(request).await
     }
@@ -143,6 +146,8 @@ impl Api {
 
         // Read one chunk ahead, to know which chunk is the last.
         let first = backup.next().await?;
+        // The bytes that remain to be sent. The stream below also holds `permit`, so that it counts towards `SNAPSHOTS_MAX` until it is
+        // dropped.
         let left = backup.size();
         let blobs = futures_util::stream::try_unfold((first, left, backup, permit), |(blob, left, mut backup, permit)| async move {
             let Some(blob) = blob else { return Ok(None) };
@@ -178,17 +183,18 @@ impl Writer {
     }
 }
 
-/// A backup in progress. It yields, chunk by chunk, the member's state with the history that has not been compacted.
+/// A backup in progress, in either format. It yields, chunk by chunk, the member's state with the history that has not been compacted.
 ///
 /// It pins the data it has yet to read: compaction retains that data until the backup is dropped.
 pub(crate) struct Backup {
     member: Arc<Member>,
     /// When the backup started, for the metric of its duration.
     began: Duration,
-    /// `None` while a step is running, and after a step was cancelled.
+    /// `None` while a step is running, and after a step has failed or was cancelled.
     writer: Option<Writer>,
     /// Total size of all chunks; an estimate for the backup format.
     size: u64,
+    /// The chunks of the last step that `next` has not returned yet.
     ready: VecDeque<Bytes>,
     /// Detects client writes from changes in the store's revision.
     activity: IdleDetector,

@@ -39,7 +39,7 @@ pub(crate) struct NodeSite {
     /// Returns whether this node leads, and so runs the schedule. `None` on a client, which leaves scheduled backups to the servers.
     pub leads: Option<RunsSchedule>,
     pub member: Option<Arc<Member>>,
-    /// Returns when and how the cluster was created, once the node knows that.
+    /// Returns the cluster's creation time and whether it was restored from a backup, once the node knows these.
     pub origin: Box<dyn Fn() -> Option<Origin> + Send + Sync>,
 }
 
@@ -100,6 +100,7 @@ impl Subject {
         }
     }
 
+    /// Whether this is an embedded node that runs no server.
     fn is_client(&self) -> bool {
         matches!(self, Subject::Node(node, _) if node.leads.is_none())
     }
@@ -115,6 +116,7 @@ impl Supervisor {
     /// Runs until the future is dropped.
     pub async fn run(self: Arc<Self>) {
         let compare = async {
+            // The store is shared if the other members use it too. Only then must their backup settings agree.
             if self.maker.is_shared()
                 && let Some(member) = self.subject.member()
             {
@@ -133,6 +135,7 @@ impl Supervisor {
         }
     }
 
+    /// Keeps the health up to date with the content of the backup store, as the [`ListingMode`] says.
     async fn watch_store(&self) {
         let backups = &self.counters.backups;
         let mode = self.listing_mode();
@@ -141,6 +144,8 @@ impl Supervisor {
             let attempts = backups.made.get() + backups.failed.get();
             match mode {
                 ListingMode::Never => return,
+                // This member is not responsible for the store now, for example because it does not lead. So it withdraws its schedule and
+                // its warnings about the store.
                 ListingMode::ByShipper(_) | ListingMode::AfterBackups if !self.maker.is_on_duty() => {
                     last = None;
                     backups.stand_down();
@@ -152,6 +157,7 @@ impl Supervisor {
                     self.list().await;
                     self.expect_schedule();
 
+                    // A node lists again at its interval. A standalone member does so only while the store has a problem.
                     let has_problem = backups.store_problems().iter().any(Option::is_some);
                     let delay =
                         if let ListingMode::Periodic(interval) = mode { Some(interval) } else { has_problem.then_some(RETRY_INTERVAL) };
@@ -166,7 +172,8 @@ impl Supervisor {
     fn take_listing(&self, shipper: &Shipper) {
         let Some((made, catalog)) = shipper.take_listing() else { return };
 
-        // If this member has made a backup since the listing, the listing must not set the time of the newest backup back.
+        // `made` is the number of backups that this member had made at the time of the listing. If it has made another since, the listing
+        // must not set the time of the newest backup back.
         if made == self.counters.backups.made.get() {
             self.see(&catalog.backups, None);
         }
@@ -182,6 +189,7 @@ impl Supervisor {
         }
     }
 
+    /// Lists the store, and updates the health from the result.
     async fn list(&self) {
         // Catch up first, because a new leader may not have applied the entry with its timeline's id yet. If that fails, list anyway.
         if let Subject::Member(member) = &self.subject {
@@ -192,6 +200,7 @@ impl Supervisor {
         // several clusters may share the store, which the check would report as diverged timelines.
         let checks_content = matches!(self.subject, Subject::Member(_));
         let own_urls: Vec<String> = self.subject.member().into_iter().flat_map(|member| member.voter_urls().into_keys()).collect();
+        // Returns the catalog, the stored result of the last attempt (only for a node), and the check's warning (only for a member).
         let read = move |store: &dyn BackupStore| {
             if !checks_content {
                 return Ok((Catalog { backups: store.list()?, ..Catalog::default() }, store.read_last_try(), None));
@@ -206,8 +215,9 @@ impl Supervisor {
             Ok((catalog, last_try, warning)) => {
                 self.see(&catalog.backups, last_try.as_ref());
                 self.report_stranded(&catalog);
-                // A rival is another cluster whose backups may have writes that this cluster lacks. Report it only if no backups are
-                // stranded, because stranded backups get a warning with a more specific remedy.
+                // Report the first of: the check's warning, a rival, a failure to delete old backups. A rival is another cluster whose
+                // backups may have writes that this cluster lacks. Report it only if no backups are stranded, because stranded backups get
+                // a warning with a more specific remedy.
                 let rival = || choice::rival_warning(self.subject.member().filter(|_| self.stranded(&catalog).is_none())?, &catalog);
                 warning.or_else(rival).or_else(|| self.maker.activity().pruning_failure.clone())
             }
@@ -226,7 +236,8 @@ impl Supervisor {
             Subject::Node(node, _) => node.cluster.and_then(|cluster| newest(stored, cluster, None, now)),
         });
 
-        // A stored attempt that is later than this process's own last attempt was made by another process.
+        // A stored attempt was made by another process if it is later than this process's own last attempt, or if this process has made
+        // none (`None` compares below every time).
         let own = self.maker.activity().last_try.as_ref().map(|last| last.at);
         if let (Some(expectation), Some(last)) = (self.subject.expectation(), last_try)
             && Some(last.at) > own
@@ -255,11 +266,13 @@ impl Supervisor {
         self.counters.backups.set_problem(StoreProblem::Stranded, warning);
     }
 
-    /// If this cluster started empty, returns the last backup of an earlier cluster in the store: the best of the stranded backups.
+    /// If this cluster started empty, returns the stranded backup whose timeline reaches the highest revision; of several, the one with the
+    /// highest revision of its own.
     fn stranded<'a>(&self, catalog: &'a Catalog) -> Option<&'a BackupInfo> {
         let stored = &catalog.backups;
         // The last revision that the store has of a backup's timeline, counting the shipped log.
         let end_of = |backup: &BackupInfo| catalog.logs.get(&backup.point().key()).map_or(0, |log| log.end().1).max(backup.revision);
+        // A backup has no cluster id if its header cannot be read.
         let readable = stored.iter().filter(|backup| backup.cluster_id.is_some());
         // The backups of other clusters, and the time at which this cluster started.
         let (others, since_ms): (Vec<&BackupInfo>, u64) = match &self.subject {

@@ -1,5 +1,5 @@
 //! The calls of etcd's KV and Watch services. They apply the client's namespace, and its *gate*: a node's switch that fails calls at once
-//! while the store cannot serve them.
+//! while the store cannot serve them. Writes pass the gate in `check_writable`, and linearizable reads in `Gate::read`.
 
 use bytes::Bytes;
 
@@ -23,9 +23,9 @@ impl Client {
     /// # Errors
     /// etcd's errors as [`Error::Apply`](crate::Error::Apply). After an error of the kind
     /// [`OutcomeUnknown`](crate::ErrorKind::OutcomeUnknown) the key may have been written, or may be written later. It may also have been
-    /// written after `NoSpace` from etcd, which applies the write that exceeds its quota. The kinds `Corrupt` and `Other` prove nothing
-    /// either. After any other error the key was not written, and will not be. A remote client retries a write only if it certainly was not
-    /// executed.
+    /// written after `NoSpace` from etcd, which applies the write that exceeds its quota. The kinds `Corrupt` and `Other` leave the outcome
+    /// open too. After any other error the key was not written, and will not be. A remote client retries a write only if it certainly was
+    /// not executed.
     pub async fn put(&self, key: impl Into<Bytes>, value: impl Into<Bytes>) -> Result<PutResponse> {
         self.put_with(PutRequest { key: key.into(), value: value.into(), ..PutRequest::default() }).await
     }
@@ -80,7 +80,8 @@ impl Client {
         if !request.serializable {
             return gate.read(self.backend.range(request, bytes_max)).await;
         }
-        // Only the node's own client, which is the routed one, may read the mirror. Other callers have their own permissions.
+        // Only the node's own client, which is the one with a `Routed` backend, may read the mirror. Other callers have their own
+        // permissions.
         let (Some(mirror), ClientBackend::Routed(_)) = (gate.mirror(), &self.backend) else {
             return self.backend.range(request, bytes_max).await;
         };
@@ -122,8 +123,8 @@ impl Client {
     /// Executes one of two lists of operations, depending on comparisons, as one atomic transaction.
     ///
     /// # Errors
-    /// As [`put`](Self::put): if the outcome is unknown, either all or none of the operations were executed. That includes `NoSpace`
-    /// from etcd. After any other error, no operation was executed.
+    /// As [`put`](Self::put). After an error that leaves the outcome open, including `NoSpace` from etcd, either all or none of the
+    /// operations were executed. After any other error, no operation was executed.
     pub async fn txn(&self, request: TxnRequest) -> Result<TxnResponse> {
         // A transaction that only reads may succeed on a read-only store.
         let is_read_only = crate::state::mvcc::txn::is_read_only(&request);
@@ -135,6 +136,7 @@ impl Client {
             Some(namespace) => namespace.txn(request)?,
             None => request,
         };
+        // A write has passed the gate above, and a serializable read needs no quorum. That leaves a linearizable read for the gate.
         let response = match &self.gate {
             Some(gate) if is_read_only && !crate::state::mvcc::txn::is_serializable(&request) => {
                 Box::pin(gate.read(self.backend.txn(request))).await?
@@ -173,8 +175,8 @@ impl Client {
         Ok(self.watch_after(request, SeenHistory::default()))
     }
 
-    /// Watches the changes after a read at `revision`. `found` is the result of that read: the request's single key, or `None` if the
-    /// request's range was empty. A remote watch uses it to detect a restore since that read.
+    /// Watches the changes after a read at `revision`. `found` is the result of that read: the pair at the request's single key, or `None`
+    /// if the request's range had no keys. A remote watch uses `found` to detect a restore since that read.
     pub(super) fn watch_after_read(&self, request: WatchCreateRequest, revision: i64, found: Option<&KeyValue>) -> Watcher {
         let request = self.namespaced_watch(request.with_start_revision(revision + 1));
         let seen = SeenHistory::of_read(&request, revision, found);

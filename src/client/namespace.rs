@@ -66,6 +66,8 @@ impl Namespace {
         if key.is_empty() { Err(ApplyError::EmptyKey.into()) } else { Ok(self.prefixed(key)) }
     }
 
+    /// Converts a range's end. An empty end, which selects a single key, stays empty. A zero byte, which means the end of the key space,
+    /// becomes the first key after the namespace.
     fn end(&self, end: &Bytes) -> Bytes {
         match &end[..] {
             [] => Bytes::new(),
@@ -92,6 +94,7 @@ impl Namespace {
         self.nested_txn(request, crate::state::mvcc::txn::NESTING_MAX)
     }
 
+    /// `depth` is the number of levels of nesting that are still allowed, including this one.
     fn nested_txn(&self, mut request: TxnRequest, depth: usize) -> Result<TxnRequest> {
         let deeper = depth.checked_sub(1).ok_or(ApplyError::TooManyOps)?;
         for compare in &mut request.compare {
@@ -111,6 +114,7 @@ impl Namespace {
     }
 
     pub fn watch(&self, request: WatchCreateRequest) -> WatchCreateRequest {
+        // Unlike other requests, a watch may have an empty key. `first_key` turns that into the smallest key.
         WatchCreateRequest { key: self.prefixed(&first_key(&request.key)), range_end: self.end(&request.range_end), ..request }
     }
 

@@ -12,7 +12,9 @@ use crate::util::unix_time;
 /// The status of a cluster, in the format of `/status.json`.
 #[derive(Clone, Debug)]
 pub struct ClusterStatus {
+    /// The combination of all answers. Its `basis` is the status of the one member or node on which it is based.
     combined: Combined,
+    /// `combined` as JSON.
     document: Value,
 }
 
@@ -44,7 +46,8 @@ impl ClusterStatus {
         Ok(ClusterStatus { document: combined.to_json(), combined })
     }
 
-    /// As [`Combined::warn_of_endpoints`].
+    /// Adds a warning for each endpoint that has failed, unless there is a problem already; see [`Combined::warn_of_endpoints`]. `failures`
+    /// has each such endpoint and its error.
     pub(super) fn warn_of_endpoints(&mut self, failures: &[(String, String)]) {
         self.combined.warn_of_endpoints(failures);
         self.document = self.combined.to_json();
@@ -108,7 +111,7 @@ impl ClusterStatus {
         Some(format!("{} of {known} answer", clients["answering"].as_u64()?))
     }
 
-    /// The space, the last backup and the source of the status, each with a label.
+    /// The used space, the last backup, and the name of the member or node on whose status this one is based, each with a label.
     pub fn facts(&self) -> [(&'static str, String); 3] {
         let space = match (self.document["space"]["usedBytes"].as_u64(), self.document["space"]["quotaBytes"].as_u64()) {
             (Some(used), Some(quota)) => format!("{} of {} ({}%)", bytes(used), bytes(quota), percent(used, quota)),
@@ -116,7 +119,7 @@ impl ClusterStatus {
             (None, _) => "unknown".into(),
         };
 
-        // `basis` is the status of the one member or node that the combined status is based on.
+        // `at` is the time at which the status was made. `basis.leads` says whether the status comes from the leader.
         let time = |ms: &Value| unix_time::from_millis(ms.as_u64()?);
         let backup = match time(&self.document["backups"]["newestAt"]).zip(time(&self.document["at"])) {
             Some((newest, now)) if self.combined.basis.leads => past(newest, now),

@@ -193,7 +193,7 @@ pub struct EmbedConfig {
     /// The password of that user.
     pub password: Secret,
     /// A prefix for every key of [`Node::client`](super::Node::client), its channel and its mirror, with either backend. Callers of the
-    /// local endpoint and of the servers' client ports see the full keys.
+    /// servers' client ports and of the *local endpoint*, at which a node serves its mirror to etcd clients on loopback, see the full keys.
     pub namespace: String,
     /// The prefixes of the node's [mirror](super::Node::mirror), within the namespace. An empty prefix means all keys. Without prefixes the
     /// node has no mirror, and no local etcd endpoint.
@@ -205,8 +205,8 @@ pub struct EmbedConfig {
     /// Where backups are stored, and when the leader makes them. Should be the same on all nodes. `None` disables backups.
     pub backup: Option<BackupConfig>,
     /// Whether nodes that would bootstrap an empty cluster restore the latest state in the store of `backup` instead (`KV_RESTORE=auto`).
-    /// They wait if they cannot tell that a restore is safe. It has no effect on a node that has or finds a cluster.
-    /// [`Node::start`](super::Node::start) refuses it.
+    /// They wait if they cannot tell that a restore is safe. This setting has no effect on a node that has or finds a cluster.
+    /// [`Node::start`](super::Node::start) refuses a configuration that enables it.
     pub auto_restore: bool,
     /// Limits and timeouts of this node's server, if it runs one. The node itself sets names, addresses, directories (including `wal_dir`),
     /// members and certificate files. So these fields have no effect here: `name`, `data_dir`, `wal_dir`, `listen_client_urls`,
@@ -216,8 +216,8 @@ pub struct EmbedConfig {
     /// would fill the quota. Any other retention is kept as it is set. Defragmentation needs no
     /// schedule: the server reclaims space automatically.
     pub server: Config,
-    /// A function that runs at the start of each thread of the node and of its server. The hook in [`server`](Self::server) takes
-    /// precedence for the server's threads, and applies to all if this is `None`.
+    /// A function that runs at the start of each thread of the node and of its server. If [`server`](Self::server) has a hook too, that
+    /// hook takes precedence for the server's threads. If this field is `None`, the hook in `server` applies to all threads.
     pub thread_hook: Option<crate::config::ThreadHook>,
     /// The settings that are still parsed as an earlier release parsed them, each with a warning. See [`compat`].
     pub(crate) misread: Vec<(&'static str, String)>,
@@ -463,6 +463,7 @@ impl EmbedConfig {
 
         match self.founders() {
             servers if ![1, 3, 5].contains(&servers) => return invalid(format!("KV_SERVERS is {servers}; it must be 1, 3, 5 or auto")),
+            // A DNS name may stand for several machines, so a list with a name may have fewer entries than servers.
             servers if servers > self.join.len() && !self.join.iter().any(|entry| host::may_name_several(entry)) => {
                 let hint = format!("name {servers} or more, or a DNS name with a record for each node");
                 return invalid(format!("KV_SERVERS is {servers}, but JOIN has {} entries; {hint}", self.join.len()));
@@ -515,7 +516,7 @@ impl EmbedConfig {
     }
 
     /// Whether the node's server listens on all addresses, and so has to share its port with the local endpoint, which serves the mirror on
-    /// loopback. The system passes connections to the more specific address.
+    /// loopback. The operating system then passes connections to loopback to the endpoint, because its address is more specific.
     pub(super) fn shares_client_port(&self) -> bool {
         self.backend == Backend::Embedded && !self.mirror.is_empty() && self.listening_ip().is_ok_and(|ip| ip.is_unspecified())
     }
@@ -528,8 +529,10 @@ impl EmbedConfig {
     /// The settings of this node's server, with neutral values for the names and addresses that the node fills in later.
     pub(super) fn member(&self) -> Config {
         let neutral = Config::default();
+        // The TLS settings of the client port and of the peer port.
         let (client_transport_security, peer_transport_security) = tls::planes(self);
-        // Only the default retention may be shortened to stay within the quota.
+        // `compacts_for_space` lets the server keep less history than the retention says, when the quota or the memory is nearly used up.
+        // Allow that only for the default retention.
         let has_default_retention =
             self.server.auto_compaction_mode == AutoCompactionMode::Revision && self.server.auto_compaction_retention == REVISIONS_KEPT;
         Config {
@@ -563,6 +566,7 @@ impl EmbedConfig {
 
     /// Whether this node gets its certificate from the cluster's own CA.
     pub(super) fn uses_own_ca(&self) -> bool {
+        // `Prepare` and `Required` ask for the CA. `Auto` does so unless plain text is allowed or all nodes are on loopback.
         let is_wanted = self.tls_mode != TlsMode::Auto || (!self.plaintext && !self.is_on_loopback());
         self.backend == Backend::Embedded && self.tls.is_empty() && self.token.is_set() && is_wanted
     }
@@ -586,8 +590,9 @@ impl EmbedConfig {
         })
     }
 
-    /// Returns this node's configured address, or else the source address from which the node would send to the first address in the JOIN
-    /// list. Nothing is sent, and no name is resolved; a node whose JOIN list has only names detects its address when it starts.
+    /// Returns this node's configured address, or else the source address from which the node would send to the first IP address in the
+    /// JOIN list to which it has a route. Nothing is sent, and no name is resolved; a node whose JOIN list has only names detects its
+    /// address when it starts.
     ///
     /// # Errors
     /// [`Error::Config`] when the address is not known.
@@ -596,7 +601,8 @@ impl EmbedConfig {
         self.known_ip().ok_or_else(unknown)
     }
 
-    /// Derives an unknown address from the names in the JOIN list, as the node's start would. Blocks while it resolves each name once.
+    /// If this node's address is not known, derives it from the names in the JOIN list, as the node's start would. Blocks while it resolves
+    /// each name once.
     pub(super) fn resolve_advertised_ip(&mut self) -> Result<()> {
         if self.advertise_name.is_some() || self.known_ip().is_some() {
             return Ok(());

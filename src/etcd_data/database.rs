@@ -46,14 +46,15 @@ use crate::util::unix_time;
 /// The path of the database in an etcd data directory.
 pub(crate) const DATABASE: &str = "member/snap/db";
 
-/// A snapshot ends with a checksum of `SUM_BYTES`, which starts at a multiple of `BLOCK_BYTES`.
+/// A snapshot ends with a checksum of `SUM_BYTES`, which starts at a multiple of `BLOCK_BYTES`. So the file's size shows whether it has
+/// one.
 const BLOCK_BYTES: u64 = 512;
 const SUM_BYTES: u64 = 32;
 
 /// The size of the read buffer.
 const READ_BYTES: usize = 256 << 10;
 
-/// Length of a revision without the tombstone marker.
+/// Length of a key in the bucket `key`: 8 bytes of main revision, `_`, and 8 bytes of sub revision. A deletion has a further `t`.
 const REVISION_BYTES: usize = 17;
 
 /// Maximum size of one user or role: twice the largest [request](crate::config::REQUEST_BYTES_MAX).
@@ -133,6 +134,7 @@ impl EtcdSnapshot {
     pub fn count_keys(&mut self) -> u64 {
         // The sort is stable, so each key's writes stay in order.
         self.writes.sort_by_key(|(key, _)| *key);
+        // A key is live if its last write is not a tombstone.
         self.writes.chunk_by(|a, b| a.0 == b.0).filter(|writes| matches!(writes, [.., (_, false)])).count() as u64
     }
 
@@ -155,11 +157,13 @@ impl EtcdSnapshot {
                 return Err(damaged(&format!("revision {main}.{sub} is not in order")));
             }
             self.last = (main, sub);
-            // `etcdutl snapshot restore --bump-revision` leaves a revision without a key. etcd includes that revision in its hash, so
-            // HashKV differs from etcd's from this point on.
+            // Skip a revision with an empty value, which `etcdutl snapshot restore --bump-revision` leaves. etcd includes that revision in
+            // its hash, so HashKV differs from etcd's from this point on.
             if tombstone || !bytes.is_empty() {
                 break (main, sub, tombstone, bytes);
             }
+            // A store derives its revision from its newest record, or from its compaction revision if that is higher. Without this record
+            // it would have neither at the snapshot's revision, and would fall back to an earlier one.
             if main == self.summary.header.revision && main > self.summary.header.compact_revision {
                 return Err(damaged(&format!("the newest revision, {main}, has no key, and is not marked as compacted")));
             }
@@ -175,8 +179,8 @@ impl EtcdSnapshot {
             return Err(damaged("the record has an empty key or inconsistent revisions"));
         }
 
-        // Hash the next part of the file, in proportion to the progress. These are not the record's own bytes, and `finish` hashes the
-        // rest.
+        // Hash as many further bytes of the file as this record has, so that hashing keeps pace with reading. The file is hashed from front
+        // to back, wherever the record lies in it; `finish` hashes the rest.
         self.checksum.advance(bytes.len() as u64).map_err(|err| Error::io("read", &self.path, err))?;
         self.writes.push((BuildHasherDefault::<DefaultHasher>::new().hash_one(kv.key), tombstone));
         self.summary.records += 1;
@@ -201,8 +205,8 @@ pub(super) struct RaftState {
     pub term: u64,
     pub alarms: Vec<AlarmMember>,
     pub members: EtcdMembers,
-    /// The ids of the voters and learners in Raft's configuration, which etcd stores separately from its member list. After a restore, they
-    /// are those of the old cluster.
+    /// The ids of the voters and learners in Raft's configuration, which etcd stores separately from its member list. After a restore,
+    /// these ids are those of the old cluster.
     pub configured: Vec<u64>,
     /// The cluster version, such as `3.5.0`.
     pub version: Option<String>,
@@ -317,7 +321,8 @@ impl Checksum {
     }
 }
 
-/// Parses a key into main revision, sub revision and tombstone flag.
+/// Parses a key into main revision, sub revision and tombstone flag. `None` if it has another layout than [`REVISION_BYTES`] describes, or
+/// a number is out of range.
 fn revision(key: &[u8]) -> Option<(i64, u32, bool)> {
     let (mut main, rest) = key.split_at_checked(8)?;
     let mut sub = rest.strip_prefix(b"_")?;
@@ -351,6 +356,7 @@ fn leases(file: &Arc<BoltFile>) -> Result<Vec<(Vec<u8>, Bytes)>> {
     })
 }
 
+/// The metadata items for the users, the roles and the authentication settings.
 fn users(file: &Arc<BoltFile>, path: &Path) -> Result<Vec<(Vec<u8>, Bytes)>> {
     let mut is_enabled = false;
     let mut auth_revision = 0;

@@ -91,7 +91,8 @@ impl ProposalQueue {
 
     /// Queues a command for which capacity has been reserved.
     pub fn push(&self, command: Command, bytes: usize, reserved: OwnedSemaphorePermit) -> Result<oneshot::Receiver<Outcome>> {
-        // Check that the log's disk has room for all queued commands. Their byte count already includes this one, hence the 0.
+        // Check that the log's disk has room for all queued commands. `commands.bytes()` already includes this one, so no further bytes are
+        // asked for.
         if self.ctx.wal.room_for(0, self.commands.bytes()) == Room::Exhausted {
             // A leader with a full disk is about to hand over, if another voter can lead. `NotLeader` makes the caller retry there.
             return Err(if self.has_transferee() { ApplyError::NotLeader } else { ApplyError::NoSpace }.into());
@@ -99,8 +100,8 @@ impl ProposalQueue {
         Ok(self.commands.push(command, bytes, Some(reserved))?)
     }
 
-    /// The error for commands that need space, such as puts, while disks are full; `None` if they may be proposed. A full disk's remaining
-    /// space is reserved for the commands that free space.
+    /// The error for commands that need space, such as puts, while full disks prevent them; `None` if they may be proposed. A full disk's
+    /// remaining space is reserved for the commands that free space.
     fn space_refusal(&self) -> Option<ApplyError> {
         // The quorum is full if it cannot be formed without a voter whose disk is full.
         let is_quorum_full = self.fitness.is_quorum_full();
@@ -144,12 +145,14 @@ impl ProposalQueue {
     fn is_disk_backlogged(&self, bytes: usize, pending: usize) -> bool {
         let store = self.ctx.store();
         let history = store.history();
+        // `is_behind` means that the state has too many unwritten changes, and `is_far_behind` that it has twice that limit.
+        // `Room::Pending` means that the log cannot tell yet whether its disk has room.
         let is_state_behind = if self.is_handover_expected.load(Ordering::Relaxed) { history.is_far_behind() } else { history.is_behind() };
         is_state_behind || self.is_log_backlogged() || self.ctx.wal.room_for(bytes, pending) == Room::Pending
     }
 
-    /// Whether too many bytes are queued for the log's disk, as when only the leader's disk stalls. This limit is at most half of the log's
-    /// own, at which the member would stop.
+    /// Whether too many bytes are queued for the log's disk, as when only the leader's disk stalls. The limit here is at most half of the
+    /// log's own limit for its queue, at which the member would stop.
     fn is_log_backlogged(&self) -> bool {
         self.ctx.wal.queued_bytes() > self.ctx.options.budget.proposal_bytes as u64
     }
@@ -168,7 +171,7 @@ impl ProposalQueue {
                 }
 
                 let reserved = self.commands.reserve(bytes).await.map_err(|_| Error::Stopped)?;
-                // A backlog may have built up while waiting for capacity.
+                // A backlog may have built up while waiting for capacity. `commands.bytes()` now includes this command, so subtract it.
                 if !self.is_disk_backlogged(bytes, self.commands.bytes().saturating_sub(bytes)) {
                     return Ok(reserved);
                 }
@@ -196,14 +199,16 @@ impl ProposalQueue {
 
     /// Proposes each batch of commands as one log entry.
     pub async fn run(self: Arc<Self>) {
+        // `in_flight` is the batch's permit, which the callback below releases. On a slow network, the batcher uses the round trip to space
+        // out additional batches.
         while let Some((mut batch, in_flight)) = self.commands.next(|| self.ctx.leadership.round_trip()).await {
             let bytes = batch.iter().map(|(_, caller)| caller.size()).sum();
-            // While a handover is expected, this leader is paced like a follower.
+            // While a handover is expected, this leader is paced like a follower; see `set_handover_expected`.
             if self.pacer.pace(bytes, self.is_handover_expected.load(Ordering::Relaxed)).await.is_err() {
                 return;
             }
 
-            // Check as late as possible, because the queue holds more than a nearly full disk does.
+            // Check for space as late as possible, because the queue can hold more bytes than a nearly full disk has left.
             if let Some(refusal) = self.space_refusal() {
                 let refused = batch.extract_if(.., |(command, _)| needs_space(command));
                 answer_all(refused.map(|(_, caller)| (caller, Err(refusal))));

@@ -77,9 +77,9 @@ impl NetStreamAppend<TypeConfig> for MemberClient {
                 self.link.wait_until_connected(method.lane()).await;
             }
             let route = self.link.connect(method.lane()).await.map_err(|status| unreachable(self.id(), &status))?;
-            // `coalesce` delays the empty appends that only announce a commit. Use it only on peer streams (`keeps_order`). A follower with
-            // streams also learns of commits from the replies to its forwarded requests, so the delay is harmless. A follower of a release
-            // without streams does not learn of commits that way.
+            // `keeps_order` holds for a route over a peer stream, which delivers several requests in order. Only there may `coalesce` delay
+            // the empty appends that merely announce a commit. A follower with streams also learns of commits from the replies to its
+            // forwarded requests, so the delay is harmless. A follower of a release without streams does not learn of commits that way.
             let requests = if route.keeps_order() { coalesce(requests).left_stream() } else { requests.right_stream() };
             Ok(pipeline(requests, route.keeps_order(), move |request| self.append(&route, method, request)).boxed())
         })
@@ -151,11 +151,12 @@ impl MemberClient {
         Some(matches!(response.outcome?, Outcome::Success(_)))
     }
 
-    /// Sends an append or a heartbeat now, and returns its reply.
+    /// Sends an append or a heartbeat now, and returns a future for its reply.
     fn append(&self, route: &Route, method: Method, request: AppendRequest) -> BoxFuture<'static, AppendReply> {
         let client = self.clone();
         let vote = request.vote;
-        // The follower may show this commit to its readers before this leader applies it, so the read index must cover it from now on.
+        // The follower may show this commit to its readers before this leader applies it. `expose` records the commit, so that the index
+        // for which linearizable reads wait covers it from now on.
         if let (Some(machine), Some(committed)) = (&self.network.machine, request.committed) {
             machine.expose(log_id_from_proto(committed));
         }
@@ -171,7 +172,7 @@ impl MemberClient {
         Box::pin(async move {
             let id = client.id();
             let term = vote.map_or(0, |vote| vote.term);
-            // Give up on an append if the member lags so far that the entries it needs must be purged.
+            // Give up on an append if the member lags so far that this leader wants to purge the entries after `previous`.
             let response = tokio::select! {
                 biased;
                 response = response => response.map_err(Status::from),
@@ -181,16 +182,19 @@ impl MemberClient {
             let result = match (response.map_err(|status| unreachable(id, &status))?.outcome, previous) {
                 (Some(Outcome::HigherVote(vote)), _) => return Ok(Err(AppendError::HigherVote(vote_from_proto(vote)))),
                 (Some(Outcome::Success(_)), _) => Ok(last),
+                // The member has stored the entries only up to `upto`. Count no more than was sent.
                 (Some(Outcome::Partial(upto)), _) => Ok(upto.id.map(log_id_from_proto).min(last)),
                 (Some(Outcome::Conflict(_)), Some(previous)) => Err(AppendError::Conflict { log_id: previous, hint: None }),
                 _ => return Err(unreachable(id, &Status::internal("the response has no valid outcome"))),
             };
+            // The entry that this reply acknowledges; `None` after a conflict.
             let entry = result.as_ref().ok().copied().flatten();
             client.network.record_reply(id, Acknowledged { term, replied: Instant::now(), entry });
 
-            // The member may report a conflict at or before an entry that it has acknowledged. It has then lost that entry, for example
-            // because its disk was rolled back. The member must be told, so that it votes as if it still had the entry. There is no need to
-            // tell it if this request was a heartbeat that named that very entry.
+            // An error here is a conflict: the member lacks the entry `previous`. If it has acknowledged that entry or a later one
+            // (`acked`), it has lost entries, for example because its disk was rolled back. The member must be told, so that it votes as if
+            // it still had them. It already knows only if this request was a heartbeat whose `previous` was `acked`. A conflict always has
+            // a `previous`, so the comparisons are between two `Some`s.
             let is_unreported = |acked: &LogId| Some(*acked) > previous || (Some(*acked) == previous && method == Method::Append);
             if result.is_err()
                 && let Some(lost) = client.network.acknowledged(id, term).and_then(|known| known.entry).filter(is_unreported)

@@ -34,8 +34,9 @@ use crate::telemetry::metrics::Counters;
 
 /// Detects a snapshot installation that a crash interrupted: the state was replaced, but the log was not yet purged.
 ///
-/// The state must be exactly that snapshot, and the log must exist and have a vote. If the state has advanced past the snapshot and is
-/// still ahead of the log, then the log has lost entries.
+/// Returns the snapshot's last entry in that case. The state must be exactly that snapshot: if it has advanced past the snapshot and is
+/// still ahead of the log, then the log has lost entries. The log must also have a vote, so that a lost log, which is opened as an empty
+/// one, is not mistaken for an interrupted installation.
 fn interrupted_install(machine: &StateMachine, log: &LogState) -> Option<LogId> {
     let installed = machine.installed()?;
     let done = log.purged.is_some_and(|purged| purged.index >= installed.index);
@@ -121,6 +122,7 @@ pub(crate) fn load_state_machine(
     clock: &Clock,
     counters: &Arc<Counters>,
 ) -> Result<Arc<StateMachine>> {
+    // The lease id and the key of each live key that has a lease.
     let mut attached = Vec::new();
     let (store, saved) = Store::open(backend, history.clone(), &mut |lease, key| attached.push((lease, key)))?;
     let options = LessorOptions { min_ttl: min_ttl(config), ..LessorOptions::default() };
@@ -136,7 +138,8 @@ pub(crate) fn load_state_machine(
     Ok(Arc::new(machine))
 }
 
-/// Checks that state and log match, and then [makes the log writable](Wal::accept). If they do not match, the log is unchanged.
+/// Checks that state and log match, and then [makes the log writable](Wal::accept) and finishes an interrupted installation of a snapshot.
+/// If they do not match, the log is unchanged.
 pub(crate) async fn check_log_matches(machine: &StateMachine, wal: &Wal) -> Result<(), OpenError> {
     let interrupted = interrupted_install(machine, &wal.log_state());
     if interrupted.is_none() {
@@ -165,6 +168,7 @@ fn check_reach(machine: &StateMachine, wal: &Wal) -> Result<(), OpenError> {
         // The state is intact, so it is the log that has lost entries.
         let (path, offset) = wal.end();
         let what = format!("the log cannot be read beyond entry {last}, but the state in {} has reached entry {applied}", state.display());
+        // A log without a vote may have been newly created, because the real log is in another directory.
         let moved = if log.vote.is_none() { "if the log was moved, set --wal-dir; otherwise " } else { "" };
         let what = format!("{what}; {moved}`quorate inspect` shows which data remains");
         return Err(OpenError::Other(Error::Corrupt { path, offset, what }));

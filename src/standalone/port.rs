@@ -63,9 +63,13 @@ pub(super) enum Phase {
 pub(crate) struct Port {
     /// The URLs under which this process answers.
     pub(super) peer_urls: Vec<String>,
+    /// The members in `initial-cluster`.
     listed: Vec<Peer>,
+    /// The `initial-cluster-token`, which commands and requests to join carry.
     token: String,
+    /// A digest of the token, which members exchange. It is never 0, because 0 matches any token.
     token_digest: u64,
+    /// The backup store, and whether the member may restore from it by itself.
     store: StoreSettings,
     /// A digest of the settings on which the members of a new cluster must agree.
     settings: u64,
@@ -79,12 +83,14 @@ pub(crate) struct Port {
 #[derive(Default)]
 struct Shared {
     phase: Phase,
+    /// Why the process last had to wait.
     reason: Option<String>,
     /// The members that the last shrink listed, and the time at which its [`BAR`] expires.
     allowed_joiners: Option<(Vec<Peer>, Instant)>,
-    /// The member in the directory, and its arbiter, which compares its cluster with other clusters and keeps the verdicts.
+    /// The member in the data directory, and its *arbiter*, which compares the member's cluster with other clusters and keeps the verdicts.
+    /// A *profile* is the description of a server and its cluster that arbiters exchange for that.
     arbiter: Option<(Identity, Arc<Arbiter>)>,
-    /// The cluster of a removed member, and its predecessors.
+    /// The profile of a removed member: only its cluster, and that cluster's predecessors.
     former: Option<ServerProfile>,
 }
 
@@ -94,6 +100,7 @@ impl Port {
         let entries = peers.iter().flat_map(|peer| peer.peer_urls.iter().map(|url| format!("{}={url},", peer.name)));
         let token = config.initial_cluster_token.clone();
         let has_password = options.root_password.is_some() || options.root_password_file.is_some();
+        // `member_id` serves only as a hash function, here and for `token_digest`.
         let settings = member_ids::member_id(entries.collect(), &format!("{token} {} {has_password}", options.restores), None);
 
         let own = peers.iter().filter(|peer| peer.name == config.name).flat_map(|peer| peer.peer_urls.clone());
@@ -114,7 +121,7 @@ impl Port {
         })
     }
 
-    /// Makes calls in the name of this process.
+    /// Returns a client for the ports of other processes. Its calls carry this process's token digest.
     pub(super) fn caller(&self, connector: ChannelConnector) -> Caller {
         Caller { connector, sender: Request { token_digest: self.token_digest, ..Request::default() } }
     }
@@ -129,7 +136,7 @@ impl Port {
 
     // ---- For the lifecycle
 
-    /// Enters a phase, and gives up the reserved id.
+    /// Enters a phase. That gives up any reserved id, which is a part of the phase `Empty`.
     pub(super) fn enter(&self, phase: Phase) {
         lock(&self.shared).phase = phase;
     }
@@ -147,7 +154,7 @@ impl Port {
         let dir = directory::server(config);
         let file = verdict_file::read(&dir.member(), identity.cluster_id)?;
         let arbiter = Arc::new(Arbiter::open(file, &config.name, dir, config.effective_data_dir(), self.store.clone()));
-        // Any damage that a recovery has found was in the directory's previous member.
+        // Any damage that a recovery has recorded for this directory was in the directory's previous member, so forget it.
         self.rebuilder.sources.forget_damage(&arbiter.dir.name);
         lock(&self.shared).arbiter = Some((identity.clone(), arbiter.clone()));
         Ok(arbiter)
@@ -224,9 +231,10 @@ impl Port {
 
         let arbiter = self.arbiter();
         if let (Some(arbiter), Some(theirs)) = (&arbiter, &profile) {
-            // The arbiter compares the two clusters, but only if they belong to one deployment. The caller lists this member, or it would
-            // not have called. In addition, this member must list the caller, or its cluster must *claim* the caller's, that is, declare
-            // that it replaces that cluster. `family` yields the claimed clusters, along with this member's own.
+            // The arbiter compares the two clusters (`meet`), but only if they belong to one deployment. That rules out a *stranger*, a
+            // member of another cluster with another token. The caller lists this member, or it would not have called. In addition, this
+            // member must list the caller, or its cluster must *claim* the caller's, that is, declare that it replaces that cluster.
+            // `family` yields the claimed clusters, along with this member's own.
             //
             // A claim by the caller is not enough: the caller may be a clone in another deployment, with a wrong entry in its list. This
             // member's claim is not enough either if it stems only from an automatic restore that the caller does not recognize
@@ -257,14 +265,17 @@ impl Port {
                 if self.is_auto {
                     member.controls().set_listed_members(self.listed.iter().filter(|peer| peer.is_among(&shrink.listed)).count());
                 }
+                // `remove` is set only in the order to the leader. The other members merely bar the members that leave.
                 if shrink.remove {
                     remove_one_unlisted(member, &shrink.listed).await?;
                 }
             }
+            // A survey lists the data from which this process could rebuild the cluster.
             (Some(Order::Survey(request)), _) if self.is_auto => {
                 inventory = Some(self.rebuilder.sources.survey(arbiter.as_deref(), &request).await)
             }
             (Some(Order::Recover(recover)), _) => self.order_recovery(recover).await?,
+            // Of several diverged clusters, an operator has chosen this one. `forks` are its claims on the others.
             (Some(Order::Keep(keep)), Some(member)) => match arbiter {
                 Some(arbiter) if keep.cluster_id == member.identity.cluster_id => {
                     arbiter.keep(keep.resolution.unwrap_or_default().forks).await.map_err(|err| err.to_string())?;
@@ -272,6 +283,7 @@ impl Port {
                 _ => return Err("the member has left the cluster, or its initial-cluster-state is not auto".into()),
             },
             (Some(Order::Join(_) | Order::Keep(_)), None) => return Err("the member is not running".into()),
+            // Ignore a shrink without a running member, and a survey without `is_auto`. The response reports the state in any case.
             (Some(Order::Shrink(_)), None) | (Some(Order::Survey(_)) | None, _) => {}
         }
 
@@ -341,6 +353,7 @@ impl Port {
         }
         // A shrink may have begun meanwhile.
         self.check_not_barred(&joiner)?;
+        // `false` adds a voter, and not a learner.
         member.membership.add(&joiner.peer_urls, false).await.map_err(|err| err.to_string())
     }
 
@@ -377,6 +390,7 @@ impl Port {
 /// As the leader, removes one member that is not listed. A leader that is not listed itself transfers its leadership instead.
 async fn remove_one_unlisted(member: &Member, listed: &[Peer]) -> Result<(), String> {
     let contact = member.membership.voter_contact().ok_or("the leader has changed")?;
+    // `recent` means that the leader has had contact with the voter within an election timeout. A learner never counts as up.
     let is_up = |peer: &&Peer| contact.voters.get(&peer.id).is_some_and(|contact| contact.recent);
     let (staying, leaving): (Vec<_>, Vec<_>) = membership_of(member).into_iter().partition(|peer| peer.is_among(listed));
 

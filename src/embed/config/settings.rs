@@ -1,8 +1,8 @@
 //! Reads an [`EmbedConfig`] from variables and files. Both sources use the same table of settings.
 //!
 //! A byte order mark, whitespace and quotes around a value are [removed](unquoted), and YAML's conversions do not apply: `01` stays `01`.
-//! Earlier releases kept those characters, and applied the conversions. Their result is a value's *former reading*, and [`Former`] says
-//! where it still applies.
+//! Earlier releases kept those characters, and applied the conversions. The value as they read it is its *former reading*, and [`Former`]
+//! says where that reading still applies.
 
 use std::net::IpAddr;
 use std::path::Path;
@@ -45,6 +45,7 @@ struct Setting {
     alias: Option<&'static str>,
     /// Parses a value, and stores it in the configuration.
     read: fn(&mut EmbedConfig, &str) -> Read<()>,
+    /// The effect of this setting's former reading.
     former: Former,
 }
 
@@ -80,6 +81,7 @@ const SETTINGS: &[Setting] = &[
             "auto" => (Servers::Auto, None),
             "1" => (Servers::One, None),
             "3" => (Servers::Three, None),
+            // `Servers` has no variant for five; `server_count` overrides it.
             "5" => (Servers::Auto, Some(5)),
             _ => return Err("it must be 1, 3, 5 or auto".into()),
         };
@@ -239,6 +241,7 @@ impl EmbedConfig {
 
     /// Logs the settings that are ignored, risky, or not read as they were typed.
     pub(crate) fn log_warnings(&self) {
+        // `misread` has the warnings about former readings that apply, and `unknown` those about variables without effect.
         for warning in self.misread.iter().map(|(_, warning)| warning).chain(&self.unknown) {
             tracing::warn!("{warning}");
         }
@@ -250,8 +253,11 @@ impl EmbedConfig {
         }
     }
 
+    /// Applies the file that `KV_CONFIG_FILE` names, and then the variables.
     fn with_vars(mut self, vars: impl IntoIterator<Item = (String, String)>) -> Result<EmbedConfig> {
         let mut vars: Vec<(String, String)> = vars.into_iter().collect();
+        // Warn of variables that ask for encryption, backups or a login, but have no effect. An empty variable may be one of them, so this
+        // comes before the empty ones are dropped.
         self.unknown.extend(vars.iter().filter_map(|(name, value)| unknown::protection_warning(name, is_set(name, value))));
         vars.retain(|(name, value)| is_set(name, value));
         // Aliases first, so that a setting's own name wins.
@@ -259,7 +265,7 @@ impl EmbedConfig {
 
         let mut config = self;
         if let Some((_, path)) = vars.iter().find(|(name, _)| name == CONFIG_FILE) {
-            // As with `Former::Path`, the former reading applies if that file exists.
+            // As with `Former::Path`: if a file exists under the name as typed, with its quotes or whitespace, use that file.
             let path = if Path::new(path).exists() { path.as_str() } else { unquoted(path) };
             config.read_file(Path::new(path))?;
         }
@@ -326,6 +332,7 @@ impl EmbedConfig {
                 given.push(setting.name);
                 self.set(setting, &key, &typed, &converted)?;
             } else {
+                // The value is empty. That causes a warning only if it leaves backups unencrypted.
                 self.unknown.extend(unknown::protection_warning(setting.name, false));
             }
         }
@@ -335,7 +342,8 @@ impl EmbedConfig {
     /// Applies one setting. `spelled` is its name and `typed` its value, as the operator wrote them. `former` is the value as earlier
     /// releases read it.
     fn set(&mut self, setting: &Setting, spelled: &str, typed: &str, former: &str) -> Result<()> {
-        // `meant` is this release's reading. There is a warning exactly if the former reading has to be used instead.
+        // `meant` is this release's reading. `Former::warning` decides between the two readings: it returns a warning exactly if the former
+        // one has to be used. A `Verbatim` setting keeps its quotes and whitespace.
         let meant = if matches!(setting.former, Former::Verbatim) { typed } else { unquoted(typed) };
         let warning = setting.former.warning(spelled, former, meant);
         let value = if warning.is_some() { former } else { meant };
@@ -343,7 +351,7 @@ impl EmbedConfig {
         self.misread.retain(|(name, _)| *name != setting.name);
         self.misread.extend(warning.map(|warning| (setting.name, warning)));
 
-        // A number such as `1e9` is valid only after YAML's conversion.
+        // If the value is invalid, try the former reading: a number such as `1e9` is valid only after YAML's conversion.
         let read = (setting.read)(self, value).or_else(|hint| if former == typed { Err(hint) } else { (setting.read)(self, former) });
         read.map_err(|hint| {
             // The value of a `_FILE` setting is hidden too, because an operator may have put the secret there by mistake.
@@ -354,6 +362,7 @@ impl EmbedConfig {
             })
         })?;
 
+        // If the setting is a token, also accept its former reading from other nodes.
         setting.former.record_token(self, former);
         Ok(())
     }

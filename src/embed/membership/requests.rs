@@ -75,7 +75,8 @@ fn find(server: &Server, node: &NodeContext, port: u16, name: &str) -> Result<u6
     let address = address(name, port).unwrap_or_default();
     let nodes = node.member_nodes();
     let is_meant = |member: &&Member| {
-        // Releases up to 0.1.1 appended the start of the node's id to some names.
+        // `name` is either the whole node id, or the member's name without the suffix that releases up to 0.1.1 appended to some names: a
+        // dash and the first 8 characters of the node id.
         let is_node = |node: &NodeId| node.to_string() == name || member.name == format!("{name}-{:.8}", node.to_string());
         let is_at_address = member.peer_urls.iter().any(|url| host_port(url) == address);
         member.name == name || format!("{:x}", member.id) == name || is_at_address || nodes.get(&member.id).is_some_and(is_node)
@@ -97,7 +98,8 @@ fn find(server: &Server, node: &NodeContext, port: u16, name: &str) -> Result<u6
 /// Removes a server or a client permanently, or cancels a promotion.
 async fn remove(server: &Server, node: &NodeContext, port: u16, name: &str) -> Result<()> {
     let ban = async |removed: NodeId| credentials::ban(node, &[removed]).await;
-    // If no server has the name, it may be a client's, or the id of credentials. In both cases a ban is enough.
+    // If no server has the name, it may be a client's, or the id of *credentials*, a certificate that the cluster has issued to an operator
+    // or an etcd client. In both cases a ban is enough.
     let id = match find(server, node, port, name) {
         Err(Error::Ineligible { reason, what }) if reason == reason::NOT_A_SERVER => {
             let what = format!("{what}; and no client has that name, see `quorate node list`");
@@ -128,7 +130,8 @@ async fn remove(server: &Server, node: &NodeContext, port: u16, name: &str) -> R
         other => other?,
     }
 
-    // Removing a voter may lower the number of servers that the cluster aims for, so that no replacement is promoted.
+    // Removing a voter may lower the number of servers that the cluster aims for, so that no replacement is promoted; `after_removal`
+    // decides that. `as_of` is the log index of the membership that `remaining` describes.
     let (as_of, remaining) = server.member().membership.members();
     let voters = remaining.values().filter(|listed| listed.votes).count();
     if votes {
@@ -158,12 +161,15 @@ async fn remove_member(server: &Server, id: u64) -> Result<()> {
             sleep(APPLY_POLL).await;
         }
     };
+    // Succeed if the member disappears in time. Otherwise return the original outcome, which is a success or an unknown outcome.
     timeout(APPLY_TIMEOUT, applied).await.or(outcome)
 }
 
 /// Finds the client with this name, address or id, or the credentials with this id.
 fn find_other(node: &NodeContext, port: u16, name: &str) -> Result<Option<NodeId>> {
     if let Some(id) = credentials::parse_id(name) {
+        // The id must be known: the roster has the nodes that this server has heard of, and the cluster's record has the banned ids and the
+        // ledger of issued credentials.
         if node.roster.get(id).is_some() || node.record.get(|record| record.is_removed(id) || record.ledger_entry(id).is_some()) {
             return Ok(Some(id));
         }
@@ -175,7 +181,7 @@ fn find_other(node: &NodeContext, port: u16, name: &str) -> Result<Option<NodeId
     let address = address(name, port).unwrap_or_default();
     let mut clients = node.non_members();
     clients.retain(|Contact { who, .. }| who.name == name || host_port(&who.peer_url) == address);
-    // Clients that have been silent for a day count only if no other client matches.
+    // Clients that have *departed*, that is, have been silent for a day, count only if no other client matches.
     if !clients.iter().all(Contact::has_departed) {
         clients.retain(|client| !client.has_departed());
     }
@@ -215,7 +221,7 @@ async fn promote_nodes(
             Err(err) => return Err(err),
         }
         // This change may have been meant to replace the stalled member, which is gone now. The new node then replaces the server that the
-        // stalled member should have replaced.
+        // stalled member should have replaced, even if that server is alive.
         if replaces == [id] {
             replaces = stalled.member.replaces;
             even_alive = true;
@@ -223,7 +229,7 @@ async fn promote_nodes(
     }
 
     server.member().membership.add_servers(promotion(new, replaces, even_alive)).await?;
-    // The leader will later inform any node that does not answer now.
+    // Tell all promoted nodes of their promotion. The leader will later inform any node that does not answer now.
     promote::inform(server, node, |_| true).await;
     Ok(())
 }
@@ -233,6 +239,8 @@ async fn promote_nodes(
 async fn stalled_promotions(server: &Server, node: &NodeContext) -> BTreeMap<u64, MemberInfo> {
     let member = server.member();
     let is_stalled = |id: &u64| {
+        // A supervised node becomes a server by itself; any other must be restarted by its host. A node of which this server has no report
+        // is assumed to need that restart.
         let waits_for_host =
             node.member_nodes().get(id).and_then(|who| node.roster.get(*who)).is_none_or(|contact| !contact.report.is_supervised);
         let is_down = !member.transport().get(*id).is_some_and(|link| link.is_connected());
@@ -271,7 +279,8 @@ pub(in crate::embed) async fn find_client(node: &NodeContext, port: u16, text: &
     eligible(node, &address, reply.map(|reply| reply.response).map_err(|status| status.message().to_owned()))
 }
 
-/// Returns the node that sent this response to `Present`, if the node can be promoted.
+/// Returns the node that sent `answer`, if the node can be promoted. `answer` is its response to `Present`, the request for a node's
+/// identity and cluster.
 pub(in crate::embed) fn eligible(node: &NodeContext, address: &str, answer: PeerAnswer) -> Result<NodeInfo> {
     let ours = node.known().ok_or(Error::Stopped)?.decision.cluster;
     let refuse = |reason, what: std::fmt::Arguments<'_>| Err(ineligible(reason, format!("the node at {address} {what}")));

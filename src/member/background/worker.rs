@@ -81,8 +81,8 @@ pub(super) const SYNC_BYTES: u64 = 8 << 20;
 /// How long to wait before the next attempt to write to a full disk.
 const FULL_RETRY: Duration = Duration::from_millis(500);
 
-/// A disk counts as full below half of this much room, and accepts puts again only once it has all of it. The gap keeps the disk from
-/// flapping between full and usable with every write.
+/// A disk counts as full once its room falls below half of this value, and accepts puts again only once the room reaches the whole value.
+/// The gap keeps the disk from flapping between full and usable with every write.
 const RESUME_BYTES: u64 = 2 << 20;
 
 /// The total size of the blocks that one turn repacks on a full disk. Repacking starts only if twice as much space is free or reserved.
@@ -184,7 +184,9 @@ impl Worker {
             let mut pause = Some(POLL_INTERVAL);
             while let Some(wait) = pause {
                 let requests = self.wait(wait);
+                // The thread works for only `share` of its time, in steps of a matching size. The last turn is not throttled.
                 let share = if requests.stop { 1.0 } else { self.share() };
+                // `turns` is incremented before and after a turn, so it is odd during one.
                 self.shared.turns.fetch_add(1, Ordering::Relaxed);
                 pause = throttled(share, || self.turn(requests, step_bytes(share)));
                 self.shared.turns.fetch_add(1, Ordering::Relaxed);
@@ -234,7 +236,8 @@ impl Worker {
         std::mem::replace(&mut *requests, rest)
     }
 
-    /// Does the work that is due. Returns the pause before the next turn, or `None` after the last turn.
+    /// Does the work that is due. Returns the pause before the next turn, or `None` after the last turn. Of the requests, `wake` asks for a
+    /// write, whereas `poll` only ends the wait before the turn.
     fn turn(&mut self, requests: Requests, step_bytes: usize) -> Option<Duration> {
         let Requests { stop, wake, defragment, log_bytes, poll: _ } = requests;
         if stop && self.shared.skip_last_write.load(Ordering::Relaxed) {
@@ -244,7 +247,8 @@ impl Worker {
         self.switch_store();
         let rewrite_requested = !defragment.is_empty();
         self.waiting.extend(defragment);
-        // A halted store is unusable, and must not be written. Wait until it is replaced.
+        // A halted store is unusable, and must not be written. Wait until a peer's store replaces it, and send the callers of `defragment`
+        // to other members meanwhile.
         if self.events.is_halted() {
             self.end_rewrite(&Err(Error::behind()));
             return (!stop).then_some(FULL_RETRY);
@@ -300,7 +304,9 @@ impl Worker {
         self.hit_full_disk || self.hit_shortage
     }
 
+    /// Whether no work is left, so that the thread may sleep for [`IDLE_INTERVAL`].
     fn is_idle(&self) -> bool {
+        // `revisions().1` is the revision of the last requested compaction. The history's *tail* is its changes in memory.
         let has_compacted = self.store.compaction_done() >= self.store.revisions().1;
         has_compacted && !self.dirty && !self.has_unwritten_marks && self.waiting.is_empty() && self.store.history().stats().tail_bytes == 0
     }
@@ -308,8 +314,9 @@ impl Worker {
     fn is_sync_due(&self) -> bool {
         let stats = self.store.history().stats();
         let elapsed = self.now().saturating_sub(self.synced_at);
-        // A large log also calls for a sync, which lets it be purged. The size of the changes does not show that, because the log can grow
-        // without changing the state much, as with transactions whose compares fail.
+        // A large log also calls for a sync, which lets it be purged. `Debt::Log` is the log beyond the amount that is retained for other
+        // members. It is checked separately from the size of the changes, because the log can grow without changing the state much, as with
+        // transactions whose compares fail.
         let is_log_large = elapsed >= POLL_INTERVAL && self.shared.controller().debt(Debt::Log) > 0;
         let is_large = (stats.written_bytes + stats.tail_bytes).saturating_sub(self.synced_bytes) >= scaled(SYNC_BYTES);
         // After a failed write, sync with each retry, and not in between.
@@ -348,14 +355,16 @@ impl Worker {
         self.paused_until = Duration::ZERO;
     }
 
-    /// Publishes the outcome of a turn: the debts, the progress of compaction, and whether the disk is full.
+    /// Publishes the outcome of a turn: the progress of compaction, whether the disk is full, and the figures from which the controller
+    /// derives the *debts*, the work that writes have left for this thread.
     fn report(&mut self) {
         let history = self.store.history();
         let space = self.backend.space();
         let is_full = self.report_room(&space);
 
+        // The revision of the last requested compaction.
         let requested = self.store.revisions().1;
-        // The marks are written once none is pending, unless the write that took them has failed.
+        // A write takes the pending marks. So they are written once none is pending, unless that write has hit a full disk or a shortage.
         self.has_unwritten_marks &= history.pending_dead_records() > 0 || self.must_reopen();
         // A compaction is complete only when all its dead-record marks are written.
         let compacted = if self.has_unwritten_marks { *self.shared.compacted.borrow() } else { self.store.compaction_done() };
@@ -379,6 +388,7 @@ impl Worker {
             tracing::warn!(revision = requested, "space is running out: aborting the snapshots and ranges that block a compaction");
         }
 
+        // Publish `compacted`. If it has changed, a compaction has completed.
         if self.shared.compacted.send_if_modified(|before| std::mem::replace(before, compacted) != compacted) {
             let now = self.now();
             self.shared.compactions.observe(now.saturating_sub(self.compaction_began.take().unwrap_or(now)));
@@ -395,7 +405,8 @@ impl Worker {
         let is_full = self.hit_full_disk || space.is_low || room < room_min;
         self.set_full(is_full, &"only reserved space is left");
 
-        // Allow only half of the room for new records, because the log may be on the same disk, and grows by as much as the state.
+        // A client write that takes the appended bytes to `appended_max` sets `is_room_used_up`, which holds until the next measurement
+        // here. Allow only half of the room for new records, because the log may be on the same disk, and grows by as much as the state.
         self.shared.appended_max.store(history.appended_bytes().saturating_add(room / 2), Ordering::Relaxed);
         self.shared.is_room_used_up.store(false, Ordering::Relaxed);
         is_full
@@ -409,6 +420,7 @@ impl Worker {
         let tombstones_max = self.store.history().unwritten_bytes().div_ceil(RECORD_OVERHEAD);
         // After a write has found the disk full, the reserve does not shrink at all.
         let reserve_max = if self.hit_full_disk { u64::MAX } else { for_live_keys + tombstones_max * deletion_cost(0) };
+        // Grow to `for_live_keys` at once, but shrink only down to `reserve_max`.
         self.deletion_bytes = self.deletion_bytes.clamp(for_live_keys, reserve_max);
         self.backend.reserve_for_deletion(self.deletion_bytes);
     }
@@ -429,6 +441,7 @@ impl Worker {
     fn write(&mut self, sync: bool, is_last: bool) -> Result<bool> {
         let outcome = self.try_write(sync, is_last);
         self.hit_damage = false;
+        // Tell the member that the storage cannot be written. With `Corrupt`, that reports damage, and not a fatal failure.
         if let Err(err @ Error::Corrupt { .. }) = &outcome {
             self.hit_damage = true;
             self.dirty = true;
@@ -452,6 +465,7 @@ impl Worker {
         self.hit_shortage = false;
 
         let syncs = sync && self.dirty;
+        // The position of the last log entry whose changes are now durable.
         let applied = if syncs { self.store.history().sync()? } else { None };
         if sync {
             self.dirty = false;
@@ -505,7 +519,7 @@ impl Worker {
         self.end_rewrite(&Err(err));
     }
 
-    /// Runs a round of compaction, in memory.
+    /// Runs a round of compaction, in memory. Like the tasks below, returns whether it has more to do at once.
     fn compact(&mut self) -> Result<bool> {
         if self.store.history().pending_dead_records() >= DEAD_RECORDS_HIGH {
             return Ok(false);
@@ -572,6 +586,7 @@ impl Worker {
         let began = *self.rewrite_began.get_or_insert((self.shared.clock)());
         self.shared.rewriting.store(true, Ordering::Relaxed);
 
+        // `rewrite_step` returns whether further steps remain.
         match started.and_then(|()| self.backend.rewrite_step(step_bytes)) {
             Ok(true) => return Ok(true),
             Ok(false) => {

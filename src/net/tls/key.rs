@@ -86,7 +86,8 @@ impl CertificateKey {
     /// valid key.
     pub fn parse(der: &[u8], kind: KeyKind, public: &SubjectPublicKeyInfo<'_>) -> Option<CertificateKey> {
         let public = &*public.subject_public_key.data;
-        // The private number of an elliptic curve key, padded with zeros to the curve's `len` bytes.
+        // The private number of an elliptic curve key, in exactly the curve's `len` bytes: its leading zeros are removed, and it is then
+        // padded with zeros at the front. `None` if it is too long.
         let scalar = |len: usize| {
             let number = significant(curve_key(der)?.0);
             Some([&vec![0; len.checked_sub(number.len())?][..], number].concat())
@@ -113,7 +114,7 @@ impl CertificateKey {
 
 impl SigningKey for CertificateKey {
     fn choose_scheme(&self, offered: &[SignatureScheme]) -> Option<Box<dyn Signer>> {
-        // A curve has exactly one algorithm. An RSA key, for which `algorithm()` is `None`, can use PSS or PKCS #1.
+        // `kind.algorithm()` is the only algorithm of an elliptic curve key. It is `None` for an RSA key, which can use PSS or PKCS #1.
         let fits =
             |algorithm| self.kind.algorithm().map_or(matches!(algorithm, Algorithm::Pss(_) | Algorithm::Pkcs1(_)), |own| own == algorithm);
         let (scheme, algorithm) = SCHEMES.into_iter().find(|(scheme, algorithm)| fits(*algorithm) && offered.contains(scheme))?;
@@ -173,7 +174,8 @@ fn unwrapped(der: &[u8]) -> &[u8] {
     }
 }
 
-/// The private and public parts of an elliptic curve key in PKCS #8 or SEC 1: `SEQUENCE { version, OCTET STRING, [0] curve, [1] point }`.
+/// Returns the private number of an elliptic curve key, and its public point if the key includes that. The key is in SEC 1,
+/// `SEQUENCE { version, OCTET STRING { number }, [0] curve, [1] point }`, or is such a key wrapped in PKCS #8.
 pub(crate) fn curve_key(der: &[u8]) -> Option<(&[u8], Option<Vec<u8>>)> {
     let parts = sequence(unwrapped(der))?;
     let [_version, private, others @ ..] = parts.as_slice() else { return None };

@@ -1,8 +1,10 @@
-//! The model of ancestry: a timeline's record of the timelines that it continues or replaces.
+//! The model of ancestry. A *timeline* is a cluster's unbroken sequence of revisions, and its *forks* record the timelines that it
+//! continues or replaces, one fork for each.
 //!
 //! A fork says how much of an earlier timeline the later one contains, and whether the later one *claims* it, that is, is meant to replace
-//! it and to take over its servers. A *successor* claims its parent and inherits the parent's claims; a *copy* claims nothing. A cluster
-//! and the clusters that it claims are its *family*. Servers and backups of different families have no effect on each other.
+//! it and to take over its servers. An *ancestor* is a timeline whose state the later one began with, and the *parent* is the most recent
+//! ancestor. A *successor* claims its parent and inherits the parent's claims; a *copy* claims nothing. A cluster and the clusters that it
+//! claims are its *family*. Servers and backups of different families have no effect on each other.
 //!
 //! # Example
 //! Cluster A is lost, and an operator restores its backup as B on the same machines, with `--rejoin`. Later B's disks are lost, and its
@@ -60,6 +62,8 @@ pub(crate) enum ForkKind {
 
 impl Fork {
     pub(crate) fn kind(&self) -> ForkKind {
+        // The order matters: a fork without a claim is a `Copy` even if a recovery has made it. Any other fork of a recovery is a
+        // `Decision`, whatever its consent.
         match self.consent() {
             Consent::Unclaimed => ForkKind::Copy,
             _ if self.decision > 0 => ForkKind::Decision,
@@ -81,9 +85,11 @@ impl Fork {
         Fork { term, index, revision, is_ancestor: true, ..Fork::replacing(cluster_id, timeline, consent) }
     }
 
-    /// This claim as a new timeline inherits it. If B claims A, and C replaces B without containing B's writes, then C claims A too.
+    /// Returns this claim in the form in which a new timeline inherits it. If B claims A, and C replaces B without containing B's writes,
+    /// then C claims A too.
     ///
-    /// Consent to lose all of A's writes carries over. Consent to lose only A's suffix does not, because C may lack more than that suffix.
+    /// Consent to lose all of A's writes carries over. Consent to lose only A's *suffix*, the writes that B lacked, does not, because C may
+    /// lack more than that suffix.
     pub(crate) fn inherited(&self) -> Fork {
         let consent = if self.consent() == Consent::LostSuffix { Consent::None } else { self.consent() };
         Fork::replacing(self.cluster_id, self.timeline, consent)
@@ -98,6 +104,8 @@ impl Fork {
     /// otherwise the later position is.
     fn merged(self, other: Fork) -> Fork {
         let further = std::cmp::max_by_key(other, self, |fork| (fork.is_ancestor, fork.term, fork.index));
+        // `consent` is compared as a number, which rises from `Unclaimed` over `None` and `LostSuffix` to `All`. `surveyed_revision` is the
+        // last revision that a recovery has seen. `covers_later_terms` extends `LostSuffix` to the writes of later Raft terms.
         Fork {
             consent: self.consent.max(other.consent),
             decision: self.decision.max(other.decision),
@@ -108,7 +116,8 @@ impl Fork {
     }
 }
 
-/// Keeps one fork from each timeline, in the order in which the timelines first appear.
+/// Merges lists of forks into one fork from each timeline, in the order in which the timelines first appear. Timelines beyond the first
+/// [`PREDECESSORS_MAX`] are dropped.
 pub(crate) fn merged(forks: &[&[Fork]]) -> Vec<Fork> {
     let mut merged: Vec<Fork> = Vec::new();
     for fork in forks.iter().copied().flatten() {
@@ -135,8 +144,8 @@ pub(crate) fn stated_family(cluster_id: u64, forks: &[Fork]) -> Vec<u64> {
     // The newest forks come first, so collect the claims up to the first self-restore.
     let mut stated: Vec<Fork> = Vec::new();
     for fork in forks.iter().filter(|fork| fork.is_claim()) {
-        // A cluster that begins a new timeline while it runs also makes an automatic fork, but from its own cluster id. So only a fork from
-        // a cluster that has not appeared yet can be a self-restore.
+        // A cluster that begins a new timeline while it runs also makes an automatic fork, but from its own cluster id. So a fork can be a
+        // self-restore only if it is from a cluster other than this one and those in `stated`.
         let is_from_further_cluster = family(cluster_id, &stated).all(|id| id != fork.cluster_id);
         let is_self_restore = fork.is_ancestor && fork.kind() == ForkKind::Automatic && is_from_further_cluster;
 
@@ -145,7 +154,7 @@ pub(crate) fn stated_family(cluster_id: u64, forks: &[Fork]) -> Vec<u64> {
             // `stated` may hold claims that are older than the self-restore, and those have to go.
             stated.retain(|claim| {
                 if claim.is_ancestor {
-                    // Revisions rise across restores, so an older ancestor has a lower one.
+                    // Revisions rise across restores, so an ancestor that is older than the self-restore has a lower revision.
                     claim.revision >= fork.revision
                 } else {
                     // The age of this claim is unknown, so it stays only if an operator has made it.
@@ -180,7 +189,8 @@ impl Timeline {
             return self.forks.clone();
         }
 
-        // A predecessor with this cluster's id and no timeline id is not a fork. It only marks the point at which the timeline was named.
+        // A point's key is its cluster id and timeline id. A point with this cluster's id and the timeline id 0 is not a fork. It only
+        // marks where this cluster's timeline was given its id.
         let is_fork = |point: &&TimelinePoint| point.key() != (cluster_id, 0);
         // A timeline without forks records no consent. A point in another cluster is taken for an operator's restore, and a point in this
         // cluster for an automatic fork.

@@ -44,6 +44,7 @@ fn totals(txn: &TxnRequest) -> (usize, usize) {
     })
 }
 
+/// The bytes that a key-value pair counts for in a response.
 fn pair_bytes(key: &[u8], value_bytes: usize) -> usize {
     key.len() + value_bytes + PAIR_OVERHEAD_BYTES
 }
@@ -51,7 +52,7 @@ fn pair_bytes(key: &[u8], value_bytes: usize) -> usize {
 /// The puts that may precede the current operation.
 #[derive(Default)]
 struct OwnPuts<'a> {
-    /// The size of each key's value.
+    /// The size of each key's value. If alternative branches put the same key, the larger size.
     values: BTreeMap<&'a [u8], usize>,
     /// The same puts in operation order, for undoing a branch.
     order: Vec<(&'a [u8], usize)>,
@@ -73,7 +74,8 @@ impl<'a> OwnPuts<'a> {
     fn read_by_txn(&mut self, txn: &'a TxnRequest) -> Result<usize, ApplyError> {
         let before = self.order.len();
         let success = self.read_by_ops(&txn.success)?;
-        // The other branch does not see these puts, but operations after the Txn may.
+        // Hide the puts of the success branch while the failure branch is measured, and add them back for the operations after the Txn. No
+        // path puts a key twice, so removing these keys removes no put from before the Txn.
         let puts = self.order.split_off(before);
         for (key, _) in &puts {
             self.values.remove(key);
@@ -108,6 +110,7 @@ impl<'a> OwnPuts<'a> {
         }
 
         let start = &range.key[..];
+        // As in etcd, an empty end means the single key `start`, and a zero byte means all keys from `start` on.
         let end = match &range.range_end[..] {
             [] => Included(start),
             [0] => Unbounded,

@@ -1,8 +1,8 @@
 //! Loads a stored history at startup: verifies every value, and checks that no value is missing.
 //!
 //! Records are stored in *blocks*, and a record that is too large for a block in separate *chunks*. A block's bitmap marks its *dead*
-//! records, which a compaction has removed. The *manifest* holds the expected counts, and a digest of all other values. Loading recomputes
-//! both, and compares them at the end.
+//! records, which a compaction has removed. *Meta values* are named values beside the records, such as the leases. The *manifest* holds the
+//! expected counts, and a digest of all other values. Loading recomputes both, and compares them at the end.
 //!
 //! Values are streamed. Only the block descriptions, the meta values and the blocks that fit in the cache stay in memory. The dead-record
 //! bitmaps are kept only until the blocks have been read. The load order is: manifest, bitmaps, meta values, then blocks together with the
@@ -72,10 +72,12 @@ pub(super) fn load(
         None => (0, Totals::default(), None),
     };
     if let Some(difference) = Totals::difference(&found, &totals) {
+        // The sequence numbers of manifests start at 1, so 0 means that there is none.
         let what = if sequence == 0 { format!("the manifest is missing: {difference}") } else { difference };
         return Err(corrupt(&**backend, what));
     }
 
+    // The blocks that are less than half live, which the background writer will repack.
     let sparse = map.range(..).filter(|(_, slot)| slot.meta.is_sparse()).map(|(first, _)| first).collect();
     let writer = WriterState { sequence, totals, applied: applied.clone(), metas: meta_checksums, sparse, next_id };
     Ok(LoadedHistory { map, writer, saved: Saved { applied, meta }, last: last.unwrap_or_default() })
@@ -95,6 +97,7 @@ struct Loader<'a> {
     chunk_from: Vec<u8>,
     /// The revision of the last record read, dead or live.
     last: Option<Revision>,
+    /// The id for the next block's description. Ids exist only in memory.
     next_id: u64,
 }
 
@@ -108,7 +111,7 @@ impl Loader<'_> {
         Manifest::decode(&value).map(Some).ok_or_else(|| self.corrupt("the manifest's checksum or format is wrong".into()))
     }
 
-    /// Verifies a value's checksum and adds it to the digest.
+    /// Verifies a value's checksum and adds it to the digest. Returns the value without its checksum, and the checksum.
     fn take<'v>(&mut self, key: &[u8], value: &'v [u8]) -> Result<(&'v [u8], u32)> {
         let (body, crc) = block::verify_checksum(key, value)
             .ok_or_else(|| self.corrupt(format!("the checksum of the value of {:?} is wrong", Key::decode(key))))?;
@@ -116,6 +119,7 @@ impl Loader<'_> {
         Ok((body, crc))
     }
 
+    /// The bitmaps of dead records, by the first revision of their block.
     fn dead_bitmaps(&mut self) -> Result<BTreeMap<Revision, DeadBits>> {
         let backend = self.backend;
         let mut bitmaps = BTreeMap::new();
@@ -167,17 +171,20 @@ impl Loader<'_> {
         }
     }
 
+    /// Verifies the block that starts at the revision `first`, passes its live records to `visit`, and adds it to the map and the totals.
     fn block(&mut self, first: Revision, value: Bytes, dead: DeadBits, visit: RecordVisitor<'_>) -> Result<()> {
         let (block, crc) = Block::read(first, value).map_err(|what| self.corrupt(format!("block {first:?}: {what}")))?;
         if self.last.is_some_and(|last| last >= first) {
             return Err(self.corrupt(format!("block {first:?} overlaps the block before it, which ends at {:?}", self.last)));
         }
+        // The bitmap has one bit per record, so no higher bit may be set. The shift overflows only if the block uses every bit.
         if dead.checked_shr(block.count() as u32).unwrap_or(0) != 0 {
             return Err(self.corrupt(format!("block {first:?} has {} records, but its dead bitmap is {dead:#b}", block.count())));
         }
 
         let key = Key::Block(first).encode();
         self.found.digest = self.found.digest.wrapping_add(block::digest_of(&key, crc));
+        // A record's *cost* is the bytes that it uses in the block itself. `live_bytes` also counts the chunks of large records.
         let mut meta = BlockMeta { id: self.next_id, live_bytes: 0, dead, crc, live_cost: 0, cost: 0, records: block.count() as u8 };
         for (index, entry) in block.entries().enumerate() {
             let item = block.item(index);
@@ -240,7 +247,8 @@ impl Loader<'_> {
         Ok(Bytes::from(bytes))
     }
 
-    /// Checks that no chunk lies between the previously read large record and `rev`, or after that record if `rev` is `None`.
+    /// Checks that no chunk lies between the previously read large record and `rev`. If `rev` is `None`, checks that no chunk follows the
+    /// previously read large record.
     fn no_chunks_below(&mut self, rev: Option<Revision>) -> Result<()> {
         let start = &self.chunk_from;
         let end = rev.map_or(keys::range(tag::CHUNK).1.to_vec(), |rev| Key::Chunk(rev, 0).encode());
