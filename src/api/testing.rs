@@ -82,7 +82,11 @@ impl Drop for Dropped {
     }
 }
 
-/// Echoes the key and value. These keys trigger special behaviour: `error`, `hang`, `token`, `later`, `mib`.
+/// Echoes the key and value, except for these keys:
+/// - The empty key and `error` fail, and `hang` never responds.
+/// - `token` responds with the `authorization` header, and with whether the call requires a leader.
+/// - `later` and `mib later` respond after 1 ms.
+/// - A key that starts with `mib` gets a value of 1 MiB.
 async fn put(state: Arc<State>, call: CallInfo, request: PutRequest) -> Result<PutResponse, Status> {
     let headers = call.headers;
     match &request.key[..] {
@@ -105,7 +109,7 @@ async fn put(state: Arc<State>, call: CallInfo, request: PutRequest) -> Result<P
 }
 
 /// Streams `limit` pairs of 1 KiB, or of 1 MiB for the key `mib`. The key `lie` announces too large a length, and the key `fail` fails
-/// midway.
+/// at the fourth pair. The empty key gets a response that is not streamed.
 async fn range(state: Arc<State>, _: CallInfo, request: RangeRequest) -> Result<MaybeStreamed<RangeResponse>, Status> {
     use prost::Message;
     if request.key.is_empty() {
@@ -219,7 +223,8 @@ pub fn limits() -> Arc<Limits> {
     Limits::new(ServeOptions { max_concurrent_streams: 1000, keepalive: None }, Arc::default())
 }
 
-/// Pauses the clock, and lets it advance in small steps. It would otherwise jump to the next timeout whenever a task waits for a socket.
+/// Pauses the clock, and lets it advance in small steps. Without these steps, a paused clock jumps to the next timeout whenever all tasks
+/// wait for a socket.
 pub fn pause_clock() {
     tokio::time::pause();
     tokio::spawn(async {
@@ -320,6 +325,7 @@ pub struct Answer {
     pub code: u16,
     /// Headers and trailers.
     pub headers: HeaderMap,
+    /// Whether the gRPC status came with the headers, as in a response without messages.
     pub trailers_only: bool,
     pub body: Bytes,
 }
@@ -376,7 +382,7 @@ pub async fn post(send: &SendRequest<Bytes>, request: http::request::Builder, fr
     answer
 }
 
-/// A connection on which frames are written by hand.
+/// The HTTP/2 frame types, flags and encodings for tests that write frames by hand.
 pub mod raw {
     pub const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
     pub const DATA: u8 = 0;
@@ -400,7 +406,8 @@ pub mod raw {
         [PREFACE, &frame(SETTINGS, 0, 0, &payload)].concat()
     }
 
-    /// The header block of a gRPC request: two fields from HPACK's static table, and two literal values whose names come from that table.
+    /// The HPACK header block of a gRPC request: `:method: POST` (0x83), `:scheme: http` (0x86), and literal values for `:path` (0x04) and
+    /// `content-type` (0x0f 0x10).
     pub fn headers(path: &str) -> Vec<u8> {
         let kind = "application/grpc";
         [&[0x83, 0x86, 0x04, path.len() as u8][..], path.as_bytes(), &[0x0f, 0x10, kind.len() as u8], kind.as_bytes()].concat()

@@ -16,7 +16,8 @@
 //! - A backup gets its final name only after it has been synced, read back and verified. The rename is atomic and synced.
 //! - On any failure before the rename, such as a full disk, the unfinished file is removed immediately to free its space.
 //! - A directory that has vanished is not created again: it may be on a network share that is unmounted, and the backups would go to the
-//!   local disk. After a restart, this protection holds only with continuous backups, which record that the directory existed.
+//!   local disk. After a restart, this protection holds only with continuous backups: the member then records that it has used the
+//!   directory, and calls `expect_present`.
 //! - Files that root creates get the directory's [owner](Owner).
 
 use std::fs::{self, File, OpenOptions};
@@ -60,13 +61,14 @@ pub(super) struct BackupDirectory {
     /// The directory lock. It is `None` for a shared directory, which is locked per backup. A writer also holds the lock until its file is
     /// finished or removed.
     lock: Option<Arc<files::DirLock>>,
-    /// Whether a missing directory is an error. Otherwise it is treated as empty.
+    /// Whether a listing of the backups fails if the directory is missing. Otherwise the listing is empty, unless `has_existed` is set.
     must_exist: bool,
-    /// Whether the directory is known to have existed at some time.
+    /// Whether the directory is known to have existed at some time. If so, it is not created again.
     has_existed: AtomicBool,
     keys: Keys,
     /// Caches the cluster and [timeline](crate::raft::timeline) of each backup, so that a listing need not read every file again.
     heads: Heads,
+    /// Counts the responses of the file system, by which a caller tells a slow store from a hung one.
     progress: Progress,
 }
 
@@ -114,13 +116,13 @@ impl BackupDirectory {
                 let cause = io::Error::new(io::ErrorKind::NotFound, "the directory has vanished; mount it, or create it again");
                 return Err(Error::io("open", &self.path, cause));
             }
-            // The next access reports the error.
+            // The directory has yet to be created, or cannot be examined. The caller's own access reports any error.
             Ok(false) | Err(_) => {}
         }
         Ok(())
     }
 
-    /// The sorted full names of the folder's entries that `is_wanted` accepts; empty if the folder is missing.
+    /// The entries of a folder whose file name `is_wanted` accepts, as sorted `folder/name` paths; empty if the folder is missing.
     fn entries(&self, folder: &str, is_wanted: &dyn Fn(&str) -> bool) -> Result<Vec<String>> {
         self.check_present()?;
         let path = self.path.join(folder);
@@ -149,7 +151,7 @@ impl BackupDirectory {
         if let Some(lock) = &self.lock {
             return Ok(lock.clone());
         }
-        // Simulated time stands still while a thread sleeps.
+        // Do not wait in a simulation: its time stands still while a thread sleeps, so the deadline would never pass.
         let deadline = Instant::now() + if environment::is_simulated() { Duration::ZERO } else { LOCK_TIMEOUT };
         loop {
             match prepare(&self.path) {
@@ -254,8 +256,8 @@ impl BackupStore for BackupDirectory {
         }
         self.heads.complete(backups, self.concurrency(), |backup| {
             let head = self.open(&backup.name).and_then(|file| format::head(file, &backup.path));
-            // A backup whose beginning is unreadable is still listed, without its cluster and timeline. Only a shortage of descriptors or
-            // threads fails the listing.
+            // A backup whose head is unreadable is still listed, without its cluster and timeline. `if_usable` fails the listing only for a
+            // shortage of descriptors or threads.
             if_usable(head.inspect_err(|error| tracing::debug!(%error, name = %backup.name, "cannot read the header of a backup")))
         })
     }
@@ -312,7 +314,7 @@ impl BackupStore for BackupDirectory {
 
     fn put(&self, name: &str, bytes: Bytes) -> Result<()> {
         reach(&self.path)?;
-        // A missing folder is not created again: the base that the log continues has probably vanished with it.
+        // A missing folder is not created again: the backup that the shipped log continues has probably vanished with the folder.
         let path = self.path.join(name);
         let folder = path.parent().unwrap_or(&self.path);
         let (mut file, unfinished) = create_unfinished(folder)?;
@@ -323,7 +325,8 @@ impl BackupStore for BackupDirectory {
     }
 
     fn remove(&self, name: &str) -> Result<()> {
-        // Segments are removed by the thousand, so skip the lock and the sync. A file that reappears after a power cut is removed again.
+        // Segments of the shipped log are removed by the thousand, so skip the lock and the sync. A file that reappears after a power cut
+        // is removed again.
         if name.starts_with(LOG_FOLDER) {
             reach(&self.path)?;
             return remove(&self.path.join(name));
@@ -335,7 +338,7 @@ impl BackupStore for BackupDirectory {
 
     fn write_last_try(&self, last: &LastTry) -> Result<()> {
         let _lock = match self.lock() {
-            // The directory is unavailable, which has already been logged.
+            // The backup has failed too, and that failure has already been logged. Do not report the unavailable directory a second time.
             Err(_) if last.outcome.is_err() => return Ok(()),
             lock => lock?,
         };
@@ -390,7 +393,7 @@ impl BackupWriter for FileWriter {
             return Err(Error::Stopped);
         }
         fs::rename(&self.path, &path).map_err(|err| Error::io("rename", &self.path, err))?;
-        // If the rename cannot be made durable, the file is removed by its new name.
+        // If the sync below fails, `drop` has to remove the file by its new name.
         self.path.clone_from(&path);
         files::sync_dir(&self.dir)?;
         self.is_finished = true;

@@ -5,8 +5,8 @@
 //! compacted. This cancels existing watches, and ensures that a revision that clients have already seen is never reused for different data.
 //! The new cluster's [timeline](crate::raft::timeline) forks from the backup's.
 //!
-//! The distance by which the revision is raised is the *bump*. A [`Takeover`] says which earlier clusters the new cluster claims to
-//! replace.
+//! The distance by which the revision is raised is the *bump*. A [`Takeover`] says which earlier clusters the new cluster *claims* to
+//! replace. A *store* is a directory or an object store that holds backups and, with continuous backups, the log that was shipped there.
 //!
 //! To restore several members, use the same file, member list and token on each machine: the shared IDs are derived from these three
 //! inputs. A single member gets random IDs.
@@ -101,8 +101,8 @@ pub struct Restored {
     pub alarms: usize,
     /// The new location of the previous member, which is an unchanged data directory. `None` if there was no previous member.
     pub aside: Option<PathBuf>,
-    /// Whether the new cluster claims to replace the old one. If so, the old cluster's nodes or `auto` members join it. Otherwise the new
-    /// cluster is a copy. See [`RestoreOptions::rejoin`].
+    /// Whether the new cluster claims to replace the old one. If so, the old cluster's embedded nodes, or its members with
+    /// `initial-cluster-state=auto`, join the new cluster. Otherwise the new cluster is a copy. See [`RestoreOptions::rejoin`].
     pub is_successor: bool,
 }
 
@@ -146,14 +146,16 @@ pub(crate) struct Destination<'a> {
 pub(crate) fn restore_as(file: &Path, options: &RestoreOptions, destination: Destination<'_>, takeover: &Takeover) -> Result<Restored> {
     let member = options.data_dir.join(MEMBER);
     let parent = Owner::of(&options.data_dir);
-    // If `member` is a link, use only the owner of its target. Otherwise the owner of the data directory could obtain root's files by
-    // linking to them.
+    // If root runs the restore, `owner` gets the member's files: the owner of `member` or, if that is root, of the data directory. If
+    // `member` is a link, use only the owner of its target. Otherwise the owner of the data directory could obtain root's files by linking
+    // to them.
     let owner = if member.is_symlink() { Owner::of(&member) } else { Owner::of(&member).or(&parent) };
     let log = options.wal_dir.as_deref().map(|wal| (wal, Owner::of(wal)));
 
     let restore = |plan| restore_planned(file, plan, options, destination, takeover, &owner);
     let run = || {
-        // Replay the log if the operator asks for a state of the store, or if a server has planned the restore up to a log entry.
+        // Replay the log if the operator asks for the latest state, a revision or a time. Also replay it in an automatic restore or a
+        // recovery, for which a server has set `planned_index`, the log index that the replay must reach.
         if options.chooses_state() || options.planned_index.is_some() {
             RestorePlan::run(file, options, |plan| restore(Some(plan)))
         } else {
@@ -166,7 +168,7 @@ pub(crate) fn restore_as(file: &Path, options: &RestoreOptions, destination: Des
     // Even a failed restore may have created the lock file.
     owner.give(&member.join("LOCK"));
     if let Ok(restored) = &restored {
-        // An interrupted restore may have left a partial copy of the previous state.
+        // An interrupted restore may have left a partial copy of the previous state. Remove such copies, unless one contains `file`.
         for (_, scratch) in files::list_with_prefix(&options.data_dir, SCRATCH_PREFIX).unwrap_or_default() {
             if !file.starts_with(&scratch) {
                 let _ = files::remove_tree(&scratch);
@@ -196,6 +198,7 @@ pub(super) fn restore_planned(
     owner: &Owner,
 ) -> Result<Restored> {
     let config = options.bootstrap_config()?;
+    // A plan is a *chain*: a `base` backup, and the shipped log that continues it up to the entry at `end`.
     let file = plan.as_ref().map_or(file, |plan| &plan.chain.base.path);
     if file.is_dir() && options.bump_revision > 0 {
         let what = if file.join(MEMBER).exists() {
@@ -219,8 +222,8 @@ pub(super) fn restore_planned(
     let source = Restorable::open(file, options)?;
 
     // The takeover may be a rollback: a restore over a cluster's data directory, which gives up all later writes of that cluster. With
-    // `--latest` and a shipped log, the operator asks for all writes, so it becomes an ordinary restore that gives up none. Only the store
-    // can tell whether the cluster has shipped its log.
+    // `--latest` and a shipped log, the operator asks for all writes, so `of_latest` turns the rollback into a restore that does not give
+    // them up. This is decided only here, because only the store can tell whether the cluster has shipped its log.
     let takeover = &match &plan {
         Some(RestorePlan { chain, catalog, .. }) if options.latest && options.to_revision.is_none() && options.to_time.is_none() => {
             takeover.of_latest(chain.end.cluster_id, catalog.logs.contains_key(&chain.end.key()))
@@ -228,8 +231,9 @@ pub(super) fn restore_planned(
         _ => takeover.clone(),
     };
 
-    // The new cluster must start above every known revision: those in the backup stores, those in the data directory, and those that a
-    // recovery has seen on other servers. A recovery has already read the store, and reuses that content, because the store may hang.
+    // The new cluster must start above every known revision: those in the backup stores (`catalogs`), those in the data directory, and
+    // those that a recovery has seen on other servers (`surveyed`). A recovery has already read the store. Without a plan it reuses that
+    // content, because the store may hang.
     let catalogs = match &plan {
         None if takeover.is_recovery() => takeover.store.iter().map(|content| content.catalog.clone()).collect(),
         plan => known_stores(file, plan.as_ref(), options),
@@ -244,7 +248,7 @@ pub(super) fn restore_planned(
     let known = catalogs.iter().map(Catalog::revision).chain(surveyed).fold(in_directory, i64::max);
 
     // Members that are restored separately must all arrive at the same revision. Only a member that is restored alone may choose a higher
-    // revision by itself. That is the case if it is the only member, or if the others get their data from it.
+    // revision by itself. A member is restored alone if it is the only one, or if the others get their data from it.
     let others_get_data_from_it = !options.member_ids.is_empty();
     let is_restored_alone = config.initial_members()?.len() < 2 || others_get_data_from_it;
     let start_revision = &|restored| first_revision(restored, known, options.bump_revision, is_restored_alone);
@@ -288,6 +292,7 @@ fn known_stores(file: &Path, plan: Option<&RestorePlan>, options: &RestoreOption
     // Reuse the plan's catalog. A second listing could show writes that the plan lacks, and the new timeline must not claim to replace
     // those writes.
     let mut catalogs: Vec<Catalog> = plan.iter().map(|plan| plan.catalog.clone()).collect();
+    // A plan has already listed the store that holds `file`.
     let unlisted = if plan.is_some() { None } else { beside.as_deref() };
 
     for store in unlisted.into_iter().chain(own) {
@@ -310,7 +315,8 @@ fn known_stores(file: &Path, plan: Option<&RestorePlan>, options: &RestoreOption
     catalogs
 }
 
-/// Whether an import keeps etcd's cluster. A member of a multi-member cluster leaves that cluster only if `initial_cluster` is set.
+/// Whether a restore of etcd's data directory keeps etcd's cluster. It does not if `initial_cluster` is set, or if the only member gets
+/// other peer URLs. Other peer URLs for one of several members are an error, unless `initial_cluster` is set.
 fn keeps_membership(etcd: &EtcdDirectory, options: &RestoreOptions) -> Result<bool> {
     let members = &etcd.members.members;
     let urls: Vec<String> = options.initial_advertise_peer_urls.iter().map(Url::to_string).collect();
@@ -388,9 +394,9 @@ impl NewMember<'_> {
             Some(plan) => self.write_replayed_state(&dir.state(), plan)?,
             None => self.write_state(&dir.state())?,
         };
-        // A reservation in the store makes later restores start above this revision. Only a restore that a server has planned makes one. An
-        // operator's restore leaves the store untouched: it may be a rehearsal, or one of several members' restores, which must all arrive
-        // at the same revision.
+        // A reservation in the store makes later restores start above this revision. Only an automatic restore or a recovery, which has a
+        // `planned_index`, makes a reservation. An operator's restore leaves the store untouched: it may be a rehearsal, or one of several
+        // members' restores, which must all arrive at the same revision.
         if let (Some(plan), Some(_)) = (plan, self.options.planned_index) {
             plan.reserve(restored.revision);
         }
@@ -414,6 +420,7 @@ impl NewMember<'_> {
     /// Writes the source's state as that of the new cluster.
     fn write_state(&mut self, path: &Path) -> Result<NewCluster> {
         let file = self.file;
+        // `restored::last()` is the fixed log id that every restored state records as its last applied entry.
         let applied = seed::applied(restored::last(), (self.first_revision)(self.source.revision())?);
         let progress = self.options.progress.as_ref();
 
@@ -455,6 +462,7 @@ impl NewMember<'_> {
         let base_index = backup.header.applied.index;
 
         let state = OfflineState::open(path)?;
+        // The replay also advances `backup.header` to the last replayed entry.
         let largest_delete = plan.replay(&state, &mut backup.header, self.options)?;
         self.apply_rest(&state)?;
 
@@ -462,10 +470,12 @@ impl NewMember<'_> {
         cluster.restored.keys = state.machine.store().keys() as u64;
         restored::reset(&state.machine, &cluster.metas, cluster.restored.revision)?;
 
-        // A large delete takes much memory, and the allocator may keep it after the restore. A member that starts next in this process
-        // would need as much again to index the deleted keys, and might pass its ceiling. A bump compacts the whole history anyway, so drop
-        // those keys now. A delete of less than a quarter of all keys leaves enough room.
+        // A large delete takes much memory, and the allocator may keep that memory after the restore. A member that starts next in this
+        // process would need as much again to index the deleted keys, and might pass its `memory-ceiling`. A bump compacts the whole
+        // history anyway, so drop those keys now. A delete of less than a quarter of all keys, which is a third of the remaining ones,
+        // leaves enough room.
         if self.options.bump_revision > 0 && largest_delete >= LARGE_DELETE_KEYS.max(state.machine.store().keys() / 3) {
+            // `reset` has changed only the stored state, so open it again.
             drop(state);
             let state = OfflineState::open(path)?;
             state.compact(self.options.progress.as_ref())?;
@@ -478,6 +488,7 @@ impl NewMember<'_> {
     fn cluster_of(&mut self, backup: &Summary, replayed_entries: u64) -> Result<NewCluster> {
         let revision = (self.first_revision)(backup.header.revision)?;
         let (identity, seed) = self.new_identity(backup, replayed_entries)?;
+        // With a bump, all revisions before the first one are marked as compacted.
         let compacted = (self.options.bump_revision > 0).then(|| (META_COMPACTED, Bytes::copy_from_slice(&revision.to_be_bytes())));
         let timeline = self.timeline(backup, revision);
         let of_timeline = timeline.as_ref().map(|timeline| (META_TIMELINE, timeline.encode_to_vec().into()));
@@ -523,7 +534,7 @@ impl NewMember<'_> {
             if is_migration || key == META_COMPACTED {
                 return Ok(Some(Item::Meta { key, value }));
             }
-            // Leases and users are restored, and `renewed` gives each lease its full TTL again. Members and alarms are dropped.
+            // `is_kept` accepts leases and users, and `renewed` gives each lease its full TTL again. Members and alarms are dropped.
             if is_kept(&key) {
                 let value = renewed(&key, value).map_err(|what| Error::Corrupt { path: self.file.to_owned(), offset: None, what })?;
                 return Ok(Some(Item::Meta { key, value }));
@@ -536,22 +547,25 @@ impl NewMember<'_> {
     /// The timeline has a *fork* for each earlier timeline that it knows. A fork may *claim* that the new cluster replaces the earlier one,
     /// whose servers then join the new cluster. [`Takeover::limit_claims`] decides which claims remain.
     fn timeline(&self, backup: &Summary, first_revision: i64) -> Option<Timeline> {
-        // Data in etcd's format records no timeline to fork from, so all of it counts as the new cluster's own.
+        // Data in etcd's format records no timeline to fork from, so all of it counts as the new cluster's own. A timeline is needed only
+        // to hold the forks that the operator has decided on.
         if matches!(self.source, Restorable::Etcd(_)) {
             let forks = self.takeover.decided_forks();
             return (!forks.is_empty()).then(|| Timeline::default().with_forks(forks));
         }
 
+        // A *lineage* is a state's ancestry, and its `point` is the state's position on its timeline.
         let mut source = format::lineage(&backup.header, &self.former);
-        // Listings date a backup by its name. Use the same time, so that this point equals the listed one.
+        // A listing of the store dates a backup by its name. Use the same time, so that this point equals the listed one.
         if let Some((_, created)) = location::store_of(self.file) {
             source.point.created_ms = unix_ms(created);
         }
         let peer_urls = self.options.peer_urls();
         let stored: Vec<_> = self.catalogs.iter().flat_map(Catalog::states).collect();
+        // The last stored point of each timeline that the new one supersedes: those related to the backup, and those that are given up.
         let mut replaced = lineage::replaced_by(&source, &stored, &self.takeover.given_up);
-        // A bystander is a copy of the cluster that has run only on other machines. Do not replace its backups, so that health keeps
-        // warning of them.
+        // A bystander is a copy of the cluster that has run only on other machines. Do not replace its backups, so that the health report
+        // keeps warning of them.
         let bystanders = lineage::bystanders(&stored, &peer_urls);
         replaced.retain(|point| !bystanders.contains(&point.cluster_id));
 
@@ -584,6 +598,7 @@ impl NewMember<'_> {
             }
         }
         let peer_urls = self.config.advertised_peer_urls(&Config::default().listen_peer_urls);
+        // `Sha1` derives the ids as etcd does. `Sha256` is the scheme of the embedded mode.
         let ids = if self.is_embedded { IdScheme::Sha256 } else { IdScheme::Sha1 };
         let identity = Identity { incarnation: environment::random().max(1), ..bootstrap_identity(&self.config, &peer_urls, ids)? };
         // A damaged identity must not prevent a restore.
@@ -624,8 +639,8 @@ impl NewMember<'_> {
 fn token(config: &Config, backup: &Summary, bump: u64) -> Result<String> {
     let digest: String = backup.sha256.iter().map(|byte| format!("{byte:02x}")).collect();
     let random = if config.initial_members()?.len() < 2 { environment::random() } else { 0 };
-    // A repeated restore needs a raised bump. Include it in the token, so that these members join neither those of the first restore nor
-    // those restored with another bump.
+    // A repeated restore needs a bump above the default, `BUMP_REVISION`. Include such a bump in the token, so that these members join
+    // neither those of the first restore nor those restored with another bump.
     let raised = if bump > BUMP_REVISION { format!(" {bump}") } else { String::new() };
     Ok(format!("{} restored {digest} {random:x}{raised}", config.initial_cluster_token))
 }

@@ -37,7 +37,7 @@ pub struct Tenure {
 }
 
 impl Tenure {
-    /// Returns when the tenure has ended: the session is [lost](Session::lost), the key was deleted or overwritten without the session's
+    /// Waits until the tenure has ended: the session is [lost](Session::lost), the key was deleted or overwritten without the session's
     /// lease, or the registration or candidacy was closed.
     pub async fn lost(&self) {
         self.ended.cancelled().await;
@@ -58,8 +58,8 @@ impl Tenure {
         self.revision
     }
 
-    /// A revision at which the tenure had already begun. It includes all writes that earlier tenures have made under their
-    /// `held_condition`, so pass it to [`Mirror::wait_for`](super::Mirror::wait_for) before acting on a mirror.
+    /// A revision at which the tenure had already begun. The store at that revision has all writes that earlier tenures have made under
+    /// their `held_condition`, so pass the revision to [`Mirror::wait_for`](super::Mirror::wait_for) before acting on a mirror.
     pub fn began_at(&self) -> i64 {
         self.began_at
     }
@@ -101,6 +101,7 @@ impl Registration {
     /// succession, only the last may be written.
     pub fn set_value(&self, value: impl AsRef<[u8]>) {
         let value = copied(value);
+        // Store the value, and wake the background task only if the value differs from the previous one.
         self.1.send_if_modified(|current| std::mem::replace(current, value) != *current);
     }
 }
@@ -208,12 +209,12 @@ struct KeeperTask {
 }
 
 impl KeeperTask {
-    /// Returns when the client has stopped.
+    /// Begins one tenure after another, until the client stops.
     async fn run(&mut self) {
         loop {
             match self.attempt().await {
                 Ok(()) => tracing::warn!("the key of a registration or a leader was deleted or overwritten; creating it again"),
-                // The lease may be gone from the store even though it still seems valid here.
+                // Use a new session next: the lease may be gone from the store even if `Session::is_lost` does not show that yet.
                 Err(Error::SessionLost) => self.session = None,
                 Err(err) if err.is_transient() => tracing::debug!(error = %err, "failed to register or campaign; retrying"),
                 Err(err) => {
@@ -229,7 +230,7 @@ impl KeeperTask {
         }
     }
 
-    /// Begins a tenure, and returns when it has ended.
+    /// Begins a tenure, and waits for its end. Returns `Ok` if the key was deleted or overwritten.
     async fn attempt(&mut self) -> Result<()> {
         let mut claim = self.claim.clone();
         // Reuse the session if possible. A registration needs a new one after each tenure: its condition compares the lease, so with the
@@ -251,6 +252,7 @@ impl KeeperTask {
                     session.wait_while(key, is_taken).await?;
                 }
                 let value = value.borrow_and_update().clone();
+                // The put is unconditional, so `put_if` always returns a revision if it succeeds.
                 let revision = session.put_if(key, value, |_| true).await?.ok_or(Error::SessionLost)?;
                 (None, revision, revision, Compare::lease_is(key, session.lease()))
             }
@@ -287,7 +289,8 @@ impl KeeperTask {
         }
     }
 
-    /// Writes each new value of a registration. Returns if the key turns out to be lost.
+    /// Writes each new value of a registration. Returns only if the key or the session turns out to be lost, which ends the tenure. In all
+    /// other cases, and for a candidacy, it stays pending.
     async fn write_values(&self, tenure: &Tenure, claim: Claim) {
         let Claim::Key { key, mut value } = claim else { return std::future::pending().await };
         let mut backoff = RETRY_BACKOFF;
@@ -298,7 +301,7 @@ impl KeeperTask {
             match tenure.session.put_if(&key, newest, is_held).await {
                 Ok(None) | Err(Error::SessionLost) => return,
                 Ok(Some(_)) => backoff.reset(),
-                // The old value is still registered, so the tenure continues.
+                // The old value is still registered, so the tenure continues. `mark_changed` makes the loop try the write again.
                 Err(err) => {
                     if !err.is_transient() && !std::mem::replace(&mut has_warned, true) {
                         tracing::warn!(error = %err, "failed to change the value of a registration; retrying");

@@ -5,7 +5,7 @@
 //!
 //! # Unknown outcomes
 //! If the response to a commit is lost, the written keys cannot reveal the outcome: another client may have written the same values, and
-//! the request may still be in flight. Two additional keys settle the outcome:
+//! the request may still be in flight. Two additional keys, `FENCE` and `MARKER`, settle the outcome:
 //!
 //! ```text
 //! commit    if the reads and FENCE are unchanged: the writes, and MARKER = a random id
@@ -13,9 +13,10 @@
 //!           watch MARKER up to that put     the commit was applied if, and only if, its id occurs
 //! ```
 //!
-//! Writing the fence also makes the other commits in flight fail, and they are then retried. If the user may not write these two keys, the
-//! commit omits them, and an unknown outcome is returned as an error. The same applies to a commit that only deletes keys while the store
-//! is full.
+//! Writing the fence also makes the other commits in flight fail, and they are then retried.
+//!
+//! A commit omits the two keys if the user may not write them, or if it only deletes keys while the store is full. An unknown outcome is
+//! then returned as an error.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, OnceLock};
@@ -185,7 +186,8 @@ impl Client {
         .await
     }
 
-    /// Returns the revision of the commit; `None` if it was certainly not applied, and has to be attempted again.
+    /// Returns the revision of the commit; `None` if it was certainly not applied, and has to be attempted again. `read_at` is the revision
+    /// of the attempt's reads, or 0 if there were none.
     async fn commit(&self, changes: &Changes, read_at: i64) -> Result<Option<i64>> {
         if let Some(err) = &changes.refusal {
             return Err(err.clone());
@@ -195,6 +197,7 @@ impl Client {
         if changes.writes.is_empty() && changes.conditions.is_empty() {
             return Ok(Some(read_at));
         }
+        // With only conditions, the Txn writes nothing, so it needs no marker, and its errors are those of a read.
         if changes.writes.is_empty() {
             return self.send_commit(changes, read_at, TxnRequest::new()).await.map_err(before_any_write);
         }
@@ -230,10 +233,11 @@ impl Client {
             settled = self.settle(&id, read_at) => settled,
             _ = self.sleep(SETTLE_TIMEOUT) => Err(Error::Timeout),
         };
+        // If the outcome cannot be settled, return the commit's original error.
         settled.inspect_err(|err| tracing::debug!(error = %err, "failed to settle the outcome of a transaction")).or(Err(unknown))
     }
 
-    /// Adds the changes to `txn`, and executes it.
+    /// Adds the changes to `txn`, and executes it. Returns the revision of the commit, or `None` after a conflict.
     async fn send_commit(&self, changes: &Changes, read_at: i64, mut txn: TxnRequest) -> Result<Option<i64>> {
         txn.compare.extend(changes.reads.iter().map(|(key, revision)| Compare::mod_revision_is(key.clone(), *revision)));
         // A comparison of a range sees only the keys that exist, so it detects additions; deletions are detected through `reads`.
@@ -247,7 +251,7 @@ impl Client {
         }));
         if !changes.conditions.is_empty() {
             txn.compare.extend(changes.conditions.iter().cloned());
-            // The nested transaction distinguishes a false condition from a conflict.
+            // The failure branch tests the conditions alone, in a nested transaction. That tells a false condition from a conflict.
             txn = txn.otherwise(TxnRequest { compare: changes.conditions.clone(), ..TxnRequest::new() });
         }
 
@@ -298,7 +302,8 @@ impl Client {
         }
     }
 
-    /// Returns the revision at which the marker was set to this id, searching after `read_at` and up to the write at `last_written`.
+    /// Returns the revision at which the marker was set to this id, if it was. Searches after `read_at`, and up to `last_written`, which
+    /// must be the revision of a write to the marker.
     async fn find_marker(&self, id: &str, read_at: i64, last_written: i64) -> Result<Option<i64>> {
         let mut markers = self.watch(WatchCreateRequest::key(MARKER).with_start_revision(read_at + 1))?;
         loop {
@@ -314,7 +319,7 @@ impl Client {
     }
 }
 
-/// Converts the error of a read: no write was sent, so the transaction's outcome is known. `Stopped` keeps its meaning.
+/// Converts the error of a read, so that it does not suggest an unknown outcome: no write was sent. `Stopped` and `Removed` are kept.
 fn before_any_write(err: Error) -> Error {
     match err {
         Error::Stopped | Error::Removed => err,
@@ -324,7 +329,8 @@ fn before_any_write(err: Error) -> Error {
 }
 
 impl Attempt {
-    /// Runs a read at the attempt's revision. `read` takes that revision, or 0 for the first read, and returns the one that it has read at.
+    /// Runs a read at the attempt's revision. `read` takes that revision, or 0 for the first read, and returns its result with the revision
+    /// that it has read at.
     async fn read<T, F: Future<Output = Result<(T, i64)>>>(&self, read: impl Fn(i64) -> F) -> Result<T> {
         loop {
             let revision = self.revision.get().copied();
@@ -342,8 +348,8 @@ impl Attempt {
 }
 
 impl Transaction {
-    /// Reads a key. All reads of an attempt see the same revision, plus the attempt's own writes. If the attempt has written the key, its
-    /// revisions and its version are 0.
+    /// Reads a key. All reads of an attempt see the same revision, plus the attempt's own writes. If the attempt has put the key, the
+    /// returned `create_revision`, `mod_revision` and `version` are 0.
     ///
     /// # Errors
     /// As [`Client::get`].
@@ -408,7 +414,7 @@ impl Transaction {
     }
 
     /// Adds a condition for the commit, such as [`Lock::held_condition`](super::Lock::held_condition). If it is false, the transaction
-    /// fails with [`Error::ConditionFailed`], and is not retried. Its key is taken to be in the transaction's namespace.
+    /// fails with [`Error::ConditionFailed`], and is not retried. The condition's key is taken to be in the transaction's namespace.
     pub fn require(&self, condition: Compare) {
         lock(&self.0.changes).conditions.push(condition);
     }

@@ -1,19 +1,18 @@
 //! The exchange between two nodes: each tells the other its address, its report and its view of the cluster.
 //!
-//! ```text
-//! request    Present, report, view                 the receiver records the sender, or joins its cluster if unbound
-//! response   Presented, report, view; a server's   the requester records the responder, and merges the record
-//!            record and a certificate, if needed
-//! ```
+//! A *report* is a node's description of itself, and a *view* lists the cluster's servers. The *record* holds the facts that each node
+//! stores outside the Raft log, such as the CA and the removed nodes. A node without a cluster is *unbound*. A report also has the
+//! node's *verdicts* on other clusters, and the *claims* of clusters that would replace its own; see the [rule](crate::recovery::rule).
+//!
+//! | message | contains | its receiver |
+//! |---|---|---|
+//! | request | the sender's address, report and view | notes the sender, or joins the sender's cluster if unbound |
+//! | response | the same, and if needed a server's record and a certificate | notes the sender, and merges the record |
 //!
 //! The [prober](crate::embed::probe::nodes) sends the requests, and the [peer port](super::peer_port) serves them.
 //!
-//! A *report* is a node's description of itself, and a *view* lists the cluster's servers. The *record* holds the facts that each node
-//! stores outside the Raft log, such as the CA and the removed nodes. A node without a cluster is *unbound*. A report also has the
-//! node's *verdicts* on other clusters, and the *claims* of those that would replace its own; see the [rule](crate::recovery::rule).
-//!
-//! A *run* is one start of a node. If a node's directory is copied, two runs have its id at the same time. They are *twins*, and the one
-//! that keeps the id is the *holder*.
+//! A *run* is one start of a node. If a node's directory is copied, two runs have the node's id at the same time. They are *twins*, and the
+//! one that keeps the id is the *holder*.
 //!
 //! # Invariants
 //! - The record is accepted only from a server.
@@ -49,7 +48,7 @@ pub(super) enum Sender {
 
 // ---- As the requester
 
-/// The request with which this node polls another.
+/// The request with which this node polls another. `known` is this node's view.
 pub(in crate::embed) fn announcement(node: &NodeContext, known: &ClusterView) -> (NodeRequest, Extension) {
     let wants_certificate = !node.has_fresh_certificate() && node.role() == Role::Client;
     let extension = Extension { report: Some(node.report()), view: Some(wire::known_to(known)), wants_certificate, ..Extension::default() };
@@ -58,6 +57,7 @@ pub(in crate::embed) fn announcement(node: &NodeContext, known: &ClusterView) ->
 
 /// Processes the response to an [`announcement`].
 pub(in crate::embed) async fn absorb(node: &NodeContext, Reply { response, extension, clock_offset_ms }: &Reply) {
+    // `who` is the responder, and `known` is its view.
     let NodeResponse::Present { who, known, .. } = response else { return };
     if who.node == node.me().node {
         return meet_twin(node, who, extension.report.as_ref());
@@ -75,18 +75,20 @@ pub(in crate::embed) async fn absorb(node: &NodeContext, Reply { response, exten
     if !node.is_server(who.node) {
         return;
     }
+    // An operator has removed this node from the cluster.
     if extension.is_node_removed {
         return node.depart(Departure::Evicted);
     }
-    // Adopt the server's clock for the rotation of the CA, so that all nodes take each step of it together.
+    // `certificates` is set if the cluster has its own CA. Adopt the server's clock for the rotation of that CA, so that all nodes take
+    // each step of the rotation together.
     if node.certificates.is_some() && extension.authority_time_ms != 0 {
         node.log_failure("store the cluster record", node.record.follow_clock(extension.authority_time_ms, node.role()).await);
     }
 
     if let Some(record) = &extension.record {
         let merged = node.record.update(|own| {
-            // This client may have learned of a newer CA that never reached the other servers. The CAs of a server that has a leader
-            // take precedence.
+            // This client may have learned of a newer CA from one server, before that CA reached the others. A server that has a leader has
+            // the record of a majority, so its CAs replace the client's. Generation 0 means that the record has no CA.
             if extension.has_leader && node.role() == Role::Client && record.generation() > 0 {
                 own.authorities.clear();
             }
@@ -97,13 +99,13 @@ pub(in crate::embed) async fn absorb(node: &NodeContext, Reply { response, exten
     }
 
     // Store the cluster's *forks*, which name the earlier clusters that it has replaced. An operator may later restore a backup into this
-    // node's directory, and that restore needs them. A server has them in its own files, so only a client stores them with its record.
+    // node's directory, and that restore needs the forks. A server has them in its own files, so only a client stores them with its record.
     if node.role() == Role::Client
         && let Some(log_summary) = extension.report.as_ref().and_then(|report| report.profile.as_ref()?.log_summary.as_ref())
         && !log_summary.forks.is_empty()
     {
-        // For release 0.1.5, a sender also lists in `separate` the earlier clusters that its own cluster does not replace.
-        // `without_separate` empties that list, and marks those forks instead.
+        // For receivers of release 0.1.5, a sender also lists in `separate` the earlier clusters that its own cluster does not replace.
+        // `without_separate` empties that list, and marks the forks from those clusters as unclaimed instead.
         let received = log_summary.clone().without_separate().forks;
         let merge = |file: &mut RecordFile| file.forks = forks::merged(&[&file.forks, &received]);
         node.log_failure("store the cluster record", node.record.update_file(merge).await);
@@ -114,8 +116,8 @@ pub(in crate::embed) async fn absorb(node: &NodeContext, Reply { response, exten
     if extension.has_leader && node.server.is_outdated() {
         node.depart(Departure::Outdated);
     }
-    // A server whose member was removed becomes a client. That departure may delete its data. It is therefore skipped if the responder's
-    // view shows that the data is outdated, which leads to the departure as `Outdated`.
+    // A server whose member was removed becomes a client, by departing as `Replaced`. That departure may delete its data. It is therefore
+    // skipped if the responder's view shows that the data is outdated. Such a server departs as `Outdated` instead.
     if extension.is_member_removed && node.role() == Role::Server && !is_outdated_by(node, known) {
         node.depart(Departure::Replaced);
     }
@@ -143,8 +145,11 @@ pub(super) async fn observe(
     view: Option<&ClusterView>,
     report: Option<&Report>,
 ) -> Sender {
+    // `ours` is this node's view. An unbound node has none.
     let Some(ours) = node.known() else {
-        // Do not join a cluster that will never serve. Do not join one that has discovered an older cluster either: it is read-only.
+        // Do not join a restored cluster that will never serve; `abandoned` then gives the reason. Do not join a cluster that has
+        // discovered an older one either, because it is read-only. A report names an older cluster in `older_clusters` if that cluster has
+        // a quorum, and otherwise in `claims`.
         let is_abandoned = report.and_then(|report| report.profile.as_ref()).is_some_and(|profile| !profile.abandoned.is_empty());
         let is_writable = report.is_none_or(|report| report.older_clusters.is_empty() && report.claims.is_empty());
         if is_writable
@@ -169,6 +174,7 @@ pub(super) async fn observe(
         return Sender::Duplicate(holder);
     }
 
+    // Releases 0.1.0 and 0.1.1 send no report.
     let report = report.cloned().unwrap_or_else(|| compat::assumed_report(node, who, view));
     merge_older_clusters(node, &report).await;
     adopt_verdicts(node, &report).await;
@@ -177,9 +183,11 @@ pub(super) async fn observe(
     node.roster.note(who.clone(), report);
     node.merge_server_target(server_target).await;
 
+    // If the sender is a server too, tell this node's member the sender's current address.
     if let Some(member) = node.member() {
         rediscovery::hint(&member, node, who);
     }
+    // `as_of` is the log index of a view, so the view with the higher one is newer.
     if let Some(view) = view
         && view.as_of > ours.as_of
         && should_learn(node, &ours, view).await
@@ -195,9 +203,9 @@ async fn should_learn(node: &NodeContext, ours: &ClusterView, view: &ClusterView
     let own = Run { who: node.me(), session: node.driver.session };
     let is_sole = node.role() == Role::Server && ours.servers.iter().all(|server| server.node == own.who.node);
 
-    // Only a sole server itself can change its cluster. So a newer view that lists it at another address comes from a copy of its
-    // directory, which has added servers of its own, and is ignored. The exception is a server that has itself just moved away from that
-    // address, if no twin answers there.
+    // If the cluster has a sole server, only that server can change the cluster. So a newer view that lists this sole server at another
+    // address, `url`, comes from a copy of its directory that has added servers of its own, and is ignored. The exception is a server that
+    // has itself just moved, so that its own view has an old address too. It goes on if no twin answers at `url`.
     if is_sole && let Some(url) = previous_url(None, view, own.who) {
         let has_moved = previous_url(None, ours, own.who).is_some();
         if !has_moved || twin_at(node, url, own).await.is_some() {
@@ -207,7 +215,8 @@ async fn should_learn(node: &NodeContext, ours: &ClusterView, view: &ClusterView
     !node.server.has_leader() || is_outdated_by(node, view)
 }
 
-/// Whether a view shows that this node's running member has outdated data.
+/// Whether a view shows that this node's running member has outdated data: the directory was rolled back to a time when the member was the
+/// only voter, and the view lists other voters at a later log index.
 fn is_outdated_by(node: &NodeContext, view: &ClusterView) -> bool {
     node.member().is_some_and(|member| member.membership.check_current(other_voters(view, node.me().node)).is_err())
 }

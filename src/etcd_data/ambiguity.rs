@@ -9,7 +9,7 @@
 //! | a Txn whose only puts are nested, under a NOSPACE alarm | 3.5.33, 3.6.14, 3.7.1 |
 //! | a Txn without permission for its nested operations, or for the lease or the previous value of a put | 3.5.30, 3.6.11 |
 //! | a grant of permission on an empty key range | 3.5.8 |
-//! | a password in plain text | 3.5: each member hashed it with its own salt |
+//! | a password in plain text | 3.5; each member hashed the password with its own salt, so no replay gives the same hash |
 //!
 //! Any entry from this table makes the conversion refuse the directory, with one exception. A nested put under a NOSPACE alarm is applied
 //! if the cluster has a single member, and no later entry in the WAL could depend on the outcome. This keeps a write that may have been
@@ -54,7 +54,8 @@ pub(super) struct Ambiguity {
     pub note: Option<String>,
 }
 
-/// Examines the log of the data directory `dir`. `is_alone` is set if the cluster has no other member.
+/// Examines the log of the data directory `dir`. `version` is the cluster's major and minor version, or `None` if etcd has not decided it.
+/// `is_alone` is set if the cluster has no other member.
 ///
 /// # Errors
 /// `Corrupt` if a file is damaged; `Io`.
@@ -68,7 +69,8 @@ pub(super) fn find(dir: &Path, log: &EtcdLog, version: Option<(u32, u32)>, is_al
 
     for entry in commands(log) {
         let (index, command) = entry?;
-        // Commands that every release rejects were dropped when they were decoded, so only nested puts match here.
+        // `may_reject` holds if at least one release rejects the operation because of an alarm. Commands that every release rejects were
+        // dropped when they were decoded, so only nested puts match here.
         let is_over_quota = command.op.as_ref().is_some_and(|op| alarms.may_reject(op));
         if let Some(Op::Alarm(request)) = &command.op {
             alarms.apply(request);
@@ -119,7 +121,8 @@ struct Permissions {
 
 impl Permissions {
     fn load(dir: &Path, log: &EtcdLog, is_strict: bool) -> Result<Permissions> {
-        // Only the leases that a user's Txn in the log attaches keys to are of interest. Their keys are collected from the database below.
+        // Find the leases to track: those that a put in a user's Txn names. Their keys are collected from the database below. With
+        // `is_strict`, no Txn is ambiguous, so no lease is tracked.
         let mut attached: BTreeMap<i64, BTreeSet<Bytes>> = BTreeMap::new();
         for entry in commands(log) {
             if let Command { op: Some(Op::Txn(txn)), caller: Some(_), .. } = *entry?.1 {
@@ -153,7 +156,8 @@ impl Permissions {
     /// Updates the users, roles and attached keys for a command. Returns a description of the command if it is ambiguous.
     fn apply(&mut self, command: &Command) -> Option<&'static str> {
         let caller = command.caller.clone().unwrap_or_default();
-        // Track the keys that this command may attach to a lease. A change of users or roles counts only if its caller may make it.
+        // Collect the puts of this command, whose keys it may attach to leases. A change of users or roles takes effect only if its caller
+        // is an administrator.
         let written = match (&command.op, &command.users) {
             (Some(Op::Put(put)), _) => vec![put],
             (Some(Op::Txn(txn)), _) if self.is_ambiguous(&caller, txn) => return Some("a transaction that lacks a permission"),
@@ -178,6 +182,7 @@ impl Permissions {
             Change::UserChangePassword(change) => !change.password.is_empty() && change.hashed_password.is_empty(),
             _ => false,
         };
+        // The change is applied to `auth` in any case. A grant fails there with `InvalidAuthMgmt` only if its key range is empty.
         match (change, self.auth.change(change)) {
             _ if has_plain_password => Some("a password in plain text"),
             (Change::RoleGrantPermission(_), Err(ApplyError::InvalidAuthMgmt)) if !self.is_strict => Some("the grant of an empty range"),
@@ -192,7 +197,7 @@ impl Permissions {
         }
 
         // Check what earlier releases checked: neither nested Txns, nor the previous value or the lease of a put. If even that check fails,
-        // every release denies the Txn.
+        // every release denies the Txn. With `no_leases`, no lease has any keys, so the check of a put's lease always passes.
         let no_leases = Lessor::new(LessorOptions::default());
         let mut lenient = txn.clone();
         for op in lenient.success.iter_mut().chain(&mut lenient.failure) {
@@ -206,7 +211,8 @@ impl Permissions {
             return false;
         }
 
-        // Later releases check everything. A put with a lease then also needs permission to write the other keys of that lease.
+        // Later releases check everything. A put with a lease then also needs permission to write the other keys of that lease. Those keys
+        // are in `attached`, and are checked one by one.
         let leases: BTreeSet<i64> = puts(txn).iter().map(|put| put.lease).collect();
         let mut shared_keys = leases.iter().filter_map(|lease| self.attached.get(lease)).flatten();
         self.auth.check_txn(caller, txn, &no_leases).is_err()

@@ -1,7 +1,8 @@
 //! Bounds storage use: the space quota, and compaction of old revisions. The [bound on memory](super::memory) acts like the quota. A
-//! further task here makes the background writer check for work after entries are applied.
+//! further task here makes the background writer, which removes compacted records, check for work after entries are applied.
 //!
-//! The member that has exceeded its quota is the *owner* of the alarm. The *fill* is the usage as a fraction of the quota.
+//! The member that has exceeded its quota is the *owner* of the alarm. The *fill* is the usage as a fraction of the quota. The table lists
+//! each event, its effect or the further condition, and the result:
 //!
 //! ```text
 //! put over the quota        ->  NOSPACE alarm for this member, put rejected     every member rejects puts
@@ -103,7 +104,8 @@ impl Maintenance {
             return Ok(None);
         }
 
-        // The bytes in use may include data that a running compaction is about to remove.
+        // The bytes in use may include data that a running compaction is about to remove. `Pending` means that the answer depends on that
+        // compaction, so the client should retry.
         match self.background.check_quota(cost) {
             Quota::Available => Ok(None),
             Quota::Pending => Err(ApplyError::TooManyRequests.into()),
@@ -113,16 +115,17 @@ impl Maintenance {
 
     /// Whether the store has applied a compaction whose records the background writer is still removing.
     fn is_compacting(&self) -> bool {
+        // `revisions().1` is the revision of the last applied compaction, and `compacted()` that of the last completed one.
         self.ctx.store().revisions().1 > *self.background.compacted().borrow()
     }
 
-    /// The usage as a fraction of the quota, or of the bound on memory if that is nearer.
+    /// The usage as a fraction of the quota or of the bound on memory, whichever fraction is higher.
     fn fill(&self) -> f64 {
         let of_quota = self.ctx.options.quota_bytes.map_or(0.0, |quota| self.ctx.store().history().live_bytes() as f64 / quota as f64);
         of_quota.max(memory::count(&self.ctx))
     }
 
-    /// Checks the quota again in the current state. If the request still exceeds it, raises the alarm and fails.
+    /// Catches up with the leader, and checks both limits again. If the request still exceeds one, raises the alarm and fails.
     async fn confirm_quota(&self, cost: u64) -> Result<()> {
         self.reads.barrier().await?;
         if matches!(self.exceeded(cost)?, Some(Exceeded::Memory)) {
@@ -152,8 +155,8 @@ impl Maintenance {
         let (newest, compacted) = self.ctx.store().revisions();
         self.background.compacted().wait_for(|done| *done >= compacted).await.map_err(|_| Error::Stopped)?;
 
-        // `is_reached` includes the reclaimable keys, and `count` does not. If only the former is at the bound, then compacting one
-        // revision further makes room.
+        // `is_reached` includes the reclaimable keys. `count` is the used fraction of the bound without them. If only the former is at the
+        // bound, then compacting one revision further makes room.
         if newest > compacted && self.memory.is_reached(&self.ctx) && memory::count(&self.ctx) < 1.0 {
             match self.compact(CompactionRequest { revision: compacted + 1, physical: true }).await {
                 Ok(_) | Err(Error::Apply(ApplyError::Compacted)) => {}
@@ -163,8 +166,8 @@ impl Maintenance {
         Ok(())
     }
 
-    /// Raises or disarms a NOSPACE alarm on the quota's behalf. `in_use` is recorded with a new alarm, to tell later whether usage has
-    /// fallen.
+    /// Raises or disarms a NOSPACE alarm on the quota's behalf, which the command id `BY_QUOTA` records. `in_use` is stored with a new
+    /// alarm, to tell later whether usage has fallen.
     async fn propose_alarm(&self, member_id: u64, action: AlarmAction, in_use: Option<u64>) -> Result<Reply> {
         let request = AlarmRequest { action: action as i32, member_id, alarm: AlarmType::Nospace as i32 };
         self.proposer.propose_own(Command { id: BY_QUOTA, op: Some(Op::Alarm(request)), in_use, ..Command::default() }).await
@@ -187,6 +190,7 @@ impl Maintenance {
 
     /// Disarms quota alarms once space is available again.
     pub async fn disarm_alarms(self: Arc<Self>) {
+        // The time of the last change of the alarms.
         let mut changed = Instant::now();
         loop {
             tokio::select! {
@@ -226,10 +230,10 @@ impl Maintenance {
 
         if owner == self.ctx.id() {
             // If this process has not raised the alarm, the member was restarted since, perhaps with a larger quota. Only the owner can
-            // know that. An unfit follower disarms nothing, because its state may be outdated.
+            // know of such a restart. An unfit follower disarms nothing, because its state may be outdated.
             (is_leader || is_owner_fit) && (is_freed || !self.has_raised_alarm.load(Ordering::Relaxed))
         } else {
-            // All members store the same data, so the leader can act for them. `condition_of` is `None` if the owner is not connected.
+            // All members store the same data, so the leader can act for the owner. `condition_of` is `None` if the owner is not connected.
             is_leader && (is_freed || !is_owner_fit || self.fitness.condition_of(owner).is_none())
         }
     }
@@ -244,13 +248,14 @@ impl Maintenance {
 
         // A physical compaction responds only once the compacted records have been removed.
         if physical && matches!(outcome, Ok(_) | Err(Error::Apply(ApplyError::Compacted))) {
-            // As in etcd, also wait for an earlier compaction that covers this one.
+            // `Compacted` means that an earlier compaction covers this one. As in etcd, wait for its removal of the records too.
             let mut done = self.background.compacted();
             let wanted = revision.min(self.ctx.store().revisions().1);
             // There is no time limit, because the client has its own deadline. Give up only if a stalled read blocks the compaction, or the
             // background writer has stopped.
             loop {
-                // The step number grows whenever a read that blocks the compaction makes progress.
+                // `is_held` means that a read still needs records that the compaction would remove. `last_blocking_step` grows whenever
+                // such a read makes progress.
                 let step_before = self.ctx.store().last_blocking_step(wanted);
                 let is_stalled = || self.ctx.store().is_held(wanted) && self.ctx.store().last_blocking_step(wanted) == step_before;
                 match self.ctx.within(self.ctx.request_timeout(), done.wait_for(|done| *done >= wanted)).await {
@@ -265,7 +270,8 @@ impl Maintenance {
 
     /// As the leader, compacts old revisions as configured.
     pub async fn compact_automatically(self: Arc<Self>, auto: AutoCompaction) {
-        // etcd's schedule: every five minutes in revision mode. In periodic mode once in each period or hour, with ten samples in between.
+        // etcd's schedule. Revision mode compacts at each poll, every five minutes. Periodic mode compacts once in each period, but at
+        // least hourly, and polls ten times as often to sample the revision.
         let (poll_interval, compaction_interval) = match auto {
             AutoCompaction::Revision(_) => (Duration::from_secs(300), Duration::ZERO),
             AutoCompaction::Periodic(period) => {
@@ -275,7 +281,7 @@ impl Maintenance {
         };
         let mut due = Instant::now();
 
-        // In periodic mode, the revision at each earlier round, oldest first.
+        // In periodic mode, the samples: the time and the revision of each earlier poll, oldest first.
         let mut seen: VecDeque<(Instant, i64)> = VecDeque::new();
         loop {
             let now = Instant::now();
@@ -324,7 +330,7 @@ impl Maintenance {
         }
     }
 
-    /// Returns whether this member leads, and has compacted the history up to `revision`.
+    /// Compacts the history up to `revision`, if this member leads and that revision is not compacted yet. Returns whether it has done so.
     async fn compact_as_leader(&self, revision: i64) -> bool {
         if revision <= self.ctx.store().revisions().1.max(0) || !self.ctx.leadership.is_leader() {
             return false;

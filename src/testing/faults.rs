@@ -82,7 +82,7 @@ impl Fault {
         Fault { member: Some(member), ..self }
     }
 
-    /// Waits for `delay` before the fault takes effect.
+    /// Delays each matching request by `delay`, in addition to the fault's error. This replaces any delay that was set before.
     pub fn after(mut self, delay: Duration) -> Fault {
         self.interference.delay = delay;
         self
@@ -104,7 +104,8 @@ impl Fault {
         Fault { count, ..self }
     }
 
-    /// Rejects a fault that could never apply, because the test would then pass without exercising the fault.
+    /// Rejects a fault that could never apply, because the test would then pass without exercising the fault. `members` is the size of the
+    /// cluster.
     pub(super) fn validate(&self, members: usize) -> Result<()> {
         // A fault without a method is checked like one for a typical method that it would match.
         let method = self.method.as_deref().unwrap_or(if self.ends_streams { "Watch" } else { "Put" });
@@ -119,6 +120,7 @@ impl Fault {
         } else if self.prefix.is_some() && !KEYED.contains(&method) {
             format!("a prefix cannot select {method} requests; it works for {}", KEYED.join(", "))
         } else if self.interference.is_after && STREAMS.contains(&method) {
+            // `is_after` marks a lost response: the error is returned after the request has been executed.
             format!("{method} is a stream, and has no single response to lose; drop the connections instead")
         } else {
             return Ok(());
@@ -136,9 +138,10 @@ impl Fault {
         let method = path.rsplit('/').next().unwrap_or_default();
         let has_method = match &self.method {
             Some(wanted) => wanted == method,
+            // Without a method, a fault selects the KV service, or all open streams if it ends streams.
             None => self.ends_streams || path.starts_with(KV),
         };
-        // gRPC's own health service has a method `Watch` too.
+        // Never select gRPC's own services: its health service has a method `Watch` too.
         let is_selected = has_method && !path.starts_with("/grpc.");
 
         let has_prefix = |prefix: &Bytes| match request {
@@ -154,7 +157,7 @@ impl Fault {
 #[derive(Debug, Default)]
 pub(super) struct Faults(Vec<Fault>);
 
-/// Whether a request is an embedded node's health probe.
+/// Whether a request is an embedded node's health probe, a read of the key `health`. Probes would otherwise use up the faults.
 pub(super) fn is_probe(path: &str, request: Option<&[u8]>) -> bool {
     path.ends_with("/Range") && request.and_then(|request| Keyed::decode(request).ok()).is_some_and(|request| request.key == b"health")
 }
@@ -177,6 +180,7 @@ impl Faults {
         Some(interference)
     }
 
+    /// The number of requests that the faults have yet to affect.
     pub fn pending(&self) -> u64 {
         self.0.iter().fold(0, |sum, fault| sum.saturating_add(fault.count))
     }

@@ -1,8 +1,8 @@
 //! Prints a large message as JSON while it is received, so that neither the message nor its JSON is ever entirely in memory.
 //!
-//! The printer takes each run of buffered fields that have the same number, and converts it as if it were a whole message. It then joins
-//! the resulting JSON fragments. If a nested message is itself large, the printer descends into it instead of buffering it. In this
-//! example, `|` separates the runs:
+//! The printer takes each *run* of consecutive buffered fields that have the same field number, and converts it as if it were a whole
+//! message. It then joins the resulting JSON fragments. If a nested message is itself large, the printer descends into it instead of
+//! buffering it. In this example, `|` separates the runs, and the third `kvs` has arrived later than the first two:
 //!
 //! ```text
 //! header | kvs kvs | kvs | count      ->      {"header":{..}  ,"kvs":[a,b  ,c  ],"count":"3"}
@@ -32,7 +32,7 @@ pub(super) struct Printer {
 
 struct Open {
     message: MessageDescriptor,
-    /// Bytes of this message that remain to be printed, excluding the nested message that is currently open.
+    /// The encoded bytes of this message that remain to be printed, excluding the nested message that is currently open.
     left: usize,
     /// The last field that was printed.
     last: Option<FieldDescriptor>,
@@ -79,8 +79,8 @@ impl Printer {
                 continue;
             }
 
-            // Print the complete values of this field together. `run` counts their bytes. A large value ends the run, so that the next
-            // iteration of the outer loop can descend into it.
+            // Print the complete values of this field together. `run` counts their bytes. A large value after the first ends the run, so
+            // that the next iteration of the outer loop can descend into it. A large first value is not a message, and is printed whole.
             let mut run = 0;
             while let Some((next, prefix, len)) = head(&received[run..])
                 && next == number
@@ -95,8 +95,8 @@ impl Printer {
 
             open.left -= run;
             let printed = to_json(open.message.clone(), self.buffer.split_to(run).freeze())?;
-            // Strip `{"name":` and `}`, and the brackets of a list. A field with its default value is printed as just `{}`, and so adds
-            // nothing.
+            // Strip `{"name":` (the name and 4 bytes) and `}`, and the brackets of a list. A field with its default value is printed as
+            // just `{}`. The range is then invalid, and nothing is added.
             let brackets = usize::from(field.is_list());
             if let Some(value) = printed.get(field.name().len() + 4 + brackets..printed.len() - 1 - brackets) {
                 open.begin(field, &mut self.json);

@@ -31,7 +31,7 @@ use crate::util::sync::{lock, read};
 /// The pause before a member that has fallen behind is read again.
 const BEHIND_PAUSE: Duration = Duration::from_secs(1);
 
-/// The length of a sleep that only serves to notice that the client has stopped.
+/// The length of a sleep that only serves to notice that the client has stopped, which makes the sleep fail.
 const IDLE_SLEEP: Duration = Duration::from_secs(3600);
 
 impl Mirror {
@@ -77,7 +77,7 @@ impl SourceWatch {
         let mut poll = |session: &mut Session| session.poll_next(cx).map(|answer| message_of(answer?, session.store()));
         match self {
             SourceWatch::Copy(session) => poll(session),
-            // If the member is gone, the mirror gets another source, or its client stops. Either ends the wait.
+            // `with` fails if the member is gone. The mirror then gets another source, or its client stops. Either wakes `receive`.
             SourceWatch::Member(session) => session.with(|_, session| poll(session)).unwrap_or(Poll::Pending),
         }
     }
@@ -88,8 +88,9 @@ impl Updates {
         loop {
             let outcome = if self.followed.is_some() { self.receive().await } else { self.list().await };
             let update = match outcome {
-                // The member in this process is behind, or has stopped under a node's client. Both are temporary: the member will catch up,
-                // or the mirror will get another source. If the whole node has stopped, the sleep fails.
+                // The member in this process is behind, or has stopped while the client is that of an embedded node (`Routed`). Both are
+                // temporary: the member will catch up, or the mirror will get another source. If the whole node has stopped, the sleep
+                // fails.
                 Err(err)
                     if err.is_behind() || (matches!(err, Error::Stopped) && matches!(self.mirror.backend(), ClientBackend::Routed(_))) =>
                 {
@@ -103,6 +104,7 @@ impl Updates {
             // As a side effect, `Mirror::revision` records how far a member has been read. The mirror then cannot switch to a source that
             // is behind this update.
             let is_readable = self.mirror.revision().is_ok();
+            // Stop following the source if the mirror cannot be read, or now reads another source.
             self.followed.take_if(|(source, _)| !is_readable || !is_same(source, &read(&self.mirror.shared.source)));
             // An update from a source that is no longer read is dropped: the next listing replaces it.
             if self.followed.is_some()
@@ -116,8 +118,10 @@ impl Updates {
     /// Lists the mirror's current source, and starts to watch it from the next revision. Returns `None` if that source has just gone.
     async fn list(&mut self) -> Result<Option<ListUpdate>> {
         let mirror = &self.mirror;
+        // Wait until the mirror can be read, at any revision.
         mirror.wait_for(0).await?;
-        // Count as an open view, so that a member which stops meanwhile keeps its files open for this listing.
+        // Count as an open `MirrorView`, by holding a clone of the `Arc` in `views`. A member that stops meanwhile then keeps its files
+        // open for this listing.
         let _view = lock(&mirror.shared.views).clone();
         let source = read(&mirror.shared.source).clone();
         let (mut session, member) = match &source {
@@ -129,6 +133,7 @@ impl Updates {
             MirrorSource::Loading | MirrorSource::TooLarge => return Ok(None),
         };
 
+        // Pin the newest revision.
         let pin = session.store().pin(0)?;
         let revision = pin.at();
         let mut request = WatchCreateRequest::prefix(&self.prefix).with_start_revision(revision + 1);
@@ -148,7 +153,7 @@ impl Updates {
         Ok(Some(ListUpdate::Snapshot(Listing { revision, kvs })))
     }
 
-    /// Waits for events, or for a sign that the source may have changed.
+    /// Waits for events, or for a sign that the source may have changed. Returns `None` if there are no events.
     async fn receive(&mut self) -> Result<Option<ListUpdate>> {
         let Some((_, watch)) = &mut self.followed else { return Ok(None) };
         let mut message = tokio::select! {

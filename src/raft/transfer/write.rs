@@ -5,14 +5,14 @@
 //!
 //! ```text
 //! start = machine.begin_snapshot()?                          revision 900 held, entry 17, leases, alarms, membership
-//! writer = SnapshotWriter::new(cluster, member, 0, start)?
+//! writer = SnapshotWriter::new(cluster, member, now, start)?
 //! while !writer.is_finished() { send(writer.step()?) }
 //! ```
 //!
 //! # Invariants
-//! - A snapshot has exactly the history that its recorded compaction keeps. Compacted records that still await removal are left out,
-//!   because some of them may disappear during the scan: the snapshot could then contain a key's put but not its deletion. A compaction
-//!   that is requested during the scan waits for it, unless space runs out and the snapshot is aborted.
+//! - A snapshot has exactly the records that survive the compaction named in its header. Compacted records that still await removal are
+//!   left out, because some of them may disappear during the scan: the snapshot could then contain a key's put but not its deletion. A
+//!   compaction that is requested during the scan waits for the scan, unless space runs out and the snapshot is aborted.
 //! - A step produces about [`STEP_BYTES`], exceeded by at most one item.
 
 use std::collections::{VecDeque, btree_map};
@@ -38,8 +38,10 @@ pub(crate) struct SnapshotWriter {
     metas: btree_map::IntoIter<Vec<u8>, Bytes>,
     /// Pins the snapshot's revision.
     pin: Pin,
+    /// The revision of the last compaction when the snapshot began.
     compacted: i64,
-    /// Pins the history from the last compaction on, until the writer is dropped.
+    /// Pins the history from `compacted` on, until the writer is dropped. If space runs out, the store revokes this pin before `pin`, so
+    /// only this one is checked.
     floor: Pin,
     /// The next revision to write.
     next: Revision,
@@ -60,7 +62,7 @@ impl SnapshotWriter {
         SnapshotWriter::with_trailer(cluster_id, member_id, created, start, Trailer::Sha256)
     }
 
-    /// As [`new`](Self::new), for a transfer to another member, whose `trailer` may omit the SHA-256.
+    /// As [`new`](Self::new), for a transfer to another member. `trailer` selects the last 32 bytes: the SHA-256, or zeros in its place.
     pub fn with_trailer(cluster_id: u64, member_id: u64, created: u64, start: SnapshotStart, trailer: Trailer) -> Result<SnapshotWriter> {
         let SnapshotStart { pin, floor, compacted, position, metas, .. } = start;
         let applied = position.log_id;
@@ -99,8 +101,8 @@ impl SnapshotWriter {
     /// # Errors
     /// As [`step`](Self::step).
     pub fn piece(&mut self, bytes: usize) -> Result<Bytes> {
-        // Reuse the oldest piece's buffer once it has been sent. The allocator would return a buffer of this size to the kernel, and fresh
-        // pages cost more than the encoding.
+        // Reuse the oldest piece's buffer once it has been sent, which leaves `pieces` with the only reference. The allocator would return
+        // a freed buffer of this size to the kernel, and fresh pages cost more than the encoding.
         let unused = self.pieces.pop_front_if(|oldest| oldest.is_unique()).and_then(|oldest| oldest.try_into_mut().ok());
         let mut piece = unused.unwrap_or_else(|| BytesMut::with_capacity(bytes + STEP_BYTES));
         piece.clear();
@@ -114,10 +116,10 @@ impl SnapshotWriter {
         Ok(piece)
     }
 
-    /// Produces the next chunks, reading from disk. Returns no chunks if everything read was compacted.
+    /// Produces the next chunks, reading from disk. Returns no chunks if all records that the step has read were compacted.
     ///
     /// # Errors
-    /// Errors from reading the history; `Compacted` if its pin was revoked.
+    /// Errors from reading the history; `Compacted` if the store has revoked the pin on the history.
     pub fn step(&mut self) -> Result<VecDeque<Bytes>> {
         let chunks = self.encode_step();
         self.floor.validate(chunks)
@@ -164,7 +166,8 @@ impl SnapshotWriter {
     }
 }
 
-/// Moves the encoder's finished chunks to `chunks`, except for the newest. Returns the number of bytes taken from the encoder.
+/// Moves the encoder's finished chunks to `chunks`, except for the newest, which is held back in `last`. Returns the number of bytes taken
+/// from the encoder.
 fn take_chunks(encoder: &mut Encoder, last: &mut Bytes, chunks: &mut VecDeque<Bytes>) -> usize {
     let mut bytes = 0;
     while let Some(chunk) = encoder.next_chunk() {

@@ -2,7 +2,8 @@
 //!
 //! The command asks each member for its *inventory* of *sources*: the copies of data from which it could rebuild the cluster. The plan
 //! groups them into *sides*, one for each version of the data. The *order* to keep a side goes to its *holder*, the member with its newest
-//! data.
+//! data. If the side has a quorum, the order is `Keep`. Otherwise it is `Recover`, and the holder *rebuilds*: it creates a new cluster from
+//! that data, which the side's `head` describes.
 
 use std::time::Duration;
 
@@ -38,7 +39,7 @@ pub struct RecoveryPlan {
 }
 
 impl ClusterAdmin {
-    /// Finds the sides, and changes nothing. `keep` is the operator's choice among them.
+    /// Finds the sides, and changes nothing. `keep` is the name of the side that the operator has chosen.
     ///
     /// # Errors
     /// A message if the cluster serves and there is no other side, or if no member with data answers.
@@ -58,6 +59,7 @@ impl ClusterAdmin {
 
         // The id of the chosen side's cluster. If the operator has yet to choose, it is 0, which matches no member.
         let kept = plan.choice.as_ref().map_or(0, |choice| choice.side.head.log_summary.cluster_id);
+        // The chosen side already serves, and needs no order. Refuse, with the evidence that it has a quorum.
         if plan.is_settled() {
             return Err(refuse(evidence_of_quorum(kept, &answers).unwrap_or_default()));
         }
@@ -87,7 +89,8 @@ impl ClusterAdmin {
             answers = self.ask_for_sources(&present, &request).await?;
         }
 
-        // A member that is held back waits for the backup store or for an operator, so it does not count as starting.
+        // Refuse while a member is rebuilding or starting. A member with `is_held` waits for the backup store or for an operator, so it
+        // does not count as starting.
         let is_busy = |it: &&Answer| it.details.is_rebuilding || matches!(it.state, Ok(State::Starting(Starting { is_held: false })));
         match answers.iter().find(is_busy) {
             Some(busy) => Err(format!("cannot recover: {} is starting or recovering; try again when it has finished", busy.peer.name)),
@@ -100,7 +103,8 @@ impl ClusterAdmin {
         join_few(asked).await.into_iter().collect()
     }
 
-    /// Asks one process for its sources, and repeats the request while its read of the backup store makes progress.
+    /// Asks one process for its sources, and repeats the request while its read of the backup store makes progress. `first` is its answer
+    /// to the plain survey. A process that did not answer then is not asked again.
     async fn ask_one_for_sources(&self, first: &Answer, request: &SurveyRequest) -> Result<Answer, String> {
         if first.state.is_err() {
             return Ok(first.clone());
@@ -151,7 +155,7 @@ struct Ordered {
     is_rebuild: bool,
     /// The clusters that are given up.
     former: Vec<u64>,
-    /// The members that have answered, and so are expected to join.
+    /// The members that answered before the order, and so are expected to join.
     present: Vec<Peer>,
 }
 
@@ -171,8 +175,8 @@ impl Transport for Members<'_> {
         let holder = answers.iter().find(|it| Some(id_of(&it.peer)) == head.holder).expect("a side without a holder cannot be chosen");
         let is_rebuild = choice.action == Action::Rebuild;
 
-        // A holder that sends no inventory runs release 0.1.4, or without `auto`. It would ignore the order's `resolution`, which records
-        // the operator's decision, so it cannot carry out a choice between sides.
+        // A holder that sends no inventory runs release 0.1.4, or without `initial-cluster-state=auto`. It would ignore the order's
+        // `resolution`, which records the operator's decision, so it can only rebuild, and only if there is a single side.
         if holder.details.inventory.is_none() && (!is_rebuild || plan.sides.len() > 1) {
             return Err(Error::Failed(format!(
                 "cannot recover: {} runs release 0.1.4, or without initial-cluster-state=auto, and so cannot choose a side. Restart it \
@@ -190,7 +194,8 @@ impl Transport for Members<'_> {
         };
         self.admin.caller.call(&holder.peer, Some(order), ORDER_TIMEOUT).await.map_err(|why| driver::failed_at(&holder.peer.name, &why))?;
 
-        // A rebuild gives up every known cluster, including that of its source. Otherwise the kept cluster stays.
+        // The known clusters are those of the members that have answered, and those that the chosen side replaces (its `forks`). A rebuild
+        // gives up all of them, including the cluster of its source. Otherwise the kept cluster stays.
         let running = answers.iter().filter_map(|answer| Some(answer.profile()?.cluster_id));
         let known = running.chain(choice.resolution.forks.iter().map(|fork| fork.cluster_id));
         let former = known.filter(|id| is_rebuild || *id != cluster_id).collect();
@@ -202,10 +207,12 @@ impl Transport for Members<'_> {
     async fn observe(&mut self) -> Result<Observation> {
         let Ordered { holder, is_rebuild, former, present } = &self.ordered;
         let answer = self.admin.caller.ask(holder, None).await;
+        // Why the holder's last rebuild has failed; empty if it has not. Release 0.1.4 reports this only in the state of a running member.
         let failure = answer.running().map_or(&answer.details.recovery_failure, |member| &member.recovery_failure);
         if *is_rebuild && !failure.is_empty() {
             return Err(driver::failed_at(&holder.name, failure));
         }
+        // The recovered cluster is up once the holder runs in a cluster that was not given up, and knows a leader.
         let mut new = match answer.state {
             Ok(State::Starting(Starting { is_held: false })) => return Ok(Observation::Building),
             Ok(State::Running(new)) if !former.contains(&new.cluster_id) && new.leader != 0 => new,
@@ -220,10 +227,12 @@ impl Transport for Members<'_> {
             return Ok(Observation::Diverged(divergence.reason));
         }
 
-        // A running member has finished joining once it votes in the new cluster, and has received entries (is no longer blank).
+        // A running member has finished joining once it votes in the new cluster, and is no longer *blank*: it has received an entry that
+        // could hold a write.
         let needs_no_wait = |answer: &Answer| match answer.running() {
             Some(member) => member.cluster_id == new.cluster_id && !member.is_blank && answer.peer.is_among(&new.membership),
-            // A member closes its port while it switches clusters, so a silent member is still awaited if it answered before the order.
+            // A member closes its port while it switches clusters, so a silent member is still awaited if it answered before the order. A
+            // process that answers without running a member is awaited too.
             None => answer.state.is_err() && !answer.peer.is_among(present),
         };
         let awaited: Vec<Peer> = answers.iter().filter(|answer| !needs_no_wait(answer)).map(|answer| answer.peer.clone()).collect();
@@ -232,7 +241,7 @@ impl Transport for Members<'_> {
     }
 }
 
-/// Identifies a process in a plan. It also breaks ties, so that two operators choose the same member.
+/// Identifies a process in a plan, by a hash of its peer URLs. The id also breaks ties, so that two operators choose the same member.
 fn id_of(peer: &Peer) -> u128 {
     member_ids::member_id(peer.peer_urls.clone(), "", None).into()
 }
@@ -249,8 +258,9 @@ fn participant(answer: &Answer, all: &[Answer]) -> Participant {
     let is_in_majority = running.is_some() && evidence_of_quorum(cluster_id, all).is_some();
 
     let mut sources = match (&answer.details.inventory, running) {
+        // The source named `MEMBER` is the member's current data.
         (Some(found), _) => found.sources.clone(),
-        // Release 0.1.4, or a member without `auto`, sends no inventory. Its only source is its running server.
+        // Release 0.1.4, or a member without `initial-cluster-state=auto`, sends no inventory. Its only source is its current data.
         (None, Some(member)) => {
             let end = Some(LogEnd { term: member.last_term, index: member.last_index });
             vec![Source { name: MEMBER.into(), end, ..Source::default() }]
@@ -258,20 +268,23 @@ fn participant(answer: &Answer, all: &[Answer]) -> Participant {
         (None, None) => Vec::new(),
     };
 
-    // A blank member has no entry that could hold a write, so there is nothing to rebuild from it.
+    // A blank member has no entry that could hold a write, so there is nothing to rebuild from it. If its cluster has a quorum, its data
+    // stays a source, because that cluster can be kept without a rebuild.
     let is_blank = running.is_some_and(|member| member.is_blank);
     if is_blank && !is_in_majority {
         sources.retain(|source| source.name != MEMBER);
     }
 
-    // A removed member will join any cluster, so it counts as having none. Its old cluster id goes only into `former_clusters`, by which
-    // the plan decides which data belongs to this deployment.
+    // A process that is neither running nor starting, such as a removed member, will join any cluster, so it counts as having none. Its old
+    // cluster id goes only into `former_clusters`, by which the plan decides which data belongs to this deployment.
     let is_member = matches!(answer.state, Ok(State::Running(_) | State::Starting(_)));
     Participant {
         id: id_of(&answer.peer),
         name: answer.peer.name.clone(),
         cluster_id: if is_member { cluster_id } else { 0 },
+        // The `family` is the member's cluster and the earlier clusters that it claims to replace.
         former_clusters: profile.log_summary.iter().flat_map(|log_summary| log_summary.family()).chain([cluster_id]).collect(),
+        // `abandoned` is the reason why a restored cluster will never serve, and is empty for any other cluster.
         has_never_served: is_blank || !profile.abandoned.is_empty(),
         is_in_majority,
         // Prefer a process that has sent an inventory, and then one that is still a member.

@@ -27,7 +27,7 @@ pub(super) struct KeySpan {
 }
 
 impl KeySpan {
-    /// Interprets etcd's two fields: an empty `range_end` selects only the key, and a zero byte means no upper bound.
+    /// Interprets etcd's two fields: an empty `range_end` selects only the key, and a `range_end` of one zero byte means no upper bound.
     pub fn new(key: &Bytes, range_end: &Bytes) -> Self {
         let end = match range_end.as_ref() {
             [] => Some([key.as_ref(), &[0]].concat().into()),
@@ -55,8 +55,9 @@ impl FromIterator<KeySpan> for KeySet {
         let mut ranges: Vec<KeySpan> = Vec::new();
         for span in spans {
             match ranges.last_mut() {
+                // The span overlaps or touches the last range, so merge the two.
                 Some(last) if last.end.as_ref().is_none_or(|end| span.start <= *end) => {
-                    // An unbounded end is greater than any other.
+                    // An unbounded end (`None`) is greater than any other, although `Option` orders it first.
                     let is_longer = last.end.is_some() && (span.end.is_none() || span.end > last.end);
                     if is_longer {
                         last.end = span.end;
@@ -87,6 +88,7 @@ impl KeySet {
 struct AscendingLookup<'a, I> {
     /// The sets that have not been searched yet. Most checks end at the first set that contains their key.
     unseen: I,
+    /// The sets that have been taken from `unseen`.
     sets: Vec<&'a KeySet>,
     /// A min-heap of positions in `sets`, each with the lowest key that the set may still contain. A set is due for another search once the
     /// lookups reach that key.
@@ -101,6 +103,7 @@ impl<'a, I: Iterator<Item = &'a KeySet>> AscendingLookup<'a, I> {
     /// A range that contains `key`, which must not be lower than the key of the previous call.
     fn containing(&mut self, key: &[u8]) -> Option<&'a KeySpan> {
         loop {
+            // Search a set that is due, or else a new one. If there is neither, no set contains the key.
             let position = match self.due.peek().copied() {
                 Some(Reverse((lowest, position))) if lowest <= key => {
                     self.due.pop();
@@ -113,9 +116,11 @@ impl<'a, I: Iterator<Item = &'a KeySet>> AscendingLookup<'a, I> {
             };
             let set: &'a KeySet = self.sets[position];
             if let Some(range) = set.containing(key) {
+                // This range's start is not above any later key, so the set is due again at the next call.
                 self.due.push(Reverse((&range.start[..], position)));
                 return Some(range);
             }
+            // A set without a further range leaves the heap for good.
             self.due.extend(set.start_after(key).map(|start| Reverse((start, position))));
         }
     }
@@ -132,7 +137,7 @@ impl<'a, I: Iterator<Item = &'a KeySet> + Clone> Union<I> {
         }
 
         // Follow the granted ranges from `key` until one reaches `range_end`. An empty request range therefore passes if its start key is
-        // granted, as it does in etcd in most cases.
+        // granted, as it does in etcd in most cases. A `range_end` of `[0]` means no upper bound, which only an unbounded range reaches.
         let reaches_end = |end: &[u8]| range_end != [0] && range_end <= end;
         let mut lookup = AscendingLookup::new(self.0.clone());
         let mut from = key;
@@ -153,6 +158,7 @@ impl<'a, I: Iterator<Item = &'a KeySet> + Clone> Union<I> {
             match lookup.containing(key) {
                 None => return false,
                 Some(KeySpan { end: None, .. }) => return true,
+                // The range covers all keys below its end, so skip them.
                 Some(KeySpan { end: Some(end), .. }) => next = keys.range((Bound::Included(end.clone()), Bound::Unbounded)).next(),
             }
         }

@@ -5,7 +5,7 @@
 //! log:   login {alice, SHA-256 of the letters}
 //! ```
 //!
-//! Each member fills its own table from the log, and expires the tokens that were not used on that member. After a restart, a member knows
+//! Each member fills its own table from the log, and expires a token that was not used on that member. After a restart, a member knows
 //! only the logins that it replays from the log, and treats their tokens as newly issued. A member restored from a snapshot knows no
 //! tokens. A client whose token is unknown gets `invalid auth token` and logs in again, which etcd's clients do automatically.
 //!
@@ -41,7 +41,7 @@ struct KnownToken {
     user: String,
     /// The log index of the login.
     index: u64,
-    /// When the token was last used.
+    /// When the token was last used. Like each `now` in this module, this is the time since the server started.
     used: Duration,
 }
 
@@ -49,7 +49,7 @@ struct KnownToken {
 #[derive(Default)]
 pub(crate) struct SimpleTokens {
     tokens: Mutex<KnownTokens>,
-    /// Per-process hash keys for [`fingerprints`](KnownTokens::fingerprints).
+    /// The random keys of the two 64-bit hashes that make up a [fingerprint](KnownTokens::fingerprints).
     keys: [RandomState; 2],
     /// How long a token stays valid after its last use. No tokens are swept until this is set.
     ttl: OnceLock<Duration>,

@@ -1,7 +1,7 @@
 //! The task that dials a link's missing lanes, falls back to unary calls, and reports a member that it cannot reach.
 //!
-//! A link to a member needs one stream for each *lane*: control, log and bulk. Either member may dial it. If the member accepts connections
-//! but no streams, each call is sent as a unary gRPC request instead.
+//! A link to a member needs one stream for each *lane*: control, log and bulk. Either member may dial a stream. If the remote member
+//! accepts connections but no streams, each call is sent as a unary gRPC request instead.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -38,18 +38,19 @@ impl Link {
 
     /// Dials whenever a lane lacks a stream. Runs until the future is dropped.
     pub(super) async fn keep_connected(self: &Arc<Self>) {
+        // Wait until the transport has started, which cancels this token.
         self.local.started.cancelled().await;
         let mut changed = self.changed.subscribe();
         // The time of the next scheduled dial.
         let mut due = Instant::now();
-        // Whether dialing this member has been tested, by a dial that succeeded or by `check_outbound`.
+        // Whether dialing the remote member has been tested, by a dial that succeeded or by `check_outbound`.
         let mut is_outbound_tested = false;
-        // When a failure is next logged; `None` unless dials are failing.
+        // The time at which a failure is next logged; `None` unless dials are failing.
         let mut next_report = None;
         loop {
             changed.mark_unchanged();
-            // `is_complete`: every lane has a stream. `is_listed`: the membership lists the member. `accepted`: when it last dialed this
-            // member.
+            // `is_complete`: every lane has a stream. `is_listed`: the membership lists the remote member. `accepted`: the time at which
+            // the remote member last dialed this one.
             let (is_complete, is_listed, accepted) = {
                 let state = lock(&self.state);
                 (state.missing_lanes().is_empty(), state.addresses.is_listed(), state.accepted)
@@ -61,8 +62,9 @@ impl Link {
                 self.local.spawn(self.clone().check_outbound());
             }
 
-            // A member that has just dialed one lane is about to dial the others, so give it a ping interval for that. Otherwise dial when
-            // a call needs a lane or, for a member that the membership lists, when the next dial is due.
+            // If a lane is missing, wait for a reason to dial:
+            // - If the remote member has just dialed one lane, it is about to dial the others. Give it a ping interval, and dial then.
+            // - Otherwise dial as soon as a call needs a lane (`demand`) or, if the member is listed, when the next dial is due.
             let hold_off_until = accepted.map(|at| at + self.local.ping_interval).filter(|until| *until > Instant::now());
             tokio::select! {
                 biased;
@@ -80,6 +82,7 @@ impl Link {
                         self.record_failure(error);
                         self.local.ping_interval
                     }
+                    // The dial has fallen back to unary calls.
                     Ok(()) if lock(&self.state).unary.is_some() => UPGRADE_RETRY,
                     Ok(()) => Duration::ZERO,
                 };
@@ -88,7 +91,8 @@ impl Link {
         }
     }
 
-    /// Logs a failed dial if a report is due. Returns when the next one is due.
+    /// Logs a failed dial if a report is due. Returns the time at which the next report is due. `due` is `None` for the first failure of a
+    /// series.
     fn report_failure(&self, error: &Status, due: Option<Instant>) -> Instant {
         let now = Instant::now();
         let due = due.unwrap_or(now + REPORT_DELAY);
@@ -102,18 +106,20 @@ impl Link {
         now + REPORT_INTERVAL
     }
 
+    /// Records a failed dial, ends any fallback to unary calls, and makes the next dial use the member's next URL.
     fn record_failure(&self, error: Status) {
         self.report_refusal(&error);
         let mut state = lock(&self.state);
         state.failures += 1;
         state.error = Some(error);
+        // `condition` is the member's last report of its fitness. If unary calls carried it, nothing keeps it current any longer.
         if state.is_unary() {
             state.condition = None;
         }
         state.unary = None;
         state.failed = Some(Instant::now());
         state.addresses.advance();
-        // The control stream had closed, and now the dial after it has failed: the member is lost.
+        // `is_suspect` means that the control stream has closed since the last dial. Now this dial has failed too, so the member is lost.
         if std::mem::take(&mut state.is_suspect) {
             state.lost = Some(Instant::now());
             self.local.changes.send_replace(());
@@ -126,8 +132,9 @@ impl Link {
         let url = self.url()?;
         let open = async |lane| {
             let opened = handshake::dial(&self.local, &self.resolver, &url, self.id, lane).await?;
-            // Check the remote member's hello as if it had dialed in. Report a refusal as `Unavailable`, because `FailedPrecondition` would
-            // mean that the remote member has refused this one.
+            // Check the remote member's hello as if it had dialed in: `admit` checks that it may call this member, and `check_session` that
+            // it runs as only one process. Report a refusal as `Unavailable`, because `FailedPrecondition` would mean that the remote
+            // member has refused this one.
             let refused = |refusal: Status| DialError::Failed(Status::unavailable(refusal.message()));
             let hello = opened.hello;
             self.local.handler().and_then(|handler| handler.admit(&hello)).map_err(refused)?;
@@ -143,14 +150,16 @@ impl Link {
         match opened {
             Ok(()) => Ok(()),
             Err(DialError::Failed(status)) => Err(status),
+            // The address accepts connections, but not the HTTP upgrade that opens a stream.
             Err(DialError::NoUpgrade) => self.probe_unary(url).await,
         }
     }
 
-    /// Checks that a member is reachable from here when that member has dialed all lanes itself. Otherwise a wrong URL, certificate or
-    /// firewall rule would go unnoticed.
+    /// Warns if the remote member cannot be dialed from here. Called if that member has dialed all lanes itself, in which case a wrong URL,
+    /// certificate or firewall rule would otherwise go unnoticed.
     async fn check_outbound(self: Arc<Self>) {
         let Ok(url) = self.url() else { return };
+        // `unused` is cancelled when the link's dialing is to stop.
         if let Some(Err(status)) = self.unused.run_until_cancelled(self.probe(url)).await
             && self.is_connected()
         {
@@ -184,11 +193,13 @@ impl Link {
         })?;
         self.check_unary_lanes();
         let mut state = lock(&self.state);
+        // The member has answered, so clear the signs of its loss.
         state.is_suspect = false;
         state.lost = None;
         state.failed = None;
         if state.unary.is_none() {
             tracing::info!(peer = %format_args!("{:x}", self.id), "a member accepts no streams; falling back to unary calls");
+            // One channel for each lane. The probe's channel serves the control lane.
             state.unary = Some([channel, self.channel(), self.channel()]);
             state.called = Some(Instant::now());
             state.has_missed_ping = false;
@@ -207,6 +218,7 @@ impl Link {
             self.local.spawn(async move {
                 let hello = link.local.hello(link.id, lane);
                 if unary::call(&mut channel, Some(&hello), Method::Members, MembersRequest::default(), SILENCE).await.is_err() {
+                    // Store the failed clone in place of the lane's channel. If its connection has closed, this also triggers a dial.
                     link.keep_channel(lane, &channel);
                 }
             });

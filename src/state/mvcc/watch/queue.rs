@@ -28,7 +28,8 @@ pub(super) struct EventQueue {
 pub(super) struct SessionQueueState {
     pub watches: BTreeMap<i64, WatchQueue>,
     pub ready: ReadyWatches,
-    /// Whether the last published revision is a large commit whose events may not all be queued yet.
+    /// Whether the last published revision is a large commit whose events may not all be queued yet. While this is set, the session does
+    /// not report progress up to that revision.
     pub awaits_commit: bool,
     /// Watches that are behind, each with the revision that it reads next.
     pub behind: BTreeMap<i64, i64>,
@@ -80,8 +81,8 @@ impl SessionQueueState {
         self.behind.insert(id, start);
     }
 
-    /// At most `count` watches that are behind, each with its next revision. If there are more, they begin at the id `first`, and wrap
-    /// around.
+    /// At most `count` watches that are behind, each with its next revision. If more are behind, the result begins at the id `first` and
+    /// wraps around, so that the caller can serve them in rotation.
     pub fn behind_from(&self, first: i64, count: usize) -> Vec<(i64, i64)> {
         let first = if self.behind.len() > count { first } else { i64::MIN };
         self.behind.range(first..).chain(self.behind.range(..first)).take(count).map(|(id, next)| (*id, *next)).collect()
@@ -122,14 +123,15 @@ impl SessionQueueState {
         }
     }
 
-    /// Marks all watches as behind. Each watch resumes at the first revision that it has not received.
+    /// Marks all watches as behind. Each watch resumes at the first revision that it has not received: that of its first queued event, or
+    /// else the one after `published`, the hub's last published revision. A watch that is already behind keeps its position.
     pub fn mark_all_behind(&mut self, published: i64) {
         self.ready.by_ticket.clear();
         self.queued = QueuedSize::default();
         for (&id, watch) in &mut self.watches {
             let waiting = std::mem::take(&mut watch.waiting);
             let from = waiting.first().map_or(published + 1, |first| first.revision);
-            // `next` is higher for a watch that starts later or was just synced.
+            // `watch.next` may be above `from` if the watch starts at a future revision, or has just been synced.
             self.behind.entry(id).or_insert(from.max(watch.next));
         }
     }
@@ -140,7 +142,8 @@ impl SessionQueueState {
 pub(super) struct WatchQueue {
     /// The first watched key, for `quorate top`.
     pub key: Bytes,
-    /// The watch gets no events before this revision.
+    /// The watch gets no events before this revision. It is the start revision, or the revision at which the watch was last synced, and
+    /// does not advance with each event.
     pub next: i64,
     pub waiting: Vec<Arc<Batch>>,
     /// The watch's last ticket in [`ReadyWatches`], or 0. Tickets are never reused.
@@ -170,7 +173,8 @@ impl EventQueue {
         self.waker.take()
     }
 
-    /// Marks a watch as behind. Returns the session's waker, as [`push`](Self::push) does.
+    /// Marks a watch as behind, unless it is behind already or does not want `revision`. Returns the session's waker, as
+    /// [`push`](Self::push) does.
     #[must_use]
     pub fn mark_behind(&self, id: i64, revision: i64) -> Option<Waker> {
         let mut state = lock(&self.state);
@@ -181,7 +185,8 @@ impl EventQueue {
         self.waker.take()
     }
 
-    /// The next watch with queued events, and as many of its events as fit into one response without their previous pairs.
+    /// Takes the next watch with queued events, and as many of its batches as fit into one response. The size of a batch is its `cost`,
+    /// which does not include the previous values (`prev_kv`) that the response may add.
     pub fn pop(&self) -> Option<(i64, Vec<Arc<Batch>>)> {
         let mut state = lock(&self.state);
         let state = &mut *state;
