@@ -71,12 +71,12 @@ pub(crate) trait Checks: Send + Sync + 'static {
     /// The member's current view of its own health, which the endpoints render.
     fn local_health(&self) -> LocalHealth;
 
-    /// Whether the member serves no clients yet.
+    /// Whether the member is still starting, and does not serve clients yet.
     fn is_starting(&self) -> bool {
         false
     }
 
-    /// Whether clients may authenticate by certificate.
+    /// Whether a client's certificate identifies its user, by the common name.
     fn knows_users_by_certificate(&self) -> bool {
         false
     }
@@ -132,8 +132,10 @@ impl Check {
             Check::DataCorruption | Check::NonLearner => return Ok(()),
             Check::Redundant => return member.redundancy(),
             Check::SerializableRead => member.read(true).await,
+            // A member that is still waiting to start reports what it waits for, instead of trying the read.
             Check::LinearizableRead if let Some(why) = &health.startup_delay => return Err(why.clone()),
-            // This cluster refuses writes, because it has diverged from another cluster that may have newer data.
+            // The cluster has diverged from another cluster that may have newer data. The check fails if writes are refused for that
+            // reason.
             Check::LinearizableRead if let Some(why) = health.divergence.as_ref().and_then(Divergence::refusal) => return Err(why.into()),
             Check::LinearizableRead => member.read(false).await,
         };
@@ -161,6 +163,7 @@ pub(crate) struct Http {
     metrics: Arc<Metrics>,
     /// The metrics page that the waiting scrapes will share. It is cleared when its rendering begins, so later scrapes get a new page.
     next_page: Mutex<Weak<OnceLock<Bytes>>>,
+    /// Has [`SCRAPES_PER_TURN`] permits.
     scrape_turns: Semaphore,
     versions: Versions,
     extra: Option<ExtraPaths>,
@@ -247,8 +250,8 @@ impl Http {
             Some(_) if self.checks.is_starting() => {
                 plain_text(StatusCode::SERVICE_UNAVAILABLE, "the member is starting: see /readyz\n").map(ResponseBody::whole)
             }
-            // The gateway does not pass the client's certificate on to its calls. A client that relies on its certificate therefore gets an
-            // error, rather than being treated as anonymous.
+            // The gateway does not pass the client's certificate on to its calls. So if the certificate's common name would identify a
+            // user, the client gets an error, rather than being treated as anonymous.
             Some(_)
                 if usage.certificate().is_some_and(|certificate| !certificate.name.is_empty())
                     && self.checks.knows_users_by_certificate() =>
@@ -256,7 +259,8 @@ impl Http {
                 let text = "CommonName of client sending a request against gateway will be ignored and not used as expected\n";
                 plain_text(StatusCode::BAD_REQUEST, text).map(ResponseBody::whole)
             }
-            // Check the origin here, because browsers let any page open a WebSocket and read from it.
+            // Refuse a WebSocket from a page whose origin is not allowed. Omitting the CORS header would not suffice, because browsers let
+            // any page open a WebSocket and read from it.
             Some(_) if origin.is_none() && request.headers().contains_key(ORIGIN) && request.headers().contains_key(UPGRADE) => {
                 refuse_page()
             }
@@ -372,7 +376,7 @@ impl Http {
         respond(StatusCode::OK, JSON, body)
     }
 
-    /// Serves the older health check, `/health`.
+    /// Serves `/health`, which in etcd predates `/livez` and `/readyz`.
     async fn health(&self, query: &str) -> Response<Bytes> {
         let excluded: BTreeSet<String> = values(query, "exclude").collect();
         let serializable = values(query, "serializable").next().is_some_and(|value| value == "true");
@@ -389,8 +393,8 @@ impl Http {
         }
     }
 
-    /// Serves the newer health checks, `/livez` and `/readyz`. The path selects all of `checks` or a single check. `exclude` applies only
-    /// when all checks are selected.
+    /// Serves `/livez`, `/readyz` and the paths below them, by running the `checks` that the path has selected. The parameter `exclude` is
+    /// ignored on the path of a single check.
     async fn check(&self, path: &str, checks: &[Check], query: &str) -> Response<Bytes> {
         let list = if path.starts_with("/livez") { "livez" } else { "readyz" };
         let selects_all = path.strip_prefix('/') == Some(list);
@@ -423,14 +427,15 @@ impl Http {
     }
 }
 
-/// The reason why `/health` fails, if it does. An *obstacle* is a known problem of the member, such as an alarm or a missing leader. The
-/// first obstacle that the query does not exclude is the reason. If there is none, a test read decides.
+/// The reason why `/health` fails, if it does. An *obstacle* is a known problem of the member, such as an alarm or a missing leader. Not
+/// every obstacle concerns `/health`; the reason is the first that does and that the query does not exclude. If there is none, a test read
+/// decides.
 pub(crate) async fn health_failure(checks: &dyn Checks, serializable: bool, excluded: &BTreeSet<String>) -> Option<String> {
     let reason = |obstacle: Obstacle<'_>| match obstacle {
         Obstacle::Alarm(alarm) if excluded.contains(&alarm_name(alarm)) => None,
         Obstacle::Alarm(alarm) => Some(format!("ALARM {}", alarm_name(alarm))),
-        // Liveness probes set `serializable`, and restart the member if they fail. Only alarms fail them, because a restart would not
-        // remove the other obstacles.
+        // Liveness probes set `serializable`, and a member that fails such a probe is restarted. Only alarms fail the probe, because a
+        // restart would not remove the other obstacles.
         _ if serializable => None,
         // An unfit member has a problem, such as a full or stalled disk, that keeps it from leading.
         Obstacle::Unfit(Problem::DiskFull) if excluded.contains("NOSPACE") => None,

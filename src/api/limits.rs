@@ -4,9 +4,9 @@
 //! from the member's [slots](crate::budget::connection_slots). Client ports share the member's [memory](crate::budget::memory) *pool*.
 //! Every other kind of port has a pool of its own, so that no client can delay Raft or a health check.
 //!
-//! A pool has *standing* memory, which clients hold for as long as they like, and which is refused when it runs short. It also has buffers,
-//! for which work waits in a queue. A large request, called an *upload*, needs a buffer. A *gateway call* is a request to the JSON gateway,
-//! which calls this server over an in-process connection, its *pipe*.
+//! A pool has *standing* memory, which clients hold for as long as they like; when it runs short, new work is refused. A pool also has
+//! *buffers*, memory that is freed as work completes, and for which work waits in a queue. A large request, called an *upload*, needs a
+//! buffer. A *gateway call* is a request to the JSON gateway, which calls this server over an in-process connection, the call's *pipe*.
 //!
 //! Each count is held by a guard, which releases it on drop:
 //!
@@ -60,8 +60,8 @@ const GATEWAY_CALL_BYTES: usize = 2 * CONNECTION_BYTES;
 /// The buffers in which the gateway receives a large response and converts it to JSON.
 const GATEWAY_READ_BYTES: usize = 1 << 20;
 
-/// A connection may always have this many streams. The pool's limit for streams can shrink below the number of streams that other
-/// connections already have open. Without this minimum, a new connection could then open none.
+/// A connection may always have this many streams, even if the pool has no room for more. Otherwise other connections could use up that
+/// room, or keep more streams than a shrunken limit allows, and a new connection could open none.
 const STREAMS_FREE: usize = 3;
 
 /// A request up to this size is covered by the memory charged for its stream, so that small requests are neither slowed nor refused.
@@ -91,7 +91,8 @@ pub(crate) struct Limits {
     port: Port,
     pub(super) slots: Arc<ConnectionSlots>,
     pub(super) memory: Arc<ClientMemory>,
-    /// Limits the pipes of gateway calls. They need no file descriptor, and so take no connection slot, but have a limit of the same size.
+    /// Limits the pipes of gateway calls. A pipe needs no file descriptor, and so takes no connection slot. There may be as many pipes as
+    /// there are slots, up to `CONNECTIONS_MAX`.
     #[cfg_attr(not(any(feature = "gateway", test)), expect(dead_code, reason = "for the gateway"))]
     gateway_calls: Arc<Semaphore>,
     /// The open connections, keyed by the ids of their memory accounts. The pipes of gateway calls are not listed.
@@ -210,7 +211,7 @@ pub(super) struct ConnectionUsage {
     pub closing: CancellationToken,
     /// Whether the reason for closing the connection has been recorded.
     has_close_reason: AtomicBool,
-    /// Whether the socket is full.
+    /// Whether the socket's send buffer is full.
     is_blocked: AtomicBool,
     /// Whether the peer has shown a sign of life since the last [`take_progress`](Self::take_progress).
     has_progress: AtomicBool,
@@ -260,7 +261,8 @@ impl ConnectionUsage {
     }
 
     fn new(limits: Arc<Limits>, place: Place, address: ClientAddress, closing: CancellationToken, parent: Option<Arc<Self>>) -> Arc<Self> {
-        // A gateway call shares the account of its client's connection, and its large reads also need the gateway's buffers.
+        // A gateway call shares the memory account of its client's connection. `read_overhead` adds the gateway's buffers to the memory
+        // that each large read of the call needs.
         let mut account = parent.as_ref().map_or_else(|| limits.memory.account(), |parent| parent.account.clone());
         account.read_overhead = if parent.is_some() { GATEWAY_READ_BYTES } else { 0 };
         Arc::new(ConnectionUsage {
@@ -351,7 +353,7 @@ impl ConnectionUsage {
     pub fn note_written(&self) {
         if self.is_blocked() {
             self.is_blocked.store(false, Ordering::Relaxed);
-            // Report enough bytes that the connection does not count as stalled.
+            // A client that transfers less than `PROGRESS_BYTES` in time counts as stalled. This one has read, so credit it that much.
             self.note_moved(unread::PROGRESS_BYTES);
             self.has_progress.store(true, Ordering::Relaxed);
         }
@@ -481,6 +483,7 @@ impl OpenStream {
     pub fn count_idle(&mut self, bytes: usize, reason: Refusal) -> Result<(), Status> {
         let request_bytes = self.charges.drain(..).map(|charge| charge.bytes()).sum();
         let charge = |part, bytes| self.usage.limits.memory.try_charge(part, bytes, reason).map_err(status);
+        // `Standing::Keys` holds the requests of idle calls, as well as the keys of watches.
         self.charges = vec![charge(Standing::Idle, bytes)?, charge(Standing::Keys, request_bytes)?];
         Ok(())
     }

@@ -53,8 +53,9 @@ use proxy::Proxies;
 /// A request's body is passed to the connection in chunks of this size, each of which counts as progress.
 const CHUNK_BYTES: usize = 64 << 10;
 
-/// Once bytes are in the socket's buffers, their progress cannot be observed. So the timeout is extended by the time to send the bytes
-/// written so far, up to [`BUFFERED_BYTES_MAX`], at [`DRAIN_BYTES_PER_SECOND`].
+/// Once bytes are in the socket's buffers, their progress cannot be observed. So the timeout is extended by the time that the buffers may
+/// take to drain. They are assumed to hold all bytes written so far, up to [`BUFFERED_BYTES_MAX`], and to drain at
+/// [`DRAIN_BYTES_PER_SECOND`].
 const BUFFERED_BYTES_MAX: u64 = 4 << 20;
 const DRAIN_BYTES_PER_SECOND: u64 = 32 << 10;
 
@@ -141,7 +142,8 @@ fn timed_out(what: &str, limit: Duration) -> HttpError {
     error(HttpErrorKind::Timeout, format!("{what} within {limit:?}"))
 }
 
-/// Converts a hyper error. `object_store` retries connection errors.
+/// Converts a hyper error. The kind decides about retries: `object_store` retries an idempotent request after `Interrupted`, and no request
+/// after `Decode`.
 fn hyper_error(err: hyper::Error) -> HttpError {
     let kind = if err.is_parse() || err.is_user() { HttpErrorKind::Decode } else { HttpErrorKind::Interrupted };
     // hyper's own message is uninformative without the underlying cause.
@@ -169,8 +171,9 @@ impl StoreTransport {
         }
         let proxy = self.proxies.find(&to).map_err(|why| error(HttpErrorKind::Unknown, why))?;
         match &proxy {
-            // A proxy forwards a plain request by its absolute URL.
+            // A proxy forwards a plain request by its absolute URL, so the URL stays, and the proxy's credentials are added.
             Some(proxy) if !is_tls => parts.headers.extend(proxy.basic_auth().map(|auth| (PROXY_AUTHORIZATION, auth.clone()))),
+            // Any other request reaches the store itself, directly or through the proxy's tunnel, and names only the path.
             _ => parts.uri = to.path_and_query().map_or_else(Uri::default, |path| path.clone().into()),
         }
         let host = authority.port().map_or_else(|| authority.host().to_owned(), |port| format!("{}:{port}", authority.host()));
@@ -178,6 +181,7 @@ impl StoreTransport {
             parts.headers.insert(HOST, HeaderValue::from_str(&host).map_err(|err| error(HttpErrorKind::Unknown, err))?);
         }
 
+        // With a proxy, only the proxy's name is resolved here.
         self.look_up(host_of(proxy.as_ref().map_or(&to, Intercept::uri))).await?;
         let connected = tokio::time::timeout(self.connect_timeout, self.connect(&to, is_tls, proxy)).await;
         let (mut sender, connection) = connected.map_err(|_| timed_out("no connection", self.connect_timeout))??;
@@ -205,6 +209,7 @@ impl StoreTransport {
         if !is_tls {
             return start_http(stream).await;
         }
+        // Use the cached TLS configuration, or load it. Only a successful load is cached.
         let loaded = self.roots.get().cloned().map_or_else(roots, Ok).map_err(|why| error(HttpErrorKind::Unknown, why))?;
         let config = self.roots.get_or_init(|| loaded).clone();
         let name = ServerName::try_from(host_of(to).to_owned()).map_err(|err| error(HttpErrorKind::Unknown, err))?;

@@ -98,7 +98,7 @@ pub struct MirrorView<'a> {
 }
 
 struct Shared {
-    /// A client without a namespace or a gate.
+    /// A plain client: it adds no namespace, and has no gate that would fail its calls at once while the store is unavailable.
     client: Client,
     /// The prefixes, sorted and including the namespace. No prefix starts with another one.
     prefixes: Vec<Bytes>,
@@ -107,8 +107,8 @@ struct Shared {
     source: RwLock<MirrorSource>,
     /// Counts the open [`MirrorView`]s: each holds a clone of the `Arc`. A member that stops [waits](handover) for them.
     views: Mutex<Arc<()>>,
-    /// The highest revision that was read from a member. The next source has to reach this revision before reads switch to it, and the
-    /// member's store may be gone by then.
+    /// The highest revision that was read from a member. The next source has to reach this revision before reads switch to it. It is kept
+    /// here because the member's store may be gone by then.
     member_revision: AtomicI64,
     /// How many times the keys were listed.
     fetches: AtomicU64,
@@ -266,7 +266,8 @@ impl Mirror {
         let key = key.as_ref();
         let confirmed = self.shared.confirmed();
 
-        // Try the copy's hash table first. It has only some of the pairs, so after a miss the key is read from the copy's store.
+        // Try the fast path first: a hash table of the copy's newest pairs. It has only some of them, so after a miss the key is read from
+        // the copy's store.
         if let MirrorSource::Copy(copy) = &*read(&self.shared.source)
             && let Some((kv, revision)) = copy.replica.get_quickly(self.prefixed(key).as_deref().unwrap_or(key))
         {
@@ -465,6 +466,7 @@ impl Mirror {
     pub(crate) fn staleness(&self) -> Option<String> {
         let age = self.age();
         let cause = self.shared.error().map_or_else(String::new, |err| format!(": {err}"));
+        // A confirmation that was loaded from disk may be older than the mirror itself.
         let is_stale = age.min(self.shared.created.elapsed()) > STALE_AFTER;
         is_stale.then(|| format!("the mirror has not been confirmed to be current for {}s{cause}", age.as_secs()))
     }
@@ -498,7 +500,7 @@ impl MirrorView<'_> {
     pub fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<KeyValue>> {
         let key = key.as_ref();
         match self.mirror.get_at(self.pin.store(), key, self.pin.at()) {
-            // A pinned revision below the compaction mark can be read only by a scan.
+            // The store was compacted past the pinned revision. The pin keeps that history, but only a scan through the pin can read it.
             Err(err) if err.kind() == ErrorKind::Compacted => Ok(self.range(RangeRequest::key(key))?.pop()),
             found => found,
         }
@@ -571,7 +573,8 @@ impl Shared {
             return Err(Error::behind());
         }
         match &self.client.backend {
-            // A node's stopped member stays readable until the handover.
+            // The client of an embedded node fails only once the whole node stops. If just its member has stopped, that member stays
+            // readable until the handover.
             ClientBackend::Routed(router) => router.timers.check()?,
             _ => local.check_running()?,
         }
@@ -579,7 +582,8 @@ impl Shared {
     }
 
     fn covers(&self, key: &[u8], range_end: &[u8]) -> bool {
-        // As in etcd, an end of `\0` means that the range has no end.
+        // Whether the range ends within the prefix. As in etcd, an end of `\0` means no end: a prefix without an end covers any range that
+        // starts in it, and no other prefix covers a range without an end. An empty `range_end` means a single key.
         let reaches_end = |prefix: &Bytes| match (range_end, &prefix_end(prefix)[..]) {
             (_, [0]) => true,
             ([0], _) => false,

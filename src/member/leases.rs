@@ -56,6 +56,7 @@ const EXPIRED_RETRY: Duration = Duration::from_millis(50);
 const QUARANTINE_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Limits for forwarded renewals. A message holds up to 4096. The queue needs no limit, because the number of keep-alive streams bounds it.
+/// Renewals are queued with a size of 0, so the limits in bytes have no effect.
 const RENEWALS: BatchLimits = BatchLimits { queue_len: usize::MAX, queue_bytes: 0, batch_len: 4096, batch_size: 0, in_flight: 1 };
 
 /// Sent in place of a TTL in the response to a batch. It marks a renewal that must be retried in a request of its own.
@@ -102,11 +103,13 @@ impl LeaseKeeper {
     /// Starts the lease clocks when this member becomes the leader, and stops them when it no longer leads.
     pub(super) fn update(&self, now: &RaftMetrics<TypeConfig>) {
         let previous_term = self.term.load(Ordering::Relaxed);
-        // A new leader starts the clocks only once it has applied an entry of its term, and so knows all leases.
+        // A new leader starts the clocks only once it has applied an entry of its term, and so knows all leases. If the clocks already run
+        // in this term, they keep running.
         let leads = now.state == ServerState::Leader && (has_applied_own_term(now) || previous_term == now.current_term);
         let term = if leads { now.current_term } else { 0 };
 
-        // A quorum has acknowledged messages that were sent at or after this instant, so this member was still the leader then.
+        // A quorum has acknowledged messages that were sent at or after this instant, so this member was still the leader then. A sole
+        // voter needs no confirmation.
         let confirmed =
             if leads && !self.ctx.leadership.is_sole_voter() { now.last_quorum_acked.map(|sent| sent.into_inner()) } else { None };
 
@@ -131,7 +134,7 @@ impl LeaseKeeper {
 
         if term != 0 {
             // Restart the clocks even if this member led before, because leaders of intervening terms may have renewed leases without its
-            // knowledge.
+            // knowledge. `promote` also extends each lease by an election timeout, on which `is_confirmed` relies.
             lessor.promote(self.ctx.machine.expiry_time(), self.ctx.options.election_timeout);
             self.ctx.machine.leases_changed.notify_one();
         }
@@ -142,6 +145,7 @@ impl LeaseKeeper {
     /// A confirmation of that age suffices, because a later leader extends every lease by a full election timeout. A leader that has begun
     /// to transfer its leadership never counts as confirmed.
     fn is_confirmed(&self, asked: Instant) -> bool {
+        // That is, `confirmed > asked - election_timeout / 2`. It compares ages, because the two instants have different types.
         let is_recent = |confirmed: InstantOf<TypeConfig>| asked.elapsed() + self.ctx.options.election_timeout / 2 > confirmed.elapsed();
         self.ctx.leadership.is_sole_voter()
             || (self.ctx.leadership.transferring_to().is_none() && self.confirmed.borrow().is_some_and(is_recent))
@@ -169,6 +173,7 @@ impl LeaseKeeper {
         let _call = self.ctx.admission.admit()?;
         self.ctx.check_running()?;
         self.ctx.check_not_quarantined()?;
+        // A member that has fallen behind *sheds* its clients: it sends them to other members.
         self.ctx.check_not_shedding()?;
 
         let asked = Instant::now();
@@ -177,8 +182,8 @@ impl LeaseKeeper {
         loop {
             match self.try_renew(id, asked) {
                 Ok(Renewal::Renewed { ttl, clear_checkpoint: false }) => return Ok(ttl),
-                // The lease has a checkpoint, from which the next leader would resume. Clear it through the log before reporting the
-                // renewal.
+                // The lease has a checkpoint, from which the next leader would resume. Clear the checkpoint, by logging a remaining TTL of
+                // 0, before reporting the renewal.
                 Ok(Renewal::Renewed { .. }) => {
                     let checkpoint = LeaseCheckpoint { id, remaining_ttl: 0 };
                     self.proposer.propose(Command::of(Op::LeaseCheckpoint(checkpoint))).await?;
@@ -356,7 +361,7 @@ impl LeaseKeeper {
             }
 
             if self.ctx.is_state_unreliable() {
-                // This member's leases may be corrupt too.
+                // This member's state is corrupt or out of date, so its leases may be wrong too.
                 tokio::time::sleep(QUARANTINE_POLL_INTERVAL).await;
                 continue;
             }

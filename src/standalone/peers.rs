@@ -43,10 +43,12 @@ impl Answer {
     }
 
     /// The profile of a member with data: the facts about its cluster that [recovery](crate::recovery) compares. A member that runs release
-    /// 0.1.4, or without `auto`, sends no profile, so one is derived from its predecessors, the clusters that its cluster replaces.
+    /// 0.1.4, or without `auto`, sends no profile. A stand-in is then built from its `predecessors`, the clusters that its cluster
+    /// replaces, unless the member is *blank*: it has yet to receive an entry that could hold a write.
     pub fn profile(&self) -> Option<ServerProfile> {
         self.details.profile.clone().or_else(|| {
             let member = self.running().filter(|member| !member.is_blank)?;
+            // A member that knows a leader counts as having a quorum.
             Some(ServerProfile::assumed(member.cluster_id, &self.peer.name, &member.predecessors, member.leader != 0))
         })
     }
@@ -98,8 +100,9 @@ pub(super) fn listed(config: &Config) -> Vec<Peer> {
     members.into_iter().map(|(name, urls)| Peer { name, peer_urls: urls.iter().map(Url::to_string).collect(), ..Peer::default() }).collect()
 }
 
-/// Whether the tokens of two processes show that they belong to different deployments. Members of the same cluster are never strangers,
-/// even if their tokens differ. A digest of 0, as from a command or from releases up to 0.1.5, matches any token.
+/// Whether the tokens of two processes show that they belong to different deployments. `token_digests` holds a digest of each one's
+/// `initial-cluster-token`. Members of the same cluster are never strangers, even if their tokens differ. A digest of 0, as from a
+/// `quorate cluster` command or from releases up to 0.1.5, matches any token.
 pub(super) fn is_stranger(own: Option<&ServerProfile>, theirs: &ServerProfile, token_digests: [u64; 2]) -> bool {
     let is_peer = own.is_some_and(|own| own.cluster_id == theirs.cluster_id);
     !is_peer && !token_digests.contains(&0) && token_digests[0] != token_digests[1]
@@ -117,12 +120,14 @@ impl Caller {
         Caller { connector, sender: Request::default() }
     }
 
-    /// Asks all of `peers` at once.
+    /// Asks all of `peers` at once; see [`ask`](Self::ask).
     pub async fn survey(&self, peers: &[Peer], order: Option<Order>) -> Vec<Answer> {
         let asked: Vec<_> = peers.iter().map(|peer| self.ask(peer, order.clone())).collect();
         join_few(asked).await
     }
 
+    /// Asks a member for its state. An `order` also asks it to act, for example to reserve a member id. The answer of a stranger is
+    /// dismissed.
     pub async fn ask(&self, peer: &Peer, order: Option<Order>) -> Answer {
         let mut answer = Answer::new(peer, self.call(peer, order, ANSWER_TIMEOUT).await);
         let tokens = [self.sender.token_digest, answer.details.token_digest];

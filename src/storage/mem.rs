@@ -76,7 +76,8 @@ pub struct Calls {
 #[derive(Default)]
 pub struct Mem {
     inner: Arc<Mutex<MemState>>,
-    /// The state of the most recently activated [replacement](Backend::create_replacement), or `None` if no replacement was activated.
+    /// The state of the most recently activated [replacement](Backend::create_replacement), or `None` if no replacement was activated. A
+    /// store shares this slot with all its replacements.
     current: Arc<Mutex<Option<Arc<Mutex<MemState>>>>>,
 }
 
@@ -91,8 +92,10 @@ struct MemState {
     failed_batch: Option<WriteBatch>,
     /// The error that disables the store until `reopen`, and whether reads fail too.
     down: Option<(Error, bool)>,
+    /// The faults to inject into the next `apply` and the next `sync`.
     next_apply: Option<Fault>,
     next_sync: Option<Fault>,
+    /// See [`Mem::set_capacity`].
     capacity: Option<u64>,
     /// Bytes that were overwritten or deleted, and not yet reclaimed.
     garbage: u64,
@@ -104,6 +107,7 @@ struct MemState {
     calls: Calls,
     /// The first byte of the key to wait for, and the closure to run; see [`Mem::during_get`].
     during_get: Option<(u8, Box<dyn FnOnce() + Send>)>,
+    /// See [`Mem::yield_around_applies`].
     yields: bool,
 }
 
@@ -240,6 +244,7 @@ impl MemState {
 
     fn space(&self) -> Space {
         let free_bytes = self.capacity.map_or(u64::MAX, |capacity| capacity.saturating_sub(self.disk_bytes()));
+        // As on disk, some garbage is tolerated, and only the excess is reclaimed.
         let reclaimable_bytes = self.garbage.saturating_sub(waste_max(self.live_bytes, free_bytes));
         Space { database_bytes: self.database_garbage, reclaimable_bytes, free_bytes, ..Space::UNLIMITED }
     }
@@ -286,6 +291,7 @@ fn change(map: &mut Content, batch: &WriteBatch) -> i64 {
     let mut grown = 0;
     for (key, value) in &batch.puts {
         let old = map.insert(key.clone(), value.clone());
+        // A new key adds the sizes of its key and its value. An overwrite adds only the difference between the two values.
         grown += value.len() as i64 - old.map_or(-(key.len() as i64), |old| old.len() as i64);
     }
     for key in &batch.deletes {

@@ -18,7 +18,7 @@
 //! of the byte stream, and only the meter knows where the next frame begins.
 //!
 //! # Invariants
-//! - The estimate is released once all received requests have become calls, which count their headers exactly.
+//! - The estimate is released once all received requests have been accepted. Each is then a *call*, which counts its headers exactly.
 //! - A connection whose headers exceed [their limits](Charge::resize_headers) is closed.
 //!
 //! # Caveats
@@ -56,7 +56,7 @@ pub(super) struct HeaderMeter {
     /// The size of the latest header block, and whether more of its frames will follow.
     block: usize,
     is_open: bool,
-    /// Estimated memory of the blocks before the latest one, whose requests have not been accepted yet.
+    /// Estimated memory of the *waiting* blocks: those that precede the latest block, and whose requests have not been accepted yet.
     waiting: usize,
     /// The number of frames read since reading was last resumed, and the estimated memory of their header blocks.
     batch: (usize, usize),
@@ -66,7 +66,7 @@ pub(super) struct HeaderMeter {
     pub has_frames: bool,
     /// The highest stream id that the client has opened.
     last_stream: u32,
-    /// The filter of a connection that drains. It starts at the meter's position in the frames.
+    /// Set once a graceful shutdown of the connection has [begun](Self::begin_drain).
     pub drain: Option<DrainFilter>,
 }
 
@@ -121,6 +121,7 @@ impl HeaderMeter {
         }
     }
 
+    /// Updates the charge to the current estimate. Fails if that exceeds the limit.
     fn count(&mut self) -> io::Result<()> {
         let estimate = self.waiting + estimate(self.block);
         if estimate == self.held.bytes() || self.held.resize_headers(estimate) {
@@ -153,7 +154,8 @@ impl HeaderMeter {
     /// Releases the estimate for complete blocks. Call it once their requests have been accepted and are counted by their calls.
     pub fn accepted(&mut self) {
         self.waiting = 0;
-        // The latest block stays counted if more of its frames, or the rest of its current frame, are still to come.
+        // The latest block stays counted if more of its frames (`is_open`), or the rest of its current frame, are still to come.
+        // `payload_left` is `None` within the next frame's header, so the current frame is complete then too.
         if !self.is_open && (!self.is_block || self.frames.payload_left().is_none_or(|left| left == 0)) {
             self.block = 0;
         }

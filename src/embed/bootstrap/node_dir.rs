@@ -82,7 +82,7 @@ impl NodeDir {
             Some((node, state)) => resume(dir, node, state, options)?,
             None => {
                 kind::check_new_node(path)?;
-                // An interrupted restore leaves "restoring" and no state file.
+                // A new node must not be created over data: a server's, a member's, or the "restoring" that an interrupted restore leaves.
                 if let Some(foreign) = [SERVER, "member", "restoring"].into_iter().find(|name| path.join(name).exists()) {
                     let what = format!(
                         "it has {foreign}, but no {FILE}: either this is not a node's data directory, or the file was lost, or a restore \
@@ -94,6 +94,7 @@ impl NodeDir {
             }
         };
 
+        // Rename the staging directory, if there is one, to `removed-<time>/`. It may be from `resume`, or from an interrupted start.
         if let Some(aside) = aside::keep_staged(path, options.wal_dir.as_deref(), SERVER)? {
             tracing::warn!(path = %aside.display(), "this node is no longer a server, has left its cluster, or was a copy: its data was set aside");
         }
@@ -114,7 +115,8 @@ impl NodeDir {
         self.path().join(SERVER)
     }
 
-    /// Whether the node has used the cluster's own CA.
+    /// Whether the node has ever had a key for the cluster's own CA. An id that is derived from a key proves that, even if the key's file
+    /// is lost. A file that exists but cannot be read counts too.
     pub fn has_key(&self) -> bool {
         tls::is_derived(self.node.0) || !matches!(self.locked.read(KEY), Ok(None))
     }
@@ -190,12 +192,14 @@ fn create(dir: &LockedDir, record: &RecordFile, options: &DirOptions) -> Result<
     Ok((node, state))
 }
 
-/// Sets aside the data that an existing node no longer uses. Returns the node's id and state, which are new if it has left its cluster.
+/// Stages the data that an existing node no longer uses. Returns the node's id and state, which are new if it has left its cluster.
 fn resume(dir: &LockedDir, node: NodeId, state: NodeState, options: &DirOptions) -> Result<(NodeId, NodeState)> {
     let path = dir.path();
     let file = record_file::read(path)?.unwrap_or_default();
     // A running node that has to leave its cluster only notes that in its record file. Its data is moved here, when the directory is opened
-    // again. A node leaves if a successor has replaced its cluster, or if its directory is a copy of another node's.
+    // again. There are two such notes: `successor` is the id of a restored cluster that the node is to join, and `copy_of` is a node id
+    // that another process holds. `start_over` keeps both notes, so each applies only while the node has not yet changed its cluster or its
+    // id.
     let is_superseded = state.known().zip(from_id(&file.successor)).is_some_and(|(known, next)| known.decision.cluster != next);
     let is_copy = from_id(&file.copy_of) == Some(node.0);
 
@@ -209,8 +213,9 @@ fn resume(dir: &LockedDir, node: NodeId, state: NodeState, options: &DirOptions)
         // state has no list of servers, so the node can only rejoin as a new node.
         NodeState::Removed { .. } => return start_over(dir, node, &state, file, options),
         _ if is_superseded || is_copy => return start_over(dir, node, &state, file, options),
+        // A `Bound` node belongs to a cluster. If it is a client, any server data is left from an earlier time as a server.
         NodeState::Bound { role: Role::Client, .. } => path.join(SERVER).exists(),
-        // A promoted node may still have the data of another member, from an earlier time as a server.
+        // An `Enlisted` node is a client that was promoted to the member `grant.member`. Data of any other member is left over too.
         NodeState::Enlisted { grant, .. } => {
             matches!(identity_in(&path.join(SERVER).join("member")), Ok(Some(found)) if found.member_id != grant.member)
         }
@@ -218,8 +223,8 @@ fn resume(dir: &LockedDir, node: NodeId, state: NodeState, options: &DirOptions)
     };
 
     if has_former_server {
-        // A server is outdated if its directory was rolled back, and may then have accepted writes that the cluster never got. Add a state
-        // file to its data, because `aside` never deletes data that has one.
+        // `outdated_member` names a server whose directory was rolled back, and which may then have accepted writes that the cluster never
+        // got. Add a state file to that server's data, because `aside` never deletes data that has one.
         let stored = identity_in(&path.join(SERVER).join("member"));
         if matches!(stored, Ok(Some(found)) if found.member_id == file.outdated_member) {
             // With no entries, this only moves the log and creates the staging directory.
@@ -231,8 +236,8 @@ fn resume(dir: &LockedDir, node: NodeId, state: NodeState, options: &DirOptions)
     Ok((node, state))
 }
 
-/// Sets all data aside, and reinitializes the directory for a new node. If the old node had a cluster, the new node may not bootstrap
-/// another.
+/// Stages all data, and reinitializes the directory for a new node. If the old node had a cluster, the new node gets `has_joined`, which
+/// forbids it to bootstrap another.
 fn start_over(dir: &LockedDir, node: NodeId, state: &NodeState, file: RecordFile, options: &DirOptions) -> Result<(NodeId, NodeState)> {
     stage(dir, node, &[SERVER, KEY], options)?;
 
@@ -250,6 +255,7 @@ fn start_over(dir: &LockedDir, node: NodeId, state: &NodeState, file: RecordFile
 /// Moves the server's log and the named entries of the node's directory into the staging directories next to them. Idempotent.
 fn stage(dir: &LockedDir, node: NodeId, names: &[&str], options: &DirOptions) -> Result<()> {
     dir.check_in_place()?;
+    // In `wal_dir`, each node's log is in a directory that is named after the node's id.
     let log = node.to_string();
     if let Some(logs) = options.wal_dir.as_deref().filter(|logs| logs.join(&log).exists()) {
         move_to_staging(logs, &[&log])?;

@@ -1,8 +1,9 @@
 //! The state that a node shares with its host (the program that embeds it): one client, the mirror, and the watch channels. This state
 //! outlives every change of role. This file also runs the probes that keep the published availability current.
 //!
-//! The client's *router* sends each call to this node's server or to the other servers. Its *gate* fails calls at once while the probes
-//! show that they cannot succeed.
+//! The client's *router* sends each call to this node's server or to the other servers. The client's *gate* fails calls at once while the
+//! probes show that they cannot succeed. A *supervised* node changes between client and server by itself; any other node does so only when
+//! its host restarts it. A node with a mirror serves etcd's API to its own machine, at the *local endpoint*.
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
@@ -41,6 +42,7 @@ use crate::util::sync::lock;
 pub(in crate::embed) struct RunningNode {
     pub role: watch::Receiver<Role>,
     pub client: Client,
+    /// The client of the server in this process; `None` on a client node, and on a supervised node.
     pub local: Option<Client>,
     pub mirror: Option<Mirror>,
     pub availability: watch::Receiver<Availability>,
@@ -48,6 +50,7 @@ pub(in crate::embed) struct RunningNode {
     pub report: Arc<Report>,
     /// The error that made the node give up.
     pub failed: watch::Receiver<Option<Error>>,
+    /// Whether the node was promoted, and waits for its host to restart it as a server.
     pub promoted: watch::Receiver<bool>,
     pub requests: mpsc::Sender<HostRequest>,
     pub queue_calls: QueueCalls,
@@ -77,9 +80,11 @@ pub(super) struct Outputs {
     /// socket even to reach this node's server.
     own_first_urls: watch::Sender<Vec<Url>>,
     router: OnceLock<Arc<Router>>,
-    /// Shared by all remote clients, so that sessions and etcd watches end when the store is replaced.
+    /// An *epoch* ends when a client notices that the store was restored or replaced. All remote clients share the epochs, so that the
+    /// sessions and etcd watches of all of them end then.
     epochs: Epochs,
-    /// The TLS key and the cluster id with which the router's remote clients were created.
+    /// The settings with which the router's remote clients were created: the node's key, if the cluster has its own CA, and the cluster id,
+    /// if known. `None` before the first [`connect`](Self::connect).
     connected_as: Mutex<Option<(Option<KeyUse>, Option<u64>)>>,
     /// The servers to probe; `None` before the client is connected, and after the node has stopped.
     targets: watch::Sender<Option<ProbeTargets>>,
@@ -185,6 +190,7 @@ impl Outputs {
             Some(cluster) => format!("{cluster:032x}"),
             None => format!("{:?} {}", config.addr.iter().map(Url::to_string).collect::<BTreeSet<_>>(), config.username),
         };
+        // If the mirror is already open, the node has connected again, perhaps to another store.
         if let Some(saver) = &*lock(&self.mirror_saver) {
             saver.set_store(store);
             return Ok(());
@@ -195,6 +201,7 @@ impl Outputs {
 
         let prefixes = config.mirror.iter().cloned().map(Into::into).collect();
         let client = self.store()?.namespaced(self.namespace.clone());
+        // The last argument turns on access checks, because only an external etcd may have users.
         let mirror = Mirror::new(&client, prefixes, config.mirror_max_bytes, config.backend == Backend::Etcd)?;
 
         let saver = MirrorSaver::open(&mirror, config.data_dir.join(MIRROR), store).await.map_err(|err| err.of_setting("KV_DATA_DIR"))?;
@@ -244,6 +251,7 @@ impl Outputs {
         self.report.set(|facts| {
             facts.role = Some(role);
             facts.promoted = Some(self.promoted.subscribe());
+            // An earlier failure of the server no longer matters once a server runs, or the node needs none.
             if server.is_some() || role == Role::Client {
                 facts.server_failure = None;
             }
@@ -294,13 +302,14 @@ impl Outputs {
     fn set_server(&self, server: Option<&Server>, is_first_start: bool) {
         let local = server.map(Server::client);
         let metrics = self.metrics_of(server);
+        // `driver.promotion` is the promotion that was on disk when the node started, if any.
         let is_used = is_first_start && self.report.facts().node.upgrade().is_some_and(|node| node.driver.promotion.is_none());
         if let Some(router) = self.router.get() {
             // A simulation has no prober that could switch to the server later, so it uses the server at once.
             router.set_member(local.as_ref(), is_used || environment::is_simulated());
         }
 
-        // Each server has metrics of its own, so the node's figures are carried over to the metrics that are current from now on.
+        // Each server has metrics of its own, so the node's figures are carried over to `metrics`, which are published from now on.
         metrics.counters.node.set_bootstrapping(false);
         self.report.export_warnings(&metrics);
         if server.is_some() {
@@ -379,6 +388,7 @@ impl Outputs {
         }
 
         let mut targets = self.targets.subscribe();
+        // The probes' state survives a change of the targets, which only replaces the prober.
         let mut probe_state = None;
         loop {
             let prober = targets.borrow_and_update().clone().filter(|targets| !targets.is_paused).map(StoreProber::new);

@@ -1,9 +1,11 @@
 //! The reconciler: from the desired and the observed state to the next step, or to the reason that there is none. Pure logic, with the
 //! time as an argument.
 //!
-//! A server is *silent* if it has not been heard from recently. It is *fit* if it answers and has no problem, such as a full disk. It is
-//! not *eligible* if it is configured not to be a server, or was drained. To *move* a server is to promote a client in its place while it
-//! is still up. Each plan has an *assessment*, which describes the remaining work for the health report.
+//! A *server* is a node that runs a member, and a *client* is any other node; to *promote* a client is to make it a server. A server is
+//! *silent* if it has not been heard from recently. It is *fit* if it answers and has no problem, such as a full disk. It is not *eligible*
+//! if it is configured not to be a server, or was drained. To *move* a server is to promote a client in its place while the server is still
+//! up. `replace_after` is the setting `KV_REPLACE_AFTER`; if it is unset, nothing that waits for it happens. Each plan has an *assessment*,
+//! which describes the remaining work for the health report.
 //!
 //! The first row that applies decides:
 //!
@@ -78,6 +80,7 @@ pub(super) struct Reconciler {
     failures: FailedPromotions,
     /// The clients that turned out to be gone, with the time and the reason. They are skipped until they are heard from again.
     gone: BTreeMap<NodeId, (Instant, String)>,
+    /// When a client was last promoted in the place of a silent server.
     last_replacement: Option<Instant>,
     /// The time of the last transfer of the leadership, and how long a server must have been fit before the next transfer.
     last_transfer: Option<(Instant, Duration)>,
@@ -151,19 +154,23 @@ impl Reconciler {
                 }
             }
             (Step::Promote(promotion), Outcome::Done) => {
+                // The next observation counts it as a failure if one of these clients is not a member by then.
                 promotion.clients.iter().for_each(|client| self.failures.expect(client.node));
                 if matches!(promotion.purpose, Purpose::Replace(_) | Purpose::Succeed(_)) {
                     self.last_replacement = Some(now);
                 }
             }
             (_, Outcome::ClientGone(node, reason)) => {
+                // The failure counts against the client, but with no backoff.
                 self.failures.record_failure(now, Duration::ZERO, node);
                 self.gone.insert(node, (now, reason));
             }
+            // A conflict between the clients and the membership is lasting, so these clients back off.
             (Step::Promote(promotion), Outcome::Conflict(reason)) => {
                 promotion.clients.iter().for_each(|client| self.failures.record_failure(now, backoff_unit(desired), client.node));
                 self.refusal = Some(reason);
             }
+            // The step may succeed later, so no client is blamed.
             (_, Outcome::Postponed(reason)) => {
                 self.paused_until = Some(now + REFUSAL_PAUSE);
                 self.refusal = Some(reason);
@@ -191,6 +198,7 @@ impl Reconciler {
         tenure.short_since = is_short.then(|| tenure.short_since.unwrap_or(now));
         tenure.informed.retain(|member| observed.servers.iter().any(|server| server.member == *member));
 
+        // Track the fit voters with a higher priority than this leader. If the leader is not among the voters, none counts as higher.
         let own_priority = observed.voters().find(|voter| voter.member == observed.own).map_or(u32::MAX, |own| own.placement.priority);
         let better = observed.voters().filter(|voter| voter.placement.priority > own_priority && voter.is_fit_to_lead);
         tenure.fit_since = better.map(|voter| (voter.member, tenure.fit_since.get(&voter.member).copied().unwrap_or(now))).collect();
@@ -245,9 +253,10 @@ impl<'a> Planner<'a> {
         }
 
         match silent {
+            // A replacement keeps the number of voters, and a change must leave that number odd, so `replace` needs an odd number. With an
+            // even number, the silent server is removed if it is surplus, and the cluster grows if it is short.
             Some(silent) if voters % 2 == 1 && self.replacement_on_machine(silent).is_some() => self.replace(silent),
             Some(silent) if voters > self.desired.servers => self.remove_surplus(silent),
-            // A change must leave an odd number of voters.
             Some(silent) if voters % 2 == 1 => self.replace(silent),
             _ if is_short => self.grow(voters),
             Some(silent) => at_risk(format!("server {} does not answer", silent.label())),
@@ -257,9 +266,10 @@ impl<'a> Planner<'a> {
 
     /// The plan for a cluster that has enough voters, all of which answer.
     fn improve(&self, voters: usize) -> Plan {
-        // A change must leave an odd number of voters.
+        // A change must leave an odd number of voters, and swapping a server for a client keeps the number.
         let can_swap = voters % 2 == 1;
 
+        // A promoted server may vote while it still fetches the data. It is `Stalled` after the promotion timeout without progress.
         if can_swap && let Some(stalled) = self.observed.voters().find(|voter| voter.lag == Some(Lag::Stalled)) {
             let mut plan = self.relieve(stalled);
             plan.assessment.stalled_member = stalled.member;
@@ -281,7 +291,8 @@ impl<'a> Planner<'a> {
         server.contact.ago.map_or(led, |ago| ago.min(led))
     }
 
-    /// The client that has appeared on a server's machine since that server fell silent.
+    /// The client that has appeared on a server's machine since that server fell silent: the machine was reinstalled, or rolled back to a
+    /// time when it was no server.
     fn replacement_on_machine(&self, server: &ObservedServer) -> Option<&'a ObservedClient> {
         let silence = self.silence(server);
         if silence < SUCCESSION_DELAY {
@@ -289,7 +300,7 @@ impl<'a> Planner<'a> {
         }
 
         let replacements = self.observed.clients.iter().filter(|client| server.is_succeeded_by(client));
-        // A clone of the server's machine also advertises the server's address. It does not answer there, so it ends up in `gone`.
+        // A clone of the server's machine also advertises the server's address. The clone does not answer there, so it ends up in `gone`.
         let replacements = replacements.filter(|client| !self.reconciler.gone.contains_key(&client.who.node));
         // A client that was last heard before the silence began does not count: it may be the server's own node, as it reported itself
         // before its promotion.
@@ -304,6 +315,7 @@ impl<'a> Planner<'a> {
     /// The plan while a change of the membership is in progress; `None` if there is none.
     fn continue_change(&self) -> Option<Plan> {
         let servers = &self.observed.servers;
+        // The new members that do not vote yet. At the stage `Promoted`, the node has not even started its member, and must be informed.
         let promoted: Vec<_> = servers.iter().filter(|server| matches!(server.stage, Stage::Promoted | Stage::CatchingUp)).collect();
         if promoted.is_empty() {
             return self.observed.is_changing.then(|| in_progress("the servers are being changed".into()));
@@ -377,6 +389,7 @@ impl<'a> Planner<'a> {
 
         let Some(client) = self.best_clients(1).pop() else {
             let plan = at_risk(format!("server {server} {cause}, and no client can replace it: start it, or add a node"));
+            // `wanted` names the server that is due for replacement, with the reasons why no client has taken its place.
             return Plan { wanted: Some((server, self.obstacles())), ..plan };
         };
         // If the last attempt was refused, the health report shows why while this one is made.
@@ -417,6 +430,7 @@ impl<'a> Planner<'a> {
         }
 
         let is_due = self.tenure().and_then(|tenure| tenure.short_since).is_some_and(|since| self.now - since >= after);
+        // `has_fault` is true only in a simulation that injects this bug on purpose.
         let step = if is_due && !has_fault(Fault::NoRefill) { self.promote(&clients, Purpose::Grow) } else { None };
         Plan { step, ..at_risk(format!("{shortage}: clients are promoted after {after:?}")) }
     }
@@ -440,6 +454,7 @@ impl<'a> Planner<'a> {
         // A move is reported as soon as it is possible, and made only once all servers and the client have been up for `settle`.
         let (server, client) = best_move(Duration::ZERO)?;
         let plan = in_progress(format!("server {} is due to move to {}", server.label(), client.who.name));
+        // `SETTLE_TIME`, or `replace_after` if that is shorter.
         let settle = backoff_unit(self.desired).min(SETTLE_TIME);
         let has_settled = self.tenure().and_then(|tenure| tenure.whole_since).is_some_and(|since| self.now - since >= settle);
         let due = if has_settled { best_move(settle) } else { None };
@@ -474,6 +489,7 @@ impl<'a> Planner<'a> {
     fn obstacle(&self, client: &ObservedClient) -> Option<String> {
         let address = host_port(&client.who.peer_url);
         let backoff = self.reconciler.failures.get(self.now, client.who.node).remaining;
+        // `is_listed` means that the client answers at an entry of `JOIN`. This server's `replace_after` then suffices as consent.
         let is_willing = client.accepts_promotion || (client.is_listed && self.desired.replace_after.is_some());
 
         if !client.placement.is_eligible {
@@ -488,7 +504,7 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// The reasons that there is no client to promote.
+    /// The reasons that there is no client to promote: one for each entry of `JOIN` without a node, and then each client's obstacle.
     fn obstacles(&self) -> Vec<String> {
         /// Further reasons are left out of the health report.
         const REASONS_MAX: usize = 64;

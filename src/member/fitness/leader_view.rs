@@ -1,6 +1,7 @@
 //! Builds the [`LeaderView`] from Raft's metrics and the followers' reports. The view holds the facts from which a leader decides whether
-//! another member should lead. A *report*, or *condition*, is what a member says in its pings about its own problems, and about the voters
-//! that it reaches.
+//! another member should lead. A *report*, or *condition*, is what a member says in its pings: its own problems, the healthy voters that it
+//! reaches (`reaches`), and the leaders that fail to serve it. A leader *fails to serve* a member if that member's requests fail, or
+//! entries do not arrive there. `failing_leader` names the present leader in that case, and `failed_leaders` recent other ones.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -38,6 +39,7 @@ impl Fitness {
         let Quorums { has_quorum, can_commit } = self.quorums(&now, tenure);
         let Disks { log, state, .. } = *lock(&self.disks);
 
+        // The followers that could take over: the other voters that are ready, and whose state is not known to be corrupt.
         let followers = membership.voter_ids().filter(|voter| *voter != id && self.is_ready(&now, *voter)).map(|voter| {
             let condition = self.reported(voter).unwrap_or_default();
             Follower { id: voter, matched: self.known_log(&now, voter), condition }
@@ -56,12 +58,14 @@ impl Fitness {
         // member's disk hangs.
         let long_entry_durations = self.ctx.options.election_timeout..2 * self.ctx.request_timeout();
         LeaderView {
+            // Whether some other voter reaches a quorum that does not include this leader.
             has_other_quorum: reports().any(|(_, report)| {
                 is_quorum(&report.reaches.into_iter().filter(|voter| *voter != id).collect(), membership.get_joint_config())
             }),
             unserved: reports().filter(|(_, report)| report.failing_leader == id).map(|(voter, _)| voter).collect(),
             failures: failures.collect(),
             id,
+            // The removal is committed once neither the newest nor the committed membership lists this leader.
             is_removed: !is_listed(&now.membership_config) && !is_listed(&now.committed_membership_config),
             has_quorum,
             can_commit,
@@ -76,11 +80,13 @@ impl Fitness {
 
     fn quorums(&self, now: &RaftMetrics<TypeConfig>, tenure: Duration) -> Quorums {
         let membership = now.membership_config.membership();
-        // A voter that has not responded in this term counts as silent since this member became the leader.
+        // `ago` is the time since a voter's last response. A voter that has not responded in this term has none, and counts as silent since
+        // this member became the leader.
         let in_contact = |voter: &u64| self.ctx.leadership.contact(now, *voter).ago.unwrap_or(tenure) < self.election_timeout_of(*voter);
         let in_contact: BTreeSet<u64> = membership.voter_ids().filter(in_contact).collect();
         let is_quorum_of =
             |keep: &dyn Fn(&u64) -> bool| is_quorum(&in_contact.iter().copied().filter(keep).collect(), membership.get_joint_config());
+        // A follower that responds still takes no entries if its disk is full, or if it has acknowledged none for too long.
         let is_full = |voter: &u64| *voter != self.ctx.id() && self.problem_of(*voter) == Some(Problem::DiskFull);
         let takes_entries = |voter: &u64| !is_full(voter) && !self.has_stopped_replicating(*voter);
         Quorums { has_quorum: is_quorum_of(&|_| true), can_commit: is_quorum_of(&takes_entries) }
@@ -91,14 +97,16 @@ impl Fitness {
         self.ctx.leadership.contact(now, id).recent && self.known_log(now, id) + LAG_MAX >= now.last_log_index.unwrap_or(0)
     }
 
-    /// The index up to which a follower is known to have this leader's log. If this leader's appends never arrive, the follower has
-    /// acknowledged nothing, so the commit index that it reports counts too.
+    /// The index up to which a follower is known to have this leader's log. That is normally the index that it has acknowledged
+    /// (`matched`). But if this leader's appends never arrive, the follower has acknowledged nothing, so the commit index that it reports
+    /// counts too.
     fn known_log(&self, now: &RaftMetrics<TypeConfig>, id: u64) -> u64 {
         matched(now, id).max(self.reported(id).map_or(0, |condition| condition.committed))
     }
 
     /// Whether a follower would lead as well as this leader does.
     pub fn is_equally_fit(&self, id: u64) -> bool {
+        // The tenure affects only `has_quorum` and `can_commit`, which are not used here.
         let LeaderView { condition: own, followers, .. } = self.leader_view(Duration::ZERO);
         // The follower's log disk must be as fast as this leader's. Delays of up to one poll interval are too short to compare.
         let delay_max_ms = own.log_delay_ms.max((self.ctx.options.election_timeout / POLLS).as_millis() as u64);

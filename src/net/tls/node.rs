@@ -14,8 +14,8 @@
 //! Each sealed message names its sender's key, so a message that arrives over a connection with another key is refused. A sealed message
 //! has 256 KiB at most, and on a server its connection counts against limits that are separate from Raft's.
 //!
-//! A node's id is normally derived from its key. A node that was created without TLS keeps its random id instead. The cluster *pins* to
-//! that id the first key that the node presents together with the token.
+//! A node's id is normally derived from its key. A node that was created without TLS keeps its random id instead. When such a node first
+//! presents a key together with the token, the cluster *pins* that key to the node's id.
 //!
 //! # Invariants
 //! - A certificate must contain its node's key, regardless of who signed it. The node id is either [derived](authority) from that key or
@@ -128,6 +128,7 @@ impl NodeTls {
         self.0.is_required
     }
 
+    /// Replaces the trust settings: the CAs, the pinned keys and the removed nodes.
     pub fn set_trust(&self, mut trust: Trust) {
         // An empty list keeps the current CAs. A client node that is being promoted to a server knows no CA until it has fetched the CAs'
         // keys. The etcd endpoint that it serves on its own machine must keep accepting certificates meanwhile.
@@ -203,6 +204,7 @@ impl NodeTls {
             return Err(refusal(format!("the certificate names node {node:032x}, but does not have that node's key")));
         }
 
+        // A node is *certified* if a trusted CA has issued its certificate, and the node has not been removed.
         let certified = match &state.chain {
             _ if state.trust.removed.contains(&node) => Err(refusal(format!("node {node:032x} was removed from the cluster"))),
             Some(chain) => chain.verify_client_cert(&der.into(), &[], now).map(drop),
@@ -213,7 +215,7 @@ impl NodeTls {
         let member = member.filter(|member| certified.is_ok() && state.members.get(member).is_none_or(|owner| *owner == node));
         let identity = NodeIdentity { node, key, is_certified: certified.is_ok(), member, is_read_only };
 
-        // A caller that accepts any node gets an uncertified identity too.
+        // `AnyNode` accepts an uncertified node too. Every other expectation requires a certified node, and may also require a member.
         match expected {
             Expected::AnyNode(seen) => {
                 if let Some(seen) = seen {
@@ -230,7 +232,8 @@ impl NodeTls {
         }
     }
 
-    /// Identifies the client of an accepted connection. For a certified client, also returns the flag that ends the connection.
+    /// Identifies the client of an accepted connection. For a certified client, also returns the flag with which
+    /// [`revoke_untrusted`](Self::revoke_untrusted) ends the connection.
     pub(super) fn admit(&self, der: &[u8]) -> Result<(NodeIdentity, Option<RevokedFlag>), rustls::Error> {
         let identity = self.check(der, UnixTime::now(), &Expected::AnyNode(None))?;
         let flag = identity.is_certified.then(|| {

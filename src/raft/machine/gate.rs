@@ -2,7 +2,8 @@
 //!
 //! openraft cannot do that by itself: it installs only snapshots that are ahead of its log, and it stalls if the state stops taking
 //! entries. So a *gate* stands between the two. While the gate is closed, the state is *paused*: committed entries *pass* it without
-//! effect, and the member keeps voting and storing entries. They are applied from the log later.
+//! effect, and the member keeps voting and storing entries. The passed entries are *replayed* from the log later. *Raft's position* is the
+//! last entry that Raft has handed over, whether it was applied or has passed.
 //!
 //! ```text
 //! entry       20      21 22 23 24      25 26
@@ -60,7 +61,8 @@ impl StateMachine {
         self.gate.is_halted.load(Ordering::SeqCst)
     }
 
-    /// Whether the state cannot continue from the log, because it is halted or an entry that it lacks is damaged.
+    /// Whether the state cannot continue from the log, because it is halted or has not reached `failed_index`, an entry that could not be
+    /// applied or read.
     pub fn is_blocked(&self) -> bool {
         self.is_halted() || self.applied_log_id().map_or(0, |id| id.index) < self.required_index()
     }
@@ -70,7 +72,7 @@ impl StateMachine {
         self.gate.is_discarded.load(Ordering::SeqCst)
     }
 
-    /// Whether the state is on a disk, and another voter could supply a new one.
+    /// Whether the state is on a disk, and another voter could supply a new state.
     pub fn is_replaceable(&self) -> bool {
         !self.store().history().backend().is_in_memory() && lock(&self.applied).membership.voter_ids().count() > 1
     }
@@ -110,7 +112,8 @@ impl StateMachine {
         Ok(())
     }
 
-    /// The index that a replacement must have reached, so that no client sees the state go back.
+    /// The index that a replacement must have reached: the state's own, so that no client sees the state go back, and that of any entry
+    /// that could not be applied or read.
     pub fn required_index(&self) -> u64 {
         self.applied_log_id().map_or(0, |id| id.index).max(self.gate.failed_index.load(Ordering::SeqCst))
     }
@@ -122,6 +125,7 @@ impl StateMachine {
 
     /// Records that Raft has handed over an entry that was not applied.
     pub(in crate::raft) fn pass(&self, entry: &RaftEntry) {
+        // The entry is committed, so readers on other members may see its effects. `expose` makes this member's read index cover it.
         self.expose(entry.log_id);
         let membership = match &entry.payload {
             EntryPayload::Membership(membership) => StoredMembership::new(Some(entry.log_id), membership.clone()),
@@ -158,9 +162,9 @@ impl StateMachine {
         true
     }
 
-    /// Replaces the state, on disk and in memory, unless the new one is too old. Returns whether it did. The caller then
-    /// [resumes](Self::resume). `is_from_raft` means that openraft is installing a leader's snapshot. It hands over no entries meanwhile,
-    /// so the gate can stay open.
+    /// Replaces the state, on disk and in memory, unless the new state is older than [`required_index`](Self::required_index). Returns
+    /// whether it did. The caller then [resumes](Self::resume). `is_from_raft` means that openraft is installing a leader's snapshot.
+    /// openraft hands over no entries meanwhile, so the gate can stay open.
     ///
     /// # Errors
     /// As [`Backend::activate`](crate::storage::Backend::activate). The member must stop.

@@ -1,4 +1,5 @@
-//! The newest part of the history, in memory: applied, but not yet in a block.
+//! The newest part of the history, in memory: applied, but not yet in a *block*, the unit in which records are stored on disk. The tail
+//! also holds the changes of *meta values*, which are named values beside the records, such as leases.
 //!
 //! The tail is a queue of [`ChangeSet`]s. A change set holds the changes of many whole log entries, up to about
 //! [`HistoryLimits::change_set_bytes`](super::HistoryLimits); the last change set, `active`, is still growing, and the others are *sealed*.
@@ -44,7 +45,7 @@ const META_OVERHEAD: usize = 256;
 /// because live pages are scattered among the freed copies.
 const META_PAGE_BYTES: usize = 2 << 10;
 
-/// Tombstones are packed once an entry has this many in a row, or this many bytes of them.
+/// Tombstones are packed once an entry has this many in a row, or this many bytes of them. Until then they are *loose*.
 const PACKED_RUN: usize = if cfg!(any(test, fuzzing)) { 40 } else { 16 * BLOCK_RECORDS_READ };
 const PACKED_RUN_BYTES: usize = 1 << 20;
 
@@ -177,6 +178,7 @@ impl Tail {
         assert!(rev > self.last && rev.main >= 0, "revision {rev:?} is appended after {:?}", self.last);
         let bytes = record.bytes.len() + RECORD_OVERHEAD as usize;
         self.last = rev;
+        // Extend the run of loose tombstones. Any other record ends the run, as does a tombstone that is too large for a block.
         let is_packable = record.tombstone && record.bytes.len() <= INLINE_BYTES_MAX;
         let (loose, loose_bytes) = if is_packable { (self.loose_tombstones.0 + 1, self.loose_tombstones.1 + bytes) } else { (0, 0) };
         self.loose_tombstones = (loose, loose_bytes);
@@ -188,6 +190,7 @@ impl Tail {
         }
     }
 
+    /// Replaces the loose tombstones at the end of `active` with blocks.
     fn pack_tombstones(&mut self) {
         let records = &mut self.active.records;
         let first = records.len() - std::mem::take(&mut self.loose_tombstones).0;
@@ -206,6 +209,7 @@ impl Tail {
     /// See [`History::put_meta`](super::History::put_meta).
     pub fn put_meta(&mut self, key: &[u8], value: Option<Bytes>) {
         let bytes = key.len() + value.as_ref().map_or(0, Bytes::len) + META_OVERHEAD;
+        // Only an entry's first change of a key counts towards the size; a later change replaces the value.
         if self.open_metas.insert(key.to_vec(), value).is_none() {
             self.grow(bytes);
         }
@@ -275,6 +279,7 @@ impl Tail {
     pub fn first_sealed(&self, count: usize, max_bytes: usize) -> Vec<Arc<ChangeSet>> {
         let mut bytes = 0;
         let within = |set: &&Arc<ChangeSet>| {
+            // Each set counts at least one byte, so `bytes` is 0 only before the first set.
             let first = bytes == 0;
             bytes += set.bytes.max(1) + set.metas.len() * META_PAGE_BYTES;
             first || bytes <= max_bytes
@@ -295,6 +300,7 @@ impl Tail {
 
     /// The record of a revision, dead or not, if it is in the tail.
     pub fn get(&self, rev: Revision) -> Option<Record> {
+        // Find the first change set, and then its first item, that ends at or after `rev`.
         let records = match self.sealed.partition_point(|set| set.last < rev) {
             index if index < self.sealed.len() => &self.sealed.get(index)?.records,
             _ => &self.active.records,

@@ -58,7 +58,7 @@ impl Engine {
 
         let header = response.header.unwrap_or_default();
         let stream_id = response.watch_id;
-        // A server that uses the requested ID also confirms in order, so further creations need not wait for each other.
+        // Only a server that uses the requested ID is known to confirm in order. With such a server, several creations may be in flight.
         stream.is_pipelined = stream_id == requested_id;
         let Some(watch) = self.watches.get_mut(&id).filter(|watch| matches!(watch.state, State::Creating)) else {
             // The watch was removed, or has ended, while its creation was in flight.
@@ -66,19 +66,22 @@ impl Engine {
             return Reaction::Continue;
         };
 
+        // `start` is the first revision that the watch needs, or 0 for a new watch of current changes. `is_from_now` means that `start` was
+        // in the future, so the request asked for current changes instead.
         if is_from_now && header.revision >= start {
-            // The store has reached the start in the meantime, so a watch of current changes would skip events. Create it once more.
+            // The store has reached `start` in the meantime, so this watch of current changes would skip events. Create it once more.
             watch.state = State::Waiting;
             stream.cancellations.push_back(stream_id);
             stream.unsent.push_back((id, StartAt::Cursor));
             return Reaction::Continue;
         }
-        // A watch that starts in the future blocks progress responses. It is replaced before the next progress request.
+        // While a watch starts in the future, the server sends no progress responses on its stream. So the watch is listed in `future`, to
+        // be replaced by a watch of current changes before the next progress request.
         if !is_from_now && start > header.revision {
             stream.future.insert(id);
         }
 
-        // The caller may be waiting in `poll_start`.
+        // On the first creation, the caller may be waiting in `poll_start` for the start revision, which `record_creation` sets below.
         if watch.cursor.start.is_none() {
             watch.wake();
         }
@@ -92,6 +95,8 @@ impl Engine {
             watch.cursor.record_creation(header.revision);
             watch.cursor.seen.cluster = header.cluster_id;
         }
+        // An *epoch* ends when the client notices that the store was restored or replaced. A watch without an epoch takes the one in which
+        // the stream was opened (`baseline`), unless the header has another cluster ID or an older revision than was known then.
         watch.cursor.seen.epoch = watch.cursor.seen.epoch.or(stream.baseline.epoch_of(&header));
         watch.cursor.seen.origin = Origin::Stream(stream.number);
 
@@ -106,7 +111,8 @@ impl Engine {
         }));
         stream.open.insert(stream_id, id);
 
-        // If the caller waits for progress, it needs a new request: those that were sent so far do not cover this watch.
+        // If the caller waits for progress, it needs a new request: those that were sent so far do not cover this watch. Progress requests
+        // are numbered, and `serial` is the first whose answer the caller accepts.
         if let Some(serial) = &mut watch.wants_progress {
             *serial = stream.progress.sent + 1;
             stream.wanting.insert(id);
@@ -125,9 +131,10 @@ impl Engine {
         let may_resume = lacks_only_replay && response.cancel_reason.is_empty();
 
         if may_resume {
-            // Create the watch again, with a replay that skips the compacted revisions. Raising `quiet_after` does that for this watch, and
-            // `stream.compacted` for all watches of this stream. A proxy reports a restore as a compaction too, so `admit` queues the watch
-            // for a history check first.
+            // Create the watch again, with a replay that skips the compacted revisions. A replay starts after `quiet_after`, so raising it
+            // does that for this watch; `stream.compacted` does it for all watches of this stream. A proxy reports a restore as a
+            // compaction too, so `admit` first queues the watch for a history check, which looks for the last writes that the watch has
+            // seen.
             watch.cursor.seen.quiet_after = watch.cursor.seen.quiet_after.max(compacted - 1);
             self.stream.compacted = compacted;
             self.stream.admit(id, &watch.cursor);
@@ -138,6 +145,8 @@ impl Engine {
             // etcd's proxy makes a read before each creation, and gives the error of that read as the reason.
             let is_unavailable = response.cancel_reason.starts_with("rpc error: code = Unavailable");
             let error = cancelled(response.created, response.cancel_reason);
+            // With `created` set, the response refuses a creation. After a transient error other than overload, the driver starts a new
+            // stream.
             if response.created && (is_unavailable || (error.is_transient() && error.kind() != ErrorKind::Overloaded)) {
                 return Reaction::Retry(error);
             }
@@ -214,8 +223,9 @@ impl Engine {
 
                 let message = WatchMessage::Events(events);
                 watch.cursor.advance(&message);
-                // The replay is over, so an unknown event in a later replay reveals a restore. Only the first replay after a listing may
-                // have unknown events, because a listing shows no deletions.
+                // `listed` is the revision of the listing that the watch continues from. A listing shows no deletions, so the first replay
+                // may have unknown events up to that revision. That replay is over now, so an unknown event in a later one reveals a
+                // restore.
                 watch.cursor.seen.listed = 0;
                 watch.push(Ok(message));
                 self.unread.add(watch.inbox.bytes() - unread);
@@ -235,7 +245,8 @@ impl Engine {
         stream.progress.finish_request();
         stream.is_refresh_unsent = false;
 
-        // A refresh advances all open watches. Any other response advances only those whose callers have asked for progress.
+        // A *refresh* is the progress that the driver requests every few seconds, and it advances all open watches. Any other response
+        // advances only the watches whose callers have asked for progress (`wanting`).
         let is_refresh = std::mem::take(&mut stream.is_refreshing);
         let ids: Vec<WatchId> = if is_refresh { stream.open.values().copied().collect() } else { stream.wanting.iter().copied().collect() };
         for id in ids {
@@ -246,6 +257,8 @@ impl Engine {
             // response may move the watch forward only if one of these three facts shows that it covers the watch.
             let is_newer_than_watch = revision > open.created_at;
             let has_nothing_to_send = revision < open.first_sent;
+            // `progress_horizon` is the highest count that `answered` can reach through requests that were sent before the watch's
+            // creation.
             let answers_later_request = stream.progress.answered > open.progress_horizon;
             let is_synced = is_newer_than_watch || has_nothing_to_send || answers_later_request;
             let would_move_watch = revision >= watch.cursor.next();
@@ -258,6 +271,7 @@ impl Engine {
             if is_wanted {
                 stream.wanting.remove(&id);
             }
+            // `is_notified` means that the caller has subscribed to the progress of every refresh.
             let is_delivered = is_wanted || (is_refresh && watch.is_notified);
             watch.advance(Progress { revision, is_synced, is_delivered });
         }

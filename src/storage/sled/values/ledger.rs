@@ -70,6 +70,7 @@ pub(in crate::storage::sled) struct StepLimits {
 /// The live values and the waste of all value files.
 #[derive(Default)]
 pub(in crate::storage::sled) struct Ledger {
+    /// The location (file, offset and length) of each live value, by key.
     pointers: BTreeMap<Box<[u8]>, Pointer>,
     files: BTreeMap<u32, FileUsage>,
     /// The file to which values are appended; `None` if the next append needs a new file.
@@ -175,6 +176,7 @@ impl Ledger {
 
     /// The next step, or `None` if there is nothing to free. A step that has failed is planned again.
     pub fn plan(&mut self, limits: StepLimits) -> Option<Step> {
+        // A file without live values needs no moves. It shrinks by at most `limits.freed` per step.
         if let Some((file, usage)) = self.dead_files().next() {
             return Some(Step { file, moves: Vec::new(), len: usage.len.saturating_sub(limits.freed) });
         }
@@ -184,7 +186,8 @@ impl Ledger {
         }
         let Victim { file, keys } = self.victim.as_mut()?;
 
-        // Take values from the end of the victim, and skip keys that have been deleted or moved since it was chosen.
+        // Take values from the end of the victim, and skip keys that have been deleted or moved since it was chosen. Only such keys are
+        // popped. The keys that this step moves stay in the list, so that a failed step is planned again.
         let current = |key: &[u8]| self.pointers.get(key).copied().filter(|pointer| pointer.file == *file);
         while keys.pop_if(|key| current(key).is_none()).is_some() {}
         let mut values = keys.iter().rev().filter_map(|key| Some((key.clone(), current(key)?)));
@@ -199,12 +202,13 @@ impl Ledger {
         // Keep the order of the values, because they are usually read in that order.
         moves.reverse();
 
-        // The file must keep everything up to the end of the last value that stays.
+        // The file must keep everything up to the end of the last value that stays. It also shrinks by at most `limits.freed`.
         let needed = values.next().map_or(0, |(_, pointer)| pointer.end());
         let len = needed.max(self.files.get(file)?.len.saturating_sub(limits.freed));
         Some(Step { file: *file, moves, len })
     }
 
+    /// The files without live values, except for the active file.
     fn dead_files(&self) -> impl Iterator<Item = (u32, FileUsage)> {
         let files = self.files.iter().map(|(file, usage)| (*file, *usage));
         files.filter(|(file, usage)| usage.live == 0 && Some(*file) != self.active)
