@@ -151,7 +151,8 @@ impl Gateway {
             return failed(&Status::unimplemented("Method Not Allowed"));
         }
 
-        // Over HTTP/1, an open-ended call is cancelled at the end of the client's input, both before and during its response.
+        // Only HTTP/1 requests have an `EndOfInput`, which fires when the client disconnects or closes its sending side. That cancels an
+        // open-ended call, both before and during its response.
         let Some(EndOfInput(end)) = request.extensions().get::<EndOfInput>().filter(|_| route.is_open_ended()).cloned() else {
             return self.respond(route, request, usage).await;
         };
@@ -202,6 +203,7 @@ impl Gateway {
         let mut requests = Requests::new(body, self.limit, usage);
         let path = route.grpc_path();
         if route.takes_stream() {
+            // `send` is the request stream of the gRPC call, and `pipe` has the counters of its in-process connection.
             let route = route.clone();
             let permits = self.permits.clone();
             return Call::start(&self.server, usage, &path, metadata, |send, pipe| forward(permits, route, requests, pipe, send)).await;
@@ -301,12 +303,15 @@ impl Printing {
                         "grpc: received message larger than max ({len} vs. {JOINED_BYTES_MAX})"
                     )));
                 }
-                // Too large to collect in memory, so send it piece by piece after all.
+                // The message exceeds `JOINED_BYTES_MAX`, and its JSON might take more than half of the memory pool. So do not collect it,
+                // but send it piece by piece, below.
                 Framing::Chunks if len > JOINED_BYTES_MAX.max(self.usage.account.memory.bytes() / 2 / JSON_EXPANSION) => {}
                 Framing::Chunks | Framing::WebSocket => return self.join_pieces(len).await.map(Some),
                 Framing::Pieces => {}
             }
         }
+        // Send the piece as a part of its own. It counts against the connection's memory until it is sent, unless it is small and the
+        // socket is writable.
         Ok(self.next_piece().await?.map(|piece| self.usage.counted_unless_small(Payload::Message, piece.into()).into()))
     }
 
@@ -337,12 +342,14 @@ impl Printing {
         if is_beginning && let Some(len) = self.call.peek_large().await? {
             // Skip gRPC's length prefix.
             self.call.read(PREFIX).await?;
+            // The charge for the printer's buffer starts at 0, and is resized after each piece.
             self.large = Some((Printer::new(self.route.output(), len), len, self.usage.account.charge(Queued::Reads, 0)));
         }
         let json = match self.large.take() {
             Some((mut printer, left, mut counted)) => {
                 let chunk = self.call.read(left.min(PIECE_BYTES)).await?;
                 let left = left - chunk.message.len();
+                // `PIECE_BYTES` exceeds the inline limit, so even a short last piece is printed on a blocking thread.
                 let (json, printer) = convert(&self.permits, PIECE_BYTES, move || (printer.print(&chunk.message), printer)).await?;
                 counted.resize(printer.buffered());
                 self.large = (left > 0).then_some((printer, left, counted));
@@ -390,8 +397,8 @@ async fn convert<T: Send + 'static>(permits: &Arc<Semaphore>, len: usize, work: 
     if len <= CONVERT_INLINE_MAX {
         return Ok(work());
     }
-    // Wait for the permit in a separate task. A call is not polled while its client does not read, so it could be granted the permit and
-    // never release it.
+    // Wait for the permit in a separate task. This future is not polled while its client does not read, so if it waited itself, it could be
+    // granted the permit and never release it.
     let permit = permits.clone().acquire_owned();
     let converting = AbortOnDropHandle::new(tokio::spawn(async move {
         let permit = permit.await;

@@ -106,6 +106,7 @@ pub fn inspect(options: &InspectOptions) -> Result<Inspection> {
         log_dir::check_owner(&wal_dir, Some(identity.as_log_owner()))?;
     }
     let (log, damage) = wal::readable_part(&wal_dir);
+    // `readable_part` takes a directory without segments for an empty log. Here, a missing log counts as damage.
     let what = "it is missing; if the log is elsewhere, set --wal-dir".into();
     let damage = if log_dir::has_log(&wal_dir)? { damage } else { Some(Error::Corrupt { path: wal_dir.clone(), offset: None, what }) };
     let is_log_intact = found.unless_damaged(damage.map_or(Ok(()), Err))?.is_some();
@@ -126,20 +127,22 @@ pub fn inspect(options: &InspectOptions) -> Result<Inspection> {
     // If the log is damaged, replay only committed entries: its unreadable part may hold a later leader's replacements for the others.
     let extent = if is_log_intact { Replay::All } else { Replay::Committed };
     let replayed = state.replay(&log, &wal_dir, extent);
-    // If the state is missing or damaged, the log may begin too late to be replayed onto an empty state. That is not damage to the log.
+    // A replay that fails as `Corrupt` is no new damage if the state or the log is known to be damaged or missing. For example, the log may
+    // begin too late to be replayed onto an empty state.
     let is_replayed = match replayed {
         Err(Error::Corrupt { .. }) if found.state.is_none() || !is_log_intact => false,
         replayed => found.unless_damaged(replayed)?.is_some(),
     };
     found.is_complete = is_log_intact && is_replayed && state.machine.applied_log_id().is_some();
 
-    // A salvaged state is used only if it gets further than the replay above.
+    // A salvaged state is used only if it reaches a later log entry than the replay above. `None`, for no entry, is less than any.
     let is_salvageable = found.state.is_none() && !found.is_complete && member.join("state").is_dir();
     if options.salvage
         && is_salvageable
         && let Some((salvaged, report)) = found.unless_damaged(salvage(&member.join("state"), scratch.path(), &log, &wal_dir, extent))?
         && salvaged.machine.applied_log_id() > state.machine.applied_log_id()
     {
+        // The default report lists no losses.
         found.is_complete = report == Salvage::default();
         found.salvage = Some(report);
         state = salvaged;

@@ -58,9 +58,10 @@ impl ServerArgs {
             }
             let value = value.to_owned();
             flag.apply(&mut discarded, &source, &value)?;
+            // `FlagEffect::Command` marks the two flags that are not settings: `--config-file` and `--version`.
             match (&flag.effect, flag.name) {
                 (FlagEffect::Command, "config-file") => parsed.config_file = Some(value).filter(|path| !path.is_empty()),
-                // The only other instruction is `--version`.
+                // `--version`. `same` accepts every spelling of a true boolean.
                 (FlagEffect::Command, _) => parsed.wants_version = flag.kind.same(&value, "true"),
                 _ => parsed.assignments.push(Assignment { flag, source, value, is_deprecated }),
             }
@@ -84,7 +85,8 @@ pub(super) fn etcd_variables(env: impl IntoIterator<Item = (OsString, OsString)>
     Ok(variables)
 }
 
-/// The flag that a variable sets, and whether the variable uses a deprecated name. `ETCD_VERSION` sets no flag.
+/// The flag that a variable sets, and whether the variable uses a deprecated name. Of the two flags that are not settings, only
+/// `--config-file` has a variable: `ETCD_VERSION` sets no flag.
 pub(super) fn flag_of_variable(variable: &str) -> Option<(&'static Flag<ServerSettings>, bool)> {
     let name = variable.strip_prefix("ETCD_").filter(|name| !name.contains(|c: char| c.is_ascii_lowercase() || c == '-'))?;
     server_flags::find(&name.to_ascii_lowercase().replace('_', "-"))
@@ -112,8 +114,8 @@ pub(super) fn from_env(variables: BTreeMap<String, String>, flags: &[Assignment]
     assignments.into_values().collect()
 }
 
-/// Stores the values in order, and adds a note for each flag that is ignored or given by a deprecated name. `refuse` gets each error,
-/// and decides whether to go on.
+/// Stores the values in order, and adds a note for each flag that is ignored or given by a deprecated name. `refuse` gets each error, and
+/// returns `Ok` to go on, or an error to stop.
 pub(super) fn apply(
     settings: &mut ServerSettings,
     notes: &mut Vec<Note>,
@@ -122,7 +124,8 @@ pub(super) fn apply(
 ) -> Result<()> {
     for (at, Assignment { flag, source, value, is_deprecated }) in assignments.iter().enumerate() {
         flag.apply(settings, source, value).or_else(&mut *refuse)?;
-        // A later value overrides this one, so only the last value of an unsupported flag has to be its default.
+        // An unsupported flag is refused unless it has its default value. Only a flag's last value is checked, because it overrides the
+        // earlier ones.
         let is_last_value = assignments[at + 1..].iter().all(|later| later.flag.name != flag.name);
         if is_last_value {
             flag.check_supported(source, value).or_else(&mut *refuse)?;

@@ -30,8 +30,8 @@ impl std::fmt::Debug for Lock {
 }
 
 impl Session {
-    /// Acquires a lock, waiting until it is free. Dropping the future leaves the queue in the background, on a best-effort basis. A future
-    /// that is kept but not polled keeps its place in the queue, and in its turn holds the lock.
+    /// Acquires a lock, waiting until it is free. If the future is dropped, its place in the queue is given up in the background, on a
+    /// best-effort basis. A future that is kept but not polled keeps its place, and so blocks the lock once it is first in the queue.
     ///
     /// The lock is not reentrant: a second call on the session or one of its clones waits until the lock is released.
     ///
@@ -77,7 +77,7 @@ impl Session {
     pub async fn try_lock(&self, name: impl AsRef<[u8]>) -> Result<Option<Lock>> {
         let queue = SessionQueue::new(self, name.as_ref());
         let attempt = async move {
-            // The flag says whether the entry is first in the queue. `None` means that another task of the session is using the queue.
+            // The `bool` says whether the entry is first in the queue. `None` means that another task of the session is using the queue.
             match queue.try_enter().await? {
                 Some((entry, true)) => Ok(Some(Lock::new(entry))),
                 Some((entry, false)) => entry.leave().await.map(|()| None),
@@ -96,8 +96,8 @@ impl Lock {
         let watch = async move {
             let _ = session.client().sleep(WATCH_DELAY).await;
             match session.wait_while(&key, |kv| kv.create_revision == revision).await {
-                // The key is gone. Find out now whether it was deleted or lost in a restore: once `lost` is cancelled, the holder drops the
-                // lock, and the session forgets the key.
+                // The key is gone. Let the session's audit find out whether it was deleted or lost in a restore. That must happen now: once
+                // `lost` is cancelled, the holder drops the lock, and the session forgets the key.
                 Ok(()) => session.audit().check_missing(&key).await,
                 Err(Error::SessionLost | Error::Stopped) => {}
                 Err(err) => tracing::warn!(?key, error = %err, "a lock counts as lost, because its key cannot be read"),
@@ -107,7 +107,7 @@ impl Lock {
         Lock { watch: entry.own.session.client().backend.spawn(watch), entry }
     }
 
-    /// Returns when the lock can no longer be relied on: its session is [lost](Session::lost), its key was deleted, or the user may no
+    /// Waits until the lock can no longer be relied on: its session is [lost](Session::lost), its key was deleted, or the user may no
     /// longer read that key.
     ///
     /// Cancel-safe.

@@ -147,8 +147,8 @@ impl TransportSecurity {
         self.client_cert_auth || self.trusted_ca_file.is_some()
     }
 
-    /// Whether clients are authenticated as the user named in their certificate. With a generated certificate and no CA file, clients are
-    /// not asked for a certificate.
+    /// Whether clients are authenticated as the user named in their certificate. This needs `client_cert_auth`. That option has no effect
+    /// if the server's certificate is generated and there is no CA file, because clients are then not asked for a certificate.
     pub(crate) fn logs_in_by_certificate(&self) -> bool {
         self.client_cert_auth && (!self.is_generated() || self.trusted_ca_file.is_some())
     }
@@ -171,7 +171,8 @@ impl TransportSecurity {
     /// `is_used` says whether any connection uses these settings. As in etcd, unused settings may contradict each other.
     fn validate_flag_combinations(&self, prefix: &str, is_used: bool) -> Result<()> {
         let named = |name: &str| format!("{prefix}{name}");
-        // Most client flags have no prefix, but a few have `client-`, such as `client-crl-file`.
+        // Most client flags have no prefix, and use `named`. A few have `client-`, such as `client-crl-file`, and use `prefixed`. For
+        // peers, both give `peer-`.
         let prefixed = |name: &str| format!("{}{name}", if prefix.is_empty() { "client-" } else { prefix });
         let cert = ("cert-file", &self.cert_file);
         let key = ("key-file", &self.key_file);
@@ -206,7 +207,7 @@ impl TransportSecurity {
 /// The length of the shortest private key, that of Ed25519, in base64.
 const ENCODED_KEY_BYTES_MIN: usize = 64;
 
-/// Whether a setting holds a key instead of the path of its file. No message may quote it then.
+/// Whether a setting holds a private key instead of the path of the key's file. If so, no message may quote the setting's value.
 pub(crate) fn is_private_key(path: &Path) -> bool {
     let text = path.to_string_lossy();
     let text = text.trim();

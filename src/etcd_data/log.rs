@@ -71,9 +71,9 @@ pub(crate) struct EtcdLog {
     entries: Vec<Location>,
     /// The membership changes and v2 requests up to the database's last entry, with their indexes.
     earlier: Vec<(u64, Location)>,
-    /// The indexes of the newest run of entries without a gap. It determines which [snapshots](Self::snapshots) are usable.
+    /// The indexes of the newest run of entries without a gap. This run determines which [snapshots](Self::snapshots) are usable.
     contiguous: Range<u64>,
-    /// The WAL's records of `.snap` files, oldest first.
+    /// The WAL's records of `.snap` files, oldest first. Each such file holds the v2 store as of one entry.
     snapshots: Vec<Snapshot>,
     /// Whether the WAL lacks the database's last entry.
     is_behind: bool,
@@ -137,8 +137,8 @@ impl EtcdLog {
 
         // `log.applied.1` is now the term that the WAL has at index `after`, or 0 if it has nothing there.
         if let Some(term) = term.filter(|term| log.committed < after && *term != log.applied.1) {
-            // The database is ahead: the WAL lacks its last entry, or has an uncommitted entry of another term at that index. Any later
-            // entries in the WAL are then outdated.
+            // The database is ahead: the WAL has not committed index `after`, and has either no entry there, or one of another term. Any
+            // later entries in the WAL are then outdated.
             log.entries.clear();
             log.applied.1 = term;
             log.term = log.term.max(term);
@@ -148,7 +148,8 @@ impl EtcdLog {
             return Err(Error::Corrupt { path: dir.to_owned(), offset: None, what });
         }
 
-        // A snapshot from the leader replaces the log, but the WAL keeps the old entries. Their terms are older than the snapshot's.
+        // A snapshot from the leader replaces the log, but the WAL keeps the old entries, even those after the snapshot's index. Terms
+        // never decrease within a log, so entries with a lower term than the database's last entry are such leftovers.
         if log.entries.first().is_some_and(|first| first.term < log.applied.1) {
             log.entries.clear();
         }
@@ -180,6 +181,7 @@ impl EtcdLog {
 
     /// The number of entries that the WAL does not record as committed.
     pub fn uncommitted(&self) -> u64 {
+        // The index of the last entry, minus the last committed index. The database's entries are all committed.
         (self.applied.0 + self.entries.len() as u64).saturating_sub(self.committed.max(self.applied.0))
     }
 
@@ -188,7 +190,8 @@ impl EtcdLog {
         self.is_behind
     }
 
-    /// The usable snapshots, newest first: those after which the WAL has every entry up to the database's last one.
+    /// The usable snapshots, newest first: those after which the WAL has every entry up to the database's last one. A snapshot of that very
+    /// entry needs no entries.
     pub(super) fn snapshots(&self) -> impl Iterator<Item = &Snapshot> {
         self.snapshots.iter().rev().filter(|snapshot| snapshot.index == self.applied.0 || snapshot.index + 1 >= self.contiguous.start)
     }
@@ -196,6 +199,7 @@ impl EtcdLog {
     /// The membership changes and v2 requests after a snapshot, up to the database's last entry.
     pub(super) fn changes_since(&self, snapshot: &Snapshot) -> impl Iterator<Item = Result<Payload>> {
         let since = self.earlier.iter().filter(|(index, _)| *index > snapshot.index);
+        // Alarms only decide whether commands were rejected, and these entries hold no commands.
         since.map(|(_, location)| self.payload(*location, location.term, &mut Alarms::default()))
     }
 
@@ -269,6 +273,7 @@ impl EtcdLog {
             // The checksum runs through all files. Each file starts with a `CHECKSUM` record that holds its value so far. That value is
             // taken on trust, because the previous files may have been purged.
             let sum = record.as_ref().map(|record| if record.kind == CHECKSUM { record.crc } else { crc32c_append(*crc, &record.data) });
+            // A record that cannot be decoded is treated like one with a wrong checksum.
             let Some((record, sum)) = record.zip(sum).filter(|(record, sum)| record.crc == *sum) else {
                 if is_torn {
                     break;
@@ -355,8 +360,8 @@ impl EtcdLog {
 
     /// Reads the entries that the database lacks, in order.
     ///
-    /// `term` matters only for lease checkpoints: each carries a term, and quorate ignores it in any other. With `None`, a checkpoint gets
-    /// the term of its entry. A caller that applies all entries in a single term passes that term.
+    /// `term` matters only for lease checkpoints, because quorate ignores a checkpoint unless it carries the term of the entry that holds
+    /// it. With `None`, a checkpoint gets the term of its etcd entry. A caller that applies all entries in a single term passes that term.
     pub fn entries(&self, term: Option<u64>) -> impl Iterator<Item = Result<(LogId, Payload)>> {
         let mut alarms = Alarms(self.alarms.clone());
         self.entries.iter().zip(1..).map(move |(&location, number)| {

@@ -13,11 +13,12 @@ use crate::telemetry::status::NodeWarning;
 use crate::util::sync::lock;
 
 /// A guard with which continuous backups read the last entries of a stopping server. The server keeps its log open until the guard is
-/// dropped, or its own timeout expires.
+/// dropped, or the server's timeout expires. Nothing is sent on this channel: the server only waits for it to close.
 pub(crate) type LastRead = oneshot::Sender<()>;
 
-/// The state of a *store check*: before it uploads, the backup task may ask whether the backup store holds a successor of this cluster. The
-/// member's [arbiter](crate::recovery::arbiter), which compares its cluster with other clusters, carries out the check.
+/// The state of a *store check*: before it uploads, the backup task may ask whether the backup store holds a *successor*, a cluster that
+/// was restored or recovered to replace this one. The member's [arbiter](crate::recovery::arbiter), which compares its cluster with other
+/// clusters, carries out the check.
 #[derive(Default, PartialEq)]
 enum StoreCheck {
     /// The member has no arbiter, so requests are ignored.
@@ -35,7 +36,7 @@ pub(crate) struct NodeControls {
     is_read_only: AtomicBool,
     read_only_reason: Mutex<String>,
     startup_delay: Mutex<Option<String>>,
-    /// Whether `divergence` stops the writes. It mirrors that field, so that requests need no lock.
+    /// A copy of `stops_writes` in `divergence`, so that requests can test it without a lock.
     is_fenced: AtomicBool,
     divergence: Mutex<Option<Divergence>>,
     store_check: Mutex<StoreCheck>,
@@ -110,7 +111,8 @@ impl NodeControls {
         *lock(&self.store_check) == StoreCheck::Pending
     }
 
-    /// Called by the arbiter after each check, and once when it attaches to this member, which enables requests.
+    /// Marks the store check as done. The arbiter also calls this once when it attaches to the member: leaving `NoArbiter` is what enables
+    /// requests.
     pub fn complete_store_check(&self) {
         *lock(&self.store_check) = StoreCheck::Idle;
     }
@@ -162,6 +164,7 @@ impl NodeControls {
     }
 
     pub(super) fn check_not_diverged(&self) -> Result<()> {
+        // Test the flag first, to avoid the lock. The divergence may have changed since, so test its `stops_writes` again.
         if self.is_fenced()
             && let Some(Divergence { reason, stops_writes: true }) = self.divergence()
         {

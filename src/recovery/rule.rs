@@ -1,9 +1,10 @@
-//! The rule for two clusters that meet. It is pure, and asks three questions.
+//! The rule that decides what happens when servers of two clusters meet. It is a pure function of their *log summaries*, each of which
+//! describes the writes in one server's log, and it asks three questions.
 //!
-//! 1. **Do both belong to one deployment?** They do if they are of one [family](crate::raft::timeline::forks), or *list* each other: each
-//!    has the other's address in `JOIN`, `initial-cluster` or its membership. Any other cluster is a stranger, and has no effect. A cluster
-//!    whose servers have [restored it without an operator](rests_on_self_restore) is a stranger too, if it has its own list and its own
-//!    backup store.
+//! 1. **Do both belong to one deployment?** They do if they are of one [family](crate::raft::timeline::forks) (one is meant to replace the
+//!    other, or both to replace a third), or if they *list* each other: each has the other's address in `JOIN`, `initial-cluster` or its
+//!    membership. Any other cluster is a stranger, and has no effect. A cluster whose servers have
+//!    [restored it without an operator](rests_on_self_restore) is a stranger too, if it has its own list and its own backup store.
 //! 2. **Does one claim the other's place?** It does if it was restored or recovered to replace the other, and is then its *successor*. A
 //!    *fork* in its log summary records the claim. Only on a claim does a server ever join another cluster by itself.
 //! 3. **What would be lost, and who has a quorum?** A cluster has a quorum if a majority of its voters runs, with or without a leader.
@@ -29,7 +30,9 @@
 //! | `has_recent_write` | the server has received a write since its process started, so its cluster has kept serving |
 //!
 //! In the functions below, the *keeper* is the copy of the data that would take the place of the other. A *rollback* is an operator's
-//! restore over a data directory of the earlier cluster.
+//! restore over a data directory of the earlier cluster. A *timeline* is a cluster's unbroken sequence of revisions. A fork names an
+//! earlier timeline, and the entry up to which the later timeline has all its writes. The fork's `consent` says which writes after that
+//! entry an operator has agreed to lose: none, the last ones before a disaster (`LostSuffix`), or `All`.
 //!
 //! # Invariants
 //! - Terms and indexes are compared only within one timeline.
@@ -103,12 +106,14 @@ pub(crate) fn meet(own: &LogSummary, other: &LogSummary, meeting: Meeting) -> Ve
     if succeeds(other, own) {
         return meet_successor(own, other);
     }
-    // This cluster was restored, and has not served yet. It is abandoned if a cluster that was presumed lost still has a quorum.
+    // This cluster has forks, so it was restored, but it has not served yet. It is abandoned if a cluster that was presumed lost still has
+    // a quorum.
     if !own.has_served() && !own.forks.is_empty() {
         return if meeting.other_is_running && must_have_stopped(own, other) { Verdict::Abandon } else { Verdict::Apart };
     }
     if succeeds(own, other) {
-        // This cluster is the successor. It stops only if the old cluster has a quorum, and so may have kept serving.
+        // This cluster is the successor. If the old cluster has writes whose loss nobody has accepted, the two have diverged. Even then
+        // this cluster stops only if the old one has a quorum, and so may have kept serving.
         return match loss(own, other) {
             Loss::Unaccepted => Verdict::Diverged { stops_writes: other.has_majority },
             _ => Verdict::Prevail,
@@ -143,7 +148,8 @@ fn meet_without_claim(own: &LogSummary, other: &LogSummary, meeting: Meeting) ->
     let go_on = if lacks_writes { Verdict::Diverged { stops_writes: false } } else { Verdict::Prevail };
     let stop = Verdict::Diverged { stops_writes: true };
 
-    // An empty cluster gives way to one with data. One log may lag, so only a majority shows that a cluster is empty.
+    // An empty cluster gives way to one with data. This server's log may lag, so its cluster counts as empty only if a majority runs, and
+    // none of those peers may have a write.
     if is_empty(other) && !is_empty(own) {
         return go_on;
     }
@@ -186,7 +192,7 @@ pub(crate) fn successor_in_store<'a>(own: &LogSummary, ends: &'a [LogSummary]) -
     ends.iter().filter(is_successor).find(|end| loss(&whole, end) != Loss::None)
 }
 
-/// Describes a cluster that has a quorum, although `staged`, the new cluster of a recovery, presumes it lost. That cluster may have
+/// Describes a cluster that has a quorum, although `staged`, the new cluster of a recovery, presumes it lost. The old cluster may have
 /// returned during the recovery, or may be unreachable only for the operator.
 pub(crate) fn running_predecessor(staged: &LogSummary, others: &[ServerProfile]) -> Option<String> {
     let abandons = |other: &&ServerProfile| {
@@ -229,7 +235,8 @@ pub(crate) fn succeeds(later: &LogSummary, earlier: &LogSummary) -> bool {
             |fork: &&Fork| fork.cluster_id == about.cluster_id && (of.cluster_id != about.cluster_id || fork.timeline == about.timeline);
         of.forks.iter().filter(|fork| fork.is_claim()).filter(applies).map(|fork| fork.decision).max()
     };
-    // Decisions are numbered in their order. `None` stands for no claim, and is less than any number.
+    // Each recovery gives its forks a `decision` number above all that it has seen. Any other claim has the number 0. `None` stands for no
+    // claim, and is less than any number.
     decision(later, earlier) > decision(earlier, later)
 }
 
@@ -244,7 +251,7 @@ pub(crate) fn is_chosen_over(keeper: &LogSummary, other: &LogSummary) -> bool {
 pub(crate) fn is_suffix_unacknowledged(keeper: &LogSummary, suffix: &LogSummary) -> bool {
     // Check the fork's consent too, because `loss` sees only the readable part of a damaged suffix, which may show no loss.
     let is_left_behind = forks_from(keeper, suffix).any(|fork| fork.consent() == Consent::LostSuffix) || loss(keeper, suffix) != Loss::None;
-    // A rollback does not acknowledge the writes of a cluster that was still serving.
+    // Choosing `keeper` acknowledges the loss, unless the choice was a rollback and the old cluster was still serving.
     let is_acknowledged = is_chosen_over(keeper, suffix) && !(suffix.has_recent_write && is_rollback_of(keeper, suffix));
     succeeds(keeper, suffix) && !is_acknowledged && is_left_behind
 }
@@ -264,6 +271,7 @@ pub(crate) fn loss(keeper: &LogSummary, other: &LogSummary) -> Loss {
     let shares_an_entry = keeper.shares_timeline(other) || forks_from(keeper, other).any(|fork| fork.index > 0);
     if !shares_an_entry {
         for &Fork { cluster_id, timeline, term, index, .. } in other.forks.iter().filter(|fork| fork.is_ancestor) {
+            // `part` stands for the ancestor's log up to the fork, as if its last entry were a committed write.
             let part =
                 LogSummary { cluster_id, timeline, last_write: Some(LogEnd { term, index }), committed: index, ..LogSummary::default() };
             // Another restored cluster has served these writes, so losing them needs new consent.
@@ -273,6 +281,7 @@ pub(crate) fn loss(keeper: &LogSummary, other: &LogSummary) -> Loss {
         }
     }
 
+    // An operator's choice of `keeper` covers any loss. Consent to lose a suffix counts only if `keeper` is the successor.
     match worst {
         Loss::None => Loss::None,
         _ if is_chosen_over(keeper, other) => Loss::Chosen,
@@ -285,9 +294,10 @@ pub(crate) fn loss(keeper: &LogSummary, other: &LogSummary) -> Loss {
 fn loss_on_timeline(keeper: &LogSummary, other: &LogSummary) -> Loss {
     let Some(write) = other.last_write else { return Loss::None };
 
-    // Whether a log that ends at `end` has `write`. In Raft, a log with a later term has all committed entries of earlier terms, but that
-    // no longer holds once machines have been rolled back. So a later term supersedes only entries that may never have been committed: the
-    // log must still reach the write's index or the commit index of `other`, whichever is lower.
+    // Whether a log that ends at `end` has `write`. `rank` orders by term, then by index. In Raft, a log with a later term has all
+    // committed entries of earlier terms, but that no longer holds once machines have been rolled back. So a later term supersedes only
+    // entries that may never have been committed: the log must still reach the write's index or the commit index of `other`, whichever is
+    // lower.
     let includes_write = |end: LogEnd| match end.term {
         // The term is unknown, as in a fork from an earlier release.
         0 => write.index <= end.index,
@@ -311,12 +321,14 @@ fn loss_on_timeline(keeper: &LogSummary, other: &LogSummary) -> Loss {
             Loss::Unaccepted
         }
     };
+    // The fork with the least loss counts. Without a fork from this timeline, `keeper` has none of its writes.
     forks_from(keeper, other).map(at_fork).min().unwrap_or(Loss::Unaccepted)
 }
 
 /// Whether `successor` may serve only if `other` has stopped. False if an operator has chosen `successor` over `other`. Otherwise true if
 /// `other` is the parent, from whose data `successor` was made, or if the servers of `other` would not join `successor`.
 fn must_have_stopped(successor: &LogSummary, other: &LogSummary) -> bool {
+    // Forks are ordered newest first, so the first ancestor is the parent.
     let is_parent = successor.forks.iter().find(|fork| fork.is_ancestor).is_some_and(|parent| parent.cluster_id == other.cluster_id);
     let would_join = succeeds(successor, other) && loss(successor, other) != Loss::Unaccepted;
     !is_chosen_over(successor, other) && (is_parent || !would_join)

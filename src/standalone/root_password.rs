@@ -34,7 +34,8 @@ pub(super) fn read(options: &StandaloneOptions) -> Result<Option<Password>> {
         (Some(path), _) => {
             let mut text = String::new();
             let outcome = File::open(path).and_then(|file| file.take(FILE_BYTES_MAX).read_to_string(&mut text));
-            // A value that names neither a file nor a directory may be the password itself, so keep it out of the error.
+            // The user may have put the password itself into this setting. So the error shows the value only if it looks like a path: it
+            // exists, is absolute, or lies in an existing directory.
             let is_path = path.exists() || path.is_absolute() || path.parent().is_some_and(Path::exists);
             let shown = if is_path { path.as_path() } else { Path::new("the file") };
             outcome.map_err(|err| Error::io("read", shown, err).of_setting("root-password-file"))?;
@@ -54,16 +55,18 @@ pub(super) fn read(options: &StandaloneOptions) -> Result<Option<Password>> {
 /// Sets a warning in the member's health while the password does not protect the store. Resets the password once, if the settings ask for
 /// that. Runs until the future is dropped.
 pub(super) async fn watch(member: &Member, options: &StandaloneOptions, mut password: Password) {
+    // Wait until the member has applied what the cluster has committed, so that its users are current.
     catch_up(member).await;
     let mut must_reset = options.resets_root_password;
     let mut checked = None;
     loop {
-        // Checking a password is slow on purpose, so it is repeated only after a change.
+        // Checking a password is slow on purpose. So it is repeated only if `state` differs from that of the last successful check.
         let root = member.auth().user(ROOT).cloned();
         let state = Some((member.machine.is_auth_enabled(), root, password.clone()));
         if state != checked {
             match check(member, &password, must_reset).await {
                 Ok(warning) => {
+                    // The second of a warning's `parts` is its description.
                     warning.iter().for_each(|warning| tracing::warn!("{}", warning.parts().1));
                     member.controls().set_login_warning(warning);
                     must_reset = false;
@@ -91,6 +94,7 @@ async fn check(member: &Member, Password(password): &Password, must_reset: bool)
         Ok(_) => Ok(None),
         Err(Error::Apply(ApplyError::AuthFailed)) if must_reset => {
             let request = AuthUserChangePasswordRequest { name: ROOT.into(), password: password.clone(), ..Default::default() };
+            // `Caller::host` is the member itself, which has all permissions.
             member.users.change(Caller::host(), Change::UserChangePassword(request)).await?;
             tracing::warn!("reset the password of the user root; unset root-password-reset before the next start");
             Ok(None)

@@ -61,6 +61,8 @@ pub(super) fn resolve(member: &Path, configured: Option<&Path>, owner: Option<Lo
     }
 
     let shown = wal.display();
+    // Decide by three facts: whether `wal` has a log, whether this member's log is elsewhere, and whether the last start used a log outside
+    // the default directory. The first two arms can succeed; the others describe an error.
     let what = match (has_log(wal)?, elsewhere, &pointer) {
         (false, None, None) => return Ok(wal.to_owned()),
         (true, None, _) => return check_owner(wal, owner).map(|()| wal.to_owned()),
@@ -74,6 +76,7 @@ pub(super) fn resolve(member: &Path, configured: Option<&Path>, owner: Option<Lo
         (false, None, Some(last)) => format!(
             "there is no log in {shown}; {} {}: mount that disk, or set --wal-dir to where the log is \
              now. If it is lost, `quorate inspect` shows what remains",
+            // This prints "at its last start this member had it in".
             StartFailure::LogGone,
             last.display()
         ),
@@ -116,8 +119,8 @@ pub(crate) fn check_owner(wal: &Path, owner: Option<LogOwner>) -> Result<()> {
     Err(Error::Config(what))
 }
 
-/// Records that an existing log is this member's. Only a log outside the default directory needs the files `owner` and `wal-dir` for that.
-/// Nothing is written unless the log is new or has moved.
+/// Records that an existing log is this member's. Only a log outside the default directory needs the files `owner` and `wal-dir` for that,
+/// but every log gets the guard file, `not-for-etcd.wal`. Nothing is written unless the log is new or has moved.
 ///
 /// # Errors
 /// `Io`.
@@ -182,6 +185,7 @@ pub(crate) fn set_log_aside(wal: &Path, aside: &Path) -> Result<()> {
 /// # Errors
 /// `Io` if the process is short of descriptors. Any other unreadable directory is skipped.
 pub(crate) fn find(wal: &Path, owner: LogOwner) -> Result<Option<PathBuf>> {
+    // `if_usable` turns every error into `None`, except a shortage of descriptors.
     let inside = if_usable(list_with_prefix(wal, ""))?.unwrap_or_default();
     for dir in inside.into_iter().map(|(_, path)| path).chain([wal.to_owned()]) {
         if if_usable(read(&dir.join(OWNER_NAME)))?.flatten() == Some(encode(owner)) {

@@ -2,7 +2,7 @@
 //! conclusion. An *obstacle* is a reason why this process fails a health check. A *problem* is a finding for the operator, with a remedy.
 //!
 //! ```text
-//! LocalHealth ──> obstacles ──> the health routes, gRPC health, metrics, systemd, the log of leaders
+//! LocalHealth ──> obstacles ──> the health routes, gRPC health, metrics, systemd, log lines about leader changes
 //!      │
 //!      │ + the servers' answers, space, backups, a node's notes
 //!      v
@@ -172,11 +172,12 @@ impl Status {
         }
     }
 
-    /// Why a server is unfit to lead; `None` if it is fit or does not answer. For this node's own server, the cause that `/health` reports
-    /// takes precedence.
+    /// Why a server is unfit to lead; `None` if it is fit or does not answer. For this node's own server, the cause in the local health,
+    /// which `/health` reports too, takes precedence over the one in the answer.
     fn unfit_cause_of(&self, server: &ServerStatus) -> Option<Problem> {
         let answer = server.answer.as_ref().ok()?;
         let is_own = answer.round_trip.is_none();
+        // Only unfitness and a shortage fail `Check::Routing`, so this check skips unrelated obstacles, such as alarms.
         match self.health.obstacle(Check::Routing) {
             Some(Obstacle::Unfit(cause)) if is_own => Some(cause),
             _ => answer.problem,

@@ -15,9 +15,9 @@
 //! watch has *not* seen, only the watches of that check end. An unseen change is no proof of a restore, because etcd's proxy can drop
 //! events. That happens when the proxy merges a watch that is catching up with another watch.
 //!
-//! Watches that come from the same source, such as one stream, have seen the same history, so they share all checks but the last: one
-//! [`HistoryCheck`] of a few reads. A watch that follows a read of one key, or of an empty range, replays nothing before that read. Its
-//! check repeats the read instead, and is not shared.
+//! Watches that come from the same source, such as one stream, have seen the same history. Each has its own replay, but they share the
+//! other checks: one [`HistoryCheck`] of a few reads. A watch that follows a read of one key, or of an empty range, replays nothing before
+//! that read. Its check repeats the read instead, and is not shared.
 //!
 //! # Caveat
 //! The last two checks need history. They miss a restore if both of these happen before the watch reconnects:
@@ -63,7 +63,8 @@ pub(in crate::client) struct SeenHistory {
     pub origin: Origin,
     /// A revision that the store has reached; 0 before the watch is created.
     pub revision: i64,
-    /// The watch has had no event after this revision, so a replay can start right after it.
+    /// The watch has had no event after this revision, so a replay can start right after it. It can be lower than `revision`, which
+    /// progress notifications advance too.
     pub quiet_after: i64,
     /// The revision of the listing that the watch continues from. A listing does not show deletions, so unseen events up to this revision
     /// are expected in a replay. 0 without a listing, and once the first replay is over.
@@ -134,15 +135,16 @@ impl SeenHistory {
         }
     }
 
-    /// Whether the check may be merged with those of other watches from the same source. A watch that follows a read has no replay, so it
-    /// depends on its own check, which repeats that read.
+    /// Whether the check may be merged with those of other watches from the same source. A watch that follows a read replays nothing before
+    /// that read, so it depends on its own check, which repeats the read.
     pub fn can_share_check(&self) -> bool {
         self.origin != Origin::Unknown && !self.follows_read
     }
 
     /// Records the creation of a watch that starts at `start`, when the store had `revision`.
     pub fn record_start(&mut self, start: i64, revision: i64) {
-        // Only the first creation counts. The start may be in the past or in the future, so the watch relies on the lower revision.
+        // Only the first creation counts. The watch has seen nothing from `start` on, and a `start` in the future is beyond what the store
+        // has reached. So take the lower of `start - 1` and the store's revision.
         if self.revision == 0 {
             self.revision = revision.min(start - 1);
             self.quiet_after = self.quiet_after.max(start - 1);
@@ -171,7 +173,8 @@ impl SeenHistory {
         }
     }
 
-    /// The start revision for a watch whose first undelivered revision is `next`.
+    /// The start revision for a watch whose first undelivered revision is `next`: right after the watch's last event, but at most
+    /// [`REPLAY_REVISIONS_MAX`] before `next`, and never after `next`. A watch that was not created yet has nothing to replay.
     pub fn replay_from(&self, next: i64) -> i64 {
         if self.revision == 0 {
             return next;
@@ -184,6 +187,7 @@ impl SeenHistory {
     /// `last_put` or `last_deletion`, because the rest of the replay may change their keys again.
     pub fn record_replayed(&mut self, events: &[WatchEvent]) -> bool {
         let last = events.last().map_or(0, |last| last.kv.mod_revision);
+        // The watch has received the events up to `quiet_after`, and its listing reflects those up to `listed`.
         let is_known = last <= self.quiet_after.max(self.listed);
         self.quiet_after = self.quiet_after.max(last);
         is_known
@@ -195,8 +199,8 @@ impl SeenHistory {
         let newest = writes.into_iter().flatten().map(|write| write.revision).max();
         let expect = |write: &Option<Write>| {
             let write = write.clone()?;
-            // If this is the watch's newest event, the key was still unchanged at the last known revision. That does not follow for an
-            // older event, or for a watch with filters, because the key may have been written again.
+            // If this is the watch's newest event, the key was still unchanged at the last known revision. Otherwise the key may have been
+            // written again: by the newer event, or by an event that the watch's filters have hidden.
             let unchanged_at = (Some(write.revision) == newest && watch.filters.is_empty()).then_some(self.revision);
             let read_at = if unchanged_at.is_some() { self.quiet_after.max(write.revision) } else { write.revision };
             Some(ExpectedWrite { write, read_at, unchanged_at })
@@ -238,7 +242,8 @@ struct ExpectedWrite {
 impl HistoryCheck {
     /// Combines the checks of two watches that have seen the same history.
     pub fn merge(mut self, other: HistoryCheck) -> HistoryCheck {
-        // Keep the newer write of each kind: a restore that has lost the older one has lost the newer one too.
+        // Keep the newer write of each kind: a restore that has lost the older one has lost the newer one too. `None`, for no write, is
+        // less than any revision.
         let revision = |expected: &Option<ExpectedWrite>| expected.as_ref().map(|expected| expected.write.revision);
         self.revision = self.revision.max(other.revision);
         for (own, other) in self.writes.iter_mut().zip(other.writes) {
@@ -258,6 +263,7 @@ impl HistoryCheck {
     where
         F: Future<Output = Result<RangeResponse>>,
     {
+        // Only the header of this linearizable read matters: it has the cluster ID and the current revision.
         let request = RangeRequest { key: self.key.clone(), count_only: true, ..RangeRequest::default() };
         let header = read(request).await?.header.unwrap_or_default();
         let restored = || {
@@ -288,8 +294,8 @@ impl HistoryCheck {
                 }
             }
 
-            // A restore may compact all history. The write is then known to be lost only if the key's current version is older than the
-            // write.
+            // A restore may compact all history, so read the key's current version (revision 0). The write is known to be lost only if that
+            // version is older than the write.
             if read(write.request(0)).await?.key_values()?.first().is_some_and(|kv| kv.mod_revision < write.revision) {
                 return restored();
             }

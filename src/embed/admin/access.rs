@@ -42,13 +42,15 @@ impl Admin {
     /// # Errors
     /// See [`Admin`].
     pub(crate) async fn client_ports(&self) -> Result<(Vec<Url>, RemoteOptions)> {
+        // `Hello` is an empty message, used for commands without arguments.
         let listed = self.send_to_server(&Request::Command(Kind::List(Hello {}))).await?.nodes;
         let mut voters: Vec<_> = listed.into_iter().filter(|node| node.votes).collect();
         // The most recently heard servers come first, because they are the most likely to answer.
         voters.sort_by_key(|node| node.last_contact_ms_ago.unwrap_or(u64::MAX));
         let urls: Vec<Url> = voters.into_iter().filter_map(|node| node.who?.client_url.parse().ok()).collect();
 
-        // `dialer.tls` is set if the cluster has its own CA. During a move to TLS, a certificate is needed as soon as any server uses TLS.
+        // `dialer.tls` is set if the cluster has its own CA, and `is_required` means that even `http` URLs are dialed with TLS. While the
+        // cluster moves to TLS, that is not so yet, but a certificate is needed as soon as any server has an `https` URL.
         if let Some(tls) = &self.dialer.tls
             && (tls.is_required() || urls.iter().any(Url::is_tls))
         {
@@ -64,7 +66,8 @@ impl Admin {
     pub(crate) async fn statuses(&self, deadline: Instant) -> Vec<(String, Result<Value, String>)> {
         let mut answers: BTreeMap<String, Result<Value, String>> = BTreeMap::new();
         let mut requests = FuturesUnordered::new();
-        // The entries of JOIN are asked at once, without waiting for the lookup of their DNS records.
+        // Start from three sources: the entries of JOIN as written, their DNS records, and the node on this machine. `first_urls` returns
+        // the entries too, but only after the DNS lookup.
         requests.push(async { Found::Nodes(self.addresses.clone()) }.boxed_local());
         requests.push(self.first_urls(QUICK_LOOKUP_TIMEOUT).map(Found::Nodes).boxed_local());
         requests.push(async { Found::Nodes(Vec::from_iter(self.local_url(&BTreeSet::new()).await)) }.boxed_local());
@@ -90,12 +93,15 @@ impl Admin {
 
     /// The peer URLs of the servers that the node at `url` knows. A failure is ignored here, because `status_of` reports it.
     async fn servers_known_to(&self, url: String) -> Vec<String> {
+        // `Present` asks a node for its identity and its view of the cluster.
         match self.dialer.client(url).request(None, &NodeRequest::Present { from: None }).await.map(|reply| reply.response) {
             Ok(NodeResponse::Present { known, .. }) => known.servers.into_iter().map(|server| server.peer_url).collect(),
             _ => Vec::new(),
         }
     }
 
+    /// The status document of the node at `url`. The command travels in the extension of a `Present` request. A node that cannot report its
+    /// status still answers that request, but without a document.
     async fn status_of(&self, url: String) -> Result<Value, String> {
         let command = Some(Command { kind: Some(Kind::Status(Hello {})), ..Command::default() });
         let extension = Extension { command, ..Extension::default() };

@@ -38,8 +38,8 @@ pub(crate) enum Started {
 /// Evaluates a [read-only](txn::is_read_only) Txn if it is short, and otherwise pins the revisions that it may read.
 pub(crate) fn start(store: &Arc<Store>, request: &TxnRequest) -> Started {
     let mut reader = store.begin_reading();
-    // A long write releases the lock between its steps. `txn::txn` reads the current state of each key, and so would see those unfinished
-    // writes. A `LongTxn` does not see them, because it reads at a fixed revision.
+    // A long write releases the lock between its steps, and until it ends, `counted_revision` is its unfinished revision. `txn::txn` reads
+    // the current state of each key, and so would see the unfinished write. A `LongTxn` does not, because it reads at a fixed revision.
     let is_long_write_running = store.counted_revision(&reader.state) != reader.state.revision;
     if !is_long_write_running && is_short(store, &reader.state, request) {
         // A read-only Txn has no puts, so it never asks whether a lease exists.
@@ -55,6 +55,7 @@ fn is_short(store: &Store, state: &StoreState, request: &TxnRequest) -> bool {
     let mut budget = InlineBudget::new(store, state);
     let compares_fit = request.compare.iter().all(|compare| {
         let reads_values = compare.target == CompareTarget::Value as i32;
+        // A compare may visit every key of its range. It reads the keys' records only if it compares values.
         budget.visit(&KeyRange::new(&compare.key, &compare.range_end), state.revision, usize::MAX, |_| reads_values)
     });
     compares_fit && all_ranges(request).all(|range| scan(range, state.revision).fits(&mut budget))
@@ -71,7 +72,8 @@ fn all_ranges(request: &TxnRequest) -> impl Iterator<Item = &RangeRequest> {
     ranges(&request.success).chain(ranges(&request.failure))
 }
 
-/// A scan for a Range of a Txn. It holds no values.
+/// A scan for a Range of a Txn, at `newest` if the Range names no revision. The scan may keep 0 bytes of values in memory, because the
+/// caller fetches the pairs itself.
 pub(super) fn scan(range: &RangeRequest, newest: i64) -> RangeScan {
     RangeScan::new(range, if range.revision <= 0 { newest } else { range.revision }, 0)
 }
@@ -88,6 +90,7 @@ pub(crate) struct LongTxn {
 
 impl LongTxn {
     pub(super) fn new(store: &Arc<Store>, state: &StoreState, request: &TxnRequest) -> LongTxn {
+        // Pin the oldest revision that a Range names, or else the current one. A compacted revision needs no pin, because its Range fails.
         let readable = all_ranges(request).map(|range| range.revision).filter(|at| *at > 0 && *at >= state.compacted);
         let pin = store.pin_locked(state, readable.fold(state.revision, i64::min));
         LongTxn { request: request.clone(), revision: state.revision, compacted: state.compacted, pin }
@@ -97,13 +100,15 @@ impl LongTxn {
     /// ticket [is short](Ticket::is_short) afterwards: the caller must discard the result, wait for the memory, and call this again.
     ///
     /// # Errors
-    /// `allowance` is used up, so the Txn must give way to other reads. Another call starts over.
+    /// Fails if `allowance` is used up, so that the Txn must give way to other reads. Another call starts over.
     pub fn run(&self, allowance: &Allowance, ticket: &mut Ticket) -> Result<Evaluated> {
-        // The Txn cannot resume after an interruption. So once it has waited for its turn among the long reads, let it run to the end.
+        // The first call has a small allowance. Any later call has waited for a *turn* among the long reads. The Txn cannot resume after an
+        // interruption, so in a turn, lift the limit and let it run to the end.
         allowance.lift_in_turn();
         let mut tally = Tally::default();
         let response = self.evaluate(&mut tally, allowance, ticket);
-        // If the allowance has ended, `response` holds that interruption. Return it as the outer error, not as the Txn's outcome.
+        // Charging 0 only tests whether the allowance has ended. If so, `response` may hold just that interruption, so fail with the outer
+        // error instead of returning it as the Txn's outcome.
         allowance.charge(0)?;
         tally.end_txn();
         Ok((response, tally))
@@ -111,8 +116,8 @@ impl LongTxn {
 
     fn evaluate(&self, tally: &mut Tally, allowance: &Allowance, ticket: &mut Ticket) -> Result<TxnResponse> {
         let store = self.pin.store();
-        // `budget` does not cover all index entries that ranges at old revisions visit, so `check_walks` limits those. That check is slow
-        // and cannot be interrupted, so wait for a turn first.
+        // A *walk* is a Range over several keys at a named revision. `budget`, below, does not cover all index entries that walks visit, so
+        // `check_walks` limits those. That check is slow and cannot be interrupted, so it needs a turn.
         if !txn::has_short_walks(&self.request, store) {
             allowance.require_turn()?;
             txn::check_walks(&self.request, store)?;
@@ -167,8 +172,8 @@ impl LongTxn {
             let keys;
             (keys, from) = self.step(&range, &key);
 
-            // `allowance` only paces the read, whereas `budget` decides whether the Txn is refused. As in apply, visiting a single key
-            // costs no budget.
+            // `allowance` only paces the read: it is charged for each full step of the index, and for each value that is read. `budget`
+            // decides whether the Txn is refused: as in apply, each key costs 1, unless the compare is on a single key (it has no `span`).
             allowance.charge(WALK_WORK * usize::from(from.is_some()))?;
             for found in keys {
                 is_empty = false;
@@ -185,6 +190,7 @@ impl LongTxn {
     /// The live keys among the next [`STEP_KEYS`] index entries of a range, and the key to continue from.
     fn step(&self, range: &KeyRange, from: &[u8]) -> (Vec<KeyState>, Option<Vec<u8>>) {
         let state = self.pin.store().state();
+        // A single key has no span, and needs only one lookup.
         let Some((_, end)) = range.span() else {
             return (state.index.get(from).and_then(|entry| entry.at(self.revision)).into_iter().collect(), None);
         };

@@ -10,9 +10,9 @@
 //! Nodes are in two pools and refer to each other by index. Leaves also link to their neighbours, so an iterator steps from leaf to leaf
 //! without visiting the inner nodes.
 //!
-//! Each entry takes the key's bytes, a 48-byte value, and some overhead. The overhead is about 15 bytes if keys are inserted in random
-//! order, and 9 bytes if they are inserted in ascending order. The overhead is negative where neighbours share a prefix, which is stored
-//! once per leaf.
+//! In the store's index, each entry takes the key's bytes, a 48-byte value, and some overhead. The overhead is about 15 bytes if keys are
+//! inserted in random order, and 9 bytes if they are inserted in ascending order. Where neighbours share a prefix, an entry can take less
+//! than its key and value, because the prefix is stored once per leaf.
 //!
 //! # Example
 //!
@@ -175,6 +175,7 @@ impl<V: Weighted> Tree<V> {
         let count = sample.len();
         let of_leaf =
             |leaf: &Leaf<V>| size_of::<Leaf<V>>() + LEAF_OVERHEAD + leaf.keys.heap_bytes() + leaf.values.capacity() * size_of::<V>();
+        // The average size per sampled slot, times the number of slots. A vacant slot holds an empty leaf, and counts as 0.
         sample.filter(|leaf| leaf.len() > 0).map(of_leaf).sum::<usize>() / count * slots
     }
 
@@ -289,7 +290,8 @@ impl<V: Weighted> Tree<V> {
         rank + leaf.live_before(i)
     }
 
-    /// Like `leaf_for`, but also returns the position in the leaf, and fills `path` for a subsequent change.
+    /// Like `leaf_for`, but also returns the position in the leaf: `Ok` if the key is there, and `Err` with the place to insert it if not.
+    /// Fills `path` for a subsequent change.
     fn descend(&mut self, key: &[u8]) -> (u32, Result<usize, usize>) {
         self.path.clear();
         let mut id = self.root;
@@ -356,7 +358,8 @@ impl<V: Weighted> Tree<V> {
             return;
         }
 
-        // The leaf is full. Split it, link the new leaves into the chain, and add them to the parent.
+        // The leaf is full, so split it. `leaf` keeps the first part, and `split` has the one or two new leaves that follow it. Link those
+        // into the chain, and add them to the parent.
         let split = leaf.insert_divided(i, key, value);
         let mut added = Vec::with_capacity(split.len());
         let mut left = id;
@@ -375,7 +378,7 @@ impl<V: Weighted> Tree<V> {
     }
 
     /// Inserts the new siblings `added` after node `id`, and splits its ancestors as necessary. `path` leads to node `id`, which now has
-    /// `live` live entries. `at_end` is true if the last new sibling is the last node of the tree.
+    /// `live` live entries. `at_end` is true if the split began at the right end of the tree, so that the last leaf is a new one.
     fn adopt(&mut self, mut id: u32, mut live: usize, mut added: Vec<Child>, at_end: bool) {
         while let Some(DescentStep { node, at }) = self.path.pop() {
             let inner = self.inners.at_mut(node);
@@ -440,6 +443,7 @@ impl<V: Weighted> Tree<V> {
             if left_leaf.len() + right_leaf.len() > KEYS_MAX * 3 / 4 {
                 continue;
             }
+            // `joined` fails if the keys' bytes do not fit into one leaf.
             let Some(keys) = left_leaf.keys.joined(&right_leaf.keys) else { continue };
 
             // Merge the two leaves. By the check above, the result has room left, so the next insertion does not split it again.
@@ -481,6 +485,7 @@ impl<V: Weighted> Tree<V> {
             // The node has too few children. Merge it with a neighbour that has room; the next iteration removes the right one of the two
             // from their parent.
             let parent = self.inners.at(above.node);
+            // As in `join_leaf`, try the right neighbour first. Each candidate is the position of the left node of the pair.
             let fitting = [Some(above.at), above.at.checked_sub(1)].into_iter().flatten().find(|at| {
                 let children = |at| self.inners.at(parent.child(at)).len();
                 at + 1 < parent.len() && children(*at) + children(at + 1) <= CHILDREN_MAX * 3 / 4

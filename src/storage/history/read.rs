@@ -51,6 +51,7 @@ impl History {
             return Ok(Some(record));
         }
         loop {
+            // `cached` is `None` if the block is not in the cache. Otherwise it holds the result of the lookup in that block.
             let lookup = |(first, slot): (Revision, &BlockSlot)| (first, slot.meta, slot.block().map(|block| live(block, &slot.meta, rev)));
             let Some((first, meta, cached)) = read(&self.map).find(rev).map(lookup) else { return Ok(None) };
             let found = match cached {
@@ -81,7 +82,7 @@ impl History {
     }
 
     fn in_tail(&self, rev: Revision) -> Option<Record> {
-        // Skip the tail's lock for revisions that are known to have left the tail.
+        // Records whose main revision is below `left_tail` have left the tail, so skip the tail's lock for them.
         if rev.main < self.left_tail.load(Ordering::Acquire) { None } else { lock(&self.tail).get(rev) }
     }
 
@@ -110,7 +111,8 @@ impl History {
     /// As [`get`](Self::get).
     pub fn scan_lazy(&self, from: Revision, to: Revision, visit: &mut dyn FnMut(Revision, &LazyRecord<'_>) -> Result<bool>) -> Result<()> {
         let mut cursor = from;
-        // The block that was visited last. It is skipped unless another block has replaced it.
+        // The first revision and the id of the block that was visited last. The map's lookup by `cursor` may find that block again, and
+        // skips it unless another block has replaced it.
         let mut visited = None;
         let mut ahead = ReadAhead::default();
         while cursor < to {
@@ -122,6 +124,7 @@ impl History {
                     Some(block) => block,
                     None => match self.next_of_run(&mut ahead, first, &meta)? {
                         Some(block) => block,
+                        // The block was replaced meanwhile, so look up `cursor` again.
                         None => continue,
                     },
                 };
@@ -233,6 +236,7 @@ impl History {
     /// Reads a block that is not cached, and caches it if `cache` is set. Returns `None` if the block was replaced meanwhile.
     pub(super) fn fetch(&self, first: Revision, meta: &BlockMeta, cache: bool) -> Result<Option<Block>> {
         loop {
+            // The sequence number of the newest synced batch. If it changes, a sync has raced with the lookup.
             let synced = lock(&self.unsynced).synced;
             let mut problem = "missing";
             let found = self.stored(&Key::Block(first).encode(), |value| match Block::read(first, value) {
@@ -264,8 +268,8 @@ impl History {
         }
     }
 
-    /// Reads a block into the cache. If the cache has room, also reads the following blocks. This warms
-    /// the cache several times faster after a restart.
+    /// Reads a block into the cache. If the cache has room, also reads the following blocks, which warms the cache several times faster
+    /// after a restart. Returns `None` if the block was replaced meanwhile.
     fn fetch_with_next(&self, first: Revision, meta: &BlockMeta) -> Result<Option<Block>> {
         if read(&self.map).has_room(NEAR_BLOCKS * block::BLOCK_BYTES) {
             let near = self.fetch_run(first, NEAR_BLOCKS)?;
@@ -278,8 +282,9 @@ impl History {
         self.fetch(first, meta, true)
     }
 
-    /// Returns the next uncached block of an ascending read, from the current run if possible. Otherwise it starts a new run, of twice the
-    /// length if all blocks of the last run were used, and of one block if not.
+    /// Returns the block that begins at `first`, for an ascending read that bypasses the cache; `None` if it was replaced meanwhile. Takes
+    /// it from the current run if possible. Otherwise starts a new run: of twice the length if all blocks of the last run were used, and of
+    /// one block if not.
     pub(super) fn next_of_run(&self, ahead: &mut ReadAhead, first: Revision, meta: &BlockMeta) -> Result<Option<Block>> {
         let was_used_up = ahead.blocks.is_empty();
         while let Some(next) = ahead.blocks.pop_front() {
@@ -293,7 +298,8 @@ impl History {
         }
         match ahead.blocks.pop_front() {
             Some(next) if next.first == first && next.id == meta.id => Ok(Some(next.block)),
-            // The block is either not on the backend yet or damaged. Reading it individually distinguishes the two cases.
+            // A run of one block is read here. So is a block that a longer run has left out: it is either not on the backend yet or
+            // damaged, and `fetch` distinguishes the two cases.
             _ => self.fetch(first, meta, false),
         }
     }
@@ -450,6 +456,7 @@ impl Reader<'_> {
     /// In a sequential read, caches the block of a revision and some of the following blocks.
     fn read_ahead(&mut self, rev: Revision) -> Result<()> {
         let Some(first) = read(&self.history.map).find(rev).map(|(first, _)| first) else { return Ok(()) };
+        // The read is sequential if it needs the block that follows the last run. Otherwise the run is one block, which the caller reads.
         let run = match self.next {
             Some((next, run)) if next == first => (2 * run).min(RUN_BLOCKS),
             _ => 1,

@@ -45,6 +45,7 @@ impl Replay {
         if is_first != matches!(scanned.record, LogRecord::Checkpoint { .. }) {
             return Err("a segment must begin with a checkpoint, and must not contain a second checkpoint".into());
         }
+        // A truncation makes `last` the log's last entry, so `last` must not lie beyond the current end.
         if let LogRecord::Truncate { last } = scanned.record
             && last.is_some_and(|last| last.index >= self.log.next())
             && last != self.log.last
@@ -58,6 +59,8 @@ impl Replay {
         let next = self.log.next();
         match scanned.record {
             LogRecord::Checkpoint { .. } => {
+                // Neither the first index nor the last purged entry may lie beyond the log's end. For the ids, `None` is less than any
+                // index.
                 if log.first > next || log.purged.map(|id| id.index) > log.last.map(|id| id.index) {
                     return Err("the segment's checkpoint contradicts itself".into());
                 }
@@ -67,7 +70,8 @@ impl Replay {
                     // reports them as missing.
                     self.locations.purge(next);
                 } else if *log != (LogState { committed: log.committed.clone(), ..before.unwrap_or_default() }) {
-                    // The comparison ignores the committed id. The checkpoint's may be newer, because not every id is written to a frame.
+                    // A later checkpoint must repeat the state that the earlier segments have produced, except for the committed id. The
+                    // checkpoint may have a newer one, because not every committed id is written to a frame.
                     return Err("the segment's checkpoint does not match the segments before it".into());
                 }
             }
@@ -103,6 +107,7 @@ impl Replay {
         if log.is_empty() || (locations.first() <= log.first && locations.next() == log.next()) {
             return Ok(());
         }
+        // The missing entries are those before the first location. `missing` is the index just after them.
         let missing = locations.first().min(log.next());
         Err(format!("entries {} to {} are missing; they were not purged", log.first, missing.saturating_sub(1)))
     }
@@ -134,8 +139,8 @@ pub(super) struct Repair {
 struct LogEnd {
     segment: Segment,
     scan: SegmentScan,
-    /// The file's content from the start of the last frame on. It ends with that frame, or with the last nonzero byte if a torn write or
-    /// old content follows.
+    /// The file's content from the start of the last frame on. It ends with that frame, or with the last nonzero byte if the scan's tail is
+    /// `Torn` (a torn write) or `Stale` (other leftovers, such as content from an earlier use of the file).
     rest: Vec<u8>,
 }
 
@@ -191,7 +196,8 @@ pub(super) fn load(disk: &dyn Disk, cache_bytes: usize, writable: bool, loaded: 
             SegmentError::Version { version } => {
                 Error::Format { path: disk.path(&name), what: format!("log format {version}; this release reads format {FORMAT_VERSION}") }
             }
-            // If frames are missing, the damage is at the end of the previous segment.
+            // The segment's first frame has the wrong number. If the number is too high, frames are missing, so the damage is at the end of
+            // the previous segment.
             SegmentError::Gap { expected, found } => match &repair.end {
                 Some(LogEnd { segment, scan, .. }) if found > expected => Error::Corrupt {
                     path: disk.path(&segment.name),
@@ -206,6 +212,7 @@ pub(super) fn load(disk: &dyn Disk, cache_bytes: usize, writable: bool, loaded: 
         if header.sequence != sequence {
             return Err(corrupt(0, format!("the header belongs to segment {:016x}", header.sequence)));
         }
+        // Frames are numbered consecutively across segments. The oldest segment may begin with any number.
         let expected = repair.end.as_ref().map(|end| end.scan.last_frame.saturating_add(1));
         let segment = Segment::new(sequence, header.salt, header.capacity, file);
         let scan = decode_segment(&bytes, expected, &mut |scanned| replay.apply(sequence, scanned)).map_err(|error| {
@@ -250,7 +257,7 @@ impl LoadedLog {
     /// Splits the loaded log into its state and the repairs that must run before the log is written to.
     pub(super) fn into_state(self) -> (WalState, Repair) {
         let LoadedLog { replay: Replay { log, locations, terms, cache, .. }, segments, repair } = self;
-        // The version counts the changes of the committed id, so that the writer notices them. It is 0 if there is no such id.
+        // `committed_version` counts the changes of the committed id, so that the writer notices them. It is 0 if there is no such id.
         let committed_version = u64::from(log.committed.is_some());
         (WalState { committed_version, log, terms, cache, locations, segments, ..WalState::default() }, repair)
     }
@@ -286,7 +293,8 @@ impl Repair {
         }
         unfinished.iter().try_for_each(|name| remove(name))?;
 
-        // A prepared segment may hold the rest of a torn frame. As a spare it gets a new salt before it is used.
+        // An unused segment may hold part of a torn frame, so turn it into a spare, which gets a new salt before it is used. Rename the
+        // newest first, so that an interruption leaves no gap in the segments' numbers.
         for segment in unused.into_iter().rev() {
             let from = segment.name;
             let to = spare_name(segment.salt);
@@ -339,6 +347,7 @@ impl LogEnd {
         let path = disk.path(&self.segment.name);
         let mut at = self.scan.end;
         let used = self.scan.last_offset + self.rest.len() as u64;
+        // Go from one block boundary to the next, and skip the blocks that are zero already.
         while at < used {
             let to = (at + 1).next_multiple_of(BLOCK).min(used);
             if self.rest(at, to).iter().any(|byte| *byte != 0) {
