@@ -163,8 +163,8 @@ pub struct Config {
     pub initial_cluster_token: String,
     /// The ids of the initial members by name, if this member bootstraps the cluster for all of them. If empty, the ids are derived.
     pub(crate) member_ids: BTreeMap<String, u64>,
-    /// Set if this member's cluster has diverged from another, so that each has writes that the other lacks. It is passed in here so that
-    /// it takes effect before the first request.
+    /// Set if this member's cluster has diverged from another, so that each has writes that the other lacks. It is part of the
+    /// configuration so that it takes effect before the first request.
     pub(crate) divergence: Option<Divergence>,
     /// Whether the member starts even if its peers belong to another cluster. [Recovery](crate::recovery) then decides between the two
     /// clusters. If this is false, such peers may make the start fail.
@@ -196,7 +196,7 @@ pub struct Config {
     pub max_txn_ops: usize,
     /// Maximum size of a request in bytes. Default: 1.5 MiB.
     pub max_request_bytes: usize,
-    /// Maximum number of concurrent streams of a client connection; never more than 16,384, which is also the default.
+    /// Maximum number of concurrent streams of a client connection. A value above 16,384, such as the default, counts as 16,384.
     pub max_concurrent_streams: u32,
 
     /// The type of authentication token: `simple`, or `jwt` with options, as in `jwt,pub-key=app.rsa.pub,sign-method=RS256`. If empty, no
@@ -230,8 +230,8 @@ pub struct Config {
     /// How much history to retain: `5m`, `5` for five hours, or a number of revisions; `0` retains everything. See
     /// [`Config::auto_compaction`].
     pub auto_compaction_retention: String,
-    /// Whether to compact more than the retention says when the quota or the memory is nearly used up. This is set for an embedded node
-    /// that uses the default retention.
+    /// Whether to retain less history than `auto_compaction_retention` says when the quota or the memory is nearly used up. This is set for
+    /// an embedded node that uses the default retention.
     pub(crate) compacts_for_space: bool,
     /// No effect. In etcd, the revisions per compaction step; here steps are always short. Default: 1,000.
     pub compaction_batch_limit: usize,
@@ -392,6 +392,8 @@ pub enum AutoCompaction {
 }
 
 impl Config {
+    // The keywords are conversions: `into` accepts anything that converts to the type, `some` also wraps it in `Some`, `given` only wraps
+    // it, and `each` converts the items of an iterator.
     crate::util::setters::setters! {
         with_name(name: into String);
         with_data_dir(data_dir: some PathBuf);
@@ -459,8 +461,8 @@ impl Config {
 
     /// The maximum size of the value cache in bytes. Unless [`value_cache_bytes`](Config::value_cache_bytes) is set, it is the smallest of
     /// three sizes: half of the quota, a quarter of the memory that the machine and cgroup allow, and a 16th of
-    /// [`memory_limit`](Config::memory_limit). Values that are written, or loaded at startup, take at most 96 MiB of the cache; the cache
-    /// grows further only for values that are read.
+    /// [`memory_limit`](Config::memory_limit); but at least [`VALUE_CACHE_BYTES_MIN`]. Values that are written, or loaded at startup, take
+    /// at most 96 MiB of the cache; the cache grows further only for values that are read.
     ///
     /// Reading a value costs about 100 us of CPU time if it is not cached, and 1 us if it is. Even with all values cached, a member uses
     /// less memory than etcd, whose memory use grows with the size of its database file.
@@ -520,8 +522,9 @@ impl Config {
         }
     }
 
-    /// The client URLs to advertise, given the bound URLs with their actual ports. A configured URL with port 0 takes the port of the bound
-    /// URL at the same position. For an unspecified address such as 0.0.0.0, see [`advertised_peer_urls`](Self::advertised_peer_urls).
+    /// The client URLs to advertise: the configured URLs, or else `listening`, the bound URLs with their actual ports. A configured URL
+    /// with port 0 takes the port of the bound URL at the same position, or else of the first one. For an unspecified address such as
+    /// 0.0.0.0, see [`advertised_peer_urls`](Self::advertised_peer_urls).
     pub fn advertised_client_urls(&self, listening: &[Url]) -> Vec<Url> {
         if self.advertise_client_urls.is_empty() {
             return listening.iter().map(Url::reachable).collect();
@@ -544,8 +547,8 @@ impl Config {
 
     /// The peer URLs to advertise: the configured URLs, or else this member's URLs in `initial_cluster`, or else the bound URLs.
     ///
-    /// As in etcd, an unspecified address such as 0.0.0.0 is replaced with the source address of the default route, or with `localhost` if
-    /// there is no default route.
+    /// As in etcd, an unspecified address such as 0.0.0.0 in a bound URL is replaced with the source address of the default route, or with
+    /// `localhost` if there is no default route.
     pub fn advertised_peer_urls(&self, listening: &[Url]) -> Vec<Url> {
         if !self.initial_advertise_peer_urls.is_empty() {
             return self.initial_advertise_peer_urls.clone();

@@ -4,7 +4,7 @@
 //! call ── the current connection, or a new one to the next endpoint that accepts it
 //!      ── attempt ── answered                                     -> done
 //!                 ── certainly not executed                       -> try the next member
-//!                 ── no answer, so the outcome is unknown         -> a read: try the next member
+//!                 ── no answer, so the outcome is unknown         -> a read, or another idempotent call: try the next member
 //!                                                                 -> a write: return the error
 //! ```
 //!
@@ -109,7 +109,9 @@ pub(super) struct RemoteBackend {
 struct SharedRemote {
     options: RemoteOptions,
     connections: Arc<Connections>,
+    /// Detects that the store was restored or replaced. An *epoch* is the time between two such events.
     epochs: Epochs,
+    /// The connection attempt in flight, which concurrent calls share.
     connecting: SingleFlight<MemberConnection, Error>,
     /// The header of the last response, except that its revision is the highest seen in any response.
     header: Mutex<ResponseHeader>,
@@ -230,7 +232,7 @@ impl RemoteBackend {
         self.shared.options.cluster
     }
 
-    /// A backend with the same connections, whose calls carry only this token.
+    /// A backend for forwarded calls. It shares the connections, but its calls carry the token of the proxy's caller, not the client's own.
     pub fn on_behalf_of(&self, token: Option<HeaderValue>) -> RemoteBackend {
         let forwarded = Forwarded { token, hides_certificate: self.shared.options.may_have_named_certificate() };
         RemoteBackend { forwarded: Some(forwarded), ..self.clone().relaying() }
@@ -250,6 +252,7 @@ impl RemoteBackend {
         };
         let mut connection = match self.shared.connections.current() {
             Some(connection) => connection,
+            // `run` yields `None` if the runtime has shut down, and otherwise the result of the shared attempt.
             None => self.shared.connecting.run(self.timers.runtime(), connect).await.ok_or(Error::Stopped)??,
         };
 
@@ -263,6 +266,7 @@ impl RemoteBackend {
         lock(&self.shared.last_known).clone()
     }
 
+    /// Records the header of a response, but keeps the highest revision seen so far.
     fn note_revision(&self, header: &Option<ResponseHeader>) {
         // etcd's proxy makes up headers without a cluster, whose revision may lie in the future.
         if let Some(header) = header.as_ref().filter(|header| header.cluster_id != 0) {
@@ -274,8 +278,8 @@ impl RemoteBackend {
     /// Records the header of a response, and checks it for a restore of the store.
     ///
     /// `before` is the [`Baseline`]: the cluster ID and the highest revision that were known before the request. Pass `None` unless a
-    /// quorum has confirmed the response, because only then does another ID or a lower revision prove a restore. After a restore the header
-    /// replaces the last one, even though its revision may be lower.
+    /// quorum has confirmed the response, because only then does another ID or a lower revision prove a restore. `Epochs::confirm` returns
+    /// true in that case, and the header then replaces the last one, even though its revision may be lower.
     fn note_response(&self, before: Option<Baseline>, header: &Option<ResponseHeader>) {
         match (before, header) {
             (Some(before), Some(header)) if self.epochs().confirm(before, header) => *lock(&self.shared.header) = *header,
@@ -301,10 +305,12 @@ impl RemoteBackend {
         let mut failures = 0;
         // The destinations that have refused the call as another service would: they lack the method, or want other credentials.
         let mut refusing = Vec::new();
-        // If there is no time for another connection, the error of the last attempt is more informative than the timeout.
+        // The error that led to the last pause. If the call times out after that pause, this error is more informative than the timeout.
         let mut last_error = None;
         loop {
             let left = deadline.saturating_duration_since(Instant::now());
+            // The outer result is that of the timeout, and the inner one that of connecting. An arm that yields `err` leads to the pause
+            // below.
             let err = match self.timers.timeout(Some(left), self.connection()).await {
                 Ok(Ok(connection)) => match self.attempt(kind, &connection, &message, deadline, &send).await? {
                     Ok(response) => return Ok(response),
@@ -326,7 +332,7 @@ impl RemoteBackend {
                             // The endpoint is a node that knows the store to be read-only or unreachable. It has already waited for the
                             // store, so do not retry.
                             err if err.is_read_only() => return Err(err),
-                            // The attempt timed out: the previous attempt's error is more informative.
+                            // The attempt timed out: prefer the error from before the last pause.
                             Error::Timeout if kind.is_idempotent => last_error.take().unwrap_or(Error::Timeout),
                             err => err,
                         }
@@ -371,7 +377,7 @@ impl RemoteBackend {
                 Err(err) => break (err, true),
             };
 
-            // A call that may be repeated leaves half of its time for another member.
+            // An idempotent call may be repeated, so it leaves half of the request timeout for another member.
             let limit = match kind {
                 CallKind { is_unlimited: true, .. } => None,
                 CallKind { is_idempotent: true, .. } => Some((self.shared.options.request_timeout / 2).min(left)),
@@ -384,6 +390,7 @@ impl RemoteBackend {
 
             let outcome = tokio::select! {
                 biased;
+                // After `limit`, a response that is still arriving is awaited until it pauses for half of the request timeout.
                 outcome = activity.timeout(&self.timers, limit, self.shared.options.request_timeout / 2, response) => outcome,
                 // A call without a timeout is never abandoned: a defragmentation, for example, makes its own member silent.
                 err = self.until_abandoned(kind, connection, &activity), if !kind.is_unlimited => Err(err),
@@ -395,11 +402,14 @@ impl RemoteBackend {
                     return Ok(Ok(response.into_inner()));
                 }
                 Ok(Err(status)) => match self.classifier()(&status) {
+                    // `invalidate_token` marks the token as rejected, and says whether a new token may help.
                     CallFailure::Unauthorized(err)
                         if token_retries < TOKEN_RETRIES_MAX && connection.channel.invalidate_token(token_version, &err) =>
                     {
                         token_retries += 1;
                     }
+                    // Two kinds of `Final` error do not speak for the cluster: that of a follower to a call that only the leader accepts,
+                    // and a refusal that may come from a stranger.
                     CallFailure::Final(err @ Error::Apply(ApplyError::NotLeader)) if kind.is_for_leader => break (err, true),
                     CallFailure::Final(err) if self.may_be_stranger(connection, &err) => break (err, true),
                     CallFailure::Final(err) | CallFailure::Unauthorized(err) => return Err(err),
@@ -427,6 +437,7 @@ impl RemoteBackend {
         connection.silent.cancelled().await;
         let silence = self.shared.options.keep_alive_timeout;
         let limit = if kind.is_idempotent { Duration::ZERO } else { silence };
+        // The future never completes, so this only waits for the timeout.
         let Err(err) = Box::pin(activity.timeout(&self.timers, Some(limit), silence, std::future::pending::<Infallible>())).await;
         err
     }
@@ -452,6 +463,7 @@ impl RemoteBackend {
         match self.timers.timeout(Some(left), connection.channel.authenticate(self.timers.runtime())).await {
             Ok(Ok(version)) => Ok(Ok(version)),
             Ok(Err(status)) => match classify(&status) {
+                // A stranger's refusal says nothing about the cluster, so another member may be tried. Any other rejection is final.
                 CallFailure::Final(err) if self.may_be_stranger(connection, &err) => Ok(Err(err)),
                 CallFailure::Final(err) | CallFailure::Unauthorized(err) => Err(err),
                 CallFailure::NotExecuted(err) | CallFailure::Unknown(err) if err.kind().nothing_was_done() => Ok(Err(err)),
@@ -467,6 +479,7 @@ impl RemoteBackend {
     /// `ResponseTooLarge` if the response exceeds `bytes_max`.
     pub async fn range(&self, request: RangeRequest, bytes_max: usize) -> Result<RangeResponse> {
         let kind = CallKind::of_range(&request);
+        // For a range, `kind.needs_leader` means that the read is linearizable.
         let send = |to: MemberConnection, request| async move {
             let confirmed = to.confirmed.clone();
             let response = kv(to).max_decoding_message_size(bytes_max).range(request).await;
@@ -488,6 +501,7 @@ impl RemoteBackend {
         // A header with a lower revision than an earlier one would look like a restore. But etcd's leasing proxy also sends such a header
         // when it answers the read of a single key from its cache. That proxy forwards every range, so read the key again as a range.
         let header = response.header.unwrap_or_default();
+        // The header is compared with both earlier revisions: `highest`, and that of the baseline (`is_ahead_of`).
         if request.range_end.is_empty() && before.is_some_and(|before| header.revision < highest || before.is_ahead_of(&header)) {
             response = self.call(kind, RangeRequest { range_end: key_after(&request.key), ..request }, send).await?;
         }
@@ -571,7 +585,8 @@ impl RemoteBackend {
     }
 }
 
-/// Defines the calls that are sent unchanged, each with its method, and with its kind if that depends on the request.
+/// Defines the calls that are sent unchanged. Each line has the function's signature, the constant in `methods`, and optionally a function
+/// that derives the [`CallKind`] from the request.
 macro_rules! calls {
     ($($call:ident($type:ty) -> $response:ty: $method:ident $(, $kind:path)?;)*) => {
         impl RemoteBackend {

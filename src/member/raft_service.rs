@@ -24,7 +24,8 @@ use crate::raft::{decode_payload, log_id_from_proto, rpc, vote_from_proto};
 use crate::storage::wal::Room;
 
 /// A member with a full disk still accepts this many bytes of puts, even if the others could commit without it. When all disks fill up at
-/// once, a compaction follows the last few puts in the log, and a member that refused those puts could not receive it.
+/// once, the compaction that frees space follows the last few puts in the log. A member that refused those puts could not receive the
+/// compaction either.
 const LATE_PUT_BYTES_MAX: usize = 1 << 20;
 
 pub(crate) struct RaftService {
@@ -77,17 +78,19 @@ impl RaftService {
         }
     }
 
-    /// Waits until the request's entries may be appended: the background writer must keep up with them, and the log must have room.
+    /// Waits until the request's entries may be appended: the background writer of the state must keep up, and the log must have room.
     async fn admit(&self, request: &AppendRequest) -> Result<Appending<'_>> {
         let len = if request.entries.is_empty() { 0 } else { request.encoded_len() };
 
         // A peer that uses unary gRPC calls instead of peer streams sends its heartbeats as empty appends. Such a heartbeat may overtake
-        // the entries that wait here, unless its `previous` entry is not in the log yet.
+        // the entries that wait here. But if its `previous` entry is not in the log yet, that entry may be among them, so the heartbeat
+        // waits its turn.
         let is_independent = len == 0 && request.previous.map(log_id_from_proto).is_none_or(|id| self.ctx.wal.log_id(id.index).is_some());
         let _turn = if is_independent { None } else { Some(self.admission.lock().await) };
 
-        // If a disk has stalled, skip the pacing, because the loop below rejects the entries anyway.
+        // `backlog` is `Some` if a disk has stalled. Skip the pacing then, because the loop below rejects the entries anyway.
         if len > 0 && self.fitness.backlog().is_none() {
+            // A follower tolerates twice as many unwritten bytes as a leader.
             let is_following = true;
             self.pacer.pace(len, is_following).await?;
         }
@@ -122,11 +125,13 @@ impl RaftService {
 
         let mut late_bytes = self.late_put_bytes.load(Ordering::Relaxed);
         for entry in &request.entries {
-            // Only commands can be puts. A malformed entry is rejected later, in `pass_to_raft`.
+            // Only a `Normal` entry holds commands, and so puts. A malformed entry is rejected later, in `pass_to_raft`.
             let Ok(EntryPayload::Normal(proposal)) = decode_payload(entry.payload.clone()) else { continue };
             let bytes: usize = proposal.commands().iter().filter(|command| needs_space(command)).map(Message::encoded_len).sum();
             late_bytes = late_bytes.saturating_add(bytes);
 
+            // `request.committed` is `None` if the leader reports no commit, and `None` is less than any index. `may_refuse_puts` says
+            // whether the other voters form a quorum without this member; which of them count depends on `is_committed`.
             let is_committed = entry.id.map(|id| id.index) <= request.committed.map(|id| id.index);
             if bytes > 0 && late_bytes > LATE_PUT_BYTES_MAX && self.fitness.may_refuse_puts(is_committed) {
                 return Err(ApplyError::NoSpace.into());
@@ -143,7 +148,7 @@ impl RaftService {
 
         let answer = self.ctx.raft.append_entries(request).await.map_err(Error::failed)?;
         if !matches!(answer, Err(AppendError::HigherVote(_))) {
-            // Only the leader sends appends, so this counts as contact with the leader.
+            // The append was not rejected as coming from an outdated leader, so it counts as contact with the leader.
             self.ctx.leadership.hear_leader();
         }
         Ok(rpc::append_answer(answer))
@@ -157,8 +162,8 @@ impl RaftService {
 
         let vote = request.vote.map(vote_from_proto);
         let previous = request.previous.map(log_id_from_proto);
-        // A heartbeat that names no entry is the leader's check that it still leads, for a linearizable read. That only compares votes, so
-        // it can be answered without going through Raft's event loop.
+        // A heartbeat that names no entry is the leader's check that it still leads, for a linearizable read. The check only compares
+        // votes, so if they are equal, it can be answered without going through Raft's event loop.
         let is_confirmation = previous.is_none() && request.committed.is_none();
         if is_confirmation && vote.is_some() && vote == self.ctx.vote() {
             self.ctx.leadership.hear_leader();
@@ -167,7 +172,7 @@ impl RaftService {
 
         self.record_commit(&request);
         let answer = self.pass_to_raft(request).await?;
-        // A conflict at an acknowledged entry means that this member has lost it.
+        // A conflict at an acknowledged entry means that this member has lost that entry.
         if let (Some(Outcome::Conflict(_)), Some(acknowledged)) = (&answer.outcome, previous) {
             self.fitness.lost_entries.record(acknowledged).await?;
         }

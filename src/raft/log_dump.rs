@@ -72,7 +72,7 @@ pub fn print(wal_dir: &Path, from: u64, json: bool, out: &mut impl Write) -> Res
     let mut tries = TRIES;
     loop {
         match print_remaining(wal_dir, &mut next, &mut has_header, json, out) {
-            // The next attempt continues after the last printed entry.
+            // Retry unless the directory is missing. The next attempt continues after the last printed entry.
             Err(Error::Corrupt { .. } | Error::Io { .. }) if tries > 1 && wal_dir.is_dir() => tries -= 1,
             done => return done,
         }
@@ -124,6 +124,7 @@ fn print_remaining(wal_dir: &Path, next: &mut u64, has_header: &mut bool, json: 
         }
     }
 
+    // If there were no entries, `line` still holds the header.
     printed(out.write_all(line.as_bytes()))?;
     printed(out.flush())
 }
@@ -137,6 +138,7 @@ fn write_entry(entry: &RaftEntry, is_committed: bool, json: bool, out: &mut Stri
     let index = entry.log_id.index;
     let term = *entry.log_id.leader_id;
     let (texts, name, value): (Vec<String>, _, Value) = match &entry.payload {
+        // A new leader begins its term with a blank entry.
         EntryPayload::Blank => (vec!["leader".into()], "leader", true.into()),
         EntryPayload::Membership(members) => {
             let (text, value) = membership(members);
@@ -158,6 +160,7 @@ fn write_entry(entry: &RaftEntry, is_committed: bool, json: bool, out: &mut Stri
 
 fn membership(membership: &Membership) -> (String, Value) {
     let hex = |id: &u64| format!("{id:x}");
+    // There is one set of voters, or two during a change of the membership: the old set and the new.
     let voters: Vec<Vec<String>> = membership.get_joint_config().iter().map(|ids| ids.iter().map(hex).collect()).collect();
     let sets: Vec<String> = voters.iter().map(|ids| format!("[{}]", ids.join(" "))).collect();
     let members = membership.nodes().map(|(id, member)| {
@@ -212,7 +215,8 @@ fn describe(command: &Command) -> (String, Value) {
             ("alarm", text, json!({ "action": action, "alarm": kind, "member": member }))
         }
         Some(Op::ClusterVersion(version)) => ("cluster-version", format!("{:?}", version.version), version.version.as_str().into()),
-        // A change of the timeline poses as member attributes, so that earlier releases ignore it.
+        // A change of the *timeline*, the cluster's unbroken sequence of revisions, poses as member attributes, so that earlier releases
+        // ignore it. This arm must therefore precede the one for real attributes.
         Some(Op::MemberAttributes(_)) if let Some(change) = command.timeline.as_ref().and_then(|it| it.change.as_ref()) => match change {
             TimelineChange::Name(named) => ("timeline", format!("{:x}", named.id), json!({ "id": format!("{:x}", named.id) })),
             TimelineChange::ForcedFrom(id) => ("timeline-fork", format!("from cluster {id:x}"), json!({ "cluster": format!("{id:x}") })),
@@ -222,6 +226,7 @@ fn describe(command: &Command) -> (String, Value) {
             let id = format!("{:x}", member.id);
             ("member-attributes", text, json!({ "id": id, "name": member.name, "client_urls": member.client_urls }))
         }
+        // Auth changes and logins have no `op`; they are in the separate field `users`.
         None => match &command.users {
             Some(Users::AuthChange(AuthChange { change: Some(change) })) => auth_change(change),
             Some(Users::Login(login)) => ("login", format!("{:?}", login.user), json!({ "user": login.user })),
@@ -261,6 +266,7 @@ fn escaped(bytes: &[u8]) -> String {
     bytes.escape_ascii().to_string()
 }
 
+/// Formats a key range. As in etcd, an empty `end` means a single key, and a zero byte means all keys from `key` on.
 fn keys(key: &[u8], end: &[u8]) -> String {
     match end {
         b"" => format!("\"{}\"", key.escape_ascii()),
@@ -321,7 +327,7 @@ fn compare(compare: &Compare) -> (String, Value) {
         CompareResult::Less => "<",
         CompareResult::NotEqual => "!=",
     };
-    // The compared property of the key, and its expected value.
+    // The compared property of the key, and its expected value. A request without a value compares with zero, or with the empty string.
     let (target, with): (_, Value) = match (&compare.target_union, compare.target()) {
         (Some(TargetUnion::Version(version)), _) => ("version", (*version).into()),
         (Some(TargetUnion::CreateRevision(revision)), _) => ("create", (*revision).into()),

@@ -48,6 +48,7 @@ impl Seed {
         Seed { last, membership: StoredMembership::new(Some(last), membership), vote: Vote::new(term, voted_for) }
     }
 
+    /// The encoded position of the seed's state, at the given store revision.
     pub fn applied(&self, revision: i64) -> Bytes {
         applied(self.last, revision)
     }
@@ -57,7 +58,7 @@ impl Seed {
     }
 }
 
-/// Encodes the position of a state whose last applied entry is `last`, at the given revision.
+/// Encodes the *position* of a state: its last applied entry, and the store revision after that entry.
 pub(crate) fn applied(last: LogId, revision: i64) -> Bytes {
     internal::Applied { log_id: Some(log_id_to_proto(last)), revision }.encode_to_vec().into()
 }
@@ -76,7 +77,7 @@ pub(crate) fn write_state(
     next: &mut dyn FnMut() -> Result<Option<Item>>,
     finish: &mut dyn FnMut() -> Result<Vec<Meta>>,
 ) -> Result<()> {
-    // The state is unused until it is complete, so batches are not synced individually.
+    // The state is unused until it is complete, so it is opened without fsync, and all its files are synced once at the end.
     let backend: Arc<dyn Backend> = Arc::new(Sled::open_with(path, false)?);
     let (history, _) = History::open(backend.clone(), UNCACHED, &mut |_, _| Ok(()))?;
     let next = &mut || {
@@ -87,7 +88,8 @@ pub(crate) fn write_state(
         Ok(item)
     };
 
-    // A second thread writes one batch while the next is read.
+    // A second thread writes one batch while the next is read. The channel has no buffer, so the reader cannot run further ahead. The
+    // writer exits when `copy_items` drops `filled`.
     std::thread::scope(|threads| {
         let (filled, batches) = mpsc::sync_channel(0);
         let history = &history;
@@ -95,6 +97,7 @@ pub(crate) fn write_state(
         let writer = crate::runtime::threads::spawn_scoped(threads, "quorate-restore", write);
         let writer = writer.map_err(|err| Error::io("start a thread to restore", source, err))?;
         let read = copy_items(history, source, &applied, next, filled);
+        // The writer's error takes precedence, because a failed writer makes the reader fail too, with only `Stopped`.
         writer.join().unwrap_or_else(|_| Err(Error::Failed("the thread writing the restored state panicked".into()))).and(read)
     })?;
 
@@ -108,7 +111,8 @@ pub(crate) fn write_state(
     files::sync_tree(path)
 }
 
-/// Adds the items to the history in memory, and signals `filled` after each batch, so that the other thread writes it.
+/// Adds the items to the history in memory, and signals `filled` after each batch, so that the other thread writes it. The caller commits
+/// and writes the last, partial batch.
 fn copy_items(
     history: &History,
     source: &Path,

@@ -21,8 +21,8 @@ use crate::error::{Error, Result};
 use crate::system;
 use crate::util::checksum::crc32c;
 
-/// How long a start waits for a locked directory, and how often it tries. The previous server may hold the lock for a while after its
-/// handle was dropped, because it still hands over its leadership and drains its connections.
+/// How long a start waits for a locked directory, and how often it tries. The previous server may hold the lock for a while after the host
+/// has dropped that server's handle, because the server still hands over its leadership and drains its connections.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(5);
 const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -103,8 +103,8 @@ pub(super) fn share_dir(dir: &Path) -> Result<DirLock> {
     lock(File::open(dir).map_err(|err| Error::io("lock", dir, err))?, FlockOperation::NonBlockingLockShared, dir, dir)
 }
 
-/// Takes a shared lock on a directory's `LOCK` file, which excludes [`lock_dir`]. A shared lock needs no write access, so it works on a
-/// read-only disk. An exclusive lock would need write access on NFS. Returns `None` if the directory has never been locked.
+/// Takes a shared lock on a directory's `LOCK` file, which excludes [`lock_dir`]. The lock is shared so that it works on a read-only disk:
+/// on NFS, an exclusive lock would need write access. Returns `None` if the directory has never been locked.
 ///
 /// # Errors
 /// `Locked`, `Io`.
@@ -180,6 +180,7 @@ pub(crate) fn sync_tree(path: &Path) -> Result<()> {
 /// Makes a path absolute and resolves symlinks in the part that exists, so that two paths to the same location compare equal.
 pub(crate) fn resolved(path: &Path) -> PathBuf {
     let path = std::path::absolute(path).unwrap_or_else(|_| path.to_owned());
+    // Canonicalize the longest ancestor that exists, and append the rest of the path.
     path.ancestors().find_map(|known| Some(known.canonicalize().ok()?.join(path.strip_prefix(known).ok()?))).unwrap_or(path)
 }
 
@@ -202,6 +203,7 @@ pub(super) fn scrub_whole(dir: &Path, name: &str, content: &[u8], is_intact: imp
     let path = dir.join(name);
     match uncached::read_all(&path).map(|bytes| is_intact(&bytes)) {
         Ok(true) => Ok(()),
+        // `read_all` reports a missing or unreadable file as `Corrupt`.
         Ok(false) | Err(Error::Corrupt { .. }) => {
             tracing::error!(path = %path.display(), "a file is damaged; writing it again");
             write_whole(dir, name, content)
@@ -302,8 +304,8 @@ pub(crate) fn is_sparse(meta: &fs::Metadata) -> bool {
 }
 
 /// Hands the files that root owns at or below `path` over to `ids`, a user and a group. This is for a command that has run as root in a
-/// service's directory. To affect only what the command wrote, it skips root's files and directories that were last modified before the
-/// Unix time `since`.
+/// service's directory. To affect only what the command wrote, it skips anything of root's that was last modified before the Unix time
+/// `since`. A skipped directory is not entered.
 ///
 /// The new owner could swap in a symbolic link meanwhile, so each name is resolved in an open directory, and no link is followed.
 pub(crate) fn set_owner(path: &Path, ids: (u32, u32), since: i64) -> Result<()> {
@@ -349,8 +351,8 @@ pub(crate) fn is_mount_point(path: &Path) -> bool {
 pub(crate) struct FileId(u64, u64);
 
 impl FileId {
-    /// The id of the file at a path. Unlike `fs::metadata`, this reads no timestamps, which would make the file's next write update its
-    /// inode.
+    /// The id of the file at a path. Unlike `fs::metadata`, this reads no timestamps. Once they have been read, the kernel records the
+    /// file's next write with a finer timestamp, which costs an update of the inode.
     pub fn of(path: &Path) -> rustix::io::Result<FileId> {
         system::device_and_inode(path).map(|(device, inode)| FileId(device, inode))
     }
@@ -381,8 +383,8 @@ pub(crate) struct HeldDir {
     path: PathBuf,
     /// `None` if the directory could not be opened, as for a log in memory.
     handle: Option<File>,
-    /// The directory's id, which is compared instead if there was no descriptor for `handle`. This check is weaker, because a new directory
-    /// may reuse a deleted one's inode.
+    /// The directory's id. It is set only if `handle` is `None`, and compared in its place. This check is weaker, because a new directory
+    /// may reuse the inode of a deleted one that nobody holds open.
     id: Option<FileId>,
 }
 
@@ -426,7 +428,8 @@ pub(crate) fn read_dir(dir: &Path) -> io::Result<fs::ReadDir> {
     }
 }
 
-/// Lists the entries of a directory whose names begin with `prefix`. Returns each name without the prefix, and its path.
+/// Lists the entries of a directory whose names begin with `prefix`. Returns each name without the prefix, and its path. Names that are not
+/// UTF-8 are skipped.
 pub(crate) fn list_with_prefix(dir: &Path, prefix: &str) -> Result<Vec<(String, PathBuf)>> {
     let list = || -> io::Result<Vec<_>> {
         let paths = read_dir(dir)?.map(|entry| Ok(entry?.path())).collect::<io::Result<Vec<PathBuf>>>()?;

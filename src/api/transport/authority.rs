@@ -55,11 +55,13 @@ impl AuthorityFilter {
     pub fn push(&mut self, bytes: &[u8], out: &mut BytesMut) {
         self.input.extend_from_slice(bytes);
         loop {
-            // Pass on the bytes that need no inspection: the preface, a frame of another kind, or everything once the filter is done.
+            // Pass on the bytes that need no inspection: the preface, a frame that is skipped below, or everything once the filter is done.
             let skipped = if self.is_done() { self.input.len() } else { self.skip.min(self.input.len()) };
             out.unsplit(self.input.split_to(skipped));
             self.skip = self.skip.saturating_sub(skipped);
 
+            // A frame's head has three bytes of length, the kind, the flags and the stream id. Skip all kinds but HEADERS, and also an
+            // oversized frame, which h2 rejects.
             let Some(head @ &[_, _, _, kind, ..]) = self.input.first_chunk::<FRAME_HEAD>() else { return };
             let len = payload_len(head);
             if kind != HEADERS || len > FRAME_MAX as usize {
@@ -80,13 +82,14 @@ impl AuthorityFilter {
 /// Returns a HEADERS frame with its authority replaced; `None` if the frame does not contain an invalid literal authority. Pseudo-headers
 /// come first in a block, so CONTINUATION frames need no inspection.
 fn replace(frame: &[u8]) -> Option<Vec<u8>> {
+    // The fields lie between `begin` and `end`. In a padded frame, the first byte after the head is the length of the padding at the end.
     let flags = *frame.get(4)?;
     let padding = if flags & PADDED == 0 { 0 } else { usize::from(*frame.get(FRAME_HEAD)?) };
     let begin = FRAME_HEAD + usize::from(flags & PADDED != 0) + if flags & PRIORITY == 0 { 0 } else { 5 };
     let end = frame.len().checked_sub(padding)?;
     let mut fields = frame.get(begin..end)?;
 
-    // Skip fields up to the authority. `at` is the position of its value in the frame.
+    // Skip fields up to the authority. `at` is the position in the frame of the authority's value, which begins with its length.
     let (at, value) = loop {
         // The leading zero bits give the kind of entry (RFC 7541, section 6). In the order of the arms: a reference to the table, a literal
         // that is added to the table, a table size update, and a literal that is not added. Only literals yield a `name_index`, which is 0
@@ -115,7 +118,7 @@ fn replace(frame: &[u8]) -> Option<Vec<u8>> {
         return None;
     }
 
-    // The Huffman code of `0` is five zero bits. No code is shorter, so the frame does not grow.
+    // The Huffman code of `0` is five zero bits. No code is shorter, so the new value is no longer than the old, unless that was empty.
     let len = text.len().max(1);
     let mut zeros = if is_huffman { vec![0; (5 * len).div_ceil(8)] } else { vec![b'0'; len] };
     if is_huffman {
@@ -134,7 +137,8 @@ fn replace(frame: &[u8]) -> Option<Vec<u8>> {
     Some(replaced)
 }
 
-/// Reads an HPACK integer that begins in the low `bits` bits of the first byte.
+/// Reads an HPACK integer that begins in the low `bits` bits of the first byte. If those bits are all ones, further bytes add seven bits
+/// each, and the last of those bytes has its high bit clear.
 fn integer(bytes: &mut &[u8], bits: u32) -> Option<usize> {
     let most = (1 << bits) - 1;
     let mut value = usize::from(*bytes.split_off_first()?) & most;

@@ -51,8 +51,8 @@ use crate::util::sync::lock;
 /// stream beyond it is refused (RST_STREAM, REFUSED_STREAM).
 const STREAMS_MAX: u32 = 16_384;
 
-/// Headers up to this size, including [`FIELD_BYTES`] of overhead per field, are charged to the memory for requests, like a message.
-/// Larger headers are charged to the separate limit for headers.
+/// Headers up to this size, including [`FIELD_BYTES`] of overhead per field, are charged to the memory for requests, like a message. Larger
+/// headers are charged to the separate limit for headers. Neither applies before [`Http2Connection::has_large_headers`] is set.
 const SMALL_HEADERS_MAX: usize = 32 << 10;
 const FIELD_BYTES: usize = 72;
 
@@ -74,7 +74,7 @@ const RESET_MEMORY: Duration = Duration::from_secs(5);
 /// ENHANCE_YOUR_CALM.
 const SMALL_FRAMES_BYTES_MAX: usize = 4 << 20;
 
-/// While a connection accepts no requests, it may always receive this many bytes. Beyond them, its waiting requests may be refused.
+/// While a connection accepts no requests, it may always receive this many bytes. Beyond them, the requests that wait in h2 may be refused.
 const WAITING_BYTES_FREE: usize = 16 << 10;
 
 /// Bytes of one stream's response that h2 buffers for the socket. A longer response is handed over in chunks.
@@ -101,7 +101,7 @@ struct Http2Connection {
     /// Bytes that h2 has written but that have not been sent yet.
     out: Arc<Mutex<WriteBuffer>>,
     calls: FuturesUnordered<CallFuture>,
-    /// Requests not yet handled; empty between polls, unless the peer has to read responses first.
+    /// Requests that are accepted but not started yet; empty between polls, unless the peer has to read responses first.
     incoming: VecDeque<(Request<RecvStream>, SendResponse<Bytes>)>,
     /// Counts the bytes that have arrived since the connection stopped accepting requests.
     waiting: Option<Charge>,
@@ -239,6 +239,7 @@ async fn plain(http: Arc<Http>, request: Request<RecvStream>, mut respond: SendR
         _ = poll_fn(|cx| respond.poll_reset(cx)) => return,
     };
 
+    // A *pinned* body keeps a revision from being compacted until it is sent, so it is abandoned if the peer stops reading.
     let (head, mut body) = response.into_parts();
     let stall = body.is_pinned().then_some(STREAM_STALL);
     // The parts of a streamed body are already counted against the memory limits.
@@ -269,8 +270,8 @@ impl Http2Connection {
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Ended> {
         // First flush the bytes that a full socket left buffered, because no request is accepted until they are sent.
         self.flush(cx)?;
-        // A shortage of memory may hold a request back during the turns, and then end before the check below. That request needs the
-        // shortage timer too, so check beforehand as well.
+        // A shortage may hold a request back during the turns, and end before the check after them. Nothing else would wake the task for
+        // that request, so the shortage timer below is also started if there was a shortage before the turns.
         let was_waiting = self.usage.waits_for_shortage(Payload::Response);
         let ended = self.take_turns(cx);
         if ended.is_pending() {
@@ -305,6 +306,7 @@ impl Http2Connection {
         let memory = &self.usage.limits.memory;
         let waiting = self.waiting.get_or_insert_with(|| memory.charge(Standing::Keys, 0));
         waiting.grow(received.min(WIDE_CONNECTION_WINDOW - waiting.bytes()));
+        // The requests may keep waiting while they are few bytes, or the pool has room for them.
         if waiting.bytes() <= WAITING_BYTES_FREE || memory.room(Standing::Keys) > 0 {
             return Ok(());
         }
@@ -362,6 +364,7 @@ impl Http2Connection {
             // Accept all received requests before responding to any, because h2 writes each time it is polled for more.
             let could_accept = self.usage.may_accept();
             let ended = self.accept(cx);
+            // If `stop` was cancelled, begin the graceful shutdown. That counts as progress, so that another turn makes h2 send the GOAWAY.
             let has_begun_drain = is_told_to_stop && self.begin_drain();
             self.has_large_headers |= lock(&self.meter).is_counting();
             if !self.incoming.is_empty() {
@@ -436,6 +439,7 @@ impl Http2Connection {
                         self.incoming.push_back(request);
                         continue;
                     }
+                    // The connection has closed: cleanly (`None`), or with an error.
                     Poll::Ready(ended) => ended.map_or(Ok(()), |accepted| accepted.map(drop)),
                     Poll::Pending => {
                         self.has_accepted_all = true;
@@ -455,6 +459,7 @@ impl Http2Connection {
 
     /// Starts serving a request: gRPC through the router, anything else as plain HTTP.
     fn call(&self, request: Request<RecvStream>, mut respond: SendResponse<Bytes>) -> CallFuture {
+        // `open_stream` fails if there is no memory for another stream.
         let Some(mut open) = self.usage.open_stream() else {
             respond.send_reset(Reason::REFUSED_STREAM);
             return done();
@@ -489,6 +494,8 @@ impl Http2Connection {
         })
     }
 
+    /// Passes a request to the gRPC router if the port serves only gRPC or the router recognizes the request, and otherwise to the HTTP
+    /// handler. Refuses the request if neither is available.
     fn serve(&self, request: Request<RecvStream>, mut respond: SendResponse<Bytes>, open: OpenStream) -> CallFuture {
         let app = self.app.current();
         match (&app.grpc, &app.http) {

@@ -54,8 +54,9 @@ pub(crate) struct Dialer {
     pub token: Token,
     /// The tokens that other nodes may still have, during a rotation or an upgrade.
     pub older_tokens: Vec<Token>,
+    /// Opens the connections. `connector.tls` is set for either kind of TLS: with certificate files, or with the cluster's own CA.
     pub connector: ChannelConnector,
-    /// Set if the cluster has its own CA.
+    /// This node's key and trust settings. Set only if the cluster has its own CA.
     pub tls: Option<NodeTls>,
 }
 
@@ -67,6 +68,7 @@ impl Dialer {
         NodeClient { url, dialer: self.clone(), channel, seen, is_identified: false, older_token: None }
     }
 
+    /// A channel that is not connected yet. With the cluster's own CA, it accepts any node's certificate, and stores that node in `seen`.
     fn channel(&self, seen: &Arc<Mutex<Option<NodeIdentity>>>) -> PeerChannel {
         let tls = self.connector.tls.as_ref().map(|tls| tls.to_any_node(seen.clone()));
         PeerChannel::new(ChannelConnector { tls, ..self.connector.clone() })
@@ -87,7 +89,7 @@ impl Dialer {
         self.tls.as_ref().map_or_else(Bytes::new, |tls| Bytes::copy_from_slice(tls.key().public()))
     }
 
-    /// Returns the token to use for verifying a request and sealing its response.
+    /// The token for verifying a request and sealing its response: the older token that has sealed the request, or else the current one.
     pub fn token_of(&self, request: &Envelope) -> &Token {
         self.older_tokens.iter().find(|older| older.verify(Kind::Request, request).is_ok()).unwrap_or(&self.token)
     }
@@ -178,7 +180,8 @@ impl NodeClient {
         });
         let (response, extension) = wire::open_response(token, &envelope, &response.await?)?;
 
-        // All nodes share the token, so the seal does not show which node has responded; only the certificate does.
+        // All nodes share the token, so the seal does not show which node has responded; only the certificate does. It must match the node
+        // id and the public key that the response claims.
         let is_sender = |identity: &NodeIdentity| identity.node == response.who().0 && identity.key == extension.key;
         if self.is_identified && !lock(&self.seen).as_ref().is_some_and(is_sender) {
             return Err(Status::permission_denied(format!("the response of node {} came with another node's certificate", response.who())));
@@ -207,10 +210,11 @@ impl NodeClient {
             return Err(Status::unavailable(format!("the peer's URL is {}, but this node uses {ours} with all peers", self.url)));
         }
 
+        // The scheme comes from this node's settings, not from the URL: a node that has TLS always tries it first.
         let address = host_port(&self.url);
         self.is_identified = self.dialer.tls.is_some();
         match self.channel.connect(|| Ok(self.dialer.url(address))).await {
-            // While the cluster migrates to TLS, the other node may not accept TLS yet.
+            // While the cluster migrates to TLS, TLS is not required, and the other node may not accept it yet. Fall back to plain text.
             Err(_) if self.dialer.tls.as_ref().is_some_and(|tls| !tls.is_required()) => {
                 self.is_identified = false;
                 self.channel.connect(|| Ok(node_url(address, false))).await

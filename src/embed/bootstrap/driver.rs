@@ -8,9 +8,12 @@
 //! A node that has no cluster is *unbound*, and *greets* the entries of `JOIN`: it sends them `Hello`, to learn which nodes are there. The
 //! driver keeps running once the node is bound, to respond to nodes that are searching for the cluster.
 //!
-//! *Records* are the DNS records of the names in `JOIN`. A name with records for several machines is a *pool*, and each of those records
-//! becomes an entry of the list. With `KV_RESTORE=auto` the nodes restore their backup store instead of starting empty; the driver decides
-//! when and where, and another task does the work.
+//! *Records* are the DNS records of the names in `JOIN`. A name with records for several machines is a *pool*. If `JOIN` has a pool, or
+//! fewer entries than the cluster is to have servers, the list is *open*: its entries are the records that the nodes see. Otherwise it is
+//! *fixed*, and applies as configured.
+//!
+//! With `KV_RESTORE=auto` the nodes restore their backup store instead of starting empty; the driver decides when and where, and another
+//! task does the work.
 
 use std::collections::BTreeSet;
 use std::sync::Mutex;
@@ -78,7 +81,8 @@ pub(crate) enum WaitCause {
 }
 
 impl BootstrapProgress {
-    /// Returns the progress for this state, or `None` if the node is unbound. `serves` means that the node was promoted before it started.
+    /// Returns the progress for this state, or `None` if the node is unbound. An `Enlisted` node is a client that was promoted, and runs as
+    /// a server only from its next start on. `serves` means that this start has happened.
     fn of(state: &NodeState, serves: bool) -> Option<BootstrapProgress> {
         Some(match state {
             NodeState::Unbound(_) => return None,
@@ -124,7 +128,7 @@ pub(crate) struct Driver {
 
 impl Driver {
     /// Starts the driver on the current runtime. `join` is the configured list, which may differ from the list in effect. With `is_auto`,
-    /// the number of servers follows from the number of machines. With `restores`, the bootstrap waits for a survey of the backup store.
+    /// the number of servers follows from the number of machines. With `restores`, the bootstrap waits until the backup store is checked.
     pub fn start(mut paxos: PaxosNode, join: &[String], is_auto: bool, restores: bool, saver: Saver, dialer: &Dialer) -> Driver {
         let (inputs, queue) = mpsc::channel(INPUTS_MAX);
         let first = BootstrapProgress::of(paxos.state(), paxos.serves())
@@ -141,7 +145,8 @@ impl Driver {
 
         let restore = watch::Sender::<LocalRestore>::default();
         let (task_sender, restore_task) = watch::channel(RestoreTask::Idle);
-        // Neither propose nor support a cluster until the backup store has been checked.
+        // Neither propose nor support a cluster until the backup store has been checked. A node that is forbidden to bootstrap can only
+        // join a cluster, and needs no check.
         if restores && !paxos.is_forbidden() {
             restore.send_replace(LocalRestore::checking());
             paxos.set_mandate(Mandate::None);
@@ -174,6 +179,7 @@ impl Driver {
         let task = tokio::spawn(environment::owned(async move {
             tokio::select! {
                 () = stopped => {}
+                // Keeps resolving the names. It never returns.
                 never = records::follow(&names, &records_sender, is_searching) => match never {},
                 () = core.run(queue) => {}
             }
@@ -253,8 +259,8 @@ impl Driver {
     /// # Errors
     /// As [`demote`](Self::demote).
     pub async fn evict(&self) -> Result<()> {
-        // `removed` is called twice, because the first call only turns a promoted node back into a client. On any other node the second
-        // call does nothing.
+        // `removed` is called twice, because on a promoted node the first call only makes it a client again, and the second removes it. On
+        // any other node the first call is enough, and the second does nothing.
         self.change(|paxos| [paxos.removed(), paxos.removed()].concat()).await
     }
 
@@ -341,7 +347,7 @@ struct Core {
     seen: watch::Sender<SeenRecords>,
     restore: watch::Receiver<LocalRestore>,
     restore_task: watch::Sender<RestoreTask>,
-    /// Whether the cluster starts empty, is restored, or has to wait, given the nodes' backup stores.
+    /// Whether the cluster starts empty, is restored, or has to wait, given the nodes' reports on their backup stores.
     verdict: InitialState,
     /// Whether a `Hello` has arrived. Only listed nodes receive a `Hello`, and in a large pool a node may have no other way to learn that
     /// it is listed.
@@ -434,8 +440,8 @@ impl Core {
             return;
         }
 
-        // `seen` stays empty unless the list is open, which means that its entries are DNS records. It is computed again while it is empty,
-        // because another node's response may have opened the list.
+        // `seen` stays empty while the list is fixed. An empty `seen` is computed again even without new records, because another node's
+        // response may have opened the list.
         if self.records.has_changed().unwrap_or(false) || self.seen.borrow().addresses.is_empty() {
             let seen = self.join.seen(&self.records.borrow_and_update(), records::is_of_this_machine);
             self.join.has_changed |= seen != *self.seen.borrow();
@@ -465,7 +471,8 @@ impl Core {
         let local = self.restore.borrow().clone();
         let me = self.paxos.me().clone();
 
-        // This node comes first, so that its own reason for waiting is reported before any other node's.
+        // The participants are the nodes that are ready to bootstrap, and have reported on their backup store. This node comes first, so
+        // that its own reason for waiting is reported before any other node's.
         let mut participants = Vec::from_iter(local.report.as_ref().map(|report| Participant { who: me.clone(), report }));
         if self.entries.iter().any(|entry| entry.restore.is_some()) {
             for (entry, status) in self.entries.iter().zip(self.paxos.standings()) {
@@ -476,9 +483,12 @@ impl Core {
         }
         self.verdict = InitialState::of(&participants);
         // The mandate limits which proposals this node may make and support, so that no empty cluster takes the place of a restore.
+        // `staged` is the restored cluster, once it is complete on this node's disk.
         self.paxos.set_mandate(self.verdict.mandate(&me, local.staged.as_ref()));
 
-        // A node that is not known to be listed, or that cannot bootstrap, does not access the store.
+        // A node does not access the store if it is not known to be listed, may not bootstrap, or knows of a cluster to join. The node that
+        // is chosen to restore, the `builder`, begins once enough nodes are up. Until then it surveys the store like all others, and
+        // reports whether it can be chosen, which requires that it can found a cluster alone.
         let task = match &self.verdict {
             _ if !self.was_greeted || !self.paxos.expects_bootstrap() => RestoreTask::Idle,
             InitialState::Restore { builder, .. } if builder.node == me.node && self.paxos.has_enough_nodes() => {
@@ -495,7 +505,7 @@ impl Core {
             return;
         }
         // If there is a backup, any node may be chosen to restore it, and all nodes have to know which. So all entries are greeted then, as
-        // they are in a fixed or short list.
+        // they are in a fixed or short list. A report's `source` is the backup that its node has found.
         let has_source = |report: &Option<RestoreReport>| report.as_ref().is_some_and(|report| report.source.is_some());
         let has_backup = has_source(&self.restore.borrow().report) || self.entries.iter().any(|entry| has_source(&entry.restore));
         if has_backup || !self.paxos.is_open() || self.entries.len() <= FULL_MESH_MAX {
@@ -504,17 +514,18 @@ impl Core {
         }
 
         let outcomes: Vec<Outcome> = self.entries.iter().map(|entry| entry.greeting.outcome).collect();
-        // A conflict ends only when the conflicting entries respond differently, so all entries are greeted while it lasts.
+        // There is a conflict if this node knows of several clusters, or of one that is read-only because it has met an older one. A
+        // conflict ends only when the conflicting entries respond differently, so all entries are greeted while it lasts.
         let has_conflict = self.paxos.clusters().len() > 1 || self.paxos.read_only_cluster().is_some();
         for (entry, is_selected) in self.entries.iter_mut().zip(greetings::select(&outcomes, self.session)) {
-            // Keep greeting an entry that has reported DNS records which differ from this node's. Those records stay in the list until a
-            // later request to that entry removes them.
+            // Also keep greeting an entry that has reported other DNS records than this node sees. The reported records stay in the list
+            // until a later request to that entry fails, or returns different ones.
             entry.is_greeted = is_selected || has_conflict || self.join.has_other_records(&entry.address, &self.seen.borrow());
         }
     }
 
-    /// Sends a request to an entry. All requests except `Hello` are addressed to a specific node, whose ID `Hello` discovers. A request
-    /// that cannot be sent now is dropped, which to Paxos is a lost message.
+    /// Sends a request to the entry at index `at`. All requests except `Hello` are addressed to a specific node, whose ID `Hello`
+    /// discovers. A request that cannot be sent now is dropped, which to Paxos is a lost message.
     fn send(&mut self, at: usize, request: NodeRequest) {
         let Some(entry) = self.entries.get_mut(at) else { return };
         let is_hello = request == NodeRequest::Hello;
@@ -558,6 +569,7 @@ impl Core {
             Ok(NodeResponse::Bound { .. }) => Outcome::Bound,
             Ok(_) => Outcome::Unbound,
         };
+        // Schedule the next `Hello`. The longest pause grows with `stretch`, a factor that follows from the length of the list.
         entry.greeting.note(Instant::now(), outcome, self.paxos.stretch());
 
         let Reply { response, extension, .. } = match response {
@@ -568,13 +580,14 @@ impl Core {
                     entry.who = None;
                 }
                 entry.error = Some(status.message().to_owned());
+                // Drop the DNS records that this entry has reported.
                 self.join.note(&address, None);
                 return Ok(());
             }
         };
 
-        // A response with this node's id but another session comes from a copy of its directory. An unbound node gives up the id if the
-        // copy is bound, or has the lower session.
+        // A response with this node's id but another session comes from a second process, on a copy of this node's directory. If this node
+        // is unbound, it gives up the id when the other process is bound, or has the lower session.
         let session = extension.report.as_ref().map_or(0, |report| report.session);
         if response.who() == self.paxos.me().node && session != self.session {
             entry.error = Some("it runs on a copy of this node's directory".into());
@@ -663,7 +676,8 @@ impl Core {
         let errors: Vec<Option<&str>> = self.entries.iter().map(|entry| entry.error.as_deref()).collect();
         let greeted: Vec<bool> = self.entries.iter().map(|entry| entry.is_greeted).collect();
         let mut text = waiting_for(&self.paxos, &errors, &greeted);
-        // If enough nodes are up, the restore is the only reason for the wait, and its description replaces the list of missing nodes.
+        // `restore` is set if the backup store keeps an empty cluster from being bootstrapped. If enough nodes are up, that is the only
+        // reason for the wait, and replaces the list of missing nodes.
         let restore = if *self.restore_task.borrow() == RestoreTask::Idle { None } else { self.verdict.description() };
         let cause = if restore.is_some() && self.paxos.has_enough_nodes() { WaitCause::Restore } else { WaitCause::Other };
         if let Some(restore) = &restore {

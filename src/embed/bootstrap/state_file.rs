@@ -9,9 +9,15 @@
 //! }
 //! ```
 //!
-//! A promoted node has `"format": 2`, and `"enlisted": { "member": "...", "of": "...", "since": 9, "cluster": ... }` in place of `bound`.
-//! All other states are written in format 1. A node that has encountered two clusters has `"met"` in its `unbound` object, which maps
-//! entries of JOIN to their clusters. Every release since 0.1.0 reads both formats.
+//! The state is one of:
+//! - `unbound`: the node has no cluster yet, and stores its Paxos promise and accepted proposal. If it has encountered several clusters,
+//!   `met` maps entries of JOIN to their clusters.
+//! - `bound`: the node belongs to a cluster. `as_of` is the index of a Raft entry at which `servers` was current, or 0 for the founders.
+//! - `enlisted`: the node is a client that was promoted to a server. In place of `role` it has `member`, its member id; `of`, the cluster's
+//!   id in Raft; and `since`, the index of a Raft entry at which it is a member.
+//! - `removed`: an operator has removed the node.
+//!
+//! Only `enlisted` is written in format 2; all other states are written in format 1. Every release since 0.1.0 reads both formats.
 //!
 //! The checksum covers the file without the checksum's own line. The file stays human-readable, and a change to any byte is detected.
 //!
@@ -77,11 +83,12 @@ fn text(whole: &Map<String, Value>) -> String {
     format!("{:#}\n", Value::Object(whole.clone()))
 }
 
-/// Whether a file has the checksum of its text without the checksum's own line. That line is the first field, or the last in a host whose
-/// build of serde_json preserves the order of keys. So the line is cut out of the text: serializing the value again would reproduce the
-/// text only in the same build.
+/// Whether `crc` is the checksum of the file's text without the checksum's own line. The order of the fields depends on the build:
+/// serde_json sorts them, which puts that line first, unless the host has enabled `preserve_order`, which puts it last. Serializing the
+/// value again would reproduce the text only in the same build, so the line is cut out of the text instead.
 fn is_sealed(text: &str, crc: &str) -> bool {
     let Some((before, after)) = text.split_once(&format!("\n  \"crc32c\": \"{crc}\"")) else { return false };
+    // Also cut the comma that separates the line from the other fields: after a first field, or before a last one.
     let content = match (before.strip_suffix(','), after.strip_prefix(',')) {
         (None, Some(after)) => [before, after].concat(),
         (Some(before), None) => [before, after].concat(),
@@ -151,6 +158,7 @@ fn state_to_json(state: &NodeState) -> Value {
     }
 }
 
+/// An object with the fields of a cluster's view, and those in `more`.
 fn known_to_json<const N: usize>(known: &ClusterView, more: [(&str, Value); N]) -> Value {
     let of_cluster = [
         ("cluster", hex(known.decision.cluster)),
@@ -162,6 +170,7 @@ fn known_to_json<const N: usize>(known: &ClusterView, more: [(&str, Value); N]) 
 }
 
 fn state_from_json(value: &Value) -> Option<NodeState> {
+    // The object has a single key, which names the kind of state.
     let (kind, of) = value.as_object()?.iter().next()?;
     let decision = |of: &Value| Some(Decision { cluster: from_hex(of.get("cluster")?)?, founders: nodes_from_json(of.get("founders")?)? });
     let known = |of: &Value| {

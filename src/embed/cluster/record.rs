@@ -1,10 +1,12 @@
-//! The cluster record: the cluster's origin, its CA, the nodes that were removed, the [credentials](super::credentials), and the older
-//! clusters that it has discovered. An older cluster with the same `JOIN` list stops this cluster's writes, until an operator *dismisses*
-//! it with `quorate node resume`.
+//! The cluster record: the cluster's origin, its CA, the nodes that were removed, the *ledger* of [credentials](super::credentials) and
+//! revocations, and the older clusters that this cluster has discovered. An older cluster with the same `JOIN` list stops this cluster's
+//! writes, until an operator *dismisses* the older one with `quorate node resume`.
 //!
 //! Nodes need these facts before they can reach the store, and the CA's key must stay out of backups. So the record is not in the Raft log.
 //! Every node stores a copy in `cluster-record`, and [merges](Record::merge) a server's copy into its own when their digests
 //! differ.
+//!
+//! A CA is an *authority* in the code. A *rotation* replaces it with a CA whose *generation* number is one higher.
 //!
 //! A node's id is usually derived from its key. A node that was created without TLS has a random id instead. The record stores the first
 //! key that such a node presents, as its *pin*. From then on, no other key is accepted for the node's id.
@@ -13,8 +15,7 @@
 //! - Among servers, merging is commutative and idempotent, so their copies converge whatever the order of messages.
 //! - A node reports the digest of the copy on its disk. A change counts as stored once a majority of the servers reports it.
 //! - Only servers have the CA's private key.
-//! - A CA is an *authority* in the code. Its rotation is timed by the fastest clock among the servers, so that all nodes take each step
-//!   together.
+//! - A rotation is timed by the fastest clock among the servers, so that all nodes take each step together.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Mutex;
@@ -50,8 +51,8 @@ const RETIREMENT_DELAY: Duration = Duration::from_secs(30);
 /// Differences from a server's clock below this are ignored.
 const CLOCK_TOLERANCE_MS: i64 = 2000;
 
-/// Maximum removed nodes. When full, the oldest removal moves to the ledger of credentials and revocations, which keeps it until the node's
-/// certificates have expired.
+/// Maximum removed nodes. Beyond it, the oldest removal is kept only as a revocation in the ledger, until the node's certificates have
+/// expired.
 const REMOVED_MAX: usize = 1024;
 
 /// Maximum pinned keys. Beyond it, further nodes that were created without TLS get no certificate, and need an empty directory.
@@ -63,11 +64,11 @@ pub(super) const CLUSTERS_MAX: usize = 64;
 impl Record {
     /// Merges a server's record into this record. `role` is the role of this node.
     pub(in crate::embed) fn merge(&mut self, other: &Record, role: Role) {
-        // The earlier origin wins, except that any real creation time beats the placeholder.
+        // The earlier origin wins, except that any real creation time beats the placeholder, which the key's first part sorts last.
         let origins = [self.origin.take(), other.origin.clone()].into_iter().flatten();
         self.origin = origins.min_by_key(|origin| (origin.created_ms == CREATED_BEFORE_RECORDS, origin.created_ms));
 
-        // A client copies the server's CAs without their keys, unless its own are newer.
+        // A server merges the CAs. A client copies the server's CAs without their keys, unless the client's own are newer.
         match role {
             Role::Server => self.merge_authorities(&other.authorities),
             Role::Client if other.generation() >= self.generation() => self.authorities = other.public().authorities,
@@ -142,7 +143,7 @@ impl Record {
         self.authorities.last().map_or(0, |authority| authority.generation)
     }
 
-    /// The CA that signs certificates at this time.
+    /// The CA that signs certificates at this time: the newest active one, or the oldest if none is active yet.
     pub(in crate::embed) fn signing_authority(&self, now: SystemTime) -> Option<&Authority> {
         self.authorities.iter().rev().find(|authority| authority.active_ms <= unix_ms(now)).or(self.authorities.first())
     }
@@ -156,6 +157,7 @@ impl Record {
         }
     }
 
+    /// What the TLS layer checks at this time: the trusted CAs, the ids that are removed or revoked, and the pins.
     pub(in crate::embed) fn trust(&self, now: SystemTime) -> Trust {
         let id = |node: &str| u128::from_str_radix(node, 16).ok();
         let revoked = self.ledger.iter().flat_map(|ledger| &ledger.entries).filter(|(_, entry)| entry.is_revoked).map(|(id, _)| id);
@@ -179,8 +181,9 @@ impl Record {
     /// Removes a node, or revokes credentials. `lifetime` is the lifetime of the nodes' certificates.
     pub(in crate::embed) fn remove_node(&mut self, node: NodeId, now: SystemTime, lifetime: Duration) {
         self.removed_nodes.entry(node.to_string()).or_insert(unix_ms(now));
-        // The revocation must outlast the id's certificates. If the id is in the ledger, that entry already has their expiry, and a
-        // lifetime of zero does not shorten it.
+        // The revocation must outlast the id's certificates. If the id is in the ledger, that entry already has their expiry, and `insert`
+        // keeps the later of two expiries. Otherwise the id may be a node's, or belong to credentials that an earlier release has issued
+        // for `LIFETIME` without recording them.
         let lifetime = if self.ledger_entry(node).is_some() { Duration::ZERO } else { lifetime.max(LIFETIME) };
         self.ledger.get_or_insert_default().insert(node.to_string(), Credentials::revocation(unix_ms(now), lifetime));
         self.trim();
@@ -241,7 +244,7 @@ impl RecordDigest {
 
 /// A running node's copy of the record.
 pub(in crate::embed) struct RecordStore {
-    /// The record in effect, which may be ahead of the disk.
+    /// The record in effect, which may be ahead of the disk. A `RecordFile` holds the record, and fields that concern only this node.
     current: Mutex<RecordFile>,
     /// The content of the file. The lock is held during a write.
     stored: tokio::sync::Mutex<RecordFile>,
@@ -259,7 +262,7 @@ impl RecordStore {
         read(lock(&self.current).record.get_or_insert_default())
     }
 
-    /// A copy of the record, with the fields that concern only this node.
+    /// A copy of the whole file: the record, and the fields that concern only this node.
     pub fn file(&self) -> RecordFile {
         lock(&self.current).clone()
     }
@@ -291,7 +294,8 @@ impl RecordStore {
         SystemTime::UNIX_EPOCH + Duration::from_millis(now_ms)
     }
 
-    /// Adopts a server's [`authority_time`](Self::authority_time). A server only ever moves its own time forward.
+    /// Adopts a server's [`authority_time`](Self::authority_time). `role` is the role of this node: a server only moves its time forward,
+    /// while a client follows in both directions.
     ///
     /// # Errors
     /// As [`update`](Self::update).
@@ -325,7 +329,7 @@ impl RecordStore {
     pub async fn update_file(&self, change: impl FnOnce(&mut RecordFile)) -> Result<()> {
         change(&mut lock(&self.current));
 
-        // Copy the record only once the lock is held, so that an older copy never overwrites a newer one.
+        // Copy the record only once the lock on `stored` is held, so that an older copy never overwrites a newer one.
         let mut stored = self.stored.lock().await;
         let current = lock(&self.current).clone();
         if current != *stored {

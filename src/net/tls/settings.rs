@@ -55,8 +55,8 @@ pub(super) struct Settings {
     files: TransportSecurity,
     /// Whether to accept any server certificate. Needed when servers generate their own certificates, which cannot be verified.
     trusts_any_server: bool,
-    /// Whether this side's own certificate must have no common name. A proxy sets it, or all its callers would be authenticated as that
-    /// user.
+    /// Whether this side's own certificate must have no common name. A proxy sets it, or the store would authenticate all the proxy's
+    /// callers as the user with that name.
     is_anonymous: bool,
     /// With `discovery-srv` and the system's CAs, a member's certificate may name the domain instead of its host, as in etcd.
     domain: Option<String>,
@@ -74,7 +74,7 @@ impl Settings {
         #[allow(deprecated, reason = "newer versions of rustls prefer a provider with post-quantum algorithms")]
         let mut provider = rustls::crypto::ring::default_provider();
         let chosen: Vec<&str> = config.cipher_suites.iter().filter_map(|name| cipher_suite(name)).collect();
-        // Keep the default suites if none of the configured ones is usable.
+        // Keep the default suites if none of the configured ones is supported, or usable with the newest allowed TLS version.
         if !chosen.is_empty() && config.has_usable_cipher_suite() {
             // As in Go, the TLS 1.3 cipher suites are not configurable.
             provider
@@ -102,6 +102,7 @@ impl Settings {
     /// `Config`, if a required file is not set, such as the key for a certificate.
     pub fn of_client(names: FileNames, files: &TlsFiles, trusts_any_server: bool) -> Result<Settings> {
         let FileNames { ca, cert, key } = names;
+        // Each row has a setting's name, whether the setting is present or not needed, and the reason why it is needed.
         for (name, is_satisfied, why) in [
             (ca, files.ca.is_some() || trusts_any_server, "it is needed to verify the servers' certificates"),
             (cert, files.cert.is_some() || files.key.is_none(), "a key needs its certificate"),
@@ -130,10 +131,10 @@ impl Settings {
         Settings { is_anonymous: true, ..self }
     }
 
-    /// Uses a generated key pair. On the peer plane, any certificate is then accepted, because the other members also generate their own.
-    /// Clients need a certificate only if there is a CA file.
+    /// Uses a generated key pair. Outgoing connections then accept any server's certificate, because the other members also generate their
+    /// own. Clients need a certificate only if there is a CA file.
     pub fn generated(self, pair: KeyPairFiles) -> Settings {
-        // The client plane keeps its other settings, such as the CA file. The peer plane drops them.
+        // The client plane, whose prefix is empty, keeps its other file settings, such as the CA file. The peer plane drops them.
         let others = if self.prefix.is_empty() { self.files } else { TransportSecurity::default() };
         let files = TransportSecurity { cert_file: Some(pair.cert), key_file: Some(pair.key), client_cert_auth: false, ..others };
         Settings { files, trusts_any_server: true, ..self }
@@ -163,6 +164,7 @@ impl Settings {
     pub fn server(&self) -> Result<ServerSide> {
         let builder = ServerConfig::builder_with_provider(self.provider.clone());
         let builder = builder.with_protocol_versions(&self.versions).map_err(|err| self.unusable(&err))?;
+        // Clients need a certificate if `client_cert_auth` or a CA file is set.
         let verifier = self.files.asks_for_certificates().then(|| self.client_verifier()).transpose()?;
         let builder = match &verifier {
             Some(verifier) => builder.with_client_cert_verifier(verifier.clone()),
@@ -196,6 +198,7 @@ impl Settings {
         let builder = ClientConfig::builder_with_provider(self.provider.clone());
         let builder = builder.with_protocol_versions(&self.versions).map_err(|err| self.unusable(&err))?;
         let trusted = (!self.trusts_any_server).then(|| self.trusted()).transpose()?;
+        // Outgoing connections use the separate client certificate if one is set, and otherwise the listener's.
         let (cert_name, key_name) =
             if self.files.client_cert_file.is_some() { ("client-cert-file", "client-key-file") } else { ("cert-file", "key-file") };
         let (cert, key) = self.files.client_files();
@@ -213,8 +216,8 @@ impl Settings {
         Ok(ClientSide { config: Arc::new(config), expiries })
     }
 
-    /// The expiries of a loaded chain, and of its CA if that is from a file. Empty if any server is trusted, as with generated
-    /// certificates, which are not verified.
+    /// The expiries of a loaded chain, and of its CA if the CA is from a file. `cert_name` is the setting that names the chain's file.
+    /// Empty if any server is trusted, as with generated certificates, which are not verified.
     fn expiries(&self, cert_name: &str, chain: &[CertificateDer<'_>], trusted: Option<&TrustedCertificates>) -> Vec<Expiry> {
         if self.trusts_any_server {
             return Vec::new();
@@ -222,6 +225,7 @@ impl Settings {
 
         let from_file = trusted.filter(|_| self.files.trusted_ca_file.is_some());
         let authorities: Vec<_> = from_file.into_iter().flat_map(TrustedCertificates::iter).cloned().collect();
+        // `validities` returns two optional periods, the chain's and then the CA's. Pair each with the name of its setting.
         let validities = [cert_name, "trusted-ca-file"].into_iter().zip(super::expiry::validities(chain, &authorities));
         let expiry = |name, (valid_from, valid_until)| Expiry { name: self.named(name), valid_from, valid_until };
         validities.filter_map(|(name, validity)| Some(expiry(name, validity?))).collect()
@@ -247,8 +251,8 @@ impl Settings {
     }
 
     fn unusable(&self, err: &dyn std::fmt::Display) -> Error {
-        // Name the other side of the connection. Settings with a prefix are for peers. Among the others, only a client's have `names`, and
-        // a client connects to servers.
+        // Name the other side of the connection. The peer plane has a prefix. Without a prefix, settings with `names` belong to a client,
+        // which connects to servers, and those without belong to a member's client plane.
         let plane = match self.names {
             _ if !self.prefix.is_empty() => "peers",
             Some(_) => "servers",

@@ -21,8 +21,8 @@ pub(super) struct AllowedNames {
 
 impl AllowedNames {
     /// # Errors
-    /// `NotValidForName`, if the certificate has none of the allowed names or hosts. This differs from `NotValidForNameContext`, which
-    /// means that a server's certificate is not for the host that was dialed.
+    /// `NotValidForName`, if either list is set and the certificate matches none of its items. This differs from `NotValidForNameContext`,
+    /// which means that a server's certificate is not for the host that was dialed.
     fn check(&self, der: &[u8]) -> Result<(), CertificateError> {
         let by_name = self.names.is_empty() || certificate::common_name(der).is_some_and(|name| self.names.contains(&name));
         let by_host = self.hosts.is_empty() || certificate::hosts(der).is_some_and(|own| self.hosts.iter().any(|host| own.contains(host)));
@@ -42,7 +42,8 @@ fn verify_handshake(message: &[u8], der: &[u8], signed: &DigitallySignedStruct, 
         return Err(refused(&format!("the RSA key has {bits} bits; it must have {RSA_BITS_MIN} to {RSA_HANDSHAKE_BITS_MAX}")).into());
     }
 
-    // TLS 1.3 ties each curve to one algorithm, and allows only PSS for RSA. TLS 1.2 allows any of the schemes.
+    // TLS 1.2 allows any of the schemes. TLS 1.3 ties each curve to one algorithm, which `kind.algorithm()` returns. For RSA that is
+    // `None`, and TLS 1.3 allows only PSS.
     let is_allowed =
         |algorithm: &Algorithm| !is_tls13 || kind.algorithm().map_or(matches!(algorithm, Algorithm::Pss(_)), |own| own == *algorithm);
     let algorithm = SCHEMES.into_iter().find(|(scheme, _)| *scheme == signed.scheme).map(|(_, algorithm)| algorithm);

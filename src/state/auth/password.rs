@@ -4,9 +4,10 @@
 //! through a [`PasswordPool`]:
 //!
 //! ```text
-//! verify(password, hash) -> verified in the last minute?  yes: true, at once
-//!                           no: another caller is verifying the same?  yes: true if it succeeds; otherwise go on
-//!                               no: wait for a thread (up to WAITING_MAX callers) -> bcrypt -> cache a correct password
+//! verify(password, hash)
+//!   1. verified in the last minute?            yes: true, at once
+//!   2. another caller is verifying the same?   yes: wait for that caller; true if the password is right, otherwise go on
+//!   3. wait for a thread (up to WAITING_MAX callers), run bcrypt, and cache the password if it is right
 //! ```
 //!
 //! # Invariants
@@ -87,8 +88,9 @@ pub(crate) struct PasswordPool {
     spawn: Box<dyn Fn(Work) -> TaskHandle<()> + Send + Sync>,
     /// One permit for each password that may be hashed now.
     threads: Arc<Semaphore>,
-    /// One permit for each caller that may wait.
+    /// One permit, or *slot*, for each caller that may wait for a thread.
     slots: Semaphore,
+    /// The cache of verified passwords: a digest of each hash and its right password, with the time at which the entry expires.
     verified: Arc<Recent<(), Instant>>,
     /// The verifications in flight. Each holds a slot or a thread, so there are few.
     in_flight: Mutex<Vec<(Digest, Weak<OnceCell<bool>>)>>,
@@ -133,7 +135,8 @@ impl PasswordPool {
             return Ok(true);
         }
 
-        // When many clients log in as the same user at once, one check and one slot serve them all.
+        // When many clients log in as the same user at once, one check and one slot serve them all: the shared cell runs one caller's
+        // `own_check`, and the other callers wait for its result.
         let mut is_own_check = false;
         let own_check = || {
             is_own_check = true;
@@ -192,8 +195,8 @@ impl PasswordPool {
 
     async fn run<T: Send + 'static>(&self, thread: OwnedSemaphorePermit, work: impl FnOnce() -> T + Send + 'static) -> Result<T> {
         let (sender, receiver) = oneshot::channel();
-        // A single login may use nearly a whole processor. Yield more when logins queue up, because other requests would otherwise
-        // constantly wait for a processor.
+        // `share` is the fraction of the time for which the hash may run. A single login may use nearly a whole processor. If a slot is
+        // taken, logins are queueing up: pause more then, because other requests would otherwise constantly wait for a processor.
         let share = if self.slots.available_permits() < WAITING_MAX { SHARE_MIN } else { SHARE_MAX };
         let work = Box::new(move || {
             // Hold the permit until the work finishes, even if the caller is cancelled.

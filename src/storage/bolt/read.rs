@@ -35,6 +35,7 @@ pub(crate) struct BoltFile {
     file: File,
     path: PathBuf,
     page_bytes: u64,
+    /// The number of pages in use, and the id of the root bucket's page.
     pages: u64,
     root: u64,
 }
@@ -49,7 +50,7 @@ struct Node {
     elements: usize,
 }
 
-/// One element of a leaf page.
+/// One element of a leaf page: a key with its value, or the name and header of a nested bucket.
 struct Leaf {
     is_bucket: bool,
     key: Bytes,
@@ -61,8 +62,8 @@ pub(crate) struct Cursor {
     file: Arc<BoltFile>,
     /// The path from the root, with the index of each node's next element.
     nodes: Vec<(Node, usize)>,
-    /// The number of pages that may still be read. A valid tree references each page only once, so this limit ends the loop in a cyclic
-    /// one.
+    /// The number of pages that may still be read. A valid tree references each page only once, so only a damaged tree, such as one with a
+    /// cycle, reaches this limit.
     pages_left: u64,
 }
 
@@ -78,6 +79,7 @@ fn magic(file: &File) -> Option<u32> {
 
 /// Returns the page size, root page, page count and transaction id of a meta page, or `None` if the page is invalid.
 fn meta(page: &[u8]) -> Option<(u32, u64, u64, u64)> {
+    // The fields are followed by their checksum, of 8 bytes.
     let mut fields = page.get(HEADER_BYTES..HEADER_BYTES + META_BYTES + 8)?;
     let sum = checksum(fields.get(..META_BYTES)?);
     let magic = fields.get_u32_le();
@@ -132,9 +134,11 @@ impl BoltFile {
         let mut buckets = self.cursor(self.node(self.root, &mut left)?);
         while let Some(leaf) = buckets.next_leaf()? {
             if leaf.is_bucket && leaf.key == name {
+                // A bucket's value begins with the id of its root page.
                 let mut root = leaf.value.get(..8).ok_or_else(|| self.damaged(self.root, "a bucket has no root"))?;
                 let node = match root.get_u64_le() {
-                    // An inline bucket: its page is embedded in the value.
+                    // An inline bucket: its page follows the bucket's header in the value. It has no id, so errors name the file's root
+                    // page.
                     0 => self.parse(self.root, leaf.value.slice(BUCKET_BYTES.min(leaf.value.len())..))?,
                     id => self.node(id, &mut left)?,
                 };
@@ -161,6 +165,7 @@ impl BoltFile {
             self.file.read_exact_at(&mut page, id * self.page_bytes).map_err(|err| Error::io("read", &self.path, err))?;
             Ok::<_, Error>(Bytes::from(page))
         };
+        // The header: the page's id (bytes 0 to 7), its kind (8, 9), its number of elements (10, 11) and of overflow pages (12 to 15).
         let page = read(1)?;
         let mut own_id = page.slice(..8);
         let mut kind = page.slice(8..10);
@@ -178,6 +183,7 @@ impl BoltFile {
         self.parse(id, if pages == 1 { page } else { read(pages)? })
     }
 
+    /// Checks a node's kind and sizes. `bytes` begins with the page header.
     fn parse(&self, id: u64, bytes: Bytes) -> Result<Node> {
         let mut head = bytes.get(8..12).ok_or_else(|| self.damaged(id, "truncated header"))?;
         let kind = head.get_u16_le();
@@ -215,6 +221,7 @@ impl Node {
     }
 
     fn leaf(&self, index: usize) -> Option<Leaf> {
+        // `offset` counts from the element itself. `key` and `value` are lengths, and the value follows the key.
         let ([flags, offset, key, value], at) = self.element(index)?;
         let key_at = at.checked_add(offset as usize)?;
         let value_at = key_at.checked_add(key as usize)?;
@@ -237,7 +244,7 @@ impl Cursor {
         Ok(None)
     }
 
-    /// The last key in the bucket.
+    /// The last key in the bucket. Call it on a new cursor: it descends from the root, through the last element of each node.
     ///
     /// # Errors
     /// As [`next`](Self::next).
@@ -257,6 +264,7 @@ impl Cursor {
         self.file.damaged(self.nodes.last().map_or(self.file.root, |(leaf, _)| leaf.id), what)
     }
 
+    /// The next element of a leaf page, in key order. Unlike [`next`](Self::next), this includes nested buckets.
     fn next_leaf(&mut self) -> Result<Option<Leaf>> {
         while let Some((node, next)) = self.nodes.last_mut() {
             let index = *next;
@@ -277,6 +285,7 @@ impl Cursor {
         node.leaf(index).ok_or_else(|| self.file.damaged(node.id, &format!("element {index} is out of bounds")))
     }
 
+    /// Descends from a branch to its child at `index`.
     fn enter(&mut self, node: &Node, index: usize) -> Result<()> {
         let child = node.child(index).ok_or_else(|| self.file.damaged(node.id, "a branch element has no child page"))?;
         if self.nodes.len() >= DEPTH_MAX {

@@ -8,8 +8,8 @@
 //! # Invariants
 //! - A single lock protects the state, and is never held during a file operation.
 //! - Each request gets a ticket, a number that increases in the order of queueing.
-//! - The *committed id*, the id of Raft's last committed entry, is not queued: it rides along with a later write. It is never written
-//!   before the requests that preceded it.
+//! - The *committed id*, the id of Raft's last committed entry, is not queued: it rides along with a later write. The id is never written
+//!   before the requests that were queued before it was set.
 //! - Entries leave a [reserve](WriteRequest::floor) at the end of a segment, so that votes, truncations and purges fit on a full disk.
 //! - Once the log has failed, every request is refused with the first error.
 
@@ -76,6 +76,7 @@ pub(super) enum QueueLimit {
 /// A queued request with its ticket and callback.
 pub(super) struct QueuedWrite {
     pub(super) request: WriteRequest,
+    /// The request's position in the order of queueing.
     pub(super) ticket: u64,
     pub(super) done: Option<WriteCallback>,
 }
@@ -133,7 +134,7 @@ pub(super) struct WalState {
     pub(super) cache: EntryCache,
     /// Incremented whenever `log.committed` is set, so that the writer detects a new value.
     pub(super) committed_version: u64,
-    /// The last ticket issued before `log.committed` was saved. The committed id is not written before all requests up to this ticket.
+    /// The last ticket issued before `log.committed` was set. The committed id is not written before all requests up to this ticket.
     pub(super) committed_ticket: u64,
 
     /// Requests that the writer thread has not taken yet, oldest first.
@@ -165,7 +166,7 @@ pub(super) struct WalState {
     pub(super) is_blocked: bool,
     /// Whether the spares are to be removed, because their space is needed.
     pub(super) drops_spares: bool,
-    /// The newest segment in which a read or a [scrub](super::scrub) has found damage.
+    /// The sequence number of the newest segment in which a read or a [scrub](super::scrub) has found damage.
     pub(super) damaged: Option<u64>,
     /// Purged segments to recycle or remove, oldest first.
     pub(super) purged: VecDeque<Segment>,
@@ -241,8 +242,10 @@ impl WalShared {
         false
     }
 
-    /// Marks a segment as damaged if the error is `Corrupt`, unless this segment or a newer one is already marked. Releases the lock.
+    /// Marks a segment as damaged if the error is `Corrupt`, unless this segment or a newer one is already marked, or the log is not
+    /// [accepted](WalState::accepted) yet. Releases the lock.
     pub(super) fn report_damage(&self, mut state: MutexGuard<'_, WalState>, segment: &Segment, error: &Error) {
+        // `None`, which means no damage so far, is less than any `Some`.
         let is_new = matches!(error, Error::Corrupt { .. }) && state.damaged < Some(segment.sequence);
         if !is_new || !state.accepted {
             return;
@@ -326,8 +329,8 @@ impl WalState {
         Ok(())
     }
 
-    /// Whether the writer should switch segments early to leave damage behind: the next segment is ready, and either it or the current one
-    /// is damaged. A damaged next segment has to be entered before it can be left and purged.
+    /// Whether the writer should switch segments early to leave damage behind: the next segment is ready, and either the current segment
+    /// (`next.sequence - 1`) or the next one is damaged. A damaged next segment has to be entered before it can be left and purged.
     pub(super) fn should_leave_segment(&self) -> bool {
         self.next.as_ref().is_some_and(|next| self.damaged.is_some_and(|damaged| damaged + 1 >= next.sequence))
     }
