@@ -64,8 +64,8 @@ pub(crate) struct Proxy {
     is_for_host: bool,
     /// Whether forwarded serializable reads are made linearizable, so that they never go back in time.
     orders_reads: bool,
-    /// The revision of the last change through this proxy, or 0 if reads need not wait for any. A mirror or a server that is behind this
-    /// revision does not answer reads.
+    /// The revision of the last change through this proxy. A mirror or a server that is behind this revision does not answer reads. It is 0
+    /// before the first change, and is reset to 0 when a read falls back to the mirror because the store does not answer.
     written: AtomicI64,
     /// The highest revision that a serializable read of mirrored keys has returned. Later such reads must not return a lower one.
     shown: AtomicI64,
@@ -135,6 +135,7 @@ impl Proxy {
         let metrics = &proxy.metrics;
 
         let grpc = Arc::new(add_reflection(services::router(&proxy, config))?);
+        // Builds the HTTP handler that both kinds of port have. Only the client port adds the access rules and the JSON gateway to it.
         let http = || {
             let versions = Versions { server: ETCD_VERSION, cluster: STORAGE_VERSION, storage: STORAGE_VERSION };
             let own_metrics = metrics.clone();

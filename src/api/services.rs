@@ -80,15 +80,18 @@ pub(crate) fn router(api: &Api, slow: Duration, metrics: &Arc<Metrics>) -> Resul
     let limit = api.member.options.max_request_bytes + MESSAGE_OVERHEAD;
     let member = api.member.clone();
     let router = Router::new(limit, slow, metrics.clone())
+        // The guard runs before each call.
         .guard(move |path, headers, certificate| {
             check_cluster(member.identity.cluster_id, headers)?;
             check_learner(member.leadership.is_learner(), path)?;
-            // The client wants an error if there is no leader. Only a member that has just started waits for one instead.
+            // The client has asked for an error if there is no leader. `admit_with_first_leader` returns that error, unless the member has
+            // just started: then it waits for a leader.
             if requires_leader(headers) && !member.leadership.has_leader() {
                 return admit_with_first_leader(&member, path, headers, certificate);
             }
             permissions::admit(&member, path, headers, certificate)
         })
+        // Ends a long-lived stream when, for example, the server stops, or lacks the leader that the client requires.
         .stream_end(move |path, headers| ending.stream_end(path, headers));
     // The sampler counts calls for `quorate top`, and applies only to methods added after it. Add the diagnostics first, so that
     // `quorate top` does not count its own calls.
@@ -105,10 +108,12 @@ pub(crate) fn router(api: &Api, slow: Duration, metrics: &Arc<Metrics>) -> Resul
             |api, call, request| kv::txn(api.member.clone(), call, request),
         )
         .unary(KV, "Compact", api, |api, call, request| async move { api.compact(&call.caller, request).await })
+        // A response with `STREAM_STALL` delays compactions, so it is abandoned if the client reads none of it for that long.
         .server_stream(KV, "RangeStream", Some(STREAM_STALL), api, |api, call, request| kv::range_stream(api.member.clone(), call, request))
         .duplex("etcdserverpb.Watch", "Watch", api, |api, opened| WatchStream::open(api, opened))
         .unary(LEASE, "LeaseGrant", api, |api, call, request| async move { api.lease_grant(&call.caller, request).await })
         .unary(LEASE, "LeaseRevoke", api, |api, call, request| async move { api.lease_revoke(call.caller, request).await })
+        // Only the leader knows the remaining times of leases. If there is no leader, `leaderless` turns a timeout into `NoLeader`.
         .unary(LEASE, "LeaseTimeToLive", api, |api, call, request| async move {
             api.time_to_live(&call.caller, request, Some(call.account())).await.map_err(|err| api.leaderless(err))
         })

@@ -52,6 +52,7 @@ impl OfflineState {
         let backend: Arc<dyn Backend> = Arc::new(Sled::open(path)?);
         let clock: Clock = Arc::new(|| Duration::ZERO);
         let machine = load_state_machine(&Config::default(), backend.clone(), &UNCACHED, &clock, &Arc::default())?;
+        // Loading has verified the state, so the backend may drop the safety copy that it makes of files that may be damaged.
         backend.accept()?;
         Ok(OfflineState { machine })
     }
@@ -73,8 +74,8 @@ impl OfflineState {
         })
     }
 
-    /// Applies the entries of the log in `path` that follow the state's last applied entry. Returns the index of the first entry that was
-    /// left out, if any.
+    /// Applies the entries of `log` that follow the state's last applied entry. Returns the index of the first entry that was left out, if
+    /// any. `path` names the log in errors.
     ///
     /// # Errors
     /// `Corrupt` if the log does not continue from the state. The state is then left unchanged.
@@ -88,11 +89,13 @@ impl OfflineState {
         let applied = self.machine.applied_log_id();
         let next = applied.map_or(0, |id| id.index + 1);
 
-        // The log is behind the state if it ends before the last applied entry, or has an entry of another term at that index.
+        // The log is behind the state if it ends before the last applied entry, or has an entry of another term at that index. `leader_id`
+        // is the term.
         let is_other_entry = applied.is_some_and(|id| log.log_id(id.index).is_some_and(|own| own.term != *id.leader_id));
         let is_behind = ends.next() < next || is_other_entry;
         if is_behind && applied == self.machine.installed() {
-            // The member had just installed this state from a snapshot, and had not yet purged its log.
+            // `installed` is the last entry of the last snapshot that the member installed. So the member stopped right after installing
+            // this state, before it could purge its old log, and there is nothing to replay.
             return Ok(None);
         }
         if is_behind || ends.first > next {
@@ -103,6 +106,7 @@ impl OfflineState {
         let committed = ends.committed.and_then(|bytes| internal::LogId::decode(bytes).ok()).map_or(0, |id| id.index);
         for entry in entries_from(log, next) {
             let entry = entry?;
+            // `Replay::Committed` stops after `committed`, unless the cluster has a single member at this entry.
             let has_peers = || self.machine.applied().membership.membership().nodes().count() > 1;
             if !is_wanted(&entry) || (extent == Replay::Committed && entry.log_id.index > committed && has_peers()) {
                 return Ok(Some(entry.log_id.index));
@@ -114,8 +118,8 @@ impl OfflineState {
         Ok(None)
     }
 
-    /// Carries out the compactions that the applied entries have requested. Each step counts in `progress`, so that a long compaction is
-    /// not taken for a hung backup store.
+    /// Carries out the compactions that the applied entries have requested. Each step counts in `progress` like a response of the backup
+    /// store, so that a long compaction is not taken for a hung store.
     ///
     /// # Errors
     /// `Corrupt` or `Io` if a record cannot be read or written.
@@ -127,7 +131,7 @@ impl OfflineState {
         Ok(())
     }
 
-    /// Flushes applied records to storage once they fill a batch.
+    /// Writes the *tail*, the applied changes that are only in memory so far, to storage once it fills a batch.
     ///
     /// # Errors
     /// `Io` if the write fails.

@@ -20,12 +20,15 @@ impl Config {
             warnings.push(format!("host-whitelist has {name:?}, which matches no request; list host names or addresses, without scheme"));
         }
 
-        // At most one warning about TLS for clients, and one about TLS for peers. `prefix` is the prefix of their flags, and `is_used` says
-        // whether they have an https URL.
+        // At most one warning about TLS for clients, and one about TLS for peers: the first that applies. `prefix` is the prefix of their
+        // flags, so it is empty for clients, and `is_used` says whether TLS is in use for them.
         let clients = &self.client_transport_security;
         let peers = &self.peer_transport_security;
         for (prefix, files, is_used) in [("", clients, self.client_listeners().any(Url::is_tls)), ("peer-", peers, self.has_tls_peers())] {
             let has_filter = !files.allowed_cn.is_empty() || !files.allowed_hostname.is_empty() || files.crl_file.is_some();
+            // `is_generated` means that auto-tls supplies the certificate, and `asks_for_certificates` that client-cert-auth or
+            // trusted-ca-file is set. With client-cert-auth, `logs_in_by_certificate` is false only for a generated certificate without
+            // trusted-ca-file. For peers the first branch covers that case, so the second concerns only clients.
             if files.is_generated() && !prefix.is_empty() && files.asks_for_certificates() {
                 warnings.push(
                     "with peer-auto-tls, members accept any certificate; the other settings for peer certificates are ignored".into(),

@@ -13,9 +13,12 @@
 //! first step only during startup; after that it reports a failure instead.
 //!
 //! A task that finds that the node cannot keep its role records a [`Departure`]. The supervisor then ends the role, and stores the
-//! departure, which takes effect when the directory is opened again. For example, a node is:
-//! - *superseded* if another cluster has replaced its own;
+//! departure, which takes effect when the directory is opened again. A node is:
+//! - *replaced* if its member was removed from the Raft membership;
+//! - *evicted* if an operator has removed the node itself;
+//! - *superseded* if another cluster has taken the place of its own;
 //! - *outdated* if its server's data was rolled back or lost;
+//! - *copied* if its directory is a copy of another running node's;
 //! - *displaced* if the path of its directory now leads elsewhere.
 //!
 //! # Invariants
@@ -194,15 +197,17 @@ struct Supervisor<'a> {
     detects_address: bool,
     /// Whether the node has followed a change of its address.
     has_moved: bool,
-    /// Whether to check for a [`Succession`] after the next join. Set at the start, and when the node has lost its directory or its
-    /// server's data.
+    /// Whether to check after the next join for a [`Succession`]: whether this node has started on the machine of a server, and is to vote
+    /// in its place. Set during the first start, and when the node has lost its directory or its server's data.
     needs_succession_check: bool,
     health_port: Option<Serving>,
-    /// The local endpoint, and the key that it presents.
+    /// The local endpoint, and the value of `security.own_key` when it was opened.
     endpoint: Option<(ProxyPorts, Option<KeyUse>)>,
     /// Keeps the directory of a stopping node locked until its ports are closed too, because the next start waits only for the lock.
     last_dir: Option<Arc<NodeDir>>,
+    /// Whether the node was drained, and so must not be a server. Kept here because it outlives a change of role.
     is_drained: Arc<AtomicBool>,
+    /// The deadline of the shutdown, and the operations that were cut off to meet it.
     limit: ShutdownLimit,
 }
 
@@ -225,6 +230,7 @@ impl Supervisor<'_> {
             match self.run_role().await {
                 Ok(RoleEnd::Changed | RoleEnd::Recovered) if !self.control.stop.is_cancelled() => {}
                 Ok(RoleEnd::Changed | RoleEnd::Recovered | RoleEnd::Stopped) => return Ok(()),
+                // These are final, even for a supervised node.
                 Ok(RoleEnd::Failed(err))
                 | Err(err @ (Error::Removed | Error::Config(_) | Error::Format { .. } | Error::Corrupt { .. })) => break err,
                 // Only a supervised node retries, and only once its start is complete. Until then the error is returned to the waiting
@@ -269,8 +275,9 @@ impl Supervisor<'_> {
         Ok(())
     }
 
-    /// Opens the local endpoint, unless it is open or the node has no mirror. A node that has started over gets a new endpoint, which
-    /// presents its new key.
+    /// Opens the local endpoint, unless it is open already or the node has no mirror. An open endpoint is replaced if `own_key` has changed
+    /// since it was opened. In a cluster with its own CA, that happens when the node starts over with a new id and key, or when the
+    /// requirement of TLS changes. Without such a CA, `own_key` is always `None`.
     async fn open_endpoint(&mut self) -> Result<()> {
         if self.endpoint.as_ref().is_none_or(|(_, key)| *key != self.security.own_key) {
             self.close_endpoint().await;
@@ -327,7 +334,8 @@ impl Supervisor<'_> {
 
         if self.control.stop.is_cancelled() {
             self.limit.deadline = *lock(&self.control.deadline);
-            // End the waiting Lock and Campaign calls before the client is closed, because they need the client to delete their keys.
+            // End the waiting Lock and Campaign calls before the client is closed, because they need the client to delete their keys. They
+            // get at most half of the time that is left for the shutdown.
             self.outputs.queue_calls.stop(crate::server::DRAIN.min(self.limit.remaining(Duration::MAX) / 2)).await;
             self.outputs.close();
             self.last_dir = Some(parts.dir.clone());
@@ -343,6 +351,7 @@ impl Supervisor<'_> {
             tracing::warn!(former_data = ?aside, "this node has recovered the cluster: restarting it as the first server of a new one");
         }
 
+        // A failure to close is the result only if the node is stopping and has no other error.
         match (end, closed) {
             (Ok(RoleEnd::Stopped), Err(err)) => Ok(RoleEnd::Failed(err)),
             (Ok(end), Err(err)) => {
@@ -381,8 +390,8 @@ impl Supervisor<'_> {
             }
             () = self.control.stop.cancelled() => return Err(Error::Stopped),
         }
-        // During that wait the node may have met a cluster that supersedes its own. The departure counts only if the server's whole log
-        // confirms it.
+        // During that wait the node may have met a cluster that supersedes its own. `confirm_superseded` checks that against the whole log
+        // of this node's server, and withdraws the departure if the log does not confirm it.
         let is_superseded = node.is_superseded() && node.confirm_superseded().await;
         if is_superseded || *node.departure.borrow() == Some(Departure::Displaced) {
             return self.depart(&node).await;
@@ -421,8 +430,8 @@ impl Supervisor<'_> {
     async fn join(&mut self, parts: &mut NodeParts, config: &EmbedConfig) -> Result<Option<RoleEnd>> {
         let node = parts.node.clone();
         let mut self_restore = SelfRestore::new(&node, config, parts.dir.clone());
-        // With `KV_RESTORE=auto`, `self_restore` restores the backup store when the bootstrap asks for that. It returns only if the store
-        // has changed since that restore.
+        // With `KV_RESTORE=auto`, `self_restore` restores a cluster from the backup store when the bootstrap asks for that. Its `run`
+        // returns `Ok` only if the backup store has changed since that restore.
         let mut has_store_changed = false;
         let mut moved = None;
         tokio::select! {
@@ -489,6 +498,7 @@ impl Supervisor<'_> {
             failure = tokio::select! {
                 biased;
                 () = control.stop.cancelled() => return Ok(RoleEnd::Stopped),
+                // `handle_failure` acts on the departure at the top of the loop.
                 _ = departure.wait_for(Option::is_some) => continue,
                 Ok(_) = promoted.wait_for(|promoted| *promoted), if control.is_supervised => {
                     tracing::info!("the node was promoted: restarting it as a server");
@@ -532,14 +542,15 @@ impl Supervisor<'_> {
     async fn handle_failure(&self, parts: &mut NodeParts, node: &NodeContext, failure: Option<Error>) -> Result<Option<RoleEnd>> {
         let control = self.control;
         let outputs = self.outputs;
+        // The server's data was rolled back or lost, so starting the server again cannot help.
         if failure.as_ref().and_then(StartFailure::of).is_some_and(StartFailure::is_outdated) {
             outputs.withdraw_server();
             parts.close_server(&self.config).await?;
             self.wait_for_verdict(node).await;
         }
 
-        // The server's arbiter has decided that another cluster supersedes this one; a client has no arbiter. The server may have accepted
-        // writes since, so close it, and check the decision against its final log.
+        // Only a server has an *arbiter*, which compares its cluster with others. Here the arbiter has decided that another cluster
+        // supersedes this one. The server may have accepted writes since, so close it, and check the decision against its final log.
         if node.is_superseded() && node.recovery.arbiter().is_some() {
             outputs.withdraw_server();
             parts.close_server(&self.config).await?;
@@ -573,7 +584,8 @@ impl Supervisor<'_> {
         }
 
         outputs.withdraw_server();
-        // An abandoned cluster is a restored one that must never serve. That was logged once, and makes every start of its server fail.
+        // A restored cluster is *abandoned* if its predecessor turns out to be still running, and must then never serve. That was logged
+        // once, and makes every start of its server fail.
         if node.recovery.abandoned().is_none() {
             tracing::error!(error = %err, "this node's server has failed: the node uses the other servers, and retries");
         }
@@ -587,8 +599,8 @@ impl Supervisor<'_> {
     /// Waits to hear whether the cluster has a quorum without this node's outdated server. If so, the task that polls the other nodes
     /// records a departure.
     ///
-    /// An answer after the wait does not count, because an operator may have put the data back by then. An unsupervised node departs only
-    /// if its server was replaced.
+    /// That task does so only while `set_outdated(true)` is in effect. An answer after the wait thus does not count, because an operator
+    /// may have put the data back by then. An unsupervised node never sets the flag, so it departs only if its server was replaced.
     async fn wait_for_verdict(&self, node: &NodeContext) {
         let mut departure = node.departure.subscribe();
         node.server.set_outdated(self.control.is_supervised);
@@ -651,6 +663,7 @@ impl Supervisor<'_> {
             Error::Io { source, .. } => {
                 matches!(source.kind(), ErrorKind::AddrInUse | ErrorKind::AddrNotAvailable | ErrorKind::PermissionDenied)
             }
+            // A `StartFailure` means that the member's data is missing or outdated, which is no mistake in the configuration.
             err => matches!(err, Error::Config(_) | Error::Locked { .. }) && StartFailure::of(err).is_none(),
         };
         let has_others = node.known().is_some_and(|known| known.servers.iter().any(|server| server.node != node.me().node));
@@ -672,7 +685,8 @@ impl Supervisor<'_> {
         node.depart(Departure::Replaced);
         let mut departure = node.departure.subscribe();
 
-        // The node is about to fail. Give the servers time to say that the node itself was removed too, which has to be stored.
+        // The node is about to fail. So far the departure may be only `Replaced`: give the servers time to say that the node itself was
+        // removed too (`Evicted`), which has to be stored.
         if !changes_role {
             let is_final = departure.wait_for(|departure| departure.is_some_and(|departure| departure != Departure::Replaced));
             self.control.stop.run_until_cancelled(timeout(VERDICT_WAIT, is_final)).await;

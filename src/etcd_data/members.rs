@@ -83,9 +83,10 @@ impl EtcdMembers {
     /// The ids about which this list and Raft's configuration disagree; etcd stores the two separately. `base` is Raft's configuration at a
     /// snapshot, `changes` were proposed since then, and `configured` is Raft's configuration according to the database.
     ///
-    /// It is unknown which of the changes etcd accepted, so only two certain cases count. A listed member is *surplus* if it is not in
-    /// `base`, and no change adds it. An unlisted member is *missing* if Raft had it, and no change removes it. Raft is known to have had a
-    /// member if it is in `base`, or if a change adds it and it is in `configured`.
+    /// It is unknown which of the changes etcd accepted, so only two certain cases count:
+    /// - A member of this list is *surplus* if Raft cannot have it: it is not in `base`, and no change adds it.
+    /// - An id outside this list is *missing* if Raft must still have it: Raft had it, and no change removes it. Raft is known to have had
+    ///   an id if the id is in `base`, or if a change adds the id and `configured` confirms the addition.
     pub(super) fn disputed(&self, base: &Configuration, changes: &[ConfChange], configured: &[u64]) -> BTreeSet<u64> {
         let was_proposed = |id: u64, kinds: &[i32]| changes.iter().any(|change| change.member_id == id && kinds.contains(&change.kind));
         let base: BTreeSet<u64> = base.voters.iter().chain(&base.learners).copied().collect();
@@ -127,7 +128,7 @@ impl EtcdMembers {
 
         match change.kind {
             _ if self.removed.contains(&id) => return false,
-            // etcd encodes a promotion as an addition with this flag.
+            // etcd encodes a promotion as an addition with this flag, and rejects it unless the member is a learner.
             ADD | ADD_LEARNER if json["isPromote"] == true => return self.learners.remove(&id),
             ADD | ADD_LEARNER if !is_known && !is_url_taken && !is_over_limit => self.insert(id, &json),
             REMOVE if is_known => {
@@ -148,6 +149,8 @@ impl EtcdMembers {
         self.members.keys().filter(|id| !self.learners.contains(id)).copied().collect()
     }
 
+    /// The list as quorate's Raft membership, with a single set of voters.
+    ///
     /// # Errors
     /// `Failed` if there is no voter, or the names and URLs exceed the limit.
     pub(super) fn membership(&self) -> Result<Membership> {

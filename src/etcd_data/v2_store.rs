@@ -11,9 +11,9 @@
 //! Up to 3.5, etcd takes its member list from this store. The copy in its database may still have the members from before a restore
 //! (etcd#20967), and may lack updates and promotions.
 //!
-//! quorate has no v2 API, so a directory with v2 keys is refused, and only their paths are tracked. The conditions of compare-and-swap and
-//! compare-and-delete requests are not evaluated. To err on the side of refusing, a conditional write counts as done, and a conditional
-//! deletion as failed.
+//! quorate has no v2 API, so a directory with v2 keys is refused. This module therefore needs to know only which keys exist: it tracks
+//! their paths and expiry times, but not their values, and cannot evaluate the conditions of compare-and-swap and compare-and-delete
+//! requests. To err on the side of refusing, a conditional write counts as done, and a conditional deletion as failed.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -104,6 +104,7 @@ impl V2Store {
         Ok(store)
     }
 
+    /// Adds the keys at and below `node`. A node without `Children` is a key, and any other is a directory.
     fn add_keys(&mut self, node: &Value) {
         if node["Children"].is_null()
             && let Some(path) = node["Path"].as_str()
@@ -115,6 +116,7 @@ impl V2Store {
         children(node).for_each(|(_, child)| self.add_keys(child));
     }
 
+    /// Applies a v2 request from the WAL: a member's publication of its name and client URLs, or a change of a key. Ignores all others.
     pub fn apply(&mut self, request: &V2Request) {
         let path = String::from_utf8_lossy(&request.path);
         let member = path.strip_prefix(MEMBERS_PATH).and_then(|rest| rest.strip_prefix('/')?.strip_suffix("/attributes"));

@@ -88,7 +88,8 @@ fn required_bytes(state_bytes: u64) -> u64 {
     state_bytes.saturating_mul(2).saturating_add(OVERHEAD_BYTES)
 }
 
-/// Whether a new state fits into `free_bytes`. Only half of the overhead is required, because the log may have taken its part already.
+/// Whether a new state fits into `free_bytes`. Only half of `OVERHEAD_BYTES` is required, because the log may already have allocated the
+/// segment that the overhead includes.
 fn fits(state_bytes: u64, free_bytes: u64) -> bool {
     free_bytes >= required_bytes(state_bytes) - OVERHEAD_BYTES / 2
 }
@@ -121,6 +122,7 @@ impl StateRepair {
             if let Err(err) = self.replay().await {
                 return self.ctx.fail(err);
             }
+            // A sole member has no source, so sleep until there are peers. A paused state does not wait: it may need a replay or a reload.
             if !machine.is_paused() {
                 self.ctx.leadership.peers().await;
             }
@@ -141,12 +143,14 @@ impl StateRepair {
                 continue;
             }
 
+            // The state needs a replacement if it is blocked, or if a reader or writer has found damage in it.
             let is_unusable = machine.is_blocked() || self.ctx.store().history().damage().first().is_some();
             // Discarding only removes the state. That leaves it blocked, so a later iteration fetches the replacement.
             let outcome = match discard_for {
                 Some(source) if stuck_since.is_some_and(|since| since.elapsed() >= STUCK_TIME) => self.discard(&source).await,
                 // Do not fetch a state while the leader offers a snapshot, which repairs the state as well.
                 None if is_unusable && !self.receiver.is_offered() => self.repair(in_turn(self.sources(), failures), &member_dir).await,
+                // Nothing is due: the state is fine, a snapshot is on offer, or `STUCK_TIME` has not passed yet.
                 _ => continue,
             };
 
@@ -165,6 +169,8 @@ impl StateRepair {
     /// The members that are expected to have an intact and current state. The leader comes last, because it is the busiest.
     fn sources(&self) -> Vec<RepairSource> {
         let machine = &self.ctx.machine;
+        // CORRUPT alarms name the members whose state differs from the majority's. If they leave the correct state unknown, no member can
+        // be trusted.
         if machine.is_all_corrupt() {
             return Vec::new();
         }
@@ -175,8 +181,8 @@ impl StateRepair {
             let condition = self.fitness.condition_of(id)?;
             let is_sound = match condition.problem() {
                 Problem::None | Problem::DiskFull => !condition.is_lagging,
-                // A damaged peer may still have an intact copy in its cache. That is worth a try only if this member's state is blocked, so
-                // that it has nothing to lose.
+                // A damaged peer may still have the affected data intact in its cache. That is worth a try only if this member's state is
+                // blocked, because this member then has nothing to lose.
                 Problem::Damaged => machine.is_blocked(),
                 _ => false,
             };
@@ -211,6 +217,7 @@ impl StateRepair {
     async fn may_discard_for(&self, source: &RepairSource) -> bool {
         let state_bytes = source.condition.state_bytes;
         let is_size_known = state_bytes != 0;
+        // With `false`, this member does not count towards the quorum.
         let are_others_a_fit_quorum = || self.fitness.is_quorum_with(false, is_fit);
         if !is_size_known || !self.is_stuck() || !are_others_a_fit_quorum() {
             return false;
@@ -227,6 +234,7 @@ impl StateRepair {
             let is_larger = own_bytes > state_bytes.saturating_add(state_bytes / 4 + GAIN_BYTES_MIN);
             let is_necessary = if is_blocked { !fits(state_bytes, space.free_bytes) } else { is_larger };
 
+            // Deleting frees the state's files, and its reserve: the space that it has allocated in advance for a full disk.
             let available_bytes = space.free_bytes.saturating_add(space.reserve_bytes + own_bytes);
             is_necessary && available_bytes >= required_bytes(state_bytes)
         });
@@ -274,7 +282,7 @@ impl StateRepair {
     }
 
     async fn reload(&self) -> Result<()> {
-        // Wait for the background writer, because a turn that began before the halt may still write.
+        // Wait for the background writer to finish its *turn* (one iteration of its loop): a turn that began before the halt may write.
         while self.background.current_turn().is_some() {
             sleep(BACKLOG_POLL_INTERVAL).await;
         }
@@ -294,12 +302,13 @@ impl StateRepair {
         // While this lock is held, the leader's snapshots are refused, because the disk may not have room for both.
         let _fetching = self.receiver.fetching.lock().await;
         self.check_room(source).await?;
-        // Pausing ends the clients' watches, so first make sure that the source can supply its state.
+        // Pausing ends the clients' watches, so first make sure with a trial that the source can supply its state, at any index.
         if !machine.is_paused() {
             source.client.verify_snapshot(0).await?;
         }
 
         self.pause();
+        // As in `discard`, the replacement must include all applied entries, and any entry that could not be applied or read.
         let min_index = machine.required_index();
         self.wait_for_commit(source, min_index).await;
 
@@ -371,7 +380,8 @@ impl StateRepair {
         while machine.is_paused() && !machine.is_halted() && !machine.resume() {
             self.background.poll();
             let store = self.ctx.store();
-            // Let the background writer catch up first. If it cannot write, return, so that `run` can replace the state.
+            // If too many applied changes are still unwritten, let the background writer catch up first. If it cannot write, return, so
+            // that `run` can replace the state.
             if store.history().is_far_behind() {
                 if self.background.is_full() || store.history().damage().first().is_some() {
                     break;

@@ -14,8 +14,8 @@
 //!
 //! A simulation can also inject a bug ([`Fault`]), count events for its report, and [scale limits down](scaled).
 //!
-//! In both modes, [`connection_runtime`] returns the runtime of the current thread if that is a *connection thread*: one of the threads
-//! that serve connections besides the member's own. Requests use it for their timers and replies.
+//! With or without a simulation, a member may have *connection threads*, which serve connections in addition to the member's own thread. On
+//! such a thread, [`connection_runtime`] returns the thread's runtime, which requests use for their timers and replies.
 //!
 //! # Caveats
 //! - A simulated task only stops at an `await`. A real thread can stop anywhere, but here nothing else runs between two awaits.

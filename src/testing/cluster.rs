@@ -86,8 +86,8 @@ struct Slot {
     peer_port: Port,
     /// The peer listener for the next start. Setting it marks the member to be [launched](TestCluster::launch).
     listener: Option<Arc<Listening<TcpListener>>>,
-    /// The peer listener that was handed to the server at its last start. It closes when that server stops, unless `listener` holds it too,
-    /// which keeps the port open across a restart.
+    /// The peer listener that was handed to the server at its last start. The port closes when that server stops, unless `listen` has put
+    /// the same listener into `listener` before, which keeps the port open across a restart.
     lent: Weak<Listening<TcpListener>>,
     data: Arc<MemoryData>,
     server: Option<Server>,
@@ -283,6 +283,7 @@ impl TestCluster {
     /// `Unavailable` if the wait times out.
     pub async fn lose_quorum(&self) -> Result<()> {
         let mut slots = self.slots.lock().await;
+        // The number of members that keep running: 1, or 0 in a single-member cluster.
         let kept = usize::from(slots.len() > 1);
         join_few(slots.iter_mut().filter(|slot| slot.is_running()).skip(kept).map(Slot::stop)).await;
         self.until("the loss of the leader", || self.running().iter().all(|member| !member.leadership.has_leader())).await
@@ -311,7 +312,8 @@ impl TestCluster {
             return Err(Error::Config("a partition needs members on both sides".into()));
         }
 
-        // A side without a majority is isolated. In an even split, both are.
+        // A side without a majority is *isolated*. In an even split, both are. `running` and `settle` disregard isolated members, whereas
+        // `all_running` includes them.
         let side_size = |at: &usize| if members.contains(at) { ports.len() } else { slots.len() - ports.len() };
         let isolated: BTreeSet<String> = (0..slots.len()).filter(|at| 2 * side_size(at) <= slots.len()).map(name).collect();
         self.set_isolated(isolated.clone());
@@ -370,12 +372,14 @@ impl TestCluster {
 
     /// Stops all members, calls `between`, and launches them.
     async fn restart(&self, slots: &mut [Slot], between: impl FnOnce(&mut [Slot])) -> Result<()> {
-        // Tokens are only in the members' memory. Carry `root`'s over, so that its clients need not log in again.
+        // Tokens are only in the members' memory. Carry `root`'s over, so that its clients need not log in again. Each is a hash and the
+        // log index of its login. Their expiry is measured on the members' clock, because the test may have paused its own.
         let tokens_of = |member: Arc<Member>| member.machine.tokens.of_user(ROOT, self.on_members_clock(|| member.machine.expiry_time()));
         let tokens: Vec<_> =
             self.all_running().into_iter().flat_map(|member| tokens_of(member).into_iter().take(KEPT_TOKENS_MAX)).collect();
 
         join_few(slots.iter_mut().map(Slot::stop)).await;
+        // Fail the calls that a fault is delaying, and forget which leases were renewed.
         self.note_restart();
         between(slots);
         self.launch(slots).await?;
@@ -387,7 +391,8 @@ impl TestCluster {
         Ok(())
     }
 
-    /// Starts each member on which [`Slot::listen`] was called, unless it is already running.
+    /// Starts each member on which [`Slot::listen`] was called, unless it is already running. If a majority then runs, waits until the
+    /// members have a leader and have caught up.
     async fn launch(&self, slots: &mut [Slot]) -> Result<()> {
         let is_cold = self.running().is_empty();
         join_few(slots.iter_mut().map(|slot| slot.start(self))).await.into_iter().collect::<Result<()>>()?;

@@ -1,7 +1,7 @@
 //! A cluster's controls as JSON over HTTP, for tests in other languages. `docs/test-server.md` has the reference.
 //!
 //! The API has no authentication, so it listens on a separate loopback port and rejects requests from web pages. It recognizes those by the
-//! `Origin` header, which a browser sends with every POST.
+//! `Origin` header, which a browser sends with every POST. It also rejects a `Host` other than `127.0.0.1` or `localhost`.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -188,6 +188,8 @@ fn fault(fields: &mut Fields) -> Result<Fault> {
     let error = fields.text("error")?.map(|text| etcd_error(&text)).transpose()?;
     let delay = fields.seconds("delay_seconds")?;
     let ends_streams = fields.flag("end_streams")? == Some(true);
+    // The first of these fields that is set decides the kind of the fault: `end_streams`, `lose_response`, `error`, `delay_seconds`. A
+    // delay also combines with `lose_response` and `error`, through `after` below.
     let fault = match (fields.flag("lose_response")?, error, delay) {
         (None | Some(false), Some(error), _) if ends_streams => Fault::end_streams(error),
         _ if ends_streams => return Err(Error::Config(r#""end_streams" needs "error", and excludes "lose_response""#.into())),
@@ -211,7 +213,8 @@ fn fault(fields: &mut Fields) -> Result<Fault> {
     Ok(fault)
 }
 
-/// Finds an error by its text, with or without etcd's prefixes.
+/// Finds an error by its text, with or without etcd's prefixes. The `OTHER_TIMEOUTS` have no `ApplyError`, so they become a `Refused`,
+/// which carries any text, with the gRPC code of a timeout.
 fn etcd_error(text: &str) -> Result<Error> {
     let find = |message: String| match OTHER_TIMEOUTS.contains(&message.as_str()) {
         true => Some(Error::Refused { code: ApplyError::Timeout.code(), message }),
@@ -233,7 +236,7 @@ impl Fields {
         self.0.keys().next().map_or(Ok(value), |name| Err(Error::Config(format!("unknown field {name:?}"))))
     }
 
-    /// Runs a control that has no fields.
+    /// Runs a control that has no fields. The outer `Result` is the check for unknown fields, and `T` is the control's own outcome.
     async fn none<T>(&mut self, control: impl Future<Output = T>) -> Result<T> {
         self.only(|_| Ok(()))?;
         Ok(control.await)

@@ -61,7 +61,8 @@ impl Values {
         if self.buf.is_empty() {
             return Ok(None);
         }
-        // Only a number can be terminated by the end of the body; all other values are self-delimiting.
+        // Only a number can be terminated by the end of the body; all other values are self-delimiting. A space stands in for that end: it
+        // completes a top-level number, and nothing else.
         match self.scanner.step(b' ') {
             Ok(Progress::EndedBefore) => Ok(Some(self.cut())),
             _ => Err("unexpected EOF".into()),
@@ -111,14 +112,19 @@ enum State {
     Hex(u8),
     /// The rest of `true`, `false` or `null`, with the number of letters already read.
     Word(&'static str, usize),
-    /// After a sign.
+    /// The first digit of a number, after its `-`.
     Integer,
     /// After a leading zero.
     AfterZero,
+    /// Inside the integer part, which began with 1 to 9.
     Digits,
+    /// After the decimal point: a digit must follow.
     Point,
+    /// Inside the digits after the point.
     Fraction,
+    /// After `e` or `E`: a sign or a digit must follow.
     Exponent,
+    /// After the exponent's sign: a digit must follow.
     ExponentSign,
     ExponentDigits,
 }
@@ -178,7 +184,8 @@ impl Scanner {
             (Exponent, b'+' | b'-') => within(self, ExponentSign),
             (Exponent | ExponentSign | ExponentDigits, b'0'..=b'9') => within(self, ExponentDigits),
             (Exponent | ExponentSign, _) => Err(invalid(byte, "in exponent of numeric literal")),
-            // A number ends with the first byte that does not belong to it.
+            // A number ends before the first byte that does not belong to it. If the number is the top-level value, that byte is left for
+            // the next value. Inside an array or object, the byte must be whitespace, a separator or a closing bracket.
             (AfterZero | Digits | Fraction | ExponentDigits, _) => match self.end_value() {
                 Progress::Ended => Ok(Progress::EndedBefore),
                 _ => self.separate(byte),
@@ -239,6 +246,7 @@ impl Scanner {
         self.end_value()
     }
 
+    /// Ends a value or a key. Returns `Ended` only for the top-level value.
     fn end_value(&mut self) -> Progress {
         self.state = State::AfterValue;
         if self.open.is_empty() { Progress::Ended } else { Progress::Within }

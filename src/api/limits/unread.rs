@@ -15,14 +15,14 @@
 //! limit 64 MiB    holds
 //! a               40       reads slowly: it stays, although it has the most
 //! b               30       stalled: closed
-//! c               10       stalled: stays, since the waiters can do without its memory
+//! c               10       stalled: stays, since the remaining stalled connections hold less than half of the limit
 //! ```
 //!
 //! # Invariants
 //! - A connection waits here only while it has unread bytes of the same [`Payload`]. So no connection waits for another one's client, and
 //!   no unary call waits for a watch that its client does not read.
 //! - The JSON gateway calls the server over an in-process connection. The bytes of such a call count for the HTTP client's own connection,
-//!   and that is the one that is closed.
+//!   and the HTTP connection is closed if it stalls.
 //!
 //! # Caveats
 //! - Streams share their connection's window and socket, so a large transfer on one stream counts as progress for all.
@@ -193,12 +193,14 @@ impl ConnectionUsage {
         self.unread.moved.fetch_add(bytes, Ordering::Relaxed);
     }
 
-    /// Records that a stream sends from a buffer of shared events, until the guard is dropped.
+    /// Records that a stream sends from a buffer of shared watch events, until the guard is dropped. For a call of the JSON gateway, this
+    /// is recorded on the HTTP client's connection.
     pub fn send_shared(&self) -> Counted<'_> {
         Counted::new(&self.client().unread.shared_sends, 1)
     }
 
-    /// Checks for progress. Returns whether the connection has made none in the last [`STALL_CHECKS`] intervals.
+    /// Checks for progress. Returns whether the connection has made none in the last [`STALL_CHECKS`] intervals. Only those intervals count
+    /// in which the server waits for the client: the socket is full (`is_blocked`), or a transfer is `awaited`.
     fn check_stalled(&self) -> bool {
         let Unread { awaited, moved, idle_checks, .. } = &self.unread;
         let is_awaited = self.is_blocked() || awaited.load(Ordering::Relaxed) > 0;
@@ -249,14 +251,14 @@ impl Limits {
 
             let mut stalled = self.open_connections();
             stalled.retain(|connection| connection.check_stalled() && !connection.closing.is_cancelled());
-            // Act only once the shortage has lasted for `SHORTAGE_TIMEOUT`.
+            // Every check updates the connections' stall counts above, but act only once the shortage has lasted for `SHORTAGE_TIMEOUT`.
             if checks > STALL_CHECKS {
                 // Log the shortage, and show it in the member's health.
                 memory.pressure.record_wait();
                 // The stalled connections may together keep less than `tolerated` bytes. Besides its own memory, a connection may hold two
                 // kinds of memory jointly with others, which only closing all the holders frees:
-                // - Watch events. They count only once their own memory has been full for `SHORTAGE_TIMEOUT`.
-                // - JSON that the gateway has not sent yet, which the pool calls `shared`. It counts only if it alone reaches `tolerated`.
+                // - Watch events. They count only once the memory for events has been full for `SHORTAGE_TIMEOUT`.
+                // - JSON that the gateway has not sent yet, which the pool calls `shared`. It counts only if its total reaches `tolerated`.
                 let event_bytes = if event_checks > STALL_CHECKS { memory.used(Buffer::Events) } else { 0 };
                 let tolerated = limit / 2;
                 let counts_json = memory.shared() >= tolerated;

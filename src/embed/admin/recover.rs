@@ -81,8 +81,8 @@ struct Subject {
 }
 
 impl Subject {
-    /// Whether a node belongs to the cluster that results from the recovery. The id of a new cluster is not known in advance, so any
-    /// cluster counts that is not a `former` one and has replaced one.
+    /// Whether a node belongs to the cluster that results from the recovery. The id of a new cluster is not known in advance, so a cluster
+    /// counts as the new one if it is not in `former`, and has replaced a cluster that is.
     fn has_joined(&self, node: &Answer) -> bool {
         match self.kept {
             Some(kept) => node.cluster() == kept,
@@ -113,16 +113,20 @@ impl Subject {
             return None;
         }
 
+        // A restored cluster is *abandoned* if its predecessor turns out to be still running. The profile of the node's server then gives
+        // the reason in `abandoned`, which is empty otherwise. The builder is not working at this point, so find out how its work ended.
         let abandoned = node.report.profile.as_ref().map_or("", |profile| profile.abandoned.as_str());
         let failure = if !abandoned.is_empty() && self.has_joined(node) {
             // The new cluster was installed, but will never serve.
             abandoned
         } else if census.answers().any(|other| self.has_joined(other)) {
+            // Success: the builder or another node is in the new cluster.
             return None;
         } else if node.who.node != builder {
-            // The builder has a new id, and yet is not in the new cluster.
+            // The builder has a new id, so it did install the new cluster, and yet no node is in that cluster now.
             "the former cluster has returned, and the node has joined it again"
         } else if survey.failure.is_empty() {
+            // The builder still has its old id, and reports no error.
             "it was restarted during the recovery, and has changed nothing"
         } else {
             survey.failure.as_str()
@@ -195,7 +199,7 @@ impl Admin {
     /// others. Each server of the other sides leaves a backup of its data in its node's directory.
     ///
     /// # Errors
-    /// As `plan_recovery`, and with the reason `Ambiguous` if the name does not lead to one side that can be kept.
+    /// As `plan_recovery`, and with the reason `Ambiguous` if the name does not identify exactly one side that can be kept.
     pub async fn plan_recovery_keeping(&self, side: &str) -> Result<RecoveryPlan> {
         with_runtime(self.plan(Some(side))).await
     }
@@ -204,6 +208,7 @@ impl Admin {
         let census = self.survey_sources(self.known_urls().await, &BTreeSet::new()).await;
         let former = census.answers().map(Answer::cluster).collect();
         let mut subject = Subject { former, kept: None, builder: None, nodes: census.nodes().collect() };
+        // `planned` is `None` if a recovery has already begun. `plan` and `watch` are then `None` too.
         let planned = subject.adopt(census.decide(keep)?);
 
         let missing = planned.iter().flat_map(|planned| planned.missing.clone()).collect();
@@ -286,7 +291,8 @@ impl Nodes<'_> {
     /// find nodes that have left the old cluster but not yet joined the new one. Without this wait, the command would report that there are
     /// too few nodes.
     async fn add_rejoining(&mut self) {
-        // A node closes its port for a moment when it changes its role, so the silent ones are asked once more.
+        // `awaited` has the addresses to ask in the next round, and `unbound` those that were ever seen unbound. The first round also asks
+        // the addresses that were silent during planning, because a node closes its port for a moment when it changes its role.
         let mut awaited: Vec<String> = self.plan.unbound.iter().chain(&self.plan.silent).cloned().collect();
         let mut unbound = self.plan.unbound.clone();
 
@@ -300,7 +306,8 @@ impl Nodes<'_> {
                 }
             }
 
-            // Keep waiting for the nodes that are unbound now, and for the silent nodes that were unbound earlier.
+            // Keep waiting for the nodes that are unbound now, and for the silent nodes that were unbound earlier. Give up on the other
+            // silent ones.
             unbound.extend(census.unbound.iter().cloned());
             awaited = census.unbound.into_iter().chain(census.failures.into_keys()).filter(|url| unbound.contains(url)).collect();
         }
@@ -308,8 +315,8 @@ impl Nodes<'_> {
 }
 
 impl Transport for Nodes<'_> {
-    // Before a rebuild, each node promises to support only one builder for a while. This timeout is longer, so that the command can wait
-    // for a promise to another builder to expire.
+    // Before a rebuild, each node promises to support only one builder for a while. This timeout is longer than such a promise lasts, so
+    // that the command can wait for a promise to another builder to expire.
     const STALL_TIMEOUT: Duration = Duration::from_secs(90);
 
     /// The survey, and the number of servers that the cluster had.
@@ -325,6 +332,7 @@ impl Transport for Nodes<'_> {
         let census = self.admin.survey_sources(urls, &silent).await;
         subject.nodes.extend(census.nodes());
 
+        // `planned` is the node that the operator's plan has chosen.
         if let Some((NodePlan { node: Some(planned), .. }, _)) = &plan.planned {
             // If the planned node is already in the new cluster, another operator has started the same recovery.
             if census.answers().any(|node| node.who.peer_url == planned.peer_url && subject.has_joined(node)) {
@@ -386,10 +394,12 @@ impl Transport for Nodes<'_> {
         }
 
         let joined: Vec<&Answer> = joined.iter().map(|(_, answer)| answer).collect();
+        // A server reports a divergence if it knows of a rival: another cluster whose history has diverged from that of its own.
         if let Some(divergence) = joined.iter().find_map(|node| node.report.profile.as_ref()?.divergence()) {
             return Ok(Observation::Diverged(divergence.reason));
         }
         let names: Vec<&str> = waiting.iter().map(|(_, node)| node.name.as_str()).collect();
+        // `assess` returns `None` until the resulting cluster has a quorum.
         Ok(match answers::assess(&joined, &names, subject.kept.is_some()) {
             Some(progress) => Observation::Serving(progress),
             None if census.answers().flat_map(|answer| &answer.survey).any(|survey| survey.is_rebuilding) => Observation::Building,

@@ -69,7 +69,7 @@ pub const HELLO_TICKS: u64 = 2;
 /// Ticks after which a node that does not answer no longer counts as ready.
 pub const FRESH_TICKS: u64 = 15;
 
-/// Timeouts are multiplied by the list's [stretch](PaxosNode::stretch), which grows by one for each this many entries.
+/// Timeouts are multiplied by the list's [stretch](PaxosNode::stretch): its number of entries divided by this, rounded up.
 const ENTRIES_PER_STEP: usize = 8;
 
 /// An action for the driver to execute. See the [module docs](self) for the contract.
@@ -91,7 +91,7 @@ pub enum Effect {
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct EntryAnswer {
     status: EntryStatus,
-    /// When the node was first and last seen at this entry.
+    /// The ticks at which the entry's current node first and last responded. A proposer uses `first` to prefer earlier nodes as founders.
     first: u64,
     last: u64,
 }
@@ -106,15 +106,16 @@ pub struct PaxosNode {
     own: Option<usize>,
     /// The further entries from which this node's own response came. Unless the list is open, the node must not propose if there are any.
     own_again: BTreeSet<usize>,
-    /// Set if the entries are DNS records, which change over time; see `open_list`.
+    /// Set if the list is *open*: its entries are DNS records, which change over time. See `open_list`.
     open: Option<OpenList>,
     /// The last response of each entry whose node has no cluster, by the entry's index in the list.
     entries: BTreeMap<usize, EntryAnswer>,
+    /// The existing clusters that this node has learned of. While there are any, it takes no part in a bootstrap.
     clusters: KnownClusters,
     policy: BootstrapPolicy,
     proposal: Option<ClusterProposal>,
     failed_proposals: u32,
-    /// The highest round seen.
+    /// The highest round seen in any ballot.
     round: u64,
     /// The number of ticks since the start.
     now: u64,
@@ -122,15 +123,16 @@ pub struct PaxosNode {
     ready_since: Option<u64>,
     /// The tick before which this node does not propose.
     quiet_until: u64,
-    /// Whether the node was promoted before this start, and runs as a server.
+    /// Whether this node was already `Enlisted` (promoted to a server) when it started. A promotion takes effect only at the next start, so
+    /// an enlisted node runs as a server if this is set, and still as a client otherwise.
     serves: bool,
 }
 
 impl PaxosNode {
     /// Creates a node from the state on its disk. A new directory is [`NodeState::Unbound`] with neither promise nor decision.
     ///
-    /// An acceptor that has accepted a decision under another list keeps that list until it is bound, because the decision may already have
-    /// been chosen. [`list`](Self::list) returns the list in effect.
+    /// `list` is the configured JOIN list. If the node has accepted a decision under an earlier, different list, it keeps the earlier list
+    /// until it is bound, because that decision may already have been chosen. [`list`](Self::list) returns the list in effect.
     pub fn new(me: NodeInfo, list: JoinList, state: NodeState) -> PaxosNode {
         let join = list.entries.clone();
         let mut list = list;
@@ -169,6 +171,7 @@ impl PaxosNode {
             quiet_until: 0,
             serves,
         };
+        // If the node had found nodes of several clusters, reload that conflict, for the entries that are still configured.
         node.restore_clusters(&join);
         node
     }
@@ -199,6 +202,7 @@ impl PaxosNode {
 
     /// The status of each entry of the list.
     pub fn standings(&self) -> Vec<EntryStatus> {
+        // The first arm that fits wins: this node, a node that has a cluster, and then a recent answer of a node that has none.
         let status = |at| match (self.entries.get(&at), self.clusters.at(at)) {
             _ if self.own == Some(at) => EntryStatus::Own,
             (_, Some(cluster)) => EntryStatus::Member { cluster },
@@ -208,14 +212,14 @@ impl PaxosNode {
         (0..self.list.entries.len()).map(status).collect()
     }
 
-    /// How many nodes must be ready before any node proposes: a quorum, or for an open list all entries that are not optional. It is never
-    /// less than the number of servers.
+    /// How many nodes must be ready before any node proposes: a quorum, or for an open list all entries except the optional ones, such as a
+    /// further address of this node. It is never less than the number of servers.
     pub fn needed(&self) -> usize {
         let required = || (0..self.list.entries.len()).filter(|at| !self.is_optional(*at)).count();
         self.open.as_ref().map_or(self.list.quorum, |_| required()).max(self.list.servers)
     }
 
-    /// Whether two entries of the list point to this node.
+    /// Whether two entries of the list point to this node, which then must not propose. Always false for an open list, which allows that.
     pub fn is_twice(&self) -> bool {
         self.open.is_none() && !self.own_again.is_empty()
     }
@@ -252,6 +256,7 @@ impl PaxosNode {
     /// Handles a response from the entry of the list with index `at`.
     pub fn handle_response(&mut self, at: usize, response: NodeResponse) -> Vec<Effect> {
         let mut effects = self.apply_response(at, response);
+        // The response may have revealed or resolved a conflict between several clusters, which is kept on disk.
         effects.extend(self.save_clusters());
         effects
     }
@@ -259,6 +264,7 @@ impl PaxosNode {
     fn apply_response(&mut self, at: usize, response: NodeResponse) -> Vec<Effect> {
         if response.who() == self.me.node {
             // This node has reached itself, so the entry is one of its own addresses.
+            // The first such entry becomes `own`.
             if *self.own.get_or_insert(at) != at {
                 self.own_again.insert(at);
             }
@@ -294,7 +300,8 @@ impl PaxosNode {
         Vec::new()
     }
 
-    /// Records the status of an entry. A node that answers at two addresses counts once.
+    /// Records the status of an entry. If a ready node is already recorded at another entry, this entry becomes `Twice`, so that the node
+    /// counts once.
     fn note(&mut self, at: usize, status: EntryStatus) {
         let node = |status: &EntryStatus| match status {
             EntryStatus::Ready(who) => Some(who.node),
@@ -304,6 +311,7 @@ impl PaxosNode {
         let is_twice = ready.is_some() && self.entries.iter().any(|(&other, entry)| other != at && node(&entry.status) == ready);
         let status = if is_twice { EntryStatus::Twice } else { status };
 
+        // `first` starts over when the ready node at the entry changes.
         let first = match self.entries.get(&at) {
             Some(entry) if node(&entry.status) == node(&status) => entry.first,
             _ => self.now,
@@ -328,7 +336,8 @@ impl PaxosNode {
         if self.may_bootstrap() {
             effects.extend(self.tick_proposer());
         } else {
-            // Joining takes precedence over bootstrapping.
+            // Usually a cluster exists, and joining takes precedence. Join only once all entries have answered or timed out, because one of
+            // them may belong to a second cluster. If no cluster is known, there is nothing to join.
             self.ready_since = None;
             if self.have_all_answered() {
                 effects.extend(self.join_only_cluster());
@@ -338,7 +347,8 @@ impl PaxosNode {
     }
 
     /// Handles a view of a cluster (its decision and its current servers) from one of its nodes. An unbound node joins that cluster. A
-    /// bound node stores the view if it is newer than its own, and reports a conflict if it is of another cluster.
+    /// bound node reports a conflict if the view is of another cluster. Otherwise it stores the view if that lists any servers and is newer
+    /// than its own, which means that it has a higher log index (`as_of`).
     pub fn learn(&mut self, known: ClusterView) -> Vec<Effect> {
         match &mut self.state {
             NodeState::Unbound(_) => self.bind(known),
@@ -375,8 +385,8 @@ impl PaxosNode {
         vec![Effect::Save(self.state.clone())]
     }
 
-    /// Handles an operator's removal of this node, whether it is a server or a client. A promoted node that has never voted only becomes a
-    /// client again.
+    /// Handles an operator's removal of this node, whether it is a server or a client. An `Enlisted` node, which was promoted but has not
+    /// become a voter yet, only becomes a client again; a second call removes that client.
     pub fn removed(&mut self) -> Vec<Effect> {
         self.serves = false;
         self.state = match &self.state {

@@ -17,7 +17,7 @@ use std::time::{Duration, SystemTime};
 use crate::embed::availability::SLOW;
 use crate::telemetry::status::unix_ms;
 
-/// The window for the percentile; older samples are dropped. No percentile is computed from fewer than [`SAMPLES_MIN`].
+/// The number of recent samples that are kept for the percentile. No percentile is computed from fewer than [`SAMPLES_MIN`].
 const SAMPLES_MAX: usize = 100;
 const SAMPLES_MIN: usize = 20;
 
@@ -43,7 +43,7 @@ pub struct Peer {
 }
 
 impl Peer {
-    /// Derives the next state, except `p99`, from the last state and a new answer. Also returns the answer's latency if it counts as a sample.
+    /// Derives the next state, except `p99`, from the last state and a new answer. Also returns the latency, if it counts as a sample.
     fn next(before: Option<&Peer>, endpoint: String, answer: Result<Duration, String>, now: SystemTime) -> (Peer, Option<Duration>) {
         let was_alive = before.is_some_and(|before| before.is_alive);
         let latency = before.and_then(|before| before.latency);

@@ -52,7 +52,7 @@ type Opening = (Instant, Shared<BoxFuture<'static, Result<Client, ProbeFailure>>
 
 pub(super) struct ServerProbe {
     pub endpoint: String,
-    /// Set if the endpoint is a name with several addresses.
+    /// The address to probe, if the endpoint is a DNS name with several addresses.
     pub address: Option<IpAddr>,
     /// The node's client.
     store: Client,
@@ -72,7 +72,7 @@ impl ServerProbe {
         Ok(Destination { url: self.endpoint.parse()?, address: self.address })
     }
 
-    /// The endpoint, with the address if it has several.
+    /// The endpoint, followed by `address` if that is set.
     pub fn name(&self) -> String {
         self.destination().map_or_else(|_| self.endpoint.clone(), |destination| destination.to_string())
     }
@@ -140,6 +140,7 @@ impl ServerProbe {
     ) -> Result<(Duration, Option<T>), ProbeFailure> {
         let began = Instant::now();
         let outcome = timeout_at(until, call).await;
+        // The pinned client remembers the revision in the header of its last response.
         self.revision.store(client.revision().unsigned_abs(), Ordering::Relaxed);
         // If the connection is gone or no longer logged in, have the next probe open a new one.
         if !client.is_ready() {
@@ -163,7 +164,8 @@ impl ServerProbe {
         let (began, opened) = lock(&self.opening).get_or_insert_with(|| self.open()).clone();
         let Ok(opened) = timeout_at(until, opened).await else { return Err(ProbeFailure::Transient("connection timed out".into())) };
 
-        // Closing makes the next probe try again. A refused login is kept until its pause has ended.
+        // After a failure, close, so that the next probe tries again. The exception is a refused login: until `LOGIN_PAUSE` has passed
+        // since the attempt began, the probes get the stored refusal.
         let is_paused = matches!(opened, Err(ProbeFailure::Refused(_))) && began.elapsed() < LOGIN_PAUSE;
         if opened.is_err() && !is_paused {
             self.close();
@@ -178,6 +180,7 @@ impl ServerProbe {
         let task = AbortOnDropHandle::new(tokio::spawn(async move {
             let pinned = async { store.pinned(destination?).await };
             pinned.await.map_err(|err| match err {
+                // `Error::Refused` is an error from the server that quorate has no variant for.
                 err if err.kind() == ErrorKind::PermissionDenied || matches!(err, Error::Refused { .. }) => {
                     ProbeFailure::Refused(format!("failed to log in: {err}"))
                 }

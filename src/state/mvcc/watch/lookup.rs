@@ -6,7 +6,7 @@
 //! stream earns credit by scanning records that it does not need. A lookup may cost as much as the stream has earned. For example, for a
 //! watch that is 20,000 writes behind:
 //!
-//! | watch, 20,000 writes behind | steps |
+//! | watched keys | steps |
 //! |---|---|
 //! | one key | a lookup, which the initial credit covers |
 //! | the prefix of those writes | scans, which need every record and so earn no credit |
@@ -28,7 +28,7 @@ use crate::util::sync::lock;
 /// The number of index entries that can be visited in the time that it takes to scan one record, or to find the start of a range.
 const ENTRIES_PER_RECORD: usize = 16;
 
-/// The credit of a stream that has just fallen behind, in records. Only the results of lookups that cost more are shared.
+/// The credit of a stream that has just fallen behind, in records. A lookup's result is shared only if the lookup cost more than this.
 const INITIAL_CREDIT: usize = 64;
 
 /// Limits on shared results. Beyond `SHARED_MAX` results, the oldest is dropped. A result with more than `SHARED_REVISIONS_MAX` revisions
@@ -73,9 +73,10 @@ impl Credit {
         if self.records < self.required {
             return None;
         }
-        // Raise the requirement now, in case the lookup runs out of credit. If it succeeds, the caller replaces the whole `Credit`.
+        // Raise the requirement now, in case the lookup runs out of credit. If the lookup succeeds, the caller replaces the whole `Credit`.
         self.required = self.records.saturating_mul(2);
 
+        // The budget is in index entries. Finding the start of a range costs as much as scanning one record.
         let mut budget = self.records.saturating_mul(ENTRIES_PER_RECORD).min(limits.lookup_entries);
         let mut all = Writes::new(upto, limits.catch_up_records);
         for (range, from) in ranges {
@@ -97,7 +98,8 @@ pub(super) struct Writes {
     pub revisions: Vec<Revision>,
     /// The revision up to which the list is complete.
     pub upto: i64,
-    /// The length at which the list is cut. The cut comes after the last write of a main revision, so the list may be longer.
+    /// The length at which the list is cut. The writes of one transaction share a *main* revision, and the cut never separates them, so the
+    /// list may be longer.
     limit: usize,
     /// The length after the last trim.
     trimmed: usize,
@@ -108,8 +110,8 @@ impl Writes {
         Writes { revisions: Vec::new(), upto, limit: limit.max(1), trimmed: 0 }
     }
 
-    /// Adds ascending revisions up to `upto`. If this call alone adds more than `limit`, it lowers `upto` to the revision that exceeds the
-    /// limit, because `trim` would drop all later revisions anyway.
+    /// Adds ascending revisions up to `upto`. If this call alone adds more than `limit`, it lowers `upto` to the first revision beyond the
+    /// limit, because `trim` would drop all later revisions anyway. `before` counts the revisions that this call has added so far.
     fn extend(&mut self, ascending: impl Iterator<Item = Revision>) {
         for (before, revision) in ascending.enumerate() {
             if revision.main > self.upto {
@@ -128,6 +130,7 @@ impl Writes {
         self.trim_if_doubled();
     }
 
+    /// Trims once the list is more than twice as long as both `limit` and its length after the last trim, so that sorting stays rare.
     fn trim_if_doubled(&mut self) {
         if self.revisions.len() / 2 > self.trimmed.max(self.limit) {
             self.trim();
@@ -149,6 +152,7 @@ impl Writes {
 /// Collects the writes of one range from revision `from` on, and charges `budget` for each entry. Returns `None` if the budget runs out.
 fn walk(store: &Store, range: &KeyRange, from: i64, mut writes: Writes, budget: &mut usize) -> Option<Writes> {
     let Some((start, end)) = range.span() else {
+        // The range is a single key. The caller's charge for the start of the range covers it.
         if let Some(entry) = store.state().index.get(range.start()) {
             writes.extend(entry.writes_since(from));
         }
@@ -178,7 +182,7 @@ fn walk(store: &Store, range: &KeyRange, from: i64, mut writes: Writes, budget: 
     }
 
     writes.trim();
-    // Share the result only if the walk cost more than a stream's initial credit covers.
+    // Share the result only if the walk, together with finding the start of the range, cost more than a stream's initial credit covers.
     if initial_budget - *budget + ENTRIES_PER_RECORD > INITIAL_CREDIT * ENTRIES_PER_RECORD {
         store.lookups.share(range, from, &writes);
     }
@@ -196,7 +200,8 @@ struct SharedLookup {
 }
 
 impl SharedLookups {
-    /// The writes of a range from revision `from` on, as far as an earlier lookup has found them.
+    /// The writes of a range from revision `from` on, as far as an earlier lookup has found them. Uses the newest result for the same range
+    /// whose revisions span `from`.
     fn find(&self, range: &KeyRange, from: i64) -> Option<Writes> {
         let lookups = lock(&self.0);
         let shared = lookups.iter().rev().find(|shared| (shared.from..=shared.writes.upto).contains(&from) && shared.range == *range)?;
