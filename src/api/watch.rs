@@ -41,7 +41,8 @@ use large::{Output, Sending};
 /// requests wait in the connection, and eventually in the client.
 const BACKLOG_MAX: usize = 128;
 
-/// Maximum requests that one poll handles. Some have no response, and Raft shares this thread.
+/// Maximum requests that one poll handles. Some requests have no response, so [`BACKLOG_MAX`] alone would not keep a client from occupying
+/// this thread, which Raft shares.
 const REQUESTS_PER_POLL: usize = 2 * BACKLOG_MAX;
 
 /// Responses up to this size are copied into the stream's output. The events of a larger one are sent from the buffer that their watchers
@@ -277,6 +278,7 @@ impl Replies for WatchStream {
             let Some(large) = &mut self.large else {
                 match ready!(self.poll_frame(cx))? {
                     Some(frame) => return Poll::Ready(frame.encode(out)),
+                    // `poll_frame` has started `self.large`.
                     None => continue,
                 }
             };
@@ -293,6 +295,7 @@ impl Replies for WatchStream {
 impl WatchStream {
     /// Handles the client's requests, and returns the next response as [`encode`](Self::encode) does.
     fn poll_frame(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Frame>, Status>> {
+        // A quarantined member knows that its state is corrupt.
         if self.member.is_quarantined() {
             return Poll::Ready(Err(status(ApplyError::Corrupt.into())));
         }

@@ -66,7 +66,7 @@ impl<'a> Agreement<'a> {
         tokio::join!(self.compare(), self.look_for_base());
     }
 
-    /// Changes the published setup, and returns it.
+    /// Changes the published setup, and returns it. The setup is kept with the member's counters, and other members fetch it from there.
     fn publish(&self, change: impl FnOnce(&mut BackupSetup)) -> BackupSetup {
         let mut setup = self.member.counters().backups.setup();
         let setup = setup.get_or_insert_default();
@@ -81,7 +81,7 @@ impl<'a> Agreement<'a> {
             let pause = sleep(interval);
             let own = self.publish(|own| own.base = self.shipper.and_then(Shipper::base).unwrap_or_default());
             let leader = self.member.leadership.leader();
-            // The leader asks all other members, and any other member asks only the leader.
+            // The leader asks all other members, and any other member asks only the leader: one of the two ids must be the leader's.
             let asked = self.member.membership.members().1.into_keys().filter(|id| *id != own_id && [own_id, *id].contains(&leader));
             let answers = join_few(asked.map(|id| self.member.membership.ask_backup_setup(id, interval))).await;
             let others: Vec<(String, BackupSetup)> = answers.into_iter().flatten().collect();
@@ -94,6 +94,8 @@ impl<'a> Agreement<'a> {
         }
     }
 
+    /// Acts on a comparison: reports the differences, updates `wanted`, and tells the shipper whether its chain is disputed. Unless this
+    /// server `leads`, `others` has only the leader's setup.
     fn report(&self, own: &BackupSetup, others: &[(String, BackupSetup)], leads: bool) {
         let own_name = self.member.identity.name.as_str();
         let differences = others.iter().filter_map(|(name, theirs)| {
@@ -105,7 +107,7 @@ impl<'a> Agreement<'a> {
         });
         self.member.counters().backups.set_problem(StoreProblem::Disagreement, problem);
 
-        // The name comes from another machine, so validate it: it must not point outside the store.
+        // The name of the base comes from another machine, so validate it: it must not point outside the store.
         let base = others.first().map(|(_, leader)| leader.base.clone()).filter(|base| parse_name(base).is_some());
         *lock(&self.wanted) = if leads { None } else { base };
         if let Some(shipper) = self.shipper {
@@ -143,8 +145,9 @@ impl<'a> Agreement<'a> {
                 }
             };
 
-            // Record in the data directory that the store exists. Otherwise, if its share is unmounted after a restart, the store would be
-            // created again on the local disk. A follower needs this record too, because it may be the leader by then.
+            // When the base is first found, record in the data directory that the store exists. Otherwise, if the store's network share is
+            // not mounted after a restart, the store would be created again on the local disk. A follower needs this record too, because it
+            // may be the leader by then.
             if matches!(found, Ok(true))
                 && !std::mem::replace(&mut has_found, true)
                 && let Some(shipper) = self.shipper
@@ -163,7 +166,8 @@ impl<'a> Agreement<'a> {
     }
 }
 
-/// Describes how a server's backups would differ from the leader's.
+/// Describes the first way in which a server's backups would differ from the leader's; `None` if there is none. Each argument is a name and
+/// a setup. If neither makes backups, their keys and stores are not compared.
 fn difference((leader, leaders): (&str, &BackupSetup), (server, servers): (&str, &BackupSetup)) -> Option<String> {
     let only_one = |setting: &str, leader_has_it: bool| {
         let (with, without) = if leader_has_it { (leader, server) } else { (server, leader) };
@@ -201,6 +205,7 @@ fn is_disputed(leader: &BackupSetup, others: &[(String, BackupSetup)]) -> bool {
         if has_key { other.has_base } else { Some(false) }
     };
     let views = || others.iter().filter(|(_, other)| other.is_continuous).filter_map(|(_, other)| can_restore(other));
+    // `views` leaves out the leader. With the leader added to the able servers, "more than" here means "at least half".
     views().filter(|can| !can).count() > views().filter(|can| *can).count()
 }
 

@@ -3,7 +3,7 @@
 //! ```text
 //! s3://bucket/prefix/
 //!   quorate-20261123T044012.345Z-r900.backup      visible only once the upload is complete
-//!   last-try                                      as in a directory
+//!   last-try                                      when a backup was last attempted, and the result
 //!
 //! bytes -> a part of 8 MiB in memory -> uploaded -> ... -> the upload is completed -> the object is read back and verified
 //! ```
@@ -119,6 +119,7 @@ enum AbortMode {
 pub(super) struct Bucket {
     client: Arc<BucketClient>,
     keys: Keys,
+    /// The cached head of each backup, so that a listing need not read it again.
     heads: Arc<Heads>,
 }
 
@@ -170,8 +171,8 @@ impl Bucket {
             stop: stop.clone(),
         };
 
-        // The cache of heads is shared with earlier clients of this URL. A restore would begin at the newest backups, so evict their
-        // heads: the next listing then shows whether these backups are still readable.
+        // The cache of heads is shared with earlier clients of this URL. A restore would begin at the newest backup of a timeline, so evict
+        // the heads of those backups. The next listing then reads them again, and shows whether they are still readable.
         let heads = config.cache.get::<Heads>(url, &keys.ids);
         heads.evict_newest();
         Ok(Bucket { client: Arc::new(client), keys, heads })
@@ -199,7 +200,8 @@ impl BucketClient {
         }
     }
 
-    /// Switches to uploads with checksums, if `error` asks for them. Returns whether the upload is worth repeating.
+    /// Switches to uploads with checksums, if `error` asks for them by naming the header `Content-MD5`. Returns whether this call has made
+    /// the switch, in which case the upload is worth repeating.
     fn enable_checksums(&self, error: &Error) -> bool {
         let is_demanded = error.to_string().to_ascii_lowercase().contains("content-md5");
         is_demanded && self.stores.with_checksums.is_some() && !self.needs_checksums.swap(true, Ordering::Relaxed)
@@ -387,7 +389,8 @@ fn redacted(text: &str) -> String {
     let element = |name: &str| Some(xml.split_once(&format!("<{name}>"))?.1.split_once('<')?.0);
     let elements: Vec<&str> = ["Code", "Message"].into_iter().filter_map(element).collect();
 
-    // Find where a non-XML response begins: after the HTTP status and its colon, or else after the other marker.
+    // Split the text before any XML into the description of the error and a non-XML response. That response begins after `STATUS`, the HTTP
+    // status and a colon, or else after `RESPONSE`. Without either marker it is empty.
     let status = before.find(STATUS).map(|at| at + STATUS.len());
     let status = status.and_then(|at| Some(at + before[at..].find(": ")? + 2));
     let response = status.or_else(|| before.find(RESPONSE).map(|at| at + RESPONSE.len())).unwrap_or(before.len());
@@ -427,18 +430,19 @@ impl BackupStore for Bucket {
     }
 
     fn list(&self) -> Result<Vec<BackupInfo>> {
-        // In a backup's name, `PREFIX` is followed by a digit, so list only that range of names.
+        // In a backup's name, `PREFIX` is followed by a digit, so list only that range of names. `AFTER_DIGITS` sorts just after `9`.
         let objects = self.client.list("", PREFIX..&format!("{PREFIX}{AFTER_DIGITS}"), OBJECTS_MAX)?;
         let backups = objects.into_iter().filter_map(|(name, bytes)| BackupInfo::of_name(&name, self.client.path(&name), bytes));
+        // `complete` adds each backup's head: from the cache, or else from the closure, which returns `None` for an unreadable backup.
         self.heads.complete(backups.collect(), HEAD_REQUESTS_MAX, |backup| {
             if backup.bytes == 0 {
                 return Ok(None);
             }
             match self.open(&backup.name).and_then(|source| format::head(source, &backup.path)).map_err(as_damage) {
                 Ok(head) => Ok(Some(head)),
-                // The object was removed concurrently, or moved to an archive tier that cannot be read directly.
+                // The object was removed concurrently, or the store withholds it: it is in an archive tier, or access is denied.
                 Err(error) if is_missing(&error) || is_withheld(&error) => Ok(None),
-                // The store is unavailable, so skip the remaining headers.
+                // The store is unavailable, or shutdown has begun. Fail the listing, without reading the remaining heads.
                 Err(err @ (Error::Io { .. } | Error::Stopped)) => Err(err),
                 // The backup is damaged, or cannot be decrypted. With `None` it is still listed, but without its cluster and timeline.
                 Err(_) => Ok(None),
@@ -509,6 +513,7 @@ struct ObjectReader {
     client: Arc<BucketClient>,
     name: String,
     position: u64,
+    /// The size of the object; `None` until the first response.
     size: Option<u64>,
     buffer: Bytes,
 }
@@ -622,6 +627,7 @@ impl ObjectWriter {
         })
     }
 
+    /// Sends the remaining bytes, makes the object visible, and verifies it. An object of at most one part is written in a single request.
     fn complete(&mut self, min_revision: i64, stop: &CancellationToken) -> Result<BackupInfo> {
         let ObjectHeader { name, cluster_id, revision } = self.header()?;
         check_revision(revision, min_revision)?;
@@ -632,6 +638,7 @@ impl ObjectWriter {
             return Err(Error::Stopped);
         }
 
+        // Set before the request, because the store may create the object even if the request fails here.
         self.may_exist = true;
         match self.upload.clone() {
             Some(upload) => {

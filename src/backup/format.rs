@@ -20,8 +20,8 @@ const READ_BYTES: usize = 256 << 10;
 /// The bytes of a backup.
 pub(super) type BackupSource = Box<dyn Read + Send>;
 
-/// Returns the cluster's id and committed revision. If a backup that starts afterwards has a lower revision, it was taken from a
-/// lagging member, such as a learner.
+/// Returns the cluster's id and committed revision, in the header of a linearizable read. If a backup that starts afterwards has a lower
+/// revision, it was taken from a lagging member, such as a learner.
 ///
 /// # Errors
 /// The errors of a linearizable read. A learner does not serve such reads, so the call fails there.
@@ -34,7 +34,7 @@ pub(super) async fn committed(client: &Client) -> Result<ResponseHeader> {
 #[derive(Clone, Debug)]
 pub(super) struct Head {
     pub cluster_id: u64,
-    /// `None` if the backup is damaged right after its header.
+    /// The backup's place among the [timelines](crate::raft::timeline); `None` if the backup is damaged right after its header.
     pub lineage: Option<Lineage>,
 }
 
@@ -86,10 +86,12 @@ pub(super) fn timeline(source: impl Read, path: &Path) -> Result<(Header, Timeli
     Ok((decoder.header().clone(), timeline))
 }
 
-/// Reads the timeline. If it has no id, also reads the members, whose incarnations then identify the cluster.
+/// Reads the timeline, which `Members` holds along with the members' attributes. If the timeline has no id, also reads those attributes.
+/// Their *incarnations*, random ids of the members' data directories, then identify the cluster.
 fn read_members(decoder: &mut Decoder<impl Read>, path: &Path) -> Result<Members> {
     let mut members = Members::default();
-    // Metadata is sorted by name, so stop at the first item after the members' attributes.
+    // Metadata is sorted by name, and the timeline comes before the attributes. So stop as soon as the timeline has an id, or else at the
+    // first item after the attributes.
     while members.timeline().id == 0
         && let Some(Item::Meta { key, value }) = decoder.next_item()?
         && (key[..] < *META_ATTRIBUTES || key.starts_with(META_ATTRIBUTES))

@@ -36,7 +36,7 @@ pub(super) const ENCRYPTED: &str = ".age";
 pub(super) const FORGOTTEN_KEY: &str =
     "the store has encrypted backups, but no key file is set, so new ones are plain text; set the key file, or move those backups away";
 
-/// The first bytes of an age file, and of the last line of its header.
+/// The first bytes of an age file (`MAGIC`), and the start of the last line of its header (`HEADER_END`).
 const MAGIC: &[u8] = b"age-encryption.org/";
 const HEADER_END: &[u8] = b"\n--- ";
 
@@ -58,7 +58,8 @@ impl Keys {
     /// Reads a key file, if there is one.
     ///
     /// # Errors
-    /// `Config` if the file is unreadable or invalid, or if this build cannot encrypt; `Io` during a shortage.
+    /// `Config` if the file is unreadable or invalid, or if this build cannot encrypt; `Io` during a temporary shortage of file
+    /// descriptors.
     pub fn load(file: Option<&Path>) -> Result<Keys> {
         let Some(file) = file else { return Ok(Keys::default()) };
         BackupConfig::check_key_file(file)?;
@@ -172,6 +173,7 @@ pub fn create_key_file(path: impl AsRef<Path>) -> Result<()> {
         _ => Error::io("write", path, err),
     })?;
 
+    // If root has created the file, hand it to the directory's owner, so that a service that runs as that user can read it.
     Owner::of(dir).give(path);
     files::sync_dir(dir)
 }

@@ -59,7 +59,8 @@ pub(super) enum BackupScope {
     Member { timeline: Option<u64> },
     /// A member that shares the store with its peers, and is responsible for it while it leads.
     Leader(Arc<Member>),
-    /// An embedded node, which shares the store with the others. Its cluster has a random id.
+    /// An embedded node, which shares the store with the others. Its cluster has a random id. A client node has neither `leads` nor a
+    /// `member`, and is never on duty.
     Node { leads: Option<RunsSchedule>, member: Weak<Member>, expectation: Option<Arc<Expectation>> },
 }
 
@@ -142,7 +143,7 @@ impl BackupMaker {
 
     /// Runs backups when they are due, until the future is dropped.
     pub async fn run_schedule(self: Arc<Self>, mut schedule: Schedule) {
-        // The next attempt is the first one after this time.
+        // The next attempt is the first one after this time. If `has_failed` is set, that attempt may be an early retry.
         let mut after = environment::now();
         let mut has_failed = false;
         // Whether the last scheduled time may have passed while this process was down, or while another process was on duty.
@@ -173,6 +174,7 @@ impl BackupMaker {
                 },
                 () = self.until_missed(&schedule, due), if may_have_missed => true,
             };
+            // A check that fails is repeated during the backup: see `make`.
             let retries_successor_check = !self.check_for_successor().await;
 
             after = environment::now();
@@ -222,9 +224,9 @@ impl BackupMaker {
         matches!(tokio::time::timeout(STORE_CHECK_TIMEOUT, check).await, Ok(Ok(())))
     }
 
-    /// If one of the `stored` backups belongs to a successor of the member's cluster, waits for the verdict of the member's arbiter, the
-    /// component that compares its cluster with others. If the successor has writes, the arbiter fences this cluster. An upload before the
-    /// verdict would make the two timelines diverge in the store, which then has no latest state.
+    /// If one of the `stored` backups belongs to a cluster that claims to be the successor of the member's cluster, waits for the verdict
+    /// of the member's arbiter, the component that compares its cluster with others. If the successor has writes, the arbiter fences this
+    /// cluster. An upload before the verdict would make the two timelines diverge in the store, which then has no latest state.
     pub async fn await_verdict(&self, member: &Member, stored: &[BackupInfo]) -> Result<()> {
         if !lineage::is_claimed(member.identity.cluster_id, stored) {
             return Ok(());
@@ -267,7 +269,8 @@ impl BackupMaker {
 
         // If the store cannot be listed, return at once. The attempt that follows reports the cause, long before the scheduled time.
         let Ok(mut stored) = self.list().await else { return };
-        // A backup that is ahead of the cluster belongs to an earlier cluster with the same id.
+        // Find the newest regular backup of this cluster, and of its timeline if that is given. A backup that is ahead of the cluster
+        // belongs to an earlier cluster with the same id.
         stored.retain(|backup| backup.revision <= committed.revision && backup.kind() == BackupKind::Regular);
         let timeline = match &self.scope {
             BackupScope::Member { timeline } => *timeline,
@@ -406,6 +409,7 @@ impl BackupMaker {
         let new = new.clone();
         let removed = self.run_tracked(move || {
             let stored = match store.list() {
+                // Without a limit nothing expires. The listing is then only for the warnings, so its failure is ignored.
                 Err(_) if !retention.has_limit() => return Ok(()),
                 stored => stored?,
             };
@@ -435,6 +439,8 @@ fn warn_of_retained(stored: &[BackupInfo], new: &BackupInfo, retention: Retentio
         tracing::warn!("{FORGOTTEN_KEY}");
     }
 
+    // A backup's `lineage` is its place among the timelines, or `None` if that is unreadable. `supersedes` holds if the new backup has all
+    // writes of the other one, or if an operator has chosen to give those writes up.
     let Some(own) = &new.lineage else { return };
     let is_same_cluster = |backup: &BackupInfo| backup.cluster_id == new.cluster_id && backup.created < new.created;
     let others = lineage::readable(stored).filter(|(backup, other)| is_same_cluster(backup) && !own.supersedes(other));
@@ -449,6 +455,8 @@ fn warn_of_retained(stored: &[BackupInfo], new: &BackupInfo, retention: Retentio
     if !retention.has_limit() {
         return;
     }
+    // Retention removes only ancestors of the new backup. It recognises them by the timeline's id, by the members' incarnations (random ids
+    // of their data directories), or by a random cluster id.
     if new.timeline.is_none() && own.incarnations.is_empty() && !retention.is_cluster_unique {
         tracing::warn!("old backups are not removed, because the cluster's timeline has no id yet; it gets one once it is upgraded");
     }

@@ -44,6 +44,7 @@ mod sampling;
 /// A client's hold on its member, for the duration of one call.
 #[derive(Clone)]
 pub(super) struct InProcess {
+    /// The member's API, and the values that are [kept](Kept) only as long as the member exists.
     pub anchored: Arc<Anchored>,
     pub identity: Identity,
 }
@@ -82,13 +83,15 @@ impl InProcess {
         loop {
             let caller = self.caller();
             let outcome = self.member().auth().check_delete(&caller, &request);
+            // A `Caller` includes the auth revision at which it was made. Retry only if a new `Caller` would differ from the refused one.
             if outcome != Err(ApplyError::AuthOldRevision) || self.caller() == caller {
                 return Ok(outcome?);
             }
         }
     }
 
-    /// Makes a request on behalf of the caller. Retries if the users changed while it was queued, in which case it was not executed.
+    /// Makes a request on behalf of the caller. If the users or roles change while the request is queued, it is refused as outdated
+    /// (`AuthOldRevision`) without being executed. It is then retried, provided that a new `Caller` differs from the refused one.
     async fn as_caller<Request: Clone, T, F: Future<Output = Result<T>>>(
         &self,
         request: Request,
@@ -116,7 +119,8 @@ impl InProcess {
 
     /// Ignores `_bytes_max`, which limits only what is transferred over the network.
     pub async fn range(&self, request: RangeRequest, _bytes_max: usize) -> Result<RangeResponse> {
-        // These reads need no task: a single key is read in one step, and the member's own services never stop polling a call.
+        // These reads need no task. A single key is read in one step. And `Identity::Client` is used only by the member's Lock and Election
+        // services, which never stop polling a call.
         if request.range_end.is_empty() || matches!(self.identity, Identity::Client(_)) {
             return self.read(request).await;
         }
@@ -192,7 +196,7 @@ impl InProcess {
 
     pub async fn leases(&self) -> Result<Vec<i64>> {
         let call = HostCall::without_key(self, methods::LEASE_LEASES, &());
-        // `Api::leases` reads only this member's state, so first wait until that has every acknowledged write.
+        // `Api::leases` reads only this member's state, so first wait until the member has applied every acknowledged write.
         self.member().reads.barrier().await?;
         Ok(call.end(self.api().leases(&self.caller(), None).await)?.leases.into_iter().map(|lease| lease.id).collect())
     }
@@ -318,7 +322,8 @@ impl InProcessWatch {
         session.attribute_to(local.client_id(), &member.sampler);
         member.create_watch(&mut session, Ok(local.caller()), request);
         let revision = confirm_creation(&mut session)?;
-        // Attach the account only after the creation, because the proxy has already charged the watch itself.
+        // `copying` charges the session to the account. Do that only after the creation, because the proxy has already charged the watch
+        // itself.
         if let Some(account) = account {
             session = session.copying(account);
         }

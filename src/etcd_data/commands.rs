@@ -133,7 +133,8 @@ impl Alarms {
         self.0.iter().any(|raised| raised.alarm == alarm as i32)
     }
 
-    /// Whether every etcd release rejects an operation because of these alarms.
+    /// Whether every etcd release rejects an operation because of these alarms. CORRUPT rejects all six kinds of operation below, and
+    /// NOSPACE those that take space. Puts in nested transactions do not count here: see [`may_reject`](Self::may_reject).
     fn must_reject(&self, op: &Op) -> bool {
         let takes_space = match op {
             Op::Put(_) | Op::LeaseGrant(_) => true,
@@ -166,8 +167,9 @@ pub(super) fn puts(txn: &TxnRequest) -> Vec<&PutRequest> {
     found.collect()
 }
 
-/// Decodes the data of an entry that is not a membership change. `term` is the term of the entry that will hold the command. A lease
-/// checkpoint must carry it, because quorate ignores a checkpoint from another term.
+/// Decodes the data of an entry that is not a membership change, and updates `alarms` if the entry raises or clears one. `term` is the term
+/// of the entry that will hold the command. A lease checkpoint must carry that term, because quorate ignores a checkpoint from another
+/// term.
 ///
 /// # Errors
 /// Returns a message if the data is malformed or too large.
@@ -218,7 +220,7 @@ fn for_each_message(mut rest: &[u8], visit: &mut dyn FnMut(u32, &[u8]) -> Result
 fn command(request: InternalRequest, term: u64, alarms: &mut Alarms) -> Option<Command> {
     let caller = request.header.filter(|header| !header.username.is_empty());
     let caller = caller.map(|header| Caller::user(header.username, header.auth_revision));
-    // At most one of the request's fields is set.
+    // At most one of the request's operation fields is set, so the order of the checks and of the `or` chains below does not matter.
     if let Some(alarm) = request.alarm {
         if alarm.action == AlarmAction::Get as i32 {
             return None;
@@ -235,7 +237,7 @@ fn command(request: InternalRequest, term: u64, alarms: &mut Alarms) -> Option<C
     let op = op.or(request.compaction.map(Op::Compaction)).or(request.lease_grant.map(Op::LeaseGrant));
     if let Some(op) = op.or(request.lease_revoke.map(Op::LeaseRevoke)) {
         // The special command id `FROM_ETCD` exempts a Txn or DeleteRange from quorate's limits, because etcd may already have acknowledged
-        // it.
+        // the request.
         let id = if matches!(op, Op::Txn(_) | Op::DeleteRange(_)) { FROM_ETCD } else { 0 };
         return (!alarms.must_reject(&op)).then(|| Command { id, op: Some(op), caller, ..Command::default() });
     }

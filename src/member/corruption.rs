@@ -124,7 +124,8 @@ impl CorruptionChecker {
     /// Quarantines this member while a CORRUPT alarm is raised for it.
     pub(super) fn follow_alarms(&self) {
         let machine = &self.ctx.machine;
-        // If the other members are not a majority, the correct state is unknown: all members serve reads and reject writes, as in etcd.
+        // `is_corrupt` says that an alarm names this member. `is_all_corrupt` says that the alarms leave the correct state unknown, as when
+        // the voters without an alarm are not a majority. Then no member is quarantined: all serve reads and reject writes, as in etcd.
         let must_quarantine = machine.is_corrupt(self.ctx.id()) && !machine.is_all_corrupt();
         if must_quarantine == self.ctx.quarantined.swap(must_quarantine, Ordering::Relaxed) {
             return;
@@ -305,7 +306,7 @@ impl CorruptionChecker {
             {
                 return false;
             }
-            // Id 0 stands for all members.
+            // No hash can get a majority, or the wait for the missing voters has timed out. Id 0 stands for all members.
             Finding::Confirmed(_) => vec![0],
         };
 
@@ -331,6 +332,7 @@ impl CorruptionChecker {
                 }
             };
 
+            // `record` updates the suspects. It returns a verdict only if this comparison confirms an earlier mismatch.
             match suspects.record(&comparison) {
                 // The mismatch is confirmed, but no hash has a majority yet. Keep repeating, because the missing voters may answer the next
                 // time.
@@ -384,7 +386,8 @@ impl CorruptionChecker {
     async fn compare(&self, own: KvHash, source: HashSource, limit: Duration) -> Comparison {
         let membership = self.ctx.machine.applied().membership;
         let others = membership.nodes().filter(|(id, _)| **id != self.ctx.id() && !self.ctx.machine.is_corrupt(**id));
-        // The newest entry that this member has begun to apply. Any member that has applied it must have reached the hashed revision.
+        // `exposed` is at least the newest entry that this member has begun to apply. So any member that has applied that entry must have
+        // reached the hashed revision.
         let index = self.ctx.machine.exposed().map_or(0, |id| id.index);
         let asked = others.map(|(&id, member)| async move {
             let client = self.ctx.network.client(id, member);
@@ -439,7 +442,8 @@ impl CorruptionChecker {
         let began = Instant::now();
         let machine = &self.ctx.machine;
 
-        // Wait for the requested revision.
+        // Wait for the requested revision. `has_entry` says whether this member has applied the log entry at `request.index`. A *halted*
+        // member's state is unusable and waits to be replaced, so it proves nothing.
         let mut has_entry = false;
         while self.ctx.store().revision() < revision {
             if began.elapsed() > REVISION_WAIT {

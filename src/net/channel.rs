@@ -49,8 +49,8 @@ mod liveness;
 pub(crate) mod peer;
 pub(crate) mod transport;
 
-/// Flow control window for one response or watch, sized so that a large response does not wait for a round trip every 64 KiB. Beyond it the
-/// server waits, so each unread stream holds at most this much memory.
+/// Flow control window for one response or watch, sized so that a large response does not wait for a round trip every 64 KiB. The server
+/// waits once the window is full, so each unread stream holds at most this much memory.
 pub(crate) const STREAM_WINDOW: u32 = 1 << 20;
 
 /// Flow control window for a whole connection. It equals a thousand stream windows, so that an unread watcher does not slow down other
@@ -138,6 +138,7 @@ impl ChannelConnector {
     /// # Errors
     /// As [`check`](Self::check).
     pub fn lazy(&self, url: &Url) -> Result<Channel, String> {
+        // Nothing waits for the server's first byte here, so the receiver of that report is dropped.
         Ok(self.endpoint(url)?.connect_with_connector_lazy(self.stream_connector(url, watch::channel(None).0)))
     }
 
@@ -175,7 +176,8 @@ impl ChannelConnector {
             .initial_stream_window_size(STREAM_WINDOW)
             .initial_connection_window_size(CONNECTION_WINDOW);
         Ok(match self.keep_alive {
-            // etcd closes connections that ping while no call is in flight.
+            // hyper only sends the pings. `LivenessCheck` enforces the configured timeout, so hyper's own is set too long to expire. An
+            // idle connection sends no pings, because etcd closes connections that ping while no call is in flight.
             Some((interval, _)) => {
                 endpoint.http2_keep_alive_interval(interval).keep_alive_timeout(HYPER_PING_TIMEOUT).keep_alive_while_idle(false)
             }

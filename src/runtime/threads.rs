@@ -32,7 +32,7 @@ const RUNTIME_NAME: &str = "quorate";
 /// An idle time that no blocking thread reaches.
 const KEEP_FOREVER: Duration = Duration::from_secs(u32::MAX as u64);
 
-/// The attempts to start the first thread of a new runtime's blocking pool. They take three seconds.
+/// The number of attempts to start the first thread of a new runtime's blocking pool. Together they take three seconds.
 const POOL_ATTEMPTS: u32 = 16;
 
 /// A function that runs at the start of each thread of a server or a node, on that thread. A host can use it to set the thread's CPU
@@ -125,9 +125,9 @@ pub(crate) fn spawn_scoped<'scope, T: Send + 'scope>(
     })
 }
 
-/// Runs one-off work that needs much memory on a short-lived thread, or on this thread if none can be started. The thread is short-lived
-/// because glibc reserves freed memory for the thread that used it. Once that thread has exited, glibc hands the memory to the next new
-/// thread.
+/// Runs one-off work that needs much memory on a short-lived thread, or on this thread if none can be started. glibc reserves freed memory
+/// for the thread that used it, so a long-lived thread would keep that memory. Once a thread has exited, glibc hands its memory to the next
+/// new thread.
 pub(crate) fn run_apart<T: Send>(name: &str, work: impl Fn() -> T + Sync) -> T {
     let dispatcher = tracing::dispatcher::get_default(Clone::clone);
     let span = tracing::Span::current();
@@ -140,8 +140,8 @@ pub(crate) fn run_apart<T: Send>(name: &str, work: impl Fn() -> T + Sync) -> T {
 
 type Job = Box<dyn FnOnce() + Send>;
 
-/// A thread that runs jobs in turn. They reuse each other's memory, whereas each thread of a pool would keep its own peak. Dropping this
-/// joins the thread.
+/// A thread that runs jobs in turn. The jobs reuse each other's memory, whereas each thread of a pool would keep the memory of its largest
+/// job. Dropping a `JobThread` joins the thread.
 pub(crate) struct JobThread {
     /// Holds at most one job for each waiting caller. `None` only during the drop.
     jobs: Option<mpsc::Sender<Job>>,
@@ -195,8 +195,8 @@ pub(crate) fn runtime(pool_name: &str, pool_threads: usize) -> io::Result<Runtim
         .on_thread_start(move || run_hook(hook.clone()))
         .build()?;
 
-    // Start the pool's first thread. Retry for a while before failing, because a failure can leak descriptors. With tokio's feature
-    // `test-util`, a job that no thread has taken keeps the runtime's descriptors open.
+    // Start the pool's first thread. Retry for a while, because giving up can leak descriptors: a failed attempt leaves a job that no
+    // thread has taken, and with tokio's feature `test-util` that job keeps the runtime's descriptors open.
     let mut probe = PoolProbe::new()?;
     for _ in 1..POOL_ATTEMPTS {
         if probe.start_thread(runtime.handle()).is_ok() {

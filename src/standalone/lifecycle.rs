@@ -136,8 +136,9 @@ impl<M: Machine> Lifecycle<'_, M> {
         let stop = self.stop;
         loop {
             let Some(mode) = stop.run_until_cancelled(Box::pin(self.prepare(password.is_some()))).await else { return Ok(()) };
-            // The server needs two facts from the arbiter's profile. A known divergence from another cluster must take effect before the
-            // first request. And with an arbiter, the server starts even if its peers belong to another cluster.
+            // Only a member with an arbiter has a *profile*: the arbiter's description of the member and its cluster. The server needs two
+            // facts from it. If the cluster has diverged from another, so that each has writes that the other lacks, that must take effect
+            // before the first request. And with an arbiter, the server starts even if its peers belong to another cluster.
             let profile = self.port.profile();
             let divergence = profile.as_ref().and_then(ServerProfile::divergence);
             let member_ids = match mode? {
@@ -148,6 +149,7 @@ impl<M: Machine> Lifecycle<'_, M> {
             let config = Config { member_ids, divergence, has_arbiter, is_auto: self.options.is_auto, ..self.config.clone() };
 
             self.port.enter(Phase::Starting);
+            // On its *first start*, a new member holds clients back until it has caught up and the root password is set: see `open`.
             let is_first_start = directory::is_first_start(self.config);
             match self.machine.start_server(config, is_first_start.then_some(first_start::CATCHING_UP)).await {
                 Err(Error::Removed) if self.options.is_auto => directory::retire(self.config)?,
@@ -169,14 +171,16 @@ impl<M: Machine> Lifecycle<'_, M> {
 
     // ---- Without a server
 
-    /// Returns when the server can be started on the directory.
+    /// Waits until the server can be started on the directory, and returns how to start it.
     async fn prepare(&mut self, has_password: bool) -> Result<StartMode> {
         let config = self.config;
         if self.options.is_auto {
+            // `sources` are the data from which a recovery could build a new cluster. They are prepared before the ports open.
             self.port.rebuilder.sources.open().await;
             return self.find_cluster().await;
         }
 
+        // Finish installing a recovered member, if a crash has interrupted that.
         when_unlocked(|| directory::install_recovered(config)).await?;
 
         // A new cluster with a root password must not serve clients until it has enabled authentication.
@@ -229,7 +233,8 @@ impl<M: Machine> Lifecycle<'_, M> {
             _ => self.port.close_arbiter(self.config),
         }
 
-        // A member whose checks have kept it from starting stays `Held` until they pass, and an empty process keeps its reserved id.
+        // Two phases are kept. A member that `resume` has put in `Held` stays there until its checks pass. And a process that is already in
+        // `Empty` (`port.empty()` is `Some`) keeps its reserved id.
         match content {
             Content::Member(_) if self.port.is_held() => {}
             Content::Member(_) | Content::Etcd => self.port.enter(Phase::Starting),
@@ -249,6 +254,7 @@ impl<M: Machine> Lifecycle<'_, M> {
         }
 
         let mut answers = caller.survey(&self.others(), None).await;
+        // Ignore the members of other deployments that happen to answer at a listed address.
         decision::dismiss_strangers(&mut answers, &self.port.peer_urls);
         if answers.iter().any(|answer| answer.running().is_some()) {
             // A running member may write to the backup store, so the time for which the store was unchanged no longer counts.
@@ -257,6 +263,7 @@ impl<M: Machine> Lifecycle<'_, M> {
 
         match decision::next_step(&self.config.name, self.port.empty().as_ref(), &answers) {
             Step::Wait(reason) => Ok(Attempt::wait(reason)),
+            // A new cluster lists this process under its reserved id. `claim` fails if the process has dropped that id since.
             Step::Claim { cluster_id, reserved_id } if self.port.claim(reserved_id) => self.become_member(cluster_id, reserved_id),
             Step::Claim { .. } => Ok(Attempt::wait("another bootstrap has begun")),
             Step::Join(leader) => self.join(caller, &leader).await,
@@ -271,9 +278,10 @@ impl<M: Machine> Lifecycle<'_, M> {
         let arbiter = self.port.open_arbiter(self.config, identity)?;
         let mut peer_urls = directory::peer_urls(self.config)?;
 
-        // `is_copy` below refuses a directory whose stored peers are all at URLs that the settings do not have. It would miss one case: a
-        // restore without `initial-cluster`, which has not served yet. That is a one-member cluster at the default peer URL, which the
-        // listed members could never join, and it has no stored peers. So pass the default URL as if it were a peer's.
+        // `is_copy` below detects a directory that was copied from another deployment: the peer URLs stored in it are all missing from the
+        // settings. It would miss a backup that was restored without `initial-cluster` (`restored_urls` is empty), and has not served yet
+        // (`is_unconfirmed`). That is a one-member cluster at the default peer URL, which the listed members could never join. It has no
+        // stored peers, so pass the default URL as if it were a peer's.
         let has_listed_peers = !self.others().is_empty();
         if has_listed_peers && arbiter.is_unconfirmed().await && arbiter.restored_urls().is_empty() {
             peer_urls.extend(Config::default().listen_peer_urls.iter().map(ToString::to_string));
@@ -306,8 +314,8 @@ impl<M: Machine> Lifecycle<'_, M> {
         let held = match step {
             DataStep::SetAside(reason) => {
                 if !arbiter.profile().abandoned.is_empty() {
-                    // This member's restored cluster must never serve, because the former cluster still runs. Report that as the failure of
-                    // the recovery, because the operator's command may still be waiting for the new cluster.
+                    // `abandoned` is set if this member's restored cluster must never serve, because the former cluster still runs. Report
+                    // that as the failure of the recovery, because the operator's command may still be waiting for the new cluster.
                     self.port.rebuilder.finish(Some(reason.clone()));
                 }
                 directory::retire(self.config)?;
@@ -333,6 +341,7 @@ impl<M: Machine> Lifecycle<'_, M> {
         let token = self.config.initial_cluster_token.clone();
         let limit = Duration::from_millis(self.config.election_timeout_ms) * JOIN_TIMEOUTS;
         match caller.call(leader, Some(Order::Join(Join { name, peer_urls, attempt, token })), limit).await {
+            // `added` is the member id that the leader has given to this member.
             Ok(Response { state: Some(State::Running(leader)), added, profile, .. }) => {
                 let admitted = self.become_member(leader.cluster_id, added)?;
                 // A cluster that has diverged must take no write through its new member either. So open the new member's arbiter, and let
@@ -349,6 +358,8 @@ impl<M: Machine> Lifecycle<'_, M> {
         }
     }
 
+    /// Creates the directory for a member of an existing cluster. `joined` forbids that member ever to bootstrap a cluster, and the
+    /// `incarnation` is a random nonzero number that identifies this directory.
     fn become_member(&self, cluster_id: u64, member_id: u64) -> Result<Attempt> {
         tracing::info!(cluster = %format_args!("{cluster_id:x}"), member = %format_args!("{member_id:x}"), "joining the cluster");
         let incarnation = environment::random().max(1);
@@ -358,6 +369,7 @@ impl<M: Machine> Lifecycle<'_, M> {
 
     /// Creates a cluster of all listed members, empty or from the backup store.
     async fn bootstrap(&self, caller: &Caller, store: &mut Option<StoreSurvey>) -> Result<Attempt> {
+        // `restores` means `--restore=auto`. `seen_running` is the id of a cluster that was seen writing to the store, or 0: see below.
         if self.options.restores && store.is_none() {
             let own_urls = listed(self.config).into_iter().flat_map(|peer| peer.peer_urls).collect();
             store.insert(StoreSurvey::new(&self.options.backup, own_urls)?).seen_running = directory::seen_running(self.config)?;
@@ -368,7 +380,7 @@ impl<M: Machine> Lifecycle<'_, M> {
                 Finding::Empty => None,
                 Finding::Restore(point) => Some(point),
                 Finding::Wait(why) => {
-                    // If a cluster was seen writing to the store, remember that across restarts, so that it is never restored here.
+                    // Remember `seen_running` across restarts, so that this member never restores that cluster by itself.
                     directory::set_seen_running(self.config, store.seen_running)?;
                     return Ok(Attempt::Wait(format!("restore is auto: {why}"), STORE_POLL));
                 }
@@ -399,7 +411,8 @@ impl<M: Machine> Lifecycle<'_, M> {
         Ok(Attempt::Admitted(StartMode::Bootstrap(config.member_ids)))
     }
 
-    /// Returns a new [reserved id](super#reserved-ids) of each member, if all were empty at one moment.
+    /// Returns a new [reserved id](super#reserved-ids) of each member, by name, if all members were empty at one moment. Two surveys prove
+    /// that: a process drops its reserved id when it stops being empty, so equal ids show that it stayed empty in between.
     async fn reserve_ids(&self, caller: &Caller) -> Result<Option<BTreeMap<String, u64>>> {
         let others = self.others();
         let reserved = caller.survey(&others, Some(Order::Reserve(Reserve {}))).await;
@@ -473,8 +486,8 @@ impl<M: Machine> Lifecycle<'_, M> {
         let reason_to_rejoin = match end {
             End::Failed(error) => return Err(error),
             End::Recovery(order) => return self.recover(*order).await,
-            // A superseded member keeps its directory for now: `resume` checks the recovery rule's verdict against the final log, and sets
-            // the directory aside.
+            // A superseded member keeps its directory for now. In the next round, `resume` has the arbiter decide again, now that the log
+            // no longer changes, and sets the directory aside.
             End::Shutdown | End::Superseded => None,
             End::Removed => Some("it was removed from its cluster"),
             End::Stranded => is_blank.then_some("its bootstrap or its join was interrupted"),
@@ -511,10 +524,11 @@ impl<M: Machine> Lifecycle<'_, M> {
         Ok(())
     }
 
-    /// Returns when the member has lost its place in the cluster. Never returns for a member without `auto`, which has no arbiter.
+    /// Waits until the member has lost its place in the cluster. Never returns for a member without `auto`, which has no arbiter.
     async fn watch(&self, member: &Member, arbiter: Option<&Arbiter>) -> End {
         let Some(arbiter) = arbiter else { return pending().await };
-        // Warn in the member's health of writes that are only in its set-aside data, until an operator has acknowledged their loss.
+        // A *lost suffix* is the writes that are only in the member's set-aside data. Warn of them in the member's health, until an
+        // operator has acknowledged their loss.
         let report_lost_suffixes = async {
             let sources = &self.port.rebuilder.sources;
             sources.find_lost_suffixes().await;
@@ -563,6 +577,8 @@ impl<M: Machine> Lifecycle<'_, M> {
                 return if member.leadership.has_had_leader() { End::Failed(Error::Removed) } else { End::Removed };
             }
 
+            // A member without a leader (id 0) may be waiting for a cluster that will never form. Deciding that takes the answers of all
+            // listed members.
             let own = describe(member);
             let has_asked_all = self.others().iter().all(|peer| peer.is_among(&peers));
             if own.leader == 0 && has_asked_all && decision::is_stranded(&own, &answers) {

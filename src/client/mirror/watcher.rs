@@ -66,8 +66,9 @@ impl Mirror {
         // The oldest revision that the watch reads, or 0 if it starts now. The previous values of the first events belong to the revision
         // before them.
         let oldest = (request.start_revision - i64::from(request.prev_kv)).max(0);
-        // A watch of current changes starts after the public revision. Reads see the same revision, so a caller that watches and then
-        // lists misses nothing.
+        // `admit` returns the public revision, or `None` if the store has to serve the call, as when the store has compacted `oldest`. A
+        // watch of current changes starts after the public revision. Reads see the same revision, so a caller that watches and then lists
+        // misses nothing.
         let public = copy.admit(&self.shared, oldest, client.is_store_lost()).await?;
         let start = if request.start_revision == 0 { public + 1 } else { request.start_revision };
         let cursor = Cursor { account: Some(account.clone()), ..Cursor::new(request.with_start_revision(start), SeenHistory::default()) };
@@ -93,7 +94,7 @@ impl Mirror {
 }
 
 impl CopyWatch {
-    /// The next response of the copy; `None` once it is retired.
+    /// The next response of the copy; `None` once the copy is retired and has no more responses.
     async fn next_answer(&mut self) -> Result<Option<WatchAnswer>> {
         loop {
             let answer = poll_fn(|cx| {
@@ -112,6 +113,8 @@ impl CopyWatch {
                 answer = answer => return answer.map(Some),
                 () = self.copy.retired.cancelled() => {}
             }
+            // The copy is retired, and no response is ready. End if it was already asked for its final progress, or if its history is
+            // wrong.
             if std::mem::replace(&mut self.is_draining, true) || self.copy.invalidated.is_cancelled() {
                 return Ok(None);
             }
@@ -131,8 +134,9 @@ impl CopyWatch {
             let with_previous = answer.batches.first().filter(|_| answer.prev_kv).map(|batch| batch.revision);
             let message = message_of(answer, self.session.store())?;
 
-            // After large writes, the copy compacts its history much earlier than the store. If the previous values are gone with it,
-            // continue at the store, just before these events.
+            // After large writes, the copy compacts its history much earlier than the store. The previous values belong to the revision
+            // before `first`, so they are gone if the compacted revision has reached `first`. Then continue at the store, with these
+            // events.
             if let Some(first) = with_previous.filter(|first| *first <= self.session.store().revisions().1) {
                 self.delivered = Some(first - 1);
                 return Ok(None);
@@ -143,6 +147,7 @@ impl CopyWatch {
         // Only events show keys, so other messages need no check.
         let Some(events @ WatchMessage::Events(_)) = &self.held else { return Ok(self.held.take()) };
         let revision = events.revision();
+        // `admit` returns the public revision, or `None` if nothing may be shown. `None` is less than any `Some`.
         let is_public = self.copy.admit(&self.mirror.shared, 0, self.client.is_store_lost()).await >= Some(revision);
         let events = self.held.take();
         Ok(if is_public { events } else { None })

@@ -48,7 +48,7 @@ pub(in crate::client) const RETRY: Duration = Duration::from_millis(100);
 /// A forwarded renewal becomes urgent after this long. It is also the timeout of each urgent attempt.
 const FORWARDED_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// For a short lease, that timeout is the TTL divided by this. A proxy knows only the TTL, and not how much of it is left.
+/// For a short lease, the TTL divided by this replaces [`FORWARDED_TIMEOUT`]. A proxy knows only the TTL, and not how much of it is left.
 const FORWARDED_TIMEOUTS_PER_TTL: u32 = 12;
 
 /// Maximum leases in one generation of [`ShortLeases`].
@@ -99,7 +99,8 @@ impl ForwardedTimeouts {
 }
 
 impl RemoteBackend {
-    /// Renews a lease with an ordinary call. If a forwarded renewal is slow, urgent attempts run beside that call.
+    /// Renews a lease with an ordinary call. If the renewal is *forwarded* for a proxy's caller, and is slow, urgent attempts run beside
+    /// that call.
     pub async fn lease_renew(&self, id: i64) -> Result<LeaseKeepAliveResponse> {
         let send = |to, id: Request<i64>| async move { self.keep_alive(to, id.into_inner()).await.map(Response::new) };
         let timeout = self.shared.forwarded_timeouts.get(id);
@@ -123,7 +124,8 @@ impl RemoteBackend {
         if self.forwarded.is_some() {
             self.shared.forwarded_timeouts.note_ttl(id, response.ttl);
         }
-        // Compare the header with what was known before the request, to detect a replaced store.
+        // `before` is the cluster id and the revision that were known before the request. Another id in the header proves that the store
+        // was replaced, for example by a restore.
         self.epochs().confirm_renewal(before, &response.header.unwrap_or_default());
         Ok(response)
     }
@@ -140,39 +142,43 @@ impl RemoteBackend {
     async fn renew_anywhere(&self, id: i64, timeout: Duration, is_retry: bool) -> Result<LeaseKeepAliveResponse> {
         self.timers.check()?;
         let connections = &self.shared.connections;
-        // `first` is tried alone, before the others. A retry has none, because another call may have reconnected to an unresponsive member
-        // since the failed attempt.
+        // `first` is tried alone, before the others. A retry has no `first`, because another call may have made an unresponsive member the
+        // current one again since the failed attempt.
         let current = &connections.current();
         let first = current.clone().filter(|_| !is_retry);
         let all = || connections.destinations().into_iter().map(Target::Spare).collect();
 
         // The destination of the current member, until that member has answered. Even a refusal shows that it is not silent.
         let unanswered = &Mutex::new(first.as_ref().map(|connection| connection.destination.clone()));
-        // Renews at one member. After an outer error, `renew_urgently` keeps trying; the inner result is final.
+        // Renews at one member, and returns a nested `Result`. After an outer error, `renew_urgently` keeps trying; the inner result is
+        // final.
         let ask = |target: Target| async move {
             let connection = match target {
                 Target::Current(connection) => connection,
                 Target::Spare(destination) => connections.spare(&destination, timeout.max(SPARE_AGE_MIN), &self.timers)?,
             };
+            // Give up on this member as soon as any call marks it as silent.
             let renewed =
                 connection.silent.run_until_cancelled(self.log_in_and_renew(connection.clone(), id)).await.ok_or(Error::Timeout)?;
             lock(unanswered).take_if(|destination| *destination == connection.destination);
             let answer = match renewed.map_err(|status| classify(&status)) {
                 Ok(response) => self.check_cluster(&connection, &response.header).map(|()| Ok(response))?,
-                // This member may have forgotten the token, and only the proxy's caller can log in again, so the caller gets the error.
-                // That does not apply with an expected cluster, which only embedded nodes set. Their store has no users, so the refusal
-                // comes from another cluster, and the other members are still tried.
+                // This member may have forgotten the token, and only the proxy's caller can log in again, so the error is final. The
+                // exception is a client that expects a particular cluster, as only embedded nodes do. Their store has no users, so the
+                // refusal comes from another cluster, and the other members are still tried.
                 Err(CallFailure::Unauthorized(err)) if self.forwarded.is_some() && self.expected_cluster().is_none() => Err(err),
                 Err(failure) => return Err(failure.into_error()),
             };
 
-            // After an election all members answer at once. Give the current member a moment before marking it as silent.
+            // If `unanswered` is still set, another member has answered before the current one. After an election all members answer at
+            // once, so give the current member a moment. If it has not answered by then, mark it as silent and move the client here.
             if lock(unanswered).is_some() {
                 self.timers.sleep(RETRY.min(timeout / 4)).await?;
             }
             if let Some(silent) = lock(unanswered).take() {
                 connections.move_to(&connection.destination, &[silent]);
             }
+            // Make this connection the current one, unless another call has replaced `current` meanwhile.
             connections.keep(connection, current.as_ref());
             Ok(answer)
         };
@@ -220,7 +226,8 @@ pub(in crate::client) async fn renew_urgently<M: Clone, T, F: Future<Output = Re
     all: impl FnOnce() -> Vec<M>,
     ask: impl Fn(M) -> F,
 ) -> Result<T> {
-    // The first attempt yields `None` if there is no first member, or if it fails. Either way, all members are tried at once.
+    // The first attempt yields `None` if there is no first member, or if it fails. In both cases all members are tried without waiting for
+    // the timeout. If the attempt is merely slow, the `select!` below keeps polling it.
     let log = |err: &Error| tracing::debug!(error = %err, "the current member failed to renew a lease; trying all");
     let mut first = pin!(async { ask(first?).await.inspect_err(log).ok() }.fuse());
     if let Ok(Some(done)) = timers.timeout(Some(timeout), &mut first).await {

@@ -132,7 +132,7 @@ impl History {
             bytes_left = bytes_left.saturating_sub(run.iter().map(|(_, meta)| meta.cost as usize).sum());
             self.repack(&mut draft, &run, Vec::new())?;
         }
-        // This batch applies no log entry, so it repeats the last position.
+        // This batch applies no log entry, so its manifest repeats the previous `applied`.
         let applied = writer.applied.clone().unwrap_or_default();
         let pending = self.publish(&mut writer, draft, applied);
         yield_if_throttled();
@@ -143,6 +143,7 @@ impl History {
     /// Writes the change sets that are committed by now, in as many batches as needed. Returns whether there were any.
     fn write_all(&self, writer: &mut WriterState) -> Result<bool> {
         self.apply_missing(writer)?;
+        // Sealing closes the committed change sets, so that later changes go to a new one. Only sealed sets are written.
         let mut sets_left = lock(&self.tail).seal();
         let written = sets_left > 0;
         // The state on disk must not get ahead of the Raft log, so wait until the log has these entries.
@@ -157,7 +158,7 @@ impl History {
             // A batch with nothing but dead records does not advance the applied state.
             let applied = sets.iter().rev().find_map(|set| set.applied.clone()).or_else(|| writer.applied.clone());
             let Some(applied) = applied else {
-                // Nothing was ever committed, so nothing is stored that could be dead.
+                // Nothing was ever committed, so nothing is stored that could be dead. Discard the sets, outside the tail's lock.
                 let done = lock(&self.tail).remove_sealed(sets.len());
                 drop(done);
                 continue;
@@ -167,6 +168,7 @@ impl History {
             let draft = self.draft_changes(writer, &sets)?;
             let pending = self.publish(writer, draft, applied);
             let done = lock(&self.tail).remove_sealed(sets.len());
+            // Let readers skip the tail for revisions below the highest one of these sets.
             if let Some(last) = done.last() {
                 self.left_tail.store(last.last.main, Ordering::Release);
             }
@@ -188,8 +190,9 @@ impl History {
     /// Builds the draft of a batch from the given change sets.
     fn draft_changes(&self, writer: &WriterState, sets: &[Arc<ChangeSet>]) -> Result<BatchDraft> {
         let mut draft = BatchDraft::new(writer);
-        // Maps each newly dead revision to whether the live counters already exclude it. If its record is in these change sets too, the
-        // loop below drops both the mark and the record. The marks that remain are for records in stored blocks.
+        // Maps each newly dead revision to whether the live counters already exclude it, which they do if its record died while in the
+        // tail. If the record is in these change sets too, the loop below drops both the mark and the record. The marks that remain are for
+        // records in stored blocks.
         let mut dead: BTreeMap<Revision, bool> = BTreeMap::new();
         for set in sets {
             dead.extend(set.dead.iter().map(|dead| (dead.rev, dead.was_in_tail)));
@@ -361,7 +364,8 @@ impl History {
             blocks.keys().map(|first| map.get(*first).map(|slot| slot.meta)).collect()
         };
 
-        // For each block, subtract its old description from the totals and add the new one. Then write the block and its bitmap.
+        // For each block, subtract its old description from the totals and add the new one. Then write the block, and the bitmap of its
+        // dead records (`meta.dead`), which is stored under a key of its own.
         for ((first, change), old) in blocks.iter().zip(old) {
             let new = match change {
                 BlockChange::Removed | BlockChange::Replaced => None,
@@ -396,6 +400,7 @@ impl History {
             }
         }
 
+        // Do the same for the metas. `writer.metas` has the checksum of each stored one, from which its share of the digest follows.
         for (name, value) in metas {
             let key = Key::Meta(&name).encode();
             if let Some(crc) = writer.metas.remove(name.as_slice()) {
@@ -483,12 +488,14 @@ impl History {
 
     fn sync_backend(&self, writer: &WriterState) -> Result<()> {
         self.backend.sync()?;
+        // The synced batches are returned, so that they are freed outside the lock.
         let done = lock(&self.unsynced).set_synced(writer.sequence);
         drop(done);
         Ok(())
     }
 
-    /// Reads a block for the writer. Only the writer moves blocks, so the block cannot be replaced during the read.
+    /// Reads a block for the writer, from the cache or else from the backend. The backend read yields `None` if the block was replaced
+    /// meanwhile. That is an error here, because only the writer replaces blocks.
     fn read(&self, ahead: &mut ReadAhead, first: Revision, meta: &BlockMeta) -> Result<Block> {
         let cached = read(&self.map).get(first).and_then(|slot| slot.block().cloned());
         let block = cached.map_or_else(|| self.next_of_run(ahead, first, meta), |block| Ok(Some(block)))?;

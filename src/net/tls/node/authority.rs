@@ -116,8 +116,9 @@ impl PublicKeyData for PublicKey<'_> {
     }
 }
 
-/// Issues a certificate with a CA's key. The common name is the node's id; a server's member id is the organizational unit. Only a server's
-/// certificate includes the node's host, so that etcd's clients accept no other node at that host.
+/// Issues a certificate with a CA's key. The common name is the node's id, with a suffix if the credentials are read-only. For a server,
+/// `subject.server` has its member id, which becomes the organizational unit, and its host. Only a server's certificate includes the node's
+/// host, so that etcd's clients accept no other node at that host.
 ///
 /// # Errors
 /// `Failed` for a damaged key, or a host that cannot be in a certificate.

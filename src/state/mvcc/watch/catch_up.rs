@@ -33,7 +33,7 @@ use crate::util::sync::lock;
 
 /// The watches that a catch-up step serves, indexed by key range.
 pub(super) struct BehindWatches {
-    /// The ids and serial numbers of the watches.
+    /// The ids and serial numbers of the watches. The serial number tells a watch from a later one that reuses its id.
     pub(super) watches: Vec<(i64, u64)>,
     /// The group of each watch. Watches with the same range and options share their events, and the encoding of those.
     pub(super) groups: Vec<usize>,
@@ -79,7 +79,7 @@ impl BehindWatches {
     }
 }
 
-/// One catch-up step. It can run on any thread, since it touches neither the session nor the hub.
+/// One catch-up step. It can run on any thread, since it touches neither the session nor the hub that publishes new events.
 pub(super) struct CatchUpStep {
     pub(super) store: Arc<Store>,
     pub(super) limits: WatchLimits,
@@ -108,9 +108,9 @@ pub(super) struct CatchUpResult {
     pub(super) nexts: Vec<i64>,
     /// The events of each group, in the order of the groups.
     pub(super) histories: Vec<GroupHistory<Arc<Batch>>>,
-    /// The total number of events in `histories`.
+    /// The total number of events that were collected, including any that the encoding has then deferred.
     pub(super) events: usize,
-    /// The memory of those events, in bytes.
+    /// The memory of the events in `histories`, in bytes.
     pub(super) bytes: usize,
     /// The revision up to which the history was read.
     pub(super) position: i64,
@@ -174,7 +174,7 @@ impl CatchUpStep {
         let mut last = from - 1;
         let mut is_cut = false;
         // The groups that have collected events of the current revision. The first of them never defers the revision, so that each step
-        // makes progress.
+        // makes progress: it either collects the whole revision, or omits it.
         let mut served: Vec<usize> = Vec::new();
         // By group: a revision that is too large to collect, and the number of its events. The session sends it as a `LargeRevision`.
         let mut omitted: BTreeMap<usize, (i64, usize)> = BTreeMap::new();
@@ -216,8 +216,8 @@ impl CatchUpStep {
                 if main < *from || !watches_behind.options[group].0.passes(lazy.tombstone) {
                     continue;
                 }
-                // The group collects nothing more in this step. If it has stopped at a revision that is too large to hold, count the
-                // remaining events of that revision, which the session will read again.
+                // With a `cut`, the group collects nothing more in this step. If it has omitted this revision, count the revision's
+                // remaining events, which the session will read again.
                 if cut.is_some() {
                     omitted.entry(group).and_modify(|(large, count)| *count += usize::from(*large == main));
                     continue;
@@ -267,8 +267,9 @@ impl CatchUpStep {
                     }
                 }
 
-                // If the revision fills the step for this group alone, drop its events: they are read again while they are sent. The
-                // group's next step begins after this revision.
+                // If the revision fills the step for this group alone, omit it: drop its events, which are read again while they are sent.
+                // `defer` serves only to take the events back. The `cut` is then moved, so that the group's next step begins after this
+                // revision.
                 if omits_large_revisions && served == [group] && event_bytes + events * EVENT_BYTES > limits.queue_bytes {
                     let dropped = group_history.defer(main);
                     event_bytes -= dropped.iter().map(|event| event.kv.encoded_len()).sum::<usize>();
@@ -301,8 +302,8 @@ impl CatchUpStep {
 
         // Encode here, not on the sending thread: that thread serves other requests, and previous pairs need random disk reads.
         let mut done = Vec::with_capacity(histories.len());
-        // `bytes` is the memory of the whole result. `group_bytes` is the encoded size of one group's events, and `step_bytes` is its sum
-        // over the groups that want previous pairs.
+        // `bytes` is the memory of the whole result. `group_bytes` is the encoded size of one group's events, and `step_bytes` is the sum
+        // of `group_bytes` over the earlier groups that want previous pairs.
         let mut step_bytes = 0;
         let mut bytes = 0;
         for (group, GroupHistory { from, batches, cut }) in histories.into_iter().enumerate() {
@@ -317,9 +318,10 @@ impl CatchUpStep {
                 }
                 let batch = Batch::new(main, events);
                 bytes += batch.memory_bytes();
+                // `measure` is the encoded size with previous pairs, and `cost` approximates the size without them.
                 let body_bytes = if prev_kv { batch.measure(&store, &allowance)? } else { batch.cost };
-                // If the session can send a `LargeRevision`, an oversized encoding is never built, and so takes no memory. Any other
-                // session copies the previous pairs, however large they are, so their memory is reserved.
+                // An encoding with previous pairs is not built beyond `ENCODED_BYTES_MAX`. A session that can send a `LargeRevision` then
+                // needs no memory for it. Any other session copies the previous pairs, however large they are, so their memory is reserved.
                 let is_held = !omits_large_revisions || !prev_kv || body_bytes <= ENCODED_BYTES_MAX;
                 bytes += if is_held { body_bytes } else { 0 };
                 ticket.grow_to(bytes)?;
@@ -333,7 +335,8 @@ impl CatchUpStep {
                 group_bytes += body_bytes;
                 encoded.batches.push(batch);
             }
-            // The omitted revision is the group's last. Leave it to the next step if the loop above has deferred an earlier one.
+            // The omitted revision is the group's last. If the loop above has changed the `cut`, it has deferred an earlier revision, so
+            // the omitted one is left to the next step too.
             if let Some(&(large, count)) = omitted.get(&group).filter(|_| encoded.cut == cut) {
                 encoded.batches.push(Batch::omitting(large, count));
             }
@@ -382,7 +385,7 @@ impl PendingStep {
         self.step.as_ref().is_some_and(|step| step.store.revision() >= self.due_revision)
     }
 
-    /// Whether the step's session has been dropped.
+    /// Whether the step's session has been dropped, and with it the only other reference to `result`.
     pub fn is_abandoned(&self) -> bool {
         Arc::strong_count(&self.result) == 1
     }
