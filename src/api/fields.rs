@@ -4,7 +4,7 @@
 //! megabytes is cheap to decode if it is one value, but takes 130 MB if it is a Txn of a million empty operations.
 //!
 //! The same scan serves two shortcuts for a large Txn: [`decode_txn`] detects too many operations without holding them all in memory, and
-//! [`first_operation`] finds the operation under which the Txn is reported.
+//! [`first_operation`] finds the operation whose keys stand for the whole Txn when the request is reported (see `request_keys`).
 
 use std::sync::LazyLock;
 
@@ -29,7 +29,7 @@ const DEPTH_MAX: usize = 100;
 /// `no-recursion-limit`.
 static PROST_LIMITS_DEPTH: LazyLock<bool> = LazyLock::new(|| <()>::decode(&nested_groups(DEPTH_MAX + 1)[..]).is_err());
 
-/// Field numbers of `TxnRequest` and of `RequestOp`.
+/// The field numbers of the three lists in `TxnRequest`, and of the nested Txn in `RequestOp`.
 const COMPARE: u32 = 1;
 const SUCCESS: u32 = 2;
 const FAILURE: u32 = 3;
@@ -43,12 +43,15 @@ enum Layout {
     /// Only the field with this number is a message, and it is flat.
     Nesting(u32),
     Txn,
+    /// A `RequestOp`. Its fields 1 to 3 are a Range, a Put and a DeleteRange, which are flat.
     Operation,
+    /// A `WatchRequest`. Its fields 1 to 3 are the requests to create, to cancel and for progress, which are flat.
     Watch,
 }
 
 impl Layout {
     fn of_request(method: &str) -> Layout {
+        // Each `Nesting` has the field number of the request's only nested message, such as `leader` in a Proclaim.
         match method {
             "Txn" => Layout::Txn,
             "Proclaim" | "Resign" => Layout::Nesting(1),
@@ -108,6 +111,7 @@ pub(super) fn is_long(method: &str, message: &[u8]) -> bool {
     while let Some((layout, mut message)) = messages.pop() {
         while !message.is_empty() {
             count += 1;
+            // The request is long if this field cannot be read, or is one too many.
             let Some((number, content)) = next_field(&mut message).filter(|_| count <= INLINE_FIELDS) else { return true };
             messages.extend(layout.of_field(number).map(|layout| (layout, content)));
         }
@@ -122,6 +126,7 @@ pub(super) fn check_depth(method: &str, message: &[u8]) -> Result<(), Status> {
     if message.len() <= DEPTH_MAX || *PROST_LIMITS_DEPTH { Ok(()) } else { walk_levels(method, message) }
 }
 
+/// Scans a request depth first. Fails if it is nested deeper than [`DEPTH_MAX`], or has a field that the scan cannot read.
 fn walk_levels(method: &str, message: &[u8]) -> Result<(), Status> {
     let malformed = || Status::internal("grpc: error unmarshalling request: a field is malformed, or is a group");
     // The unscanned rest of each enclosing message, outermost first. The height of this stack is the current depth.
@@ -139,7 +144,7 @@ fn walk_levels(method: &str, message: &[u8]) -> Result<(), Status> {
     Ok(())
 }
 
-/// A message of empty groups, each inside the previous one.
+/// A message of `depth` groups, each inside the previous one: all start tags, then all end tags. `1 << 3` is field number 1 in a tag.
 fn nested_groups(depth: usize) -> Vec<u8> {
     [WireType::StartGroup, WireType::EndGroup].map(|kind| vec![1 << 3 | kind as u8; depth]).concat()
 }
@@ -168,8 +173,8 @@ pub(super) fn decode_txn(message: Bytes, max_ops: usize) -> Result<Option<TxnReq
     Ok(None)
 }
 
-/// The first operation of an encoded Txn that is not a Txn itself, still encoded. Returns `None` if there is none among the first
-/// [`INLINE_FIELDS`] fields, or if that operation is itself too large to decode cheaply.
+/// The first operation of an encoded Txn, still encoded. If that operation is a nested Txn, returns the first operation of the nested Txn,
+/// and so on. Returns `None` if this finds no operation within [`INLINE_FIELDS`] fields, or one that is too large to decode cheaply.
 pub(super) fn first_operation(mut txn: &[u8]) -> Option<&[u8]> {
     for _ in 0..INLINE_FIELDS {
         if let (SUCCESS | FAILURE, operation) = next_field(&mut txn)? {

@@ -17,7 +17,8 @@
 //! - No more than the router's size limit is buffered for a message. Its memory is [counted](super::limits) until the call is answered.
 //! - A call's handler is dropped when the client resets the stream, the connection closes or the deadline (`grpc-timeout`) passes. Handlers
 //!   must therefore be cancel safe.
-//! - A request with [many fields](super::fields) is decoded on a blocking thread, one at a time. A large response is encoded there too.
+//! - Requests with [many fields](super::fields) are decoded on a blocking thread, one request at a time. A large response is also encoded
+//!   on a blocking thread.
 //! - The metrics record every started call as handled exactly once. A dropped call is recorded as `Canceled`.
 //!
 //! # Caveats
@@ -117,9 +118,10 @@ impl CallInfo {
         &self.connection.account
     }
 
-    /// Whether the caller is etcd's Go client in a long-running program, rather than in an etcdctl command about members. Both send the
-    /// same version header. They differ in that such a command calls right after it has connected, and never uses the KV, Watch or Lease
-    /// service. A proxy uses this to decide which URLs to put in a member list.
+    /// Whether the caller is etcd's Go client in a long-running program, rather than in an etcdctl command about members. A proxy uses this
+    /// to decide which URLs to put in a member list. Both callers send the same version header. But etcdctl calls right after it has
+    /// connected, and never uses the KV, Watch or Lease service. So a connection that is older, or has used one of these services
+    /// (`has_used_keys`), belongs to a program.
     pub fn is_from_go_program(&self) -> bool {
         let ConnectionUsage { opened, has_used_keys, .. } = &*self.connection;
         let startup = if self.credentials().token.is_some() { ETCDCTL_STARTUP_WITH_LOGIN } else { ETCDCTL_STARTUP };
@@ -405,8 +407,9 @@ impl Router {
     pub(super) fn call(self: &Arc<Self>, request: Request<RecvStream>, respond: SendResponse<Bytes>, open: OpenStream) -> CallFuture {
         let (head, body) = request.into_parts();
 
-        // A stream of requests gets a buffered body, because h2 tolerates only so many unread frames. Its interceptor, which may delay or
-        // refuse it, runs as it opens. Other calls are intercepted later, once their message has arrived.
+        // A stream of requests gets a buffered body, because h2 closes a connection that has too many unread frames. Such a stream is
+        // intercepted as it opens, and the resulting `interference` may delay or refuse it. Other calls are intercepted later, once their
+        // message has arrived.
         if matches!(self.methods.get(head.uri.path()), Some(Handler { kind: MethodKind::BidiStream, .. })) {
             if let Some(interference) =
                 self.interceptor_of(&head, &open).and_then(|interceptor| interceptor.intercept(head.uri.path(), None))
@@ -426,8 +429,9 @@ impl Router {
         self.admit(head, RequestBody::Direct(body), respond, open)
     }
 
-    /// The interceptor that applies to a call. A caller with read-only credentials gets the one that refuses writes. Other callers get the
-    /// router's, which only a test server sets, to inject faults.
+    /// The interceptor that applies to a call. A caller with read-only credentials gets `OnlyReads`, which refuses writes. The gateway
+    /// marks the calls that it makes for such a client with the header `READ_ONLY_CALLER`. Other callers get the router's interceptor,
+    /// which only a test server sets, to inject faults.
     fn interceptor_of(&self, head: &Parts, open: &OpenStream) -> Option<Arc<dyn Interceptor>> {
         let is_read_only = open.usage.certificate().is_some_and(|cert| cert.is_read_only()) || head.headers.contains_key(READ_ONLY_CALLER);
         if is_read_only { Some(Arc::new(OnlyReads)) } else { self.interceptor.clone() }
@@ -477,6 +481,7 @@ impl Router {
         if let Some(handler) = handler
             && let Some(name) = head.uri.path().strip_prefix(CLIENT_PACKAGE)
         {
+            // `CallInfo::is_from_go_program` reads this flag.
             if ["KV/", "Watch/", "Lease/"].iter().any(|service| name.starts_with(service)) {
                 open.usage.has_used_keys.store(true, Ordering::Relaxed);
             }
@@ -538,6 +543,7 @@ impl Router {
         Ok((timeout, admission))
     }
 
+    /// The status for a path, normally `/service/method`, that has no handler. It says whether the service or only the method is unknown.
     fn unknown(&self, path: &str) -> Status {
         Status::unimplemented(match path.strip_prefix('/').and_then(|path| path.rsplit_once('/')) {
             None => format!("malformed method name: {path:?}"),

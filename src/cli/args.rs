@@ -39,6 +39,7 @@ fn with_two_dashes(mut command: &Command, args: &[String]) -> Vec<String> {
     let mut rewritten = Vec::new();
     while let Some(arg) = args.next() {
         let Some(flag) = arg.strip_prefix("--").or_else(|| arg.strip_prefix('-')).filter(|flag| !flag.is_empty()) else {
+            // Not a flag, but a subcommand, an operand or `--`. After a subcommand, flags are looked up in that subcommand.
             command = command.find_subcommand(&arg).unwrap_or(command);
             let ends_flags = arg == "--";
             rewritten.push(arg);
@@ -47,7 +48,7 @@ fn with_two_dashes(mut command: &Command, args: &[String]) -> Vec<String> {
             }
             continue;
         };
-        // Go takes any value for the help flag.
+        // As in Go, a value of the help flag is ignored: `-help=false` also asks for help.
         rewritten.push(match flag.split('=').next() {
             Some("h") => "-h".into(),
             Some("help") => "--help".into(),
@@ -64,8 +65,8 @@ fn with_two_dashes(mut command: &Command, args: &[String]) -> Vec<String> {
 
 /// Formats a clap error as one line, without the usage.
 fn describe(mut error: clap::Error, args: &[String]) -> String {
-    // If an unknown flag was written with one dash, undo the rewriting in the message. For a single letter, also drop clap's suggestion of
-    // a similar flag.
+    // clap reports an unknown `-flag` in its rewritten form, `--flag`. If the arguments have it with one dash (`written`), report that
+    // form. For a single letter such as `-x`, also drop clap's suggestion of a similar flag.
     if let Some(ContextValue::String(flag)) = error.get(ContextKind::InvalidArg).cloned()
         && let Some(written) = flag.strip_prefix('-').filter(|written| args.iter().any(|arg| arg.split('=').next() == Some(written)))
         && error.kind() == ErrorKind::UnknownArgument
@@ -106,7 +107,8 @@ pub(super) fn required<T: for<'a> From<&'a str>>(matches: &ArgMatches, name: &st
     values(matches, name).next().unwrap_or_default().into()
 }
 
-/// Stores the values of the given `flags` in the settings.
+/// Stores in `settings` the value of each of `flags` that is on the command line. Fails for an invalid value, and for an unsupported flag
+/// that is set to anything but its default.
 pub(super) fn apply<T>(matches: &ArgMatches, flags: &[Flag<T>], settings: &mut T) -> Result<()> {
     for (name, value) in given(matches) {
         if let Some(flag) = flags.iter().find(|flag| flag.name == name) {

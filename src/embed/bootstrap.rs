@@ -3,6 +3,10 @@
 //! Every node is started with the same `JOIN` list. One, three or five of the listed nodes become the cluster's servers, and all other
 //! nodes become its clients. No node is special, none is chosen in advance, and they may start in any order, be partitioned, and crash.
 //!
+//! The nodes use Paxos to agree on one *decision*: the cluster's id and its initial servers. The *entries* of the list are the acceptors. A
+//! node that *proposes* a decision first needs a quorum of them to *promise* that they will accept no older proposal, and to report any
+//! decision that they have accepted. A decision is final once a quorum has *accepted* it.
+//!
 //! | file | |
 //! |---|---|
 //! | [`paxos`] | the consensus: a state machine without clock, disk and network, which the tests exercise |
@@ -23,11 +27,11 @@
 //! | must be up to bootstrap | 1 | 2 | 3 | 3 | 4 | 4 | 5 |
 //! | may lose their disk | 0 | 1 | 2 | 1 | 2 | 1 | 2 |
 //!
-//! To see why, take `n` entries and a quorum of `q`. A decision must have been accepted by a quorum. A node may propose a different
-//! decision only after a second quorum has reported that no decision was made. The two quorums share at least `2q - n` nodes. Even after
-//! the allowed disk losses, one of the shared nodes still has its state. That node has either accepted the first decision and reports it,
-//! or has promised not to accept it. Plain majorities may share only one node, so a single wiped disk could bootstrap a second cluster; the
-//! model in `tests/embed/bootstrap.rs` finds that execution.
+//! To see why, take `n` entries and a quorum of `q`, which is the row "must be up". A decision must have been accepted by a quorum. A node
+//! may propose a different decision only after a second quorum has reported that no decision was made. The two quorums share at least
+//! `2q - n` nodes, and the table allows one disk loss fewer than that. So one of the shared nodes still has its state. That node has either
+//! accepted the first decision and reports it, or has promised not to accept it. Plain majorities may share only one node, so a single
+//! wiped disk could bootstrap a second cluster; the model in `tests/embed/bootstrap.rs` finds that execution.
 //!
 //! *A DNS name with several address records* stands for all of those addresses. Nodes may see different records, so the table does not
 //! apply: a bootstrap needs every record that any participant sees, and at least `KV_SERVERS` nodes. Two clusters can then form only if two
@@ -35,13 +39,13 @@
 //!
 //! *Bootstrap terminates* within a few seconds once enough of the listed nodes can reach each other. *Every node of a cluster reports that
 //! cluster when asked*, so one running node is enough for a new node to join, even if their lists differ. If nodes of two clusters respond,
-//! the new node joins neither cluster and reports both, with their JOIN entries. It keeps doing so after a restart, even if one of the
+//! the new node joins neither cluster and reports both, with their JOIN entries. It still joins neither after a restart, even if one of the
 //! clusters is then unreachable. A node that has joined keeps its cluster, even when it stops being a server. It starts over as a new node
 //! only if another cluster has replaced its own, or if its directory turns out to be a copy of another node's.
 //!
 //! *After the bootstrap* any number of listed nodes may lose their disks. The remaining nodes announce the cluster to every entry of the
-//! list, and an empty node listens for `KV_BOOTSTRAP_DELAY` before it proposes or promises. The model in `tests/embed/bootstrap/life.rs`
-//! covers growth, replacement, removal and wiped disks.
+//! list, and an empty node listens for `KV_BOOTSTRAP_DELAY` before it proposes or promises. It thus hears of the cluster before it could
+//! help to bootstrap another. The model in `tests/embed/bootstrap/life.rs` covers growth, replacement, removal and wiped disks.
 //!
 //! A node's role is stored with the cluster. A client may be [promoted](paxos::PromotionGrant), which
 //! makes it a server from its next start on. Promotion neither bootstraps nor joins a cluster, so a node without a cluster cannot be

@@ -15,7 +15,8 @@
 //! Calls from the host program have no account, and no limit.
 //!
 //! A *pin* keeps a compaction from removing the revision that a read uses. A *hit* is a key that a Range has found; its value is either
-//! held in memory, or read again when the response is encoded.
+//! held in memory, or read again when the response is encoded. A *long read* runs on the blocking pool in steps (`long_reads`). Its
+//! `Allowance` limits the work of one step, and each step after the first waits for a *turn*, of which all long reads share a few.
 //!
 //! # Invariants
 //! - A request that is rejected here has changed nothing. State-dependent checks run in the applier, identically on every member.
@@ -111,6 +112,7 @@ impl RangeAnswer {
             }
         }
         let bytes = self.memory_bytes();
+        // `settle` consumes the ticket, and returns a charge that the answer keeps for as long as it lives.
         ticket.cover(bytes).then(|| RangeAnswer { charge: std::mem::take(ticket).settle(bytes), ..self })
     }
 }
@@ -138,6 +140,8 @@ impl Member {
 
     fn begin_put(&self, caller: Caller, request: PutRequest) -> Result<Pending<'_>> {
         txn::check_put(&request)?;
+        // `check_space` returns a confirmation if the put seems to exceed the quota or the bound on memory. That future catches up with the
+        // leader and checks again. The put is proposed only if the second check passes.
         match self.maintenance.check_space(put_cost(&request))? {
             Some(confirmation) => Ok(Pending::Slow(Box::pin(async move {
                 confirmation.await?;
@@ -179,6 +183,7 @@ impl Member {
             }
         }
 
+        // Only a Txn with puts has a cost. Its space is checked as in `begin_put`.
         let cost = txn_cost(&request);
         if cost > 0
             && let Some(confirmation) = self.maintenance.check_space(cost)?
@@ -193,6 +198,8 @@ impl Member {
     /// member then builds the response itself when it applies the command, so the leader need not send it.
     async fn propose_reading(&self, command: Command) -> Result<Reply> {
         let bytes = response_bytes(&command, self.options.max_request_bytes);
+        // No claim is needed on a sole voter, which is the leader itself, or for a small response: one that has at most `FEW_PAIRS` pairs,
+        // and cannot exceed `ANSWER_BYTES_MAX`.
         if self.ctx.leadership.is_sole_voter() || bytes <= ANSWER_BYTES_MAX.min(FEW_PAIRS * self.options.max_request_bytes) {
             return self.proposer.propose(command).await;
         }
@@ -263,7 +270,8 @@ impl Member {
             request.id = self.leases.unused_id();
         }
 
-        // The minimum TTL is a local setting, so it is resolved here. `TTL_IS_FINAL` tells the applier not to raise the TTL again.
+        // The minimum TTL is a local setting, so it is resolved here. The special command id `TTL_IS_FINAL` tells the applier not to raise
+        // the TTL again.
         request.ttl = lock(&self.machine.lessor).raised_ttl(request.ttl);
         let command = Command { id: TTL_IS_FINAL, op: Some(Op::LeaseGrant(request)), ..Command::default() };
         response!(self, LeaseGrant, self.proposer.propose(command).await?)
@@ -278,6 +286,7 @@ impl Member {
     pub async fn alarm(&self, request: AlarmRequest) -> Result<AlarmResponse> {
         let action = AlarmAction::try_from(request.action).map_err(|_| ApplyError::InvalidAlarm)?;
         let alarm = AlarmType::try_from(request.alarm);
+        // Disarming an alarm of an unknown type changes nothing, so it is answered like a listing, without a proposal.
         if action == AlarmAction::Get || (action == AlarmAction::Deactivate && alarm.is_err()) {
             self.reads.barrier().await?;
             // An unknown alarm type yields an empty list.
@@ -344,7 +353,8 @@ impl Member {
         }
     }
 
-    /// Reads a validated Range. The inner `Ok` is the answer of a short and small read. Any other read returns a future as the inner `Err`.
+    /// Reads a validated Range. The inner `Ok` is the answer, if it was read on this thread and needs no memory charge. The inner `Err` is
+    /// not a failure: it holds a future that completes any other read.
     fn read_range<'a>(
         &'a self,
         request: &'a RangeRequest,
@@ -416,6 +426,7 @@ impl Member {
     fn range_answer(&self, request: &RangeRequest, result: RangeResult, pin: Pin) -> RangeAnswer {
         // For a read of the latest state, the header has the revision that was read, so a watch from the next revision misses nothing.
         let header = self.header(if request.revision > 0 { pin.store().revision() } else { result.at });
+        // The answer keeps the pin until it is sent. The pin becomes revocable, so that a slow client cannot block a compaction for ever.
         RangeAnswer::new(result, Some(pin.revocable()), request.keys_only, header)
     }
 
@@ -437,7 +448,8 @@ impl Member {
         self.ctx.check_not_quarantined()?;
         self.ctx.check_running()?;
 
-        // If the state is damaged, send the client to another member. If there is none, try anyway: the cache may hold an intact copy.
+        // If the state is damaged and another member should have an intact one (`has_source`), fail, so that the client turns to that
+        // member. Otherwise try anyway: the cache may still hold the damaged records intact.
         if let Some(damage) = self.store().history().damage().first()
             && self.repair.has_source()
         {
@@ -460,14 +472,14 @@ impl Member {
         // An empty key means the smallest possible key.
         let key: &[u8] = if request.key.is_empty() { &[0] } else { &request.key };
         match caller.and_then(|caller| self.auth().check_range(&caller, key, &request.range_end)) {
-            // As in etcd, a negative start revision is rejected before permissions are checked.
+            // As in etcd, a negative start revision takes precedence over a missing permission. `create` rejects such a request.
             _ if request.start_revision < 0 => session.create(request),
             Ok(()) => session.create(request),
             Err(refused) => session.refuse(refused.as_status_text()),
         }
     }
 
-    /// Opens a watch stream.
+    /// Opens a watch stream. A watch that has to catch up reads the history through the `catch_ups` queue, on threads that may block.
     pub fn watch(&self) -> Session {
         let queue = self.catch_ups.clone();
         Session::new(self.machine.hub.clone(), self.store()).reading_elsewhere(Arc::new(move |step| queue.push(step)))

@@ -114,7 +114,7 @@ pub(crate) trait Handler: Send + Sync + 'static {
 /// The local state that all of this member's links share.
 struct Local {
     identity: Identity,
-    /// Random for each start, so that peers can tell a restarted or second process of this member from the one that they know.
+    /// Random for each start, so that peers can tell a restarted or second process of this member from the process that they know.
     session: u64,
     counters: Arc<Counters>,
     closed: Arc<ClosedConnections>,
@@ -126,7 +126,7 @@ struct Local {
     /// Whether to dial streams; otherwise all calls are unary.
     has_streams: bool,
     handler: OnceLock<Box<dyn Handler>>,
-    /// Cancelled when the transport starts. The links wait for that before they dial.
+    /// Used as a signal: it is cancelled when the transport starts. The links wait for that before they dial.
     started: CancellationToken,
     /// This member's view of its own fitness to lead and to serve clients, which it reports in its pings. Each change also makes every
     /// stream recheck that its peer is admitted.
@@ -270,6 +270,7 @@ impl Transport {
             self.link(*id, &[]);
         }
         let mut links = lock(&self.links);
+        // Give each link its listed URLs, or mark it as unlisted. An unlisted link is closed once nothing uses it.
         links.iter().for_each(|(id, link)| link.set_listed(members.get(id)));
         links.retain(|_, link| !link.close_if_unused());
     }
@@ -291,6 +292,7 @@ impl Transport {
             };
             let is_outbound = false;
             let status = match handshake::accept(socket, &self.local, admit).await {
+                // This runs the stream until it closes. There is then no reason to record.
                 Ok((link, opened)) => return link.attach(opened, is_outbound).map(|()| None).await,
                 Err(status) => status,
             };
@@ -325,11 +327,13 @@ impl Transport {
             // these two fields first, which leaves them out of the comparison.
             before.committed = condition.committed;
             before.state_bytes = condition.state_bytes;
+            // Store the new condition, and notify only if it differs from the old one.
             std::mem::replace(before, condition) != *before
         });
     }
 
-    /// The announced condition, encoded. A member without streams pings with a unary call, and gets this in the response.
+    /// The announced condition, encoded in the form that earlier releases also understand (`into_sent`). A member without streams pings
+    /// with a unary call, and gets this in the response.
     pub fn encoded_condition(&self) -> Bytes {
         self.local.condition.borrow().clone().into_sent().encode_to_vec().into()
     }

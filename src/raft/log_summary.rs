@@ -2,8 +2,8 @@
 //! Recovery compares summaries to find out which writes it would lose.
 //!
 //! # Invariants
-//! - The last write is an upper bound. An entry that cannot be examined counts as a write. So does an entry that is not known to be
-//!   committed, because a leader may have acknowledged it.
+//! - The last write is an upper bound. An entry that cannot be examined counts as a write. A write counts even if its entry is not known to
+//!   be committed, because a leader may have acknowledged it.
 //!
 //! # Caveats
 //! - A state that is still at its cluster's first revision counts as having no write. That misses changes to users, which create no
@@ -53,7 +53,8 @@ pub(crate) fn is_write(entry: &LogEntry) -> bool {
 impl LogSummary {
     /// The log summary of a state at the entry `applied`, without a log. `revision` is 0 if it is unknown.
     pub(crate) fn of_state(cluster_id: u64, timeline: &Timeline, applied: Option<LogEnd>, revision: i64) -> LogSummary {
-        // A cluster that was not restored begins at revision 1. For any other, `first_revision` is 0 if it is unknown.
+        // A cluster whose timeline has neither a `parent` nor a `first_revision` was not restored, and begins at revision 1. If there is a
+        // `parent`, a `first_revision` of 0 means that it is unknown.
         let has_started_empty = timeline.parent.is_none() && timeline.first_revision == 0;
         let first_revision = if has_started_empty { 1 } else { timeline.first_revision };
 
@@ -92,6 +93,8 @@ impl LogSummary {
                 }
                 let is_no_write =
                     log.entries(index..index + 1, usize::MAX).is_ok_and(|read| read.first().is_some_and(|entry| !is_write(entry)));
+                // Stop at a write, at an entry that cannot be read, or at the search limit. If the entry's id is unknown, the end of the
+                // log is a safe upper bound.
                 if !is_no_write || state.next() - index > EXAMINED_MAX {
                     return id.or(end);
                 }

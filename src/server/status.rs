@@ -70,7 +70,8 @@ impl MemberStatus {
         }
     }
 
-    /// Reports the expiry of a standalone member's certificates, until the future is dropped. A node does that itself.
+    /// Reports the expiry of a standalone member's certificates, until the future is dropped. Does nothing for the member of an embedded
+    /// node, because the node reports the expiry.
     pub async fn follow_expiry(&self, tls: &Tls) -> Infallible {
         if self.notes.is_some() {
             return std::future::pending().await;
@@ -81,16 +82,17 @@ impl MemberStatus {
         tls.follow_expiry(has_tls_peers, |expiries| self.metrics.counters.node.set_expiries(move || expiries.clone())).await
     }
 
+    /// Records whether this member accepts writes, judging by `health`, and returns the updated record.
     fn update_access(&self, health: &LocalHealth) -> WriteAccess {
         let refusal = health.obstacle(Check::Writes).map(|obstacle| obstacle.to_string());
         WriteAccess::update(&mut lock(&self.access), refusal).clone()
     }
 
-    /// The write access to report. An embedded node probes the cluster periodically, and its host relies on the result, so a node's member
-    /// reports that result.
+    /// The write access to report. A standalone member reports its `own`. An embedded node probes the cluster periodically, and its host
+    /// relies on the result, so a node's member reports the `probed` access.
     ///
-    /// The probes tolerate a short outage. So if they still succeed while this member refuses writes, the refusal is reported, unless the
-    /// node sends its requests to other servers.
+    /// There is one exception, because the probes tolerate a short outage. The member reports its own access if the probes still succeed,
+    /// the member refuses writes, and the node sends its requests to this member rather than to other servers.
     fn access(&self, health: &LocalHealth, uses_other_servers: bool) -> WriteAccess {
         let own = self.update_access(health);
         match self.metrics.counters.node.write_access() {
@@ -111,6 +113,7 @@ impl StatusSource for MemberStatus {
                     }
                     false => local.membership.ask_applied(member.id, SERVER_TIMEOUT).await,
                 };
+                // A member's problem, such as a full disk, comes from this member's fitness monitor, not from the answer.
                 let answer = answer.map(|answer| ServerAnswer { problem: local.fitness.problem_of(member.id), ..answer });
                 ServerStatus { member, answer }
             });
@@ -138,6 +141,7 @@ impl StatusSource for MemberStatus {
 
 /// The warnings of a member that belongs to no node.
 fn standalone_notes(member: &Member) -> NodeNotes {
+    // `controls` holds facts that are set from outside the member. `NodeWarning` explains each warning.
     let diverged = member.controls().divergence().map(|divergence| NodeWarning::Diverged(divergence.reason));
     let set_aside = member.controls().writes_set_aside().map(NodeWarning::WritesSetAside);
 

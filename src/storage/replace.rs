@@ -77,8 +77,8 @@ pub(crate) fn replace_member<T>(
     }
 
     let replaced = DataDir::open(&working, wal_dir).and_then(|mut dir| {
-        // On failure, remove the new log only if it is in a separate `wal_dir`. Otherwise `wal` is inside the working directory, and is
-        // removed with it. That `wal` may be a link, whose target must stay, because it may hold the previous member's log.
+        // On failure, remove the new log only if it is in a separate `wal_dir`. Otherwise the new member's `wal` entry is removed with the
+        // working directory. That entry may be a link. Its target must stay, because it may hold the previous member's log.
         let remove_log = || drop(wal_dir.map(log_dir::remove_log));
         let written = write(&mut dir).inspect_err(|_| remove_log())?;
         let aside = swap_in(data_dir, &working).inspect_err(|err| {
@@ -133,7 +133,7 @@ pub(crate) fn finish_interrupted(data_dir: &Path) -> Result<()> {
 /// directory.
 ///
 /// # Errors
-/// `Format`; the message names the directory that holds the previous and the new member.
+/// `Format`; the message names the directory that was left behind, `changing-...` or `restoring`.
 pub(crate) fn check_not_interrupted(data_dir: &Path) -> Result<()> {
     if data_dir.join(MEMBER).exists() {
         return Ok(());
@@ -175,7 +175,8 @@ fn swap_in(data_dir: &Path, working: &Path) -> Result<Option<PathBuf>> {
     let (changing, old) = free_names(parent);
     fs::rename(working, &changing).map_err(|err| Error::io("rename", working, err))?;
 
-    // Exchange the contents instead of the directories if the new member is inside `member`, or if overlayfs refuses the rename.
+    // Exchange the contents instead of the directories if the new member is inside `member`, or if overlayfs refuses the rename
+    // (`CrossesDevices`). `contents::begin` only commits to that exchange. It is then unfinished, and `contents::finish` moves the files.
     let attempt = if parent == member { contents::begin(&changing) } else { exchange(&changing.join(MEMBER), &member) };
     let exchanged = match attempt {
         Err(Error::Io { source, .. }) if source.kind() == io::ErrorKind::CrossesDevices => contents::begin(&changing),
@@ -205,6 +206,7 @@ fn name_previous(changing: PathBuf, old: PathBuf) -> Result<PathBuf> {
             changing
         }
     };
+    // Sync the directory itself and its parent.
     aside.ancestors().take(2).try_for_each(files::sync_dir).map_err(|err| {
         let aside = aside.display();
         Error::Failed(format!(
@@ -231,10 +233,12 @@ fn exchange_in_steps(restored: &Path, member: &Path, rename: steps::Rename<'_>) 
     let temporary = restored.with_file_name("restored");
     rename(restored, &temporary).map_err(|err| Error::io("rename", restored, err))?;
 
+    // The previous member moves to the name that the first rename has freed, and the new member then takes its place. On failure,
+    // `rename_all` tries to roll back these two moves.
     let moves = [(member.to_owned(), restored.to_owned()), (temporary.clone(), member.to_owned())];
     steps::rename_all(&moves, rename).inspect_err(|_| {
-        // If the rollback has put the previous member back, undo the first rename too. A failure is harmless, because the caller removes
-        // the restored member under either name.
+        // If `restored` is free, the previous member is in its original place, so undo the first rename too. A failure is harmless, because
+        // the caller removes the new member under either name.
         if !restored.exists() {
             let _ = rename(&temporary, restored);
         }

@@ -92,6 +92,7 @@ pub(in crate::api) fn upgrade<B>(
     let mut response = switching_to("websocket");
     let headers = response.headers_mut();
     headers.insert(SEC_WEBSOCKET_ACCEPT, HeaderValue::try_from(accepted).ok()?);
+    // A browser expects the server to select one of the offered subprotocols. Select `Bearer`, without the token.
     if request.headers().get(SEC_WEBSOCKET_PROTOCOL).is_some_and(|protocol| protocol.as_bytes().starts_with(BEARER.as_bytes())) {
         headers.insert(SEC_WEBSOCKET_PROTOCOL, HeaderValue::from_static(BEARER));
     }
@@ -164,8 +165,8 @@ async fn run(gateway: &Gateway, path: &str, call: http::request::Builder, usage:
     }
 }
 
-/// Sends a line as one message, in small frames so that little is buffered. `is_pinned` marks a read that holds up compaction until it is
-/// sent; the connection is closed if its client stops reading.
+/// Sends a line as one message, in small frames so that little is buffered. `is_pinned` marks the response to a read that holds up
+/// compaction until it is sent. For such a response, the connection is closed if a frame cannot be sent within `STREAM_STALL`.
 async fn send_line(sink: &mut SplitSink<Socket, Message>, mut line: Chunk, is_pinned: bool, usage: &ConnectionUsage) -> Result<(), Error> {
     let mut kind = Data::Text;
     loop {

@@ -52,10 +52,11 @@ pub(super) fn prefix(len: usize) -> Result<[u8; PREFIX], Status> {
     Ok([0, a, b, c, d])
 }
 
-/// Decompresses a message on the calling thread; `None` if it is too large for that.
+/// Decompresses a message on the calling thread. Returns `None` if the output reaches [`INLINE_BYTES`] or exceeds `limit`; the caller then
+/// uses [`gunzip_large`].
 ///
 /// # Errors
-/// ResourceExhausted if the message exceeds `limit`; Internal if it is corrupt.
+/// Internal if the message is corrupt.
 pub(super) fn gunzip_small(compressed: Bytes, limit: usize) -> Result<Option<Bytes>, Status> {
     let mut message = Vec::new();
     let is_complete = Gunzip::new(compressed).read(&mut message, INLINE_BYTES.min(limit + 1))?;
@@ -65,7 +66,7 @@ pub(super) fn gunzip_small(compressed: Bytes, limit: usize) -> Result<Option<Byt
 /// Decompresses a message on a blocking thread. Produces at most `limit` bytes, plus one to detect an oversized message.
 ///
 /// # Errors
-/// As [`gunzip_small`].
+/// ResourceExhausted if the message exceeds `limit`; Internal if it is corrupt.
 pub(super) async fn gunzip_large(compressed: Bytes, limit: usize, usage: &ConnectionUsage) -> Result<Bytes, Status> {
     let decompress = move || {
         let mut message = Vec::new();
@@ -73,12 +74,12 @@ pub(super) async fn gunzip_large(compressed: Bytes, limit: usize, usage: &Connec
         within_limit(message, limit)
     };
 
-    // Wait for the permit in a separate task. A stream is not polled while its client does not read, so it could be granted the permit and
-    // never release it.
+    // A permit limits how many messages are decompressed at once. Wait for it in a separate task: a stream is not polled while its client
+    // does not read, so the stream's own future could be granted the permit and never release it.
     let permit = usage.limits.decompression.clone().acquire_owned();
     let task = AbortOnDropHandle::new(tokio::spawn(async move {
         let permit = permit.await;
-        // The thread holds the permit until it finishes, even if the call is cancelled.
+        // The tuple moves the permit into the closure, so the thread holds it until it finishes, even if the call is cancelled.
         tokio::task::spawn_blocking(move || (decompress(), permit).0).await
     }));
     task.await.flatten().map_err(|err| Status::internal(format!("grpc: failed to decompress the message: {err}")))?
@@ -111,6 +112,7 @@ impl Gunzip {
     fn read(&mut self, message: &mut Vec<u8>, len: usize) -> Result<bool, Status> {
         let missing = len.saturating_sub(message.len());
         match self.decoder.by_ref().take(missing as u64).read_to_end(message) {
+            // Only a short read proves that the output has ended.
             Ok(read) => Ok(read < missing),
             Err(err) => Err(self.damaged(&err)),
         }

@@ -108,6 +108,7 @@ pub fn restore_with(file: impl AsRef<Path>, config: &EmbedConfig, options: &Rest
     let data_dir = &config.data_dir;
 
     // If root runs the restore, `owner` hands the new files to the user who owns the directory, so that the service can use them.
+    // `lock_dir` may create the directory, its parents and `LOCK`, so these are handed over first.
     let is_new = !data_dir.exists();
     let owner = Owner::of(data_dir);
     let _node_lock = lock_dir(data_dir)?;
@@ -122,7 +123,8 @@ pub fn restore_with(file: impl AsRef<Path>, config: &EmbedConfig, options: &Rest
         let working = begin_staging(data_dir)?;
         // Hand the directory over before staging as well as after it, because the server's files and its log take their owner from it.
         owner.give(&working);
-        // A client has no server files, so it keeps its cluster's forks in its record.
+        // Read the history of the cluster that the directory has belonged to, if any. A client has no server files, so it keeps its
+        // cluster's forks in its record. An unreadable record counts as empty.
         let recorded_forks = if_usable(record_file::read(data_dir))?.flatten().unwrap_or_default().forks;
         let previous = former_cluster(data_dir)?.map(|cluster_id| Previous::read(&member, cluster_id, &recorded_forks)).transpose()?;
         // With `--rejoin` the new cluster is a successor, which the old nodes join. Otherwise it is a copy, which replaces no cluster.
@@ -181,7 +183,9 @@ pub(in crate::embed) fn stage(
     options.join_urls = config.join_urls();
     options.initial_advertise_peer_urls = vec![peer_url];
     options.initial_cluster_token = token(&decision);
+    // The restore requires that the earlier revisions are marked as compacted if and only if the revision is bumped.
     options.mark_compacted = options.bump_revision > 0;
+    // The access to an object store follows from the node's configuration, not from the caller's options.
     match &config.backup {
         Some(store) => options.set_own_store(store),
         None => options.store_options = StoreOptions::default(),
@@ -194,12 +198,14 @@ pub(in crate::embed) fn stage(
     let record = inherited.record.get_or_insert_default();
     let mut adopts = record.origin.take().map(|origin| origin.adopts).unwrap_or_default();
     if options.rejoin {
+        // The restore has recorded the new timeline's forks, newest first, in the staged server's verdict file.
         let forks = staged_server(data_dir).verdicts()?.and_then(|file| file.timeline).unwrap_or_default().forks;
         // A fork claims a cluster if the new timeline replaces that cluster. Release 0.1.5 also recorded a claim when it restored a mere
         // copy, so a claim alone is not reliable. Only an operator's manual restore therefore adopts every claimed cluster. Any other
         // restore adopts a cluster only if a recovery has decided to replace it, which a nonzero `decision` shows.
         let claimed = forks.iter().rev().filter(|fork| fork.is_claim() && (takeover.is_manual() || fork.decision > 0));
         // The lost clusters come last, because release 0.1.4 expects the backup's cluster at the end of the list.
+        // A cluster that is already listed moves to the end.
         for cluster_id in claimed.map(|fork| fork.cluster_id).chain(lost_clusters(data_dir, &server)?) {
             adopts.retain(|id| *id != cluster_id);
             adopts.push(cluster_id);
@@ -265,6 +271,7 @@ pub(in crate::embed) fn finish_interrupted(data_dir: &Path) -> Result<()> {
     // The old state file is moved first. So if there is a state file, the directory is not in the middle of the moves.
     if let Some((_, state)) = state_file::read(data_dir)? {
         match (state, candidate(data_dir)?) {
+            // The bootstrap has chosen this node's candidate.
             (NodeState::Bound { known, .. }, Some(Candidate { decision, source })) if known.decision == decision => {
                 install_staged(data_dir)?;
                 tracing::warn!(revision = source.revision, "this node has restored the cluster, and is its first server");
@@ -272,8 +279,9 @@ pub(in crate::embed) fn finish_interrupted(data_dir: &Path) -> Result<()> {
             // Keep the candidate, because this node may have proposed it: a proposer accepts its own proposal first. Other nodes may
             // still choose it, even if this node has since accepted another.
             (NodeState::Unbound(unbound), Some(_)) if unbound.accepted.is_some() => {}
-            // A candidate that cannot be removed is an error, because the node would keep starting over.
+            // The candidate can no longer be chosen. A failure to remove it is an error, because the node would keep starting over.
             (_, Some(_)) => PARTS.discard(data_dir)?,
+            // Not a candidate, but the remains of a restore that had moved nothing.
             (_, None) => discard_staged(data_dir),
         }
     } else if PARTS.finish_interrupted(data_dir)? {

@@ -30,7 +30,7 @@ pub(in crate::embed) struct Answer {
     pub view: ClusterView,
     pub is_server: bool,
     pub report: Report,
-    /// `None` from a release that cannot be surveyed.
+    /// `None` from release 0.1.3 or earlier, which cannot be surveyed.
     pub survey: Option<Survey>,
 }
 
@@ -54,10 +54,12 @@ impl Answer {
         self.survey.iter().flat_map(|survey| &survey.sources)
     }
 
+    /// Whether the cluster has its own CA, and this node lacks its key. A node without a survey is assumed to lack it.
     pub fn lacks_ca_key(&self) -> bool {
         self.survey.as_ref().is_none_or(|survey| survey.lacks_ca_key)
     }
 
+    /// This node as an input to the plan. `has_majority` says whether a majority of its cluster's voters is up.
     fn participant(&self, has_majority: bool) -> Participant {
         let profile = self.report.profile.clone().unwrap_or_default();
 
@@ -65,6 +67,7 @@ impl Answer {
         let can_choose_side = self.report.profile.is_some();
         // The plan prefers the node with the highest `suitability` among those with equal data. Each merit is one bit of that number, the
         // most important first, so each merit outweighs all that follow it.
+        // A *supervised* node changes its role by itself. An *ineligible* node must not be a server.
         let merits = [self.report.is_supervised, !self.lacks_ca_key(), can_choose_side, !self.report.is_ineligible];
         let suitability = merits.into_iter().fold(0, |bits, merit| 2 * bits + u8::from(merit));
 
@@ -87,7 +90,7 @@ impl Answer {
 #[derive(Debug)]
 pub(in crate::embed) enum Decision {
     Planned(Box<NodePlan>),
-    /// This node is building a new cluster.
+    /// The node with this id is already building a new cluster.
     Building(NodeId),
     /// The cluster with this Raft id has been recovered, and only lacks some of its nodes or servers.
     Completing(u64),
@@ -103,6 +106,7 @@ pub(in crate::embed) struct NodePlan {
     pub servers: u32,
     /// The names of the servers that are not up.
     pub missing: Vec<String>,
+    /// Whether the credentials that the cluster's own CA has issued stay valid. They do not if `node` lacks the CA's key.
     pub keeps_credentials: bool,
 }
 
@@ -151,9 +155,11 @@ pub(in crate::embed) fn decide(answers: &[Answer], keep: Option<&str>) -> Result
         )
     };
 
-    // A server of an early release cannot be surveyed, yet may have the newest data. So no plan is made while such a server's data could be
-    // overlooked: if a cluster has a majority but no running server has reported its data, or if it has no majority and has such a server.
-    // The exception is a cluster that was replaced, whose servers leave by themselves.
+    // A server of an early release cannot be surveyed, yet may have the newest data. So no plan is made if such a server's data could be
+    // overlooked. That is possible in two cases:
+    // - A cluster has a majority, but none of its running servers has reported its data. With a majority, it needs no recovery.
+    // - A cluster has no majority, and one of its servers has sent no survey.
+    // Neither case applies to a cluster that was replaced, because its servers leave by themselves.
     let is_replaced = |group: &Group<'_>| answers.iter().any(|node| node.replaced_clusters().contains(&group.newest.cluster()));
     let mut participants = Vec::new();
     for group in &groups {
@@ -194,8 +200,11 @@ pub(in crate::embed) fn decide(answers: &[Answer], keep: Option<&str>) -> Result
             // any node, because the leader gets a new target before the others do.
             let target = group.nodes.iter().map(|node| node.report.server_target).fold(None, target::newer);
             let is_refilling = target.is_some_and(|target| target.is_recovering);
+            // Work also remains while there is a second group, whose nodes have yet to join this cluster.
             return if is_refilling || groups.len() > 1 { Ok(Decision::Completing(node.cluster())) } else { Err(nothing_to_recover()) };
         }
+        // The other actions are `Keep` (the side has a quorum, and commits the operator's choice) and `Rebuild` (a new cluster is built
+        // from the side's head). A node without a profile can only rebuild, and only if there is a single side.
         Some((action, _, node)) if node.report.profile.is_none() && (action == Action::Keep || plan.sides.len() > 1) => {
             let problem = format!("node {} runs release 0.1.4, which cannot choose a side: upgrade it", node.who.name);
             return Err(ineligible(reason::NOT_READY, problem));
@@ -220,7 +229,7 @@ pub(in crate::embed) fn decide(answers: &[Answer], keep: Option<&str>) -> Result
 /// Groups the nodes by their clusters.
 ///
 /// # Errors
-/// `Ambiguous` if an address leads to another deployment, which a recovery must not take over.
+/// `Ineligible`, with the reason `AMBIGUOUS`, if an address leads to another deployment, which a recovery must not take over.
 fn groups(answers: &[Answer]) -> Result<Vec<Group<'_>>> {
     let mut groups: Vec<Group<'_>> = Vec::new();
     for node in answers {
@@ -253,6 +262,7 @@ fn has_majority(nodes: &[&Answer], view: &ClusterView) -> bool {
 
     // A view also lists the servers that do not vote yet, so the voters in the most recent log take precedence.
     let log_end = |node: &Answer| node.sources().find(|source| source.kind() == Kind::Server).and_then(|source| source.end);
+    // `running` has the end of the log, the id and the voter sets of each running server.
     let running = up.iter().filter_map(|node| Some((log_end(node)?.rank(), node.who.node, &node.survey.as_ref()?.voter_sets)));
     // There are two sets of voters during a change of the membership, and each needs a majority. Without any log, use the view.
     match running.filter(|(.., sets)| !sets.is_empty()).max_by_key(|(end, node, _)| (*end, *node)) {
@@ -292,6 +302,8 @@ pub(in crate::embed) fn assess(joined: &[&Answer], waiting: &[&str], is_kept: bo
     // During a change of the membership there are two sets of voters. The smaller one counts, until the change is complete.
     let voters = servers.iter().flat_map(|(_, survey)| &survey.voter_sets).map(|voters| voters.members.len()).min()?;
 
+    // A server's *assessment* describes the cluster's remaining work. That work counts only while the cluster is at risk, which means that
+    // it tolerates fewer failures than it should.
     let assessments = servers.iter().filter_map(|(report, _)| report.assessment.as_ref());
     let pending = assessments.filter(|assessment| assessment.is_at_risk).map(|assessment| assessment.pending.clone()).next();
 
@@ -309,6 +321,7 @@ pub(in crate::embed) fn assess(joined: &[&Answer], waiting: &[&str], is_kept: bo
     Some(Progress {
         voters,
         pending: if waiting.is_empty() { pending } else { Some(format!("these nodes have not joined: {}", waiting.join(", "))) },
+        // The caller watches this measure to detect a stall. It is 0 only if there is nothing left to wait for.
         remaining: if is_final && waiting.is_empty() { 0 } else { 1 + waiting.len() + desired.saturating_sub(voters) },
         write_refusal: joined.iter().find_map(refusal),
     })

@@ -1,9 +1,9 @@
 //! The server side of TLS: handshakes, and the connections that they admit.
 //!
 //! ```text
-//! connection -> handshake begins -> the CA and the names of its certificate -> its address -> ServerStream
-//!                 |  the limits in handshakes.rs
-//!                 '-> refused: closed, counted, and logged with etcd's message, at most once a second
+//! connection -> handshake -> check the certificate's CA and names -> check the client's address -> ServerStream
+//!                 |  `handshakes.rs` limits how many handshakes run, and for how long
+//!                 '-> refused at any step: closed, counted, and logged with etcd's message, at most once a second
 //! ```
 
 use std::convert::Infallible;
@@ -61,10 +61,11 @@ struct AcceptorState {
     addresses: Option<PeerAddresses>,
     /// Set if the cluster has its own CA.
     node: Option<NodeTls>,
+    /// Limits how often a refused connection is logged.
     refused: LogLimiter,
 }
 
-/// The certificates that a client has presented, and their last verification.
+/// The certificates that a client has presented, and the verifier that checked them last. A change of the files creates a new verifier.
 struct VerifiedChain {
     certificates: Vec<CertificateDer<'static>>,
     presented_at: UnixTime,
@@ -212,6 +213,7 @@ impl Acceptor {
         free: FreePlaces<'_>,
     ) -> Result<(TlsStream<CountingSocket>, Arc<ServerSide>), Failure> {
         let handshakes = &self.0.handshakes;
+        // `waited` sums the time spent waiting for the client, and only that time counts towards the handshake's timeout.
         let mut waited = Duration::ZERO;
         handshakes.wait_for_client(&mut waited, free, readable(&stream)).await??;
 
@@ -226,7 +228,8 @@ impl Acceptor {
         let socket = CountingSocket { stream, written: 0, certificate: None, is_revoked: None };
         let mut accepting = Box::pin(TlsAcceptor::from(side.config.clone()).accept(socket));
 
-        // Poll the handshake on the worker threads, and wait here for the client in between. The turn covers only the first poll.
+        // Poll the handshake on the worker threads, and wait here for the client in between. The turn covers only the first poll, which
+        // computes the signature; `turn.take()` then releases it.
         let wakeup = Arc::new(Wakeup::default());
         loop {
             match self.0.workers.poll(accepting, &wakeup).await? {
@@ -238,6 +241,8 @@ impl Acceptor {
         }
     }
 
+    /// Negotiates TLS. If the client has presented a certificate, then checks the client's address where that is required, registers the
+    /// connection, and attaches the certificate to the socket.
     async fn handshake(
         &self,
         stream: Either<TcpStream, UnixStream>,
@@ -271,6 +276,7 @@ impl Acceptor {
         side: &ServerSide,
     ) -> std::result::Result<(Option<NodeIdentity>, Option<RevokedFlag>), String> {
         let Some(node) = self.0.node.clone() else {
+            // The certificates come from files. With a CA file, keep the chain, so that `enforce_changes` can verify it again.
             let chain = side.verifier.clone().map(|verifier| VerifiedChain { certificates, presented_at: UnixTime::now(), verifier });
             return Ok((None, chain.map(|chain| self.0.admitted.add(chain))));
         };
@@ -311,6 +317,7 @@ impl CountingSocket {
 
 impl AsyncRead for CountingSocket {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        // Have a revocation wake this task, so that an idle connection ends too.
         self.is_revoked.iter().for_each(|flag| flag.reader.register(cx.waker()));
         self.check_not_revoked()?;
         Pin::new(&mut self.stream).poll_read(cx, buf)

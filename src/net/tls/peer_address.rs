@@ -70,6 +70,7 @@ impl PeerAddresses {
         let resolver = resolver();
         let last = lock(&self.matches).get(&ip).filter(|name| names.contains(name)).cloned();
         if let Some(last) = last {
+            // The outer `Ok` means no timeout, the inner `Ok` means no failed lookup, and `None` means no match.
             if !matches!(timeout(REFRESH_TIMEOUT, self.find_match(&[last], ip, &resolver)).await, Ok(Ok(None))) {
                 return Ok(());
             }
@@ -92,7 +93,8 @@ impl PeerAddresses {
         }
     }
 
-    /// Whether `name` resolves to `ip`. If DNS finds no address, the system's other sources are asked too.
+    /// Whether `name` resolves to `ip`. If DNS finds no address, the system's other sources are asked too, through `getaddrinfo`. That is
+    /// done only if `resolver` has the system's configuration (`is_system`).
     async fn has_address(&self, name: &str, ip: IpAddr, resolver: &Resolver) -> io::Result<bool> {
         let found = resolver.addresses_in_family(name, ip.is_ipv4()).await;
         if resolver.is_system && !found.as_ref().is_ok_and(|found| !found.is_empty()) {
@@ -115,7 +117,8 @@ impl PeerAddresses {
         let mut lookups: FuturesUnordered<BoxFuture<'_, io::Result<Option<&String>>>> = FuturesUnordered::new();
 
         // One reverse lookup serves all names: `own` are the names of the address, and `covers` tests a certificate's name against one of
-        // them. Each name that is not a wildcard is also resolved forward.
+        // them. A wildcard is also tested against that name without its search domain (`spellings`). The lookup yields the first of `names`
+        // that covers any name of the address. Each name that is not a wildcard is also resolved forward.
         let covers = |name: &str, own: &String| match normalized(name) {
             wildcard if wildcard.starts_with("*.") => resolver.spellings(own).any(|own| own.ends_with(&wildcard[1..])),
             name => name == *own,

@@ -7,7 +7,7 @@
 //! reads the values of the chosen keys. In this example, `a@3` is the key `a` with its record at revision 3:
 //!
 //! ```text
-//! range a..z limit=2 at 7      walk: a@3 c@7 d@5, stop      count: 9, by the tree
+//! range a..z limit=2 at 7      walk: a@3 c@7 d@5, stop      count: 9, from the index
 //!                              choose: a@3 c@7, more
 //!                              fetch: two records
 //! ```
@@ -56,7 +56,8 @@ pub(crate) const INLINE_KEYS: usize = STEP_KEYS;
 const INLINE_READS: usize = 2;
 const INLINE_BYTES: usize = 1 << 20;
 
-/// The remaining budget for work on the calling thread, shared by all reads of one Txn.
+/// The remaining budget for work on the calling thread, shared by all reads of one Txn. `keys`, `reads` and `bytes` count down from
+/// [`INLINE_KEYS`], [`INLINE_READS`] and [`INLINE_BYTES`].
 pub(super) struct InlineBudget<'a> {
     state: &'a StoreState,
     reader: Reader<'a>,
@@ -75,6 +76,7 @@ impl<'a> InlineBudget<'a> {
     pub fn visit(&mut self, range: &KeyRange, at: i64, mut wanted: usize, is_read: impl Fn(KeyState) -> bool) -> bool {
         let state = self.state;
         let Some((start, end)) = range.span() else {
+            // A single key costs one visit, and a read if the key exists, is collected, and needs its record.
             let found = state.index.get(range.start()).and_then(|entry| entry.at(at));
             return take(&mut self.keys, 1) && found.is_none_or(|found| wanted == 0 || !is_read(found) || self.read(found.revision));
         };
@@ -87,6 +89,7 @@ impl<'a> InlineBudget<'a> {
             if !take(&mut self.keys, 1) {
                 return false;
             }
+            // A key that exists at `at` is collected while more are wanted. Fail if its record is needed and exceeds the budget.
             if let Some(found) = entry.at(at)
                 && take(&mut wanted, 1)
                 && is_read(found)
@@ -303,7 +306,7 @@ impl RangeScan {
         let keys = if self.walking { store.keys_in(&self.range).min(self.wanted()) } else { 0 };
         let keys = keys.max(self.hits.len());
         let by_value = matches!(self.sort, Some((SortTarget::Value, _)));
-        // The sizes of the values are not known yet, so assume that each is large.
+        // The sizes of the values are not known yet, so assume that each is large: `INLINE_BYTES`.
         let sort_bytes = if by_value { keys.saturating_mul(INLINE_BYTES).min(SORT_HOLD_BYTES) } else { 0 };
         // With `keys_only`, the walk also builds the pairs, which take about as much memory as their hits.
         keys * size_of::<Hit>() * if self.keys_only { 2 } else { 1 } + sort_bytes
@@ -351,6 +354,7 @@ impl RangeScan {
     /// visiting them. Returns whether more keys remain.
     fn walk(&mut self, state: &StoreState, newest: i64, max: usize) -> bool {
         let Some((start, end)) = self.range.span() else {
+            // The request is for a single key.
             let key = self.range.start();
             if let Some(found) = state.index.get(key).and_then(|entry| entry.at(self.at)) {
                 self.count = 1;
@@ -375,6 +379,8 @@ impl RangeScan {
                 self.count = i64::try_from(state.index.count_live(start, end)).unwrap_or(i64::MAX);
                 return false;
             }
+            // `total` is known once the walk has reached the key from which an earlier page counted the rest. It must see every key, so it
+            // is called first.
             if let Some(total) = self.page.total(key, self.count)
                 && self.hits.len() >= wanted
             {
@@ -463,6 +469,7 @@ impl RangeScan {
         let mut reader = store.history().reader();
         let mut reads = 0;
         let mut bytes = 0;
+        // The capacity of the cache of large records, looked up on first use. Only the hits that fit in it may fill it.
         let mut cache_bytes = None;
         while let Some(hit) = self.hits.get_mut(self.fetched) {
             // A pair that will not be held is read when it is sent. Until then its size is enough.
@@ -524,7 +531,7 @@ impl RangeScan {
         Ok(self.result())
     }
 
-    /// Whether `choose` must read records, each of which may be large.
+    /// Whether `choose` must read records, each of which may be large. With a single hit, the choice never counts as long.
     fn is_long_choice(&self) -> bool {
         let by_value = matches!(self.sort, Some((SortTarget::Value, _)));
         let needs_metas = self.sort.is_some() || self.selects();
@@ -577,6 +584,7 @@ impl RangeScan {
             let state = store.state();
             let before = self.hits.len();
             self.walking = self.walk(&state, store.counted_revision(&state), STEP_KEYS);
+            // The last step is not charged, so a walk of one step is never interrupted.
             self.allowance.charge(WALK_WORK * usize::from(self.walking))?;
             let found = self.hits.len() - before;
             budget.work(VISIT_COST * found.saturating_sub(free))?;
@@ -627,7 +635,8 @@ impl RangeScan {
             allowance.charge(WALK_WORK)?;
         }
 
-        // An interrupted sort would have to start over. So if the scan has already waited for its turn among the long reads, let it finish.
+        // An interrupted sort would have to start over. So remove the allowance's limit if the scan has a *turn*, which is the permit that
+        // a long read waits for after its first allowance is used up.
         if !self.chosen && (self.sort.is_some() || self.selects()) {
             allowance.lift_in_turn();
         }

@@ -249,6 +249,7 @@ impl BoltWriter {
             bucket.put_u64_le(page);
             bucket.put_u64_le(0); // the bucket's sequence counter
             if page == INLINE_ROOT {
+                // An inline bucket's leaf follows here. It is empty, so it is only a header, with no elements.
                 put_header(&mut bucket, INLINE_ROOT, LEAF, 0, 1);
             }
             root.push(name.as_bytes(), &bucket, BUCKET.into());
@@ -276,6 +277,7 @@ impl BoltWriter {
 
         let branch = &mut self.branches[level];
         let is_full = branch.encoded_len() + ELEMENT_BYTES + first_key.len() > PAGE_BYTES;
+        // A full branch is finished only if it can give up a child and still keep `CHILDREN_MIN`. Otherwise it grows beyond one page.
         if is_full && branch.elements.len() > CHILDREN_MIN {
             // The new page may be the last of its level. Move a sibling into the next branch, so that the page is not an only child.
             let next = branch.split_off_last();
@@ -334,6 +336,7 @@ fn put_elements(out: &mut BytesMut, kind: u16, elements: &[Element]) {
             out.put_u32_le(key_len as u32);
             out.put_u64_le(tag);
         }
+        // The next key starts after this key and value, and the next element is `ELEMENT_BYTES` closer to it.
         key_offset = key_offset + key_len + value_len - ELEMENT_BYTES;
     }
 }

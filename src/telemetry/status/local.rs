@@ -109,7 +109,9 @@ pub(crate) enum Obstacle<'a> {
     Alarm(i32),
     /// A [`Shortage`] blocks writes. Holds its cause.
     Shortage(&'a str),
+    /// The member cannot serve properly, for a reason of its own; see `LocalHealth::unfit`.
     Unfit(Cause),
+    /// The member has not started yet. Holds the `startup_delay`.
     Waiting(&'a str),
     /// Holds the labels of the unreachable voters.
     NoLeader(&'a [String]),
@@ -126,8 +128,8 @@ impl Obstacle<'_> {
         let failed: &[Check] = match self {
             // `Health` is not listed: `/health` also performs a read, and reports that read's error, as etcd does.
             Obstacle::Stopped | Obstacle::Shedding => &[Ready, Serving, Writes],
-            // `Ready` is not listed, because a restart must be able to complete while the CORRUPT alarm is raised. The alarm is disarmed
-            // only after the member has been restarted. The alarm itself fails `Health`.
+            // `Ready` is not listed: the CORRUPT alarm is disarmed only after the member has been restarted, so a restart must be able to
+            // complete while the alarm is raised. `Health` is not listed, because that alarm is a separate obstacle, which fails `Health`.
             Obstacle::Quarantined => &[Serving, Writes],
             Obstacle::Inconsistent | Obstacle::QuorumFull => &[Writes],
             Obstacle::Alarm(alarm) if alarm == AlarmType::Nospace as i32 => &[Health, Writes],
@@ -238,9 +240,10 @@ impl LocalHealth {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Readiness {
-    /// Whether it belongs to a cluster, hears from its leader, and accepts clients.
+    /// Whether the member or node belongs to a cluster, hears from its leader, and accepts clients.
     pub is_ready: bool,
-    /// Why it is not ready or, if it is, why it is unhealthy, as with a full disk. The text may change between releases.
+    /// Why it is not ready. If it is ready, why it is unhealthy or refuses writes, as with a full disk. `None` if all is well. The text may
+    /// change between releases.
     pub reason: Option<String>,
 }
 
