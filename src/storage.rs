@@ -45,8 +45,8 @@
 //!
 //! # Caveats
 //! - A backend does not guarantee integrity: reading from a damaged file may yield [`Error::Corrupt`](crate::Error::Corrupt), the correct
-//!   value, *a missing key, or an older value of an overwritten key*. Callers therefore store a checksum with each value, and a digest of
-//!   all keys and values.
+//!   value, *a missing key, or an older value of an overwritten key*. Callers therefore store a checksum with each value. To detect the
+//!   last two cases, they also store a digest of all keys and values.
 //! - A scan is not a snapshot: during a concurrent `apply` it may see some of the batch's changes and not others.
 
 use std::path::PathBuf;
@@ -270,8 +270,9 @@ pub trait Backend: Send + Sync + 'static {
     /// The same errors as when opening. The backend then stays unusable, and `reopen` may be retried.
     fn reopen(&self) -> Result<()>;
 
-    /// Confirms that the content was verified after opening. Opening modifies the files, so the backend first copies them if they may be
-    /// damaged. This call drops that copy; until then, closing the backend restores it.
+    /// Tells the backend that the caller has verified its content after opening. Opening modifies the files, so the backend first makes a
+    /// copy of them if they may be damaged. This call deletes that copy. Without this call, closing the backend restores the files from the
+    /// copy.
     ///
     /// # Errors
     /// `Io` if this cannot be recorded durably. The store must not be modified then, because the next start would still restore the files.
@@ -301,8 +302,8 @@ pub trait Backend: Send + Sync + 'static {
         Err(Error::Failed("this storage cannot replace another".into()))
     }
 
-    /// Closes the store and removes its files and its reserve, to make room for a replacement. Until that is activated, a restart finds an
-    /// empty store.
+    /// Closes the store and removes its files and its reserve, to make room for a replacement. Until the replacement is activated, a
+    /// restart finds an empty store.
     ///
     /// # Errors
     /// `Io`; `Failed` when this kind of store cannot be discarded.

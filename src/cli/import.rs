@@ -111,7 +111,8 @@ pub(super) fn parse_import(
 
     let SettingsReview { settings, refused, mut ignored } = review_settings(&etcd_flags, env, read_file);
     let data_dir = settings.config.effective_data_dir();
-    // If etcd's settings name another data directory, assume that the checked directory is a copy of it.
+    // If etcd's settings name another data directory, assume that the checked directory is a copy of it. Point out the difference only if
+    // flags were given: without any, `data_dir` may be just the default.
     let is_copy = files::resolved(&etcd_dir) != files::resolved(&data_dir);
     if is_copy && !etcd_flags.is_empty() {
         ignored.push(format!("with these flags a member uses {}, not the directory that was checked; see --data-dir", data_dir.display()));
@@ -157,12 +158,15 @@ fn review_settings(
 
 /// Applies the settings of etcd that affect a conversion: its WAL directory and its learner limit.
 fn apply_etcd_settings(options: &mut RestoreOptions, settings: ServerSettings, etcd_dir: &Path, is_copy: bool) {
-    // etcd's `--wal-dir` names the WAL of the original directory. Ignore it when checking a copy of that directory that has its own WAL.
+    // etcd's `--wal-dir` names the WAL of the original directory, so ignore it if the checked directory is a copy with a WAL of its own. A
+    // WAL directory that was given to `import` itself takes precedence too.
     let has_own_wal = is_copy && has_segments(&etcd_dir.join("member/wal"));
     if !has_own_wal && options.etcd_wal_dir.is_none() {
         options.etcd_wal_dir = settings.config.wal_dir;
     }
 
+    // The limit decides the outcome of the membership changes in etcd's WAL. It may be given to `import` or in etcd's settings, and the
+    // higher value wins.
     options.etcd_max_learners = options.etcd_max_learners.max(settings.config.max_learners);
 }
 
@@ -191,6 +195,7 @@ fn parse_etcd_flags(args: &[String], refused: &mut Vec<String>) -> ServerArgs {
 /// Whether `next` is the value of the flag `arg`, as in `--name a`.
 fn is_value_of(arg: &str, next: &str) -> bool {
     match server_flags::find(arg.trim_start_matches('-')) {
+        // These two kinds of flags are valid without a value, so they do not take the next argument.
         Some((flag, _)) => !matches!(flag.kind, ValueKind::Bool | ValueKind::Any),
         // The flag is unknown or has the form `--name=value`, so decide by the syntax.
         None => !arg.contains('=') && !next.starts_with('-'),

@@ -38,8 +38,8 @@ pub struct Record<T> {
 ///
 /// A key-value pair is invalid if its key is not UTF-8 or its value is not a `T`. Reading or updating it fails with
 /// [`Error::InvalidRecord`]; `put` and `delete` repair it. A list skips it and logs a warning, and `watch` reports it as
-/// [`Change::Invalid`](super::Change::Invalid). A value that could not be read back, such as a NaN, is refused with the same error. Other
-/// errors are those of the underlying call. In an `Option`, a NaN or an infinity reads back as `None`.
+/// [`Change::Invalid`](super::Change::Invalid). Writing a value that could not be read back, such as a NaN, fails with `InvalidRecord` too.
+/// (A NaN or an infinity in an `Option` is accepted, and reads back as `None`.) Other errors are those of the underlying call.
 ///
 /// The records stay in the namespace of their own client, even in a transaction or a view of another client. If the records lie outside
 /// that other client's namespace, the call fails with [`Error::Config`]. Lists and watches omit the keys that
@@ -177,7 +177,8 @@ impl<T: Serialize + DeserializeOwned> Records<T> {
     /// [`Client::transact`].
     pub async fn create(&self, name: &str, value: &T) -> Result<Committed<bool>> {
         let new = self.encode(name, value)?;
-        // An existing record gets its own value back, and an unchanged value is not written.
+        // The closure returns the value to store, and this call's result. For an existing record it returns the stored value, and an
+        // unchanged value is not written.
         self.source.update_with(self.key(name).into(), |old| Ok((Some(old.map_or(&new, |kv| &kv.value).clone()), old.is_none()))).await
     }
 
@@ -187,12 +188,13 @@ impl<T: Serialize + DeserializeOwned> Records<T> {
     pub async fn update(&self, name: &str, mut change: impl FnMut(Option<T>) -> Option<T>) -> Result<Committed<Option<T>>> {
         let change = |old: Option<&KeyValue>| {
             let value = old.map(|kv| self.decode(kv)).transpose()?.map(|record| record.value);
-            // Encode the old value again, so that both sides lack the fields that `T` does not know. If that fails, they count as
-            // different.
+            // For the comparison below, encode the old value again, so that it lacks the fields that `T` does not know, just as the new
+            // value does. If this encoding fails, the two values count as different.
             let before = value.as_ref().and_then(|value| serde_json::to_vec(value).ok());
             let new = change(value);
             let encoded = new.as_ref().map(|value| self.encode(name, value)).transpose()?;
             let is_equal = before.zip(encoded.as_ref()).is_some_and(|(before, after)| equality::is_equal::<T>(&before, after));
+            // For an equal value, return the stored bytes, so that nothing is written.
             Ok((if is_equal { old.map(|kv| kv.value.clone()) } else { encoded }, new))
         };
         self.source.update_with(self.key(name).into(), change).await
@@ -212,7 +214,7 @@ impl<T: Serialize + DeserializeOwned> Records<T> {
         Ok(self.decode_valid(&self.pairs_from(namespace, found)?))
     }
 
-    /// Writes a record when the transaction commits. If its key had a lease, it loses it, and no longer expires.
+    /// Writes a record when the transaction commits. The write detaches the key from its lease, if any, so the key no longer expires.
     pub fn put_in(&self, transaction: &Transaction, name: &str, value: &T) -> Result<()> {
         transaction.put(self.key_in(transaction.namespace(), name)?, self.encode(name, value)?);
         Ok(())

@@ -11,7 +11,7 @@
 //!
 //! The *host* is the program that embeds a node. Any node accepts such a change from its host; a client forwards it to a server. The server
 //! checks that the change is possible (see below), and writes it to the Raft log. From then on the current leader carries it out, even if
-//! servers restart in the meantime:
+//! servers restart in the meantime. Here a cluster with the one server `a` grows by the clients `b` and `c`:
 //!
 //! ```text
 //! request       the Raft log                the nodes that are promoted
@@ -31,9 +31,9 @@
 //! silent or missing for that long. Even without that setting, the leader promotes a node that appears on the machine of a silent server.
 //! It also swaps supervised servers for clients, to spread the servers over zones. `reconcile/reconciler.rs` has the rules.
 //!
-//! Growing raises the number of servers that the cluster keeps. Removing a live server lowers the number if one or three servers remain,
-//! but never below an explicit `KV_SERVERS`. A server beyond that number is removed without a replacement when it is drained, or has been
-//! silent for `replace_after`.
+//! The cluster keeps a target number of servers. Growing raises that number. Removing a live server lowers it if one or three servers
+//! remain, but never below an explicit `KV_SERVERS`. A server beyond that number is removed without a replacement when it is
+//! [drained](super::Node::drain), or has been silent for `replace_after`.
 //!
 //! # Which nodes are eligible
 //! Eligibility is checked before anything is changed. A refusal is an [`Error::Ineligible`] with one of these reasons:
@@ -121,6 +121,7 @@ pub(super) async fn serve_host(current: impl Fn() -> Option<Arc<NodeContext>>, m
 /// Executes a change on this node's server, or forwards it to another server if this node cannot execute it.
 async fn execute_or_forward(node: &NodeContext, change: MembershipChange) -> Result<()> {
     match node.admin.submit(change.clone()).await {
+        // `NOT_READY` means that this node cannot execute the change, for example because it runs no server. Forward it below.
         Err(Error::Ineligible { reason, .. }) if reason == reason::NOT_READY => {}
         outcome => return outcome,
     }

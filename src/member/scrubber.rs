@@ -8,8 +8,8 @@
 //! | `identity`, or another small file | it is written again |
 //!
 //! A pass that finds nothing also clears the record of earlier damage, because a compaction may have removed the damaged data. While such a
-//! record exists, a pass reads the values through the page cache too, because the damaged copy may be only there. A pass verifies only
-//! checksums, so it never clears the record of an inconsistency in the history's structure.
+//! record exists, a pass reads the values through the page cache too, because a value may be damaged there and intact on the disk. A pass
+//! verifies only checksums, so it never clears the record of an inconsistency in the history's structure.
 //!
 //! While the state is known to be damaged, a pass begins every ten minutes, and skips the log unless it finds the state intact.
 
@@ -81,6 +81,7 @@ impl Scrubber {
             sleep(interval.min(RECHECK_INTERVAL)).await;
             let is_due = last_pass.is_none_or(|began| began.elapsed() >= interval);
             let is_wanted = is_due || self.ctx.store().history().damage().first().is_some();
+            // The state is *paused* while the member applies no entries, as during the replacement of the state.
             if !is_wanted || self.ctx.machine.is_paused() {
                 continue;
             }
@@ -110,7 +111,7 @@ impl Scrubber {
     }
 
     async fn scrub_small_files(&self, was_upgraded: bool) -> Result<()> {
-        // A running member upgrades its directory only for the first user or role.
+        // A running member upgrades its directory only for the first user or role. `is_unused` holds until the first such change.
         let is_upgraded = was_upgraded || !read(&self.ctx.machine.auth).is_unused();
         let identity = self.ctx.identity.clone();
         let wal_dir = self.wal_dir.clone();
@@ -126,6 +127,7 @@ impl Scrubber {
         });
         scrubbed.await?;
 
+        // One more small file: the record that the log lacks entries which this member has acknowledged.
         self.fitness.lost_entries.scrub().await
     }
 

@@ -2,7 +2,9 @@
 //!
 //! They take a member's settings, and call the peer ports. So they need the cluster's token, but neither a password nor a quorum.
 //!
-//! The *listed* members are those in the command's `initial-cluster`. A *survey* sends the same request to all members that are known.
+//! The *listed* members are those in the command's `initial-cluster`. A *survey* sends the same request to all members that are known. The
+//! request may carry an `Order`; without one, it only asks for each process's state. An answer has a *profile*, a description of the
+//! member's cluster, only if the process has a member's data.
 
 use std::time::Duration;
 
@@ -76,6 +78,7 @@ impl ClusterAdmin {
         decision::dismiss_strangers(&mut answers, &urls);
 
         let mut further = Vec::new();
+        // A running member names its membership. Any other process names its own `initial-cluster` (`details.listed`).
         let known = answers.iter().flat_map(|answer| answer.running().map_or(&answer.details.listed, |member| &member.membership));
         for peer in known.chain(&self.previous) {
             if !peer.is_among(&self.listed) && !peer.is_among(&further) {
@@ -87,7 +90,8 @@ impl ClusterAdmin {
         answers
     }
 
-    /// Refuses a list that has a member's name with another URL. That is treated as a typo, not as an order to remove the member.
+    /// Fails if an unlisted member in the membership `peers` has the name of a listed member whose URLs are not in that membership. Such a
+    /// list is treated as a typo in the URL, not as an order to remove the member. (`is_among` compares URLs only.)
     fn check_urls(&self, peers: &[Peer]) -> Result<(), String> {
         for peer in peers.iter().filter(|peer| !peer.is_among(&self.listed)) {
             if let Some(listed) = self.listed.iter().find(|listed| listed.name == peer.name && !listed.is_among(peers)) {
@@ -116,9 +120,10 @@ impl ClusterAdmin {
     /// Does the work of [`shrink`](Self::shrink). Each round surveys the members, and asks the leader for one step, until the membership
     /// has only listed members.
     ///
-    /// Before each step the unlisted members are *barred* from joining, because a removed member with `auto` would join again at once.
-    /// `barred` receives the members that this may affect, so that the caller can lift the bar after a failure.
+    /// Before each step the unlisted members are *barred* from joining, because a removed member with `--initial-cluster-state=auto` would
+    /// join again at once. `barred` receives the members that this may affect, so that the caller can lift the bar after a failure.
     async fn remove_unlisted(&self, allows_unreachable: bool, barred: &mut Vec<Peer>) -> Result<String, String> {
+        // For a while after a `Shrink`, only the members in its list may join. With `remove`, the leader also takes one step.
         let bar_unlisted = || Some(Order::Shrink(Shrink { listed: self.listed.clone(), remove: false }));
         let take_step = || Some(Order::Shrink(Shrink { listed: self.listed.clone(), remove: true }));
 
@@ -130,6 +135,7 @@ impl ClusterAdmin {
         loop {
             let answers = self.survey(None).await;
             check_token(&answers)?;
+            // A member reports a divergence if it knows of another cluster whose history has diverged from that of its own.
             if let Some(divergence) = answers.iter().find_map(|answer| answer.profile()?.divergence()) {
                 return Err(format!("cannot shrink the cluster: {}; run `quorate cluster recover` first", divergence.reason));
             }
@@ -158,6 +164,8 @@ impl ClusterAdmin {
             let knows_unlisted = has_ever_had_unlisted || answers.len() != self.listed.len();
             let allows_silence = allows_unreachable && !knows_unlisted;
 
+            // Three cases: a member has reported a membership; no member has, and the command may succeed anyway, because all processes are
+            // without data (`Empty`) or silence is allowed; or no member has, and the command keeps waiting.
             obstacle = if let Some(newest) = newest {
                 self.check_urls(&newest.membership)?;
                 let has_unlisted = newest.membership.iter().any(|peer| !peer.is_among(&self.listed));
@@ -183,6 +191,7 @@ impl ClusterAdmin {
                         Some(format!("only {up} of the {} listed members are up and vote, which is no majority", self.listed.len()))
                     }
                     Some(leader) => {
+                        // Before the first bar, note every process that was asked, and every member in the `initial-cluster` of those.
                         if barred.is_empty() {
                             barred.extend(answers.iter().flat_map(|answer| answer.details.listed.iter().chain([&answer.peer])).cloned());
                         }

@@ -1,7 +1,7 @@
 //! Reads and changes the data directory while no server runs.
 //!
-//! The directory is locked only during a change, and read anew for each decision. So a disk that is mounted late, or a restore by the
-//! operator, ends a member's wait.
+//! The directory is locked only during a change, and read anew for each decision. So a member that waits without data notices a disk that
+//! is mounted late, or a restore by the operator, and stops waiting.
 //!
 //! The data of a former member is *set aside*: it is moved to a subdirectory `old-<time>`, and kept.
 
@@ -24,8 +24,9 @@ const FIRST_START: &str = "first-start";
 /// not restore that cluster by itself, even after a restart.
 const SEEN_RUNNING: &str = "seen-running";
 
-/// A recovery stages its member in `RECOVERING`, and renames that directory to `RECOVERED` once it is confirmed. After the rename, every
-/// start resumes the installation, because a separate log and the state cannot be replaced in one atomic step.
+/// A recovery builds its new member in the subdirectory `RECOVERING`. Once its checks have found no sign that the lost cluster still runs,
+/// it renames that directory to `RECOVERED`. From then on, every start resumes the installation of that member. A crash can leave the
+/// installation half done, because the state and a log in a separate `--wal-dir` cannot be replaced in one atomic step.
 pub(super) const RECOVERING: &str = "recovering";
 const RECOVERED: &str = "recovered";
 
@@ -34,7 +35,7 @@ const RECOVERED: &str = "recovered";
 pub(super) enum Content {
     Empty,
     Member(Identity),
-    /// A member that was removed, or whose cluster has a successor.
+    /// A member that was removed, or whose cluster has been replaced by a restored or recovered one.
     Removed,
     /// etcd's files, which the server converts.
     Etcd,
@@ -95,6 +96,7 @@ pub(super) fn create(config: &Config, identity: Identity) -> Result<()> {
 pub(super) fn retire(config: &Config) -> Result<()> {
     let path = config.effective_data_dir();
     if EtcdDirectory::exists(&path) {
+        // Set etcd's files aside, and leave a `member` directory that is marked as removed in their place.
         let ((), aside) = replace_member(&path, None, |dir| dir.set_removed())?;
         tracing::warn!(etcd_files = ?aside, "this member was removed from etcd's cluster: it keeps its files aside, and joins again");
         return Ok(());
@@ -106,8 +108,8 @@ pub(super) fn retire(config: &Config) -> Result<()> {
     }
 }
 
-/// Deletes a [blank](crate::server::is_blank) member, which cannot have a write. Does nothing if the directory now holds another member,
-/// because another disk was mounted there.
+/// Deletes the member `blank`. A [blank](crate::server::is_blank) member has not yet received an entry that could hold a write, so no data
+/// is lost. Does nothing if the directory now holds another member, because another disk was mounted there.
 pub(super) fn discard(config: &Config, blank: &Identity) -> Result<()> {
     if dir::identity_in(&member_dir(config))?.as_ref() != Some(blank) {
         return Ok(());
@@ -116,6 +118,7 @@ pub(super) fn discard(config: &Config, blank: &Identity) -> Result<()> {
     if !files::list_with_prefix(&config.effective_data_dir(), OLD)?.is_empty() {
         return retire(config);
     }
+    // Exchange the member for an empty one, and then delete the files that the exchange has set aside.
     replace(config, |_| Ok(()))?.as_deref().map_or(Ok(()), files::remove_tree)
 }
 
@@ -125,7 +128,7 @@ fn replace(config: &Config, write: impl FnOnce(&mut DataDir) -> Result<()>) -> R
     let wal_dir = separate_log(&path, config.wal_dir.as_deref())?;
     if let Some(wal) = wal_dir {
         // The separate log is moved in a step of its own. Retire the member first, so that after a crash it cannot start with only a part
-        // of its log.
+        // of its log. The second result of `free_names` is an unused `old-<time>` path.
         retire(config)?;
         log_dir::set_log_aside(wal, &free_names(wal).1)?;
     }
@@ -185,8 +188,9 @@ pub(super) fn former_members(config: &Config) -> Result<Vec<ServerDir>> {
     for parent in [config.effective_data_dir(), member_dir(config)].iter().filter(|parent| parent.is_dir()) {
         for (time, path) in files::list_with_prefix(parent, OLD)? {
             let Some(identity) = if_usable(dir::identity_in(&path.join(MEMBER)))?.flatten() else { continue };
-            // By default the log has moved with its member. A `--wal-dir` is shared by all former members, so search it for this member's
-            // log. A member whose log is not found is left out.
+            // `own_log` is the log directory of the member's last start. By default it is inside `member`, and so has moved to `path` too.
+            // A `--wal-dir` is shared by all former members, so search it for this member's log. A member whose log is not found is left
+            // out.
             let own_log = log_dir::last_used(&path.join(MEMBER))?;
             let wal_dir = if own_log.starts_with(&path) { Some(own_log) } else { log_dir::find(&own_log, identity.as_log_owner())? };
             former.extend(wal_dir.is_some().then(|| ServerDir { name: format!("{OLD}{time}"), path, wal_dir }));

@@ -17,10 +17,10 @@
 //! read. Reads of more than a few keys work in steps and release the lock in between; a [`Pin`] prevents compaction from removing the
 //! revision that they read.
 //!
-//! Every put passes through the writer's thread, so its cost matters most. That is why the index is behind a plain lock: with a million
-//! keys on two cores, it takes 0.5 us of CPU for a put, and 69 MiB. The alternatives cost more. Two alternating copies (`left-right`) take
-//! 1.1 us and 135 MiB, though reads have a lower p99.9 (2 us against 11 us); a persistent tree (`imbl`) takes 1.8 us and 75 MiB. The lock's
-//! cost on many cores is not measured.
+//! Every put passes through the writer's thread, so the cost of a put matters most. That is why the index is behind a plain lock: with a
+//! million keys on two cores, the index takes 0.5 us of CPU for a put, and 69 MiB of memory. The alternatives cost more. Two alternating
+//! copies (`left-right`) take 1.1 us and 135 MiB, though reads have a lower p99.9 (2 us against 11 us); a persistent tree (`imbl`) takes
+//! 1.8 us and 75 MiB. The lock's cost on many cores is not measured.
 //!
 //! # Example
 //! ```text
@@ -224,10 +224,12 @@ struct StoreState {
     revision: i64,
     /// The revision of the last requested compaction; reads below it are refused. It is -1 before the first compaction, as in etcd.
     compacted: i64,
+    /// The cost of deleting all live keys. Each write keeps it up to date.
     deletion: DeletionCost,
     /// The number of deleted keys that the last completed compaction has kept, because they were deleted exactly at its revision. A watch
     /// that starts at that revision must still see these deletions.
     compacted_deletions: usize,
+    /// Cached key counts, for clients that list a range page by page.
     page_counts: PageCounts,
 }
 
@@ -240,7 +242,7 @@ struct DeletionCost {
 
 /// Progress of the background compaction.
 struct Compaction {
-    /// The revision of the last completed compaction; -1 before the first compaction.
+    /// The revision of the last compaction that was completed since startup; -1 if there is none.
     done: i64,
     /// The revision of the last compaction that was [hashed](hash), or is being hashed.
     hashed: i64,
@@ -368,7 +370,8 @@ impl Store {
             restored: compacted,
             pins: Pins::default(),
             lookups: SharedLookups::default(),
-            // A crash may have interrupted a compaction, so run one more pass to remove any remaining records.
+            // A crash may have interrupted a compaction. `done: -1` causes one more pass up to the mark, which removes any remaining
+            // records.
             compaction: Mutex::new(Compaction { done: -1, hashed: -1, pass: None }),
             hashes: Mutex::default(),
             requested: Mutex::default(),
@@ -411,7 +414,8 @@ impl Store {
 
         let history = self.history.stats();
         let state = read(&self.state);
-        // Count the records that are in such lists. Each entry holds one revision inline, and the entry of a deleted key holds two.
+        // Count the records that are in such lists: all records except those that the index's entries hold inline. Each entry holds one
+        // revision inline, and the entry of a deleted key holds two. There is at most one list per listed record, and per entry.
         let deleted_keys = state.index.len() - state.index.live();
         let listed = (history.live_records as usize).saturating_sub(state.index.len() + deleted_keys);
         let lists = listed * OLDER_REVISION_BYTES + listed.min(state.index.len()) * LIST_BYTES;
@@ -608,7 +612,8 @@ impl Store {
         let mut pass = match compaction.pass.take() {
             Some(pass) => pass,
             None => {
-                // `wanted` is the oldest request that is not done yet. The pass goes only as far towards it as the pins allow: to `upto`.
+                // `wanted` is the oldest request that is not done yet, or the compaction mark if there is no such request, as after a
+                // restart. The pass goes only as far towards `wanted` as the pins allow: to `upto`.
                 let newest = self.state().compacted;
                 let wanted = lock(&self.requested).iter().copied().find(|at| *at > compaction.done).map_or(newest, |at| at.min(newest));
                 let pinned = self.pins.oldest();
@@ -621,6 +626,7 @@ impl Store {
                 // this hash with their own. Do not hash a compaction that was requested before the last start (`restored`). That compaction
                 // may already have removed some of the records that the hash would cover.
                 let needs_hash = wanted > compaction.hashed.max(self.restored).max(0);
+                // The second argument is the previous compaction's revision.
                 let hash = needs_hash.then(|| HashScan::of_compaction(wanted, compaction.done.max(self.restored)));
                 compaction.hashed = wanted;
                 Pass { upto, hash, from: Some(Vec::new()), dying: Vec::new(), is_marking: false, kept_deletions: 0 }
@@ -642,6 +648,7 @@ impl Store {
     /// alternates between collecting revisions from the index and marking them as dead.
     fn pass_step(&self, pass: &mut Pass) -> Result<usize> {
         if let Some(hash) = &mut pass.hash {
+            // `step` returns whether more remains. The finished hash goes into `hashes`.
             if !hash.step(self, STEP_KEYS, STEP_BYTES)?
                 && let Some(hash) = pass.hash.take()
             {
@@ -655,6 +662,7 @@ impl Store {
             if let Some(from) = pass.from.take() {
                 pass.from = self.drop_superseded(&from, pass);
             }
+            // The list may take half as much memory as the history allows for its unwritten records.
             let dying_max = DYING_MAX.min(self.history.unwritten_limit() as usize / 2 / size_of::<Revision>());
             if pass.from.is_some() && pass.dying.len() < dying_max {
                 return Ok(0);
@@ -686,6 +694,7 @@ impl Store {
                     next = Some(key.to_vec());
                     break;
                 }
+                // The key is deleted, and that deletion is exactly at `upto`.
                 pass.kept_deletions += usize::from(entry.current().is_none() && entry.revision().main == upto);
                 if entry.compactable(upto) {
                     candidates.push(key.to_vec());
@@ -696,6 +705,7 @@ impl Store {
         let mut state = write(&self.state);
         for key in &candidates {
             state.index.update(key, |entry| {
+                // `compact` moves the dropped revisions to `dying`, and returns whether the key has any revisions left.
                 let gone = entry.is_some_and(|entry| !entry.compact(upto, &mut pass.dying));
                 (if gone { Edit::Remove } else { Edit::Keep }, ())
             });
@@ -722,6 +732,7 @@ fn write_key(index: &mut Tree<KeyIndex>, deletion: &mut DeletionCost, key: &[u8]
         let was_live = entry.as_ref().is_some_and(|entry| entry.current().is_some());
         (write_entry(entry, revision, meta).0, was_live)
     });
+    // The cost changes only if the write creates the key or deletes it.
     if was_live != meta.is_some() {
         let change = if was_live { u64::saturating_sub } else { u64::saturating_add };
         deletion.disk_bytes = change(deletion.disk_bytes, deletion_cost(key.len()));
@@ -781,10 +792,12 @@ pub(crate) struct Writer<'a> {
     main: i64,
     sub: u32,
     events: Vec<Event>,
+    /// Set by [`sparing`](Self::sparing).
     is_sparing: bool,
     deleted_key_bytes: usize,
     /// The response keeps no further pairs once they have more bytes than this.
     pair_bytes_max: usize,
+    /// Becomes [`Committed::leases`].
     leases: Vec<(Bytes, i64, i64)>,
     /// The operations performed so far, counted even if the request is eventually refused.
     pub tally: Tally,
@@ -862,8 +875,8 @@ impl Writer<'_> {
         if self.has_dropped_events() { self.events = Vec::new() } else { self.events.push(event()) }
     }
 
-    /// Adds one write to the history and the index. A [long write](long_write) takes the exclusive lock first, and may release it
-    /// afterwards.
+    /// Adds one write to the history and the index. A [long write](long_write) takes the exclusive lock first (`exclude_readers`), and lets
+    /// readers in again if this write completes its step (`count_record`). For any other writer, those two calls do nothing.
     fn record(&mut self, key: &Bytes, revision: Revision, meta: Option<Meta>, record: Record) {
         self.exclude_readers();
         let bytes = record.bytes.len();

@@ -49,7 +49,7 @@ impl Destination {
         book.destinations(url)
     }
 
-    /// The order of addresses for a single connection.
+    /// Returns the callback of `AddressBook::order_for` for a single connection, which shares no book with others.
     #[cfg(feature = "cli")]
     pub fn address_order(&self) -> AddressOrder {
         AddressBook::default().order_for(self)
@@ -105,7 +105,8 @@ impl AddressBook {
         let book = self.clone();
         let destination = destination.clone();
         Arc::new(move |found| {
-            // A name server may rotate its records, but the order of failover must not change.
+            // A name server may rotate its records, but the order of failover must not change. So keep the known addresses in their order,
+            // and append the new ones.
             let mut names = lock(&book.0);
             let known = names.entry(destination.url.clone()).or_default();
             known.retain(|ip| found.contains(ip));
@@ -115,6 +116,7 @@ impl AddressBook {
                 }
             }
 
+            // Start with the destination's address if the name still has it, and otherwise with the name's first address.
             let Some(own) = destination.address.filter(|ip| known.contains(ip)).or(known.first().copied()) else { return Vec::new() };
             let fallbacks = known.iter().enumerate().filter(|(rank, ip)| ip.is_ipv4() != own.is_ipv4() || *rank >= ADDRESSES_MAX);
             std::iter::once(own).chain(fallbacks.map(|(_, ip)| *ip)).collect()

@@ -9,9 +9,9 @@
 //! ```
 //!
 //! # Stalled tokens
-//! etcd's default tokens contain a log index, and a member answers only once it has applied that index. A restore resets the log, so an
-//! older token is never rejected: its calls hang. So a token that contains an index is checked on each new socket, by a read that needs no
-//! quorum. If that read hangs while an anonymous one is answered, the client logs in again.
+//! etcd's default tokens contain a log index, and a member answers a call only once it has applied the index in the call's token. A restore
+//! resets the log, so a token from before the restore is never rejected: its calls hang. So a token that contains an index is checked on
+//! each new socket, by a read that needs no quorum. If that read hangs while a read without a token is answered, the client logs in again.
 //!
 //! # Invariants
 //! - A call that was rejected because of its token was not executed, so even a write may be repeated.
@@ -179,12 +179,14 @@ impl AuthChannel {
     /// The error of the `Authenticate` request.
     pub async fn authenticate(&self, runtime: &Handle) -> Result<TokenVersion, Status> {
         let Some(user) = &self.credentials.0 else { return Ok(TokenVersion(0)) };
-        // Only a token with a log index can stall, and it needs one check for each socket: see the module docs.
+        // Only a token with a log index can stall, and it needs one check for each socket: see the module docs. `has_checked_token` holds
+        // once `note_token` has recorded a successful check or a login on the current socket.
         if let Some(version) = user.version()
             && (self.server.has_checked_token() || lock(&user.token).index.is_none())
         {
             return Ok(version);
         }
+        // `login.run` starts the task, or joins the one that is already in flight on this channel.
         let login = self.login.run(runtime, || self.detached().check_or_log_in(user.clone())).await;
         login.unwrap_or_else(|| Err(Status::unavailable("the client's runtime has shut down")))
     }
@@ -199,6 +201,7 @@ impl AuthChannel {
 
     /// Returns the current token if it does not stall on this socket, and otherwise logs in.
     async fn check_or_log_in(self, user: Arc<User>) -> Result<TokenVersion, Status> {
+        // The channel numbers its sockets. Take the number now, so that the result is not credited to a later socket.
         let socket = self.server.socket();
         let mut stalled = None;
         if let Some(version) = user.version()
@@ -207,7 +210,7 @@ impl AuthChannel {
             stalled = Some(version);
         }
 
-        // Another login may just have provided a token.
+        // Read the version again, because a login at another member may just have provided a token. Use any token but the stalled one.
         match user.version().filter(|version| Some(*version) != stalled) {
             Some(version) => Ok(version),
             None => user.log_in(self.channel).await.inspect(|_| self.server.note_token(socket)),
@@ -229,7 +232,8 @@ impl AuthChannel {
         tokio::select! {
             biased;
             answer = with_token.range(request.clone()) => {
-                // Any answer of the server, even a rejection, shows that the token does not stall on this socket.
+                // Any answer of the server, even a rejection, shows that the token does not stall on this socket. `NotExecuted` and
+                // `Unknown` prove nothing, because the request may not have reached the server.
                 if !matches!(answer.map_err(|status| classify(&status)), Err(CallFailure::NotExecuted(_) | CallFailure::Unknown(_))) {
                     self.server.note_token(socket);
                 }

@@ -46,7 +46,9 @@ const PING_SAMPLES: usize = 3;
 
 /// The streams to one member, redialed in the background when they are missing.
 pub(crate) struct Link {
+    /// The remote member's id.
     id: u64,
+    /// The local member's side of the transport, which all links share.
     pub(super) local: Arc<Local>,
     resolver: Resolver,
     state: Mutex<State>,
@@ -54,7 +56,7 @@ pub(crate) struct Link {
     changed: watch::Sender<()>,
     /// Wakes the dialing task, so that it dials without waiting for the next scheduled attempt.
     demand: Notify,
-    /// Cancelled to stop the dialing task.
+    /// Cancelled to stop the dialing task: if the link is no longer used, or if the transport shuts down.
     unused: CancellationToken,
     /// Limits the warnings about a second process of the member.
     duplicates: LogLimiter,
@@ -70,16 +72,17 @@ struct State {
     /// The number of dials that have failed, and the last error.
     failures: u64,
     error: Option<Status>,
-    /// When the last dial failed; `None` if the member has been connected since.
+    /// The time at which the last dial failed; `None` if the member has been connected since.
     failed: Option<Instant>,
-    /// When the remote member last dialed this member. It is about to dial the other lanes too, so the dialing task holds off briefly.
+    /// The time at which the remote member last dialed this member. The remote member is then about to dial the other lanes too, so the
+    /// dialing task holds off briefly.
     accepted: Option<Instant>,
-    /// When the remote member last made a unary call to this member, or when the link fell back to unary calls, whichever is later. A long
-    /// time without a call shows that the member cannot dial this one.
+    /// The time at which the remote member last made a unary call to this member, or at which the link fell back to unary calls, whichever
+    /// is later. A long time without a call shows that the remote member cannot dial this one.
     called: Option<Instant>,
     /// Whether the control lane has closed since the last dial. If the next dial fails, the member is lost.
     is_suspect: bool,
-    /// When the member was lost; `None` if it has been connected since.
+    /// The time at which the member was lost; `None` if it has been connected since.
     lost: Option<Instant>,
     /// The member's last report of its fitness to lead and to serve clients.
     condition: Option<Condition>,
@@ -87,7 +90,7 @@ struct State {
     pings: RoundTrips<PING_SAMPLES>,
     /// Whether the latest unary ping has failed, although no large call was delaying it.
     has_missed_ping: bool,
-    /// When a large unary call to the member last succeeded.
+    /// The time at which a large unary call to the member last succeeded.
     large_call: Option<Instant>,
 }
 
@@ -126,6 +129,7 @@ enum Carrier {
 
 impl Link {
     pub(super) fn start(id: u64, local: Arc<Local>) -> Arc<Link> {
+        // If the local member dials no streams, the link uses unary calls from the start.
         let unary = (!local.has_streams).then(|| LANES.map(|_| PeerChannel::new(local.connector.to_member(id))));
         let link = Arc::new(Link {
             id,
@@ -154,15 +158,18 @@ impl Link {
 
     // ---- Addresses
 
+    /// Whether the newest membership lists the member.
     pub(super) fn is_listed(&self) -> bool {
         lock(&self.state).addresses.is_listed()
     }
 
+    /// Sets the member's URLs from the membership; `None` if the membership does not list the member.
     pub(super) fn set_listed(&self, urls: Option<&Vec<String>>) {
         self.change_addresses(|addresses| addresses.set_listed(urls));
         self.changed.send_replace(());
     }
 
+    /// Sets the member's URLs, unless the membership lists the member.
     pub(super) fn suggest_urls(&self, urls: &[String]) {
         lock(&self.state).addresses.suggest(urls);
     }
@@ -200,7 +207,7 @@ impl Link {
         lock(&self.state).is_connected()
     }
 
-    /// When the last dial failed; `None` if the member has been connected since.
+    /// The time at which the last dial failed; `None` if the member has been connected since.
     pub fn unreachable(&self) -> Option<Instant> {
         let state = lock(&self.state);
         if state.is_connected() { None } else { state.failed }
@@ -223,7 +230,7 @@ impl Link {
         lock(&self.state).round_trip()
     }
 
-    /// When the member was lost; `None` if it has been connected since.
+    /// The time at which the member was lost; `None` if it has been connected since.
     pub fn lost(&self) -> Option<Instant> {
         lock(&self.state).lost
     }
@@ -239,7 +246,7 @@ impl Link {
         state.condition = state.stream(Lane::Control).is_some().then_some(condition);
     }
 
-    /// When a large append to or from the member last made progress. On a slow link, such a transfer may delay heartbeats.
+    /// The time at which a large append to or from the member last made progress. On a slow link, such a transfer may delay heartbeats.
     pub fn entries_transferred(&self) -> Option<Instant> {
         // Check all log streams, because each side may use a different stream if both sides have dialed.
         lock(&self.state).streams.iter().filter(|stream| stream.lane() == Lane::Log).filter_map(|stream| stream.transferred()).max()
@@ -363,9 +370,10 @@ impl Link {
 
     // ---- Streams
 
-    /// Checks that the sender of a hello is the member's only process. Each process picks a random session id, so a control stream with a
-    /// different id leads to another process of the member. That other process is called now. If it responds, the sender runs on a copy of
-    /// its data directory. If its stream ends, the member has simply restarted. Silence proves neither.
+    /// Checks that the sender of a hello is the member's only process. Each process picks a random session id, so an existing control
+    /// stream with another id than the hello's leads to another process of the member. This function calls that other process. If it
+    /// responds, two processes run on copies of one data directory. If its stream ends, the member has simply restarted. Silence proves
+    /// neither.
     ///
     /// # Errors
     /// `FailedPrecondition` if the sender runs on a copied directory; `Unavailable` while neither that nor a restart is proven.
@@ -388,6 +396,7 @@ impl Link {
                     self.id
                 )));
             }
+            // The call has failed. If its stream is still in use, the failure was only silence. Otherwise look for a further stream.
             if other().is_some_and(|current| Arc::ptr_eq(&current, &stream)) {
                 return Err(Status::unavailable(format!("the previous process of member {:x} may still be running", self.id)));
             }
@@ -458,9 +467,9 @@ impl Link {
     }
 
     /// Handles a one-way firewall, which blocks the streams that one side has dialed. `is_outbound` selects the suspect streams: those that
-    /// this member has dialed, or those that it has accepted. If they are all quiet while one of the remaining streams works, replaces
-    /// them. `overdue` is the time by which a ping is late. Nothing is replaced until `overdue` exceeds two round trips, because a
-    /// retransmission may take that long.
+    /// this member has dialed, or those that it has accepted. Replaces the suspects if they are all *quiet* (they have received nothing
+    /// recently) while one of the other streams is not. `overdue` is the time by which a ping is late. Nothing is replaced until `overdue`
+    /// exceeds two round trips, because a retransmission may take that long.
     fn replace_origin_if_blocked(&self, is_outbound: bool, overdue: Duration) {
         let streams = lock(&self.state).streams.clone();
         let (suspects, others): (Vec<_>, Vec<_>) = streams.iter().partition(|stream| stream.is_outbound == is_outbound);

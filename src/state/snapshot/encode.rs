@@ -25,6 +25,7 @@ use crate::util::checksum::Sha256;
 /// If the producer fails halfway it can simply stop: without its end frame, the stream is not a valid snapshot.
 pub struct Encoder {
     header: Header,
+    /// Checks the order and the sizes of the items, and counts them for the end frame.
     checker: ItemChecker,
     /// The payload of the items frame that is not full yet.
     frame: Vec<u8>,
@@ -32,10 +33,13 @@ pub struct Encoder {
     /// Complete frames that the caller has not taken yet. The buffer holds less than [`CHUNK`] bytes before each item is added, so it never
     /// exceeds one chunk, one frame and one item.
     out: BytesMut,
+    /// The sequence number of the next frame.
     sequence: u64,
+    /// The bytes emitted so far.
     size: u64,
     /// The hash of all bytes so far; `None` for a transfer between members that has zeros in place of the sha256.
     sha: Option<Sha256>,
+    /// Set once the snapshot is finished.
     summary: Option<Summary>,
 }
 
@@ -127,6 +131,7 @@ impl Encoder {
         fields.put_u64_le(self.checker.records);
         fields.put_u64_le(self.checker.content_bytes);
         self.emit_frame(kind::END, &end);
+        // The padding frame, including its own head, must end at a multiple of `BLOCK`.
         let padding = padding(self.size + FRAME_HEAD as u64);
         self.emit_frame(kind::PADDING, &[0; BLOCK as usize][..padding]);
         let sha256 = self.sha.as_ref().map_or([0; SHA_LEN], Sha256::hash);
@@ -137,6 +142,7 @@ impl Encoder {
 
     /// The next [`CHUNK`] bytes, if available. After [`finish`](Encoder::finish), this also returns the final partial chunk.
     pub fn next_chunk(&mut self) -> Option<Bytes> {
+        // `ready` is the size of the chunk to return: a whole one before `finish`, and afterwards whatever is left, up to a whole one.
         let ready = if self.summary.is_some() { self.out.len().min(CHUNK) } else { CHUNK };
         (ready > 0 && self.out.len() >= ready).then(|| self.out.split_to(ready).freeze())
     }

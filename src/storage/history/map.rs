@@ -30,9 +30,10 @@ const CACHED_OVERHEAD: usize = 128;
 /// The description of a block, always in memory.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct BlockMeta {
-    /// An id that is unique within the process. It distinguishes a block from earlier blocks with the same key.
+    /// An id that is unique within the process. It distinguishes a block from earlier blocks that started at the same revision.
     pub id: u64,
-    /// Size of the live records, including their chunks, plus [`RECORD_OVERHEAD`] per record.
+    /// Size of the live records, plus [`RECORD_OVERHEAD`] per record. Unlike `live_cost`, this includes data outside the block: the
+    /// *chunks* into which a record is split if it is too large for a block.
     pub live_bytes: u64,
     /// A set bit for each dead record.
     pub dead: DeadBits,
@@ -42,11 +43,12 @@ pub(super) struct BlockMeta {
     pub live_cost: u32,
     /// Bytes of the block that all its records use.
     pub cost: u32,
+    /// The number of records, live or dead.
     pub records: u8,
 }
 
 impl BlockMeta {
-    /// Describes a block of these items, none of them dead.
+    /// Describes a block of these items, none of them dead. An *item* is a record in the form in which a block stores it.
     pub fn new(id: u64, crc: u32, items: &[BlockItem]) -> BlockMeta {
         let cost = items.iter().map(|item| item.cost() as u32).sum();
         let live_bytes = items.iter().map(|item| item.length() + RECORD_OVERHEAD).sum();
@@ -79,7 +81,8 @@ impl BlockMeta {
         self.live_cost * 2 < self.cost
     }
 
-    /// Whether the live records use less than half of a block's limits, so that the block can be merged into a neighbour that is rewritten.
+    /// Whether the live records are below half of both limits of a block, the number of records and the bytes. Such a block can be merged
+    /// into a neighbour that is rewritten.
     pub fn is_small(&self) -> bool {
         self.live() * 2 < BLOCK_RECORDS && (self.live_cost as usize) * 2 < ITEMS_BYTES
     }
@@ -113,6 +116,7 @@ impl BlockSlot {
 /// An ordered index of all blocks, with a size-bounded block cache.
 #[derive(Debug)]
 pub(super) struct BlockMap {
+    /// All blocks, by the revision of their first record.
     blocks: BTreeMap<Revision, BlockSlot>,
     /// The first revision and the id of each cached block, in eviction order.
     ring: VecDeque<(Revision, u64)>,
@@ -138,7 +142,8 @@ impl BlockMap {
         self.cached_bytes
     }
 
-    /// Whether the cache can take another `bytes` of fetched blocks without an eviction.
+    /// Whether the cache can take another `bytes` of fetched blocks without an eviction. The bound is `capacity`, because fetched blocks
+    /// raise `limit`.
     pub fn has_room(&self, bytes: usize) -> bool {
         self.cached_bytes + bytes <= self.capacity
     }
@@ -199,7 +204,7 @@ impl BlockMap {
         self.evict();
     }
 
-    /// Puts a block into the cache, unless it was replaced meanwhile.
+    /// Puts a block into the cache, unless it is already cached, or has been removed or replaced since the caller read it.
     fn insert(&mut self, first: Revision, id: u64, block: Block) {
         let Some(slot) = self.blocks.get_mut(&first).filter(|slot| slot.meta.id == id && slot.cached.is_none()) else { return };
         self.cached_bytes += weight(&block);

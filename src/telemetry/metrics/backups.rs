@@ -26,10 +26,10 @@ const SHIPPING_GRACE: Duration = Duration::from_secs(10);
 #[derive(Clone, Debug)]
 pub(crate) struct Shipping {
     pub interval: Duration,
-    /// The backup store has all writes up to this revision. It is 0 while the revision is unknown, or while other servers could not restore
-    /// from the store.
+    /// The backup store has all writes up to this revision. It is 0 while the revision is unknown, or while at least half of the servers
+    /// could not restore these backups, for example because they lack the key.
     pub saved_revision: i64,
-    /// When the oldest unsaved entry was committed, or when this member began to ship the log, if that is later.
+    /// The time at which the oldest unsaved entry was committed, or at which this member began to ship the log, if that is later.
     pub unsaved_since: Option<Instant>,
     /// The error of the last attempt, if it has failed.
     pub failure: Option<String>,
@@ -68,6 +68,7 @@ pub(crate) enum StoreProblem {
 /// The state of backups, for the status page.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct BackupState {
+    /// The time of the newest backup.
     pub newest: Option<SystemTime>,
     /// The first scheduled time after the newest backup, if the backup for that time is overdue.
     pub missed: Option<SystemTime>,
@@ -87,14 +88,16 @@ pub struct Backups {
     pub made: Counter,
     /// Backups that failed.
     pub failed: Counter,
-    /// When backups were enabled.
+    /// The time at which backups were enabled.
     since: AtomicU64,
+    /// The time of the newest backup.
     newest: AtomicU64,
     /// The schedule, and the maximum delay until a scheduled backup has started and is visible to this node.
     expected: Mutex<Option<(Timetable, Duration)>>,
+    /// The time and the error of this process's last failed attempt.
     failure: Mutex<Option<(SystemTime, String)>>,
     shipping: Mutex<Option<Shipping>>,
-    /// The description of each [`StoreProblem`] that exists.
+    /// The description of each [`StoreProblem`] that exists, indexed by its kind.
     problems: Mutex<[Option<String>; StoreProblem::Other as usize + 1]>,
     setup: Mutex<Option<BackupSetup>>,
 }
@@ -179,6 +182,7 @@ impl Backups {
             let late = schedule.next(due).map_or(due + GRACE, |next| next.min(due + GRACE));
             (now > late + *delay).then_some(due)
         });
+        // Report the failure only if no backup has been made since, by any member. Every `Some` is greater than a `newest` of `None`.
         let failure = lock(&self.failure).clone().filter(|(at, _)| Some(*at) > newest).map(|(_, error)| error);
         let shipping = self.shipping().clone();
         let [stranded, store_problem] = self.store_problems();
@@ -190,7 +194,7 @@ impl Backups {
         self.newest.store(newest.map_or(0, seconds), Ordering::Relaxed);
     }
 
-    /// When the newest backup was made.
+    /// The time of the newest backup.
     pub fn newest(&self) -> u64 {
         self.newest.load(Ordering::Relaxed)
     }

@@ -1,5 +1,8 @@
 //! Restrictions on a node's part in a bootstrap, and the choice of the founders (the cluster's first servers).
 //!
+//! An *entry* is an address in the JOIN list, and `at` is the index of an entry. `PaxosNode::clusters` holds the existing clusters that
+//! this node has heard of, and `PaxosNode::own` is the entry that points to this node, once the node has found it.
+//!
 //! To a proposer, a node that may not take part looks like a node whose messages are lost. So no restriction affects safety.
 
 use std::collections::BTreeMap;
@@ -14,11 +17,11 @@ pub(crate) enum Mandate {
     /// No backup restricts the bootstrap.
     #[default]
     Any,
-    /// The node waits: for a backup store, or for its own restore.
+    /// No proposal. The node waits: for the backup store, or until it has staged the cluster that it is to restore.
     None,
     /// Only the proposals of this other node, which restores the cluster.
     Support(NodeId),
-    /// Only its own proposal, of this restored cluster.
+    /// Only this node's own proposal of the cluster that it has restored from a backup.
     Propose(Decision),
 }
 
@@ -27,16 +30,19 @@ pub(super) struct BootstrapPolicy {
     pub mandate: Mandate,
     /// The tick before which the node only listens for an existing cluster.
     listens_until: u64,
+    /// Whether the node may only join a cluster, and never bootstrap one.
     is_forbidden: bool,
     /// The only cluster that the node may join.
     only: Option<u128>,
-    /// Maps an entry to its node's cluster, if that cluster is read-only because it has discovered an older cluster.
+    /// The entries whose nodes belong to a read-only cluster, each with that cluster's id. Such a cluster has stopped taking writes because
+    /// it has discovered an older cluster.
     read_only: BTreeMap<usize, u128>,
     /// The placement (zone, eligibility and priority) of the node at each entry of the list.
     placements: BTreeMap<usize, Placement>,
 }
 
 impl BootstrapPolicy {
+    /// Follows a change of the list. `moved` gives the new index of an entry for its old index, or `None` if the entry is gone.
     pub fn reindex(&mut self, moved: &impl Fn(usize) -> Option<usize>) {
         reindex(&mut self.read_only, moved);
         reindex(&mut self.placements, moved);
@@ -77,12 +83,13 @@ impl PaxosNode {
         self.clusters.is_empty() && !self.is_forbidden()
     }
 
-    /// Whether this node can propose a cluster with itself as the only server: it must be eligible, and able to propose.
+    /// Whether this node can propose a cluster with itself as the only server. It must have found its own entry, and be eligible. A fixed
+    /// list must not point to it twice (`is_twice`), because the node may not propose then.
     pub(crate) fn may_be_sole_founder(&self) -> bool {
         self.own.is_some_and(|own| self.is_eligible(own)) && !self.is_twice()
     }
 
-    /// Sets the mandate. A proposal in flight is abandoned if it has changed.
+    /// Sets the mandate. If the mandate has changed, a proposal in flight is abandoned.
     pub(crate) fn set_mandate(&mut self, mandate: Mandate) {
         if self.policy.mandate != mandate {
             self.policy.mandate = mandate;
@@ -94,8 +101,8 @@ impl PaxosNode {
         self.may_bootstrap() && matches!(self.policy.mandate, Mandate::Any | Mandate::Propose(_))
     }
 
-    /// Whether this node may promise and accept in a ballot. Even the promise is withheld. Otherwise a proposer that ignores the backups
-    /// could reach phase 2 and accept its own empty cluster, which every later proposer would have to adopt.
+    /// Whether this node may promise and accept in a ballot. Refusing only to accept would not be enough: with the promises, a proposer
+    /// that ignores the backups could reach phase 2 and accept its own empty cluster, which every later proposer would have to adopt.
     pub(super) fn may_support(&self, ballot: Ballot) -> bool {
         self.may_bootstrap()
             && match &self.policy.mandate {
@@ -130,6 +137,7 @@ impl PaxosNode {
         self.policy.placements.insert(at, placement);
     }
 
+    /// Whether the node at an entry may become a server. A node that has reported no placement may.
     pub(crate) fn is_eligible(&self, at: usize) -> bool {
         self.policy.placements.get(&at).is_none_or(|placement| placement.is_eligible)
     }
@@ -142,8 +150,9 @@ impl PaxosNode {
         let mut founders = Vec::new();
         let mut placements = Vec::new();
         while founders.len() < self.servers() {
+            // The lowest rank goes to the node whose zone has the fewest founders so far, and then to the highest priority.
             let (at, who) = *candidates.iter().min_by_key(|(at, _)| placement(*at).rank(&placements))?;
-            // Two nodes with the same address cannot both be servers.
+            // Drop the chosen node under all its entries, and any other node with its address: the two cannot both be servers.
             candidates.retain(|(_, other)| other.peer_url != who.peer_url && other.node != who.node);
             founders.push(who.clone());
             placements.push(placement(at));
