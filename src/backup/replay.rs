@@ -28,12 +28,13 @@ use crate::runtime::environment;
 use crate::state::snapshot::Header;
 use crate::telemetry::status::unix_ms;
 
-/// Segments are fetched and decoded ahead of their use, by at least [`READERS_MIN`] threads. A bucket gets more threads, as long as the
-/// segments that are read ahead fit into [`READ_AHEAD_BYTES`].
+/// Segments are fetched and decoded ahead of their use, by at least [`READERS_MIN`] threads. An object store gets more threads, as long as
+/// the segments that are read ahead fit into [`READ_AHEAD_BYTES`].
 const READERS_MIN: usize = 4;
 const READ_AHEAD_BYTES: u64 = 16 << 20;
 
-/// The log's compactions are carried out after this many bytes of records. Otherwise the index would keep all revisions of a long log.
+/// The compactions that the log requests are carried out whenever the replay has written this many bytes of records. Otherwise the index
+/// would keep all revisions of a long log.
 const COMPACTION_BYTES: u64 = 8 << 20;
 
 /// A restore from a store: the chosen backup, and the log that follows it.
@@ -50,6 +51,7 @@ impl RestorePlan {
     /// # Errors
     /// `Config` if the choice is in doubt, or the log has a gap; `Io`; those of `restore`.
     pub fn run<T>(source: &Path, options: &RestoreOptions, restore: impl FnMut(RestorePlan) -> Result<T>) -> Result<T> {
+        // `parent` is the store that holds `source`, if `source` is named like a backup in a store.
         let parent = location::store_of(source).map(|(store, _)| store);
         if parent.is_none() && source.is_file() {
             let what =
@@ -67,6 +69,8 @@ impl RestorePlan {
         mut restore: impl FnMut(RestorePlan) -> Result<T>,
     ) -> Result<T> {
         let attempt = |catalog| restore(RestorePlan::new(store.clone(), catalog, source, options)?);
+        // After an error that pruning may have caused, `conclude` repeats the attempt if the store's backups have changed. The last
+        // argument says that no successful result needs a repetition.
         Catalog::read_ends(&**store)?.conclude(&**store, attempt, |_| false)
     }
 
@@ -90,6 +94,7 @@ impl RestorePlan {
             (None, None) => catalog.list_open_chains(&*store)?,
         }
 
+        // With a key, only encrypted backups are chosen, because anyone who can write to the store could forge a plain one.
         let has_key = store.keys().encrypts();
         // `planned_index` is set if a server restores by itself, or for a recovery. It is the last entry that the store had when that
         // restore was planned.
@@ -97,7 +102,7 @@ impl RestorePlan {
             (None, Some(revision), _) => choice::at_revision(&catalog, revision, has_key),
             // The latest state of this deployment, ignoring the backups of copies that have run on other machines.
             (None, None, _) => choice::latest_for(&choice::without_bystanders(catalog.clone(), &own_urls), &own_urls, has_key),
-            // The named backup is unreadable. Go on, so that the attempt to read it reports the cause.
+            // A backup has no `lineage` if its beginning is unreadable. Go on, so that the attempt to read the backup reports the cause.
             (Some(base), ..) if base.lineage.is_none() => Ok(catalog.chain(base)),
             (Some(base), Some(revision), _) if revision < base.revision => {
                 return Err(Error::Config(format!("{} is later than revision {revision}; name its store instead", source.display())));
@@ -128,9 +133,12 @@ impl RestorePlan {
             return Err(Error::Config("--to-time is in the future; check its zone, or use --latest".into()));
         }
 
+        // No write in a backup is later than its `state_ms`.
         let base = match named {
             Some(base) if base.state_ms < unix_ms(time) => base,
             Some(base) => return Err(Error::Config(format!("{} is later than --to-time; name its store instead", base.path.display()))),
+            // Choose the last backup before the time, ignoring copies of the cluster that have run only on other machines. If that backup
+            // is of a copy that may have been a trial or a real restore, `refuse_copy` leaves the choice to the operator.
             None => choice::before_time(&choice::without_bystanders(catalog.clone(), own_urls), time, store.keys().encrypts())
                 .and_then(|base| choice::refuse_copy(&base, &catalog, own_urls).map(|()| base))
                 .map_err(|refusal| Error::Config(refusal.explain(&*store).replace("--latest", "--to-time TIME")))?,
@@ -139,12 +147,13 @@ impl RestorePlan {
         Ok(RestorePlan { chain: catalog.chain(&base), store, catalog })
     }
 
-    /// Applies the log to the state of the backup, and advances the backup's `header` with it. Returns the most keys that one entry has
-    /// deleted.
+    /// Applies the log to the state of the backup, and advances the backup's `header` with it. Returns the largest amount by which a single
+    /// entry has reduced the number of keys.
     ///
     /// # Errors
     /// `Corrupt` or `Format`, with the name of an object; `Config` if the log ends before the wanted revision; `Io`.
     pub fn replay(&self, state: &OfflineState, header: &mut Header, options: &RestoreOptions) -> Result<usize> {
+        // The beginning of the backup is unreadable.
         if self.chain.base.lineage.is_none() {
             return Err(Error::Config(Refusal::Unreadable(self.chain.base.clone().into()).explain(&*self.store)));
         }
@@ -219,6 +228,7 @@ impl RestorePlan {
     /// entries, because they may have been written before that time too.
     fn check_log_end(&self, revision: i64) -> Result<()> {
         let end = self.chain.end;
+        // `end.key()` identifies the chain's timeline.
         if self.catalog.end(end.key()).index > end.index {
             return Err(Error::Config(format!(
                 "the store lacks the log after revision {revision}, so writes from before --to-time may be missing; to accept their loss, \
@@ -226,8 +236,8 @@ impl RestorePlan {
             )));
         }
 
-        // A successor may already have served at the wanted time. Only warn of that: its first backups may have expired, so the time at
-        // which it took over is unknown.
+        // A successor, that is, a cluster whose timeline follows this one, may already have served at the wanted time. Only warn of
+        // that: the successor's first backups may have expired, so the time at which it took over is unknown.
         let mut backups = readable(&self.catalog.backups);
         if let Some((first, _)) = backups.find(|(_, lineage)| lineage.predecessors.iter().any(|point| point.key() == end.key())) {
             tracing::warn!(
@@ -243,6 +253,7 @@ impl RestorePlan {
     fn unreachable(&self, wanted: i64, reached: i64) -> Error {
         let mut chain = self.chain.clone();
         chain.end.revision = reached;
+        // The log has a gap if the index of the timeline's last shipped entry is beyond the end of the chain.
         let is_gap = self.catalog.logs.get(&chain.end.key()).is_some_and(|log| log.end().0 > chain.end.index);
         let cause = if is_gap {
             choice::gap_after(&self.catalog, chain).explain(&*self.store)
@@ -253,7 +264,7 @@ impl RestorePlan {
     }
 
     /// Records the restored cluster's first revision in the store. If that cluster is lost before its first backup, the next restore still
-    /// starts above it.
+    /// starts above that revision.
     pub fn reserve(&self, revision: i64) {
         let written = self.store.create_folder(LOG_FOLDER).and_then(|()| self.store.put(&reservation_name(revision), "\n".into()));
         if let Err(error) = written {

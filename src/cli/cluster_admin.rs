@@ -109,7 +109,8 @@ pub(super) fn parse(
     let previous = env.iter().find(|(name, _)| name.to_str() == Some("QUORATE_PREVIOUS_CLUSTER"));
     let previous_cluster = previous.map(|(_, list)| list.to_string_lossy().into_owned()).unwrap_or_default();
 
-    // The settings are not validated as a whole, because the command may run without a member's name and files.
+    // The settings are not validated as a whole, because the command may run without a member's name and files. The last two arguments
+    // discard the notes on the settings, and make the first refused value an error.
     let mut settings = ServerSettings::default();
     read_settings(ServerArgs::parse(matches)?, env, read_file, &mut settings, &mut Vec::new(), &mut Err)?;
     Ok(ClusterCommand { config: settings.config, previous_cluster, operation, keep: Some(switches.keep).filter(|name| !name.is_empty()) })

@@ -65,8 +65,9 @@ pub(super) struct SessionQueue {
     prefix: Bytes,
     /// The session's key.
     key: Bytes,
-    /// For a foreign lease: the existing key's mod revision, if this member has already *granted* the lock or leadership at that mod
-    /// revision; otherwise 0. An existing key with any other mod revision is [rewritten](services).
+    /// Used only with a foreign lease. A key is *granted* when a call of the [services] returns it as the holder. This is the mod revision
+    /// of the session's existing key if this member has granted the key at that revision, and otherwise 0. [`put_key`](Self::put_key)
+    /// rewrites an existing key that has any other mod revision.
     granted: i64,
 }
 
@@ -168,7 +169,8 @@ impl SessionQueue {
             let _ = sender.send(self.put_key(guard, value).await);
         };
         session.client().backend.spawn(enter).detach();
-        // If no result arrives, the task was cancelled because its runtime shut down.
+        // If no result arrives, the task was cancelled because its runtime shut down. If the client was still running when the task was
+        // spawned, the transaction may have been sent, so its outcome is unknown (`in_flight`).
         entered.await.unwrap_or_else(|_| Err(if was_running { Error::Stopped.in_flight() } else { Error::Stopped }))
     }
 
@@ -180,8 +182,9 @@ impl SessionQueue {
         // If the key is missing: put it, and read the head of the queue. Otherwise: read the key, and the head.
         let mut txn = TxnRequest::new().when(Compare::create_revision_is(key.clone(), 0)).then(put.clone());
         if session.is_foreign() {
-            // An earlier, cancelled call with this lease may still delete the key, on the condition that its mod revision is unchanged. So
-            // give an existing key a new mod revision first. That is unnecessary for the `granted` revision, which no call will delete.
+            // An earlier, cancelled call with this lease may still delete the key, on the condition that the key's mod revision is
+            // unchanged. So a nested Txn first rewrites an existing key with its own value, which changes the mod revision. The rewrite is
+            // skipped at the mod revision `granted`, for which no deletion is pending.
             let is_granted = Compare::mod_revision_is(key.clone(), granted);
             let rewrite = PutRequest { value: Bytes::new(), ignore_value: true, ..put.clone() };
             txn = txn.otherwise(TxnRequest::new().when(is_granted).otherwise(rewrite));
@@ -196,7 +199,8 @@ impl SessionQueue {
         };
         let response = session.retry(|| session.client().txn(txn.clone()).inspect_err(note_failure)).await;
 
-        // etcd applies the write that exceeds its quota, so the key may exist despite the error. Delete it, or it would block the queue.
+        // etcd applies the write that exceeds its quota, so the key may exist despite the error. Delete the key, or it would block the
+        // queue.
         if response.as_ref().is_err_and(|err| err.kind() == ErrorKind::NoSpace)
             && !session.is_foreign()
             && let (Some(applied), _) = read_first(&session, &RangeRequest::key(&key)).await?
@@ -205,8 +209,8 @@ impl SessionQueue {
         }
         let response = response?;
 
-        // The last response is the head of the queue. The one before is that of the put, or the existing key. `max` only avoids an
-        // underflow: `first_of` reports a response that is too short.
+        // The last response is the head of the queue. The one before is that of the put, or the existing key. `max` only keeps `last - 1`
+        // from underflowing if responses are missing; `first_of` then returns an error.
         let last = response.responses.len().max(2) - 1;
         let entered_at = revision_of(&response.header);
         let (revision, modified, value) = if response.succeeded {
@@ -216,17 +220,17 @@ impl SessionQueue {
             let own = own.ok_or_else(|| Error::Failed("queue key is missing despite a non-zero create revision".into()))?;
             (own.create_revision, own.mod_revision, own.value)
         };
-        // `None` if this session's key is the first.
+        // Keep the head only if it is ahead of this session's key. So `None` means that the session's key is the first.
         let head = first_of(&response, last)?.filter(|head| head.create_revision < revision);
         let lost = session.audit().note_entry(&key, revision);
 
-        // This call deletes the key on cancellation, with one exception: the key of a foreign lease that already existed and is first. An
-        // earlier call may hold the lock with that key.
+        // If `owns_key` is set, the entry keeps the guard, and so deletes the key when it is dropped. The one exception is the key of a
+        // foreign lease that already existed and is first: an earlier call may hold the lock with that key.
         let owns_key = response.succeeded || head.is_some() || !session.is_foreign();
         let own = QueueKey { session, key, revision };
         let entry = QueueEntry { own, prefix, value, modified, entered_at, first_at: entered_at, lost, guard: owns_key.then_some(guard) };
         match &head {
-            // `note_entry`, or the header of this response, may just have revealed a restore.
+            // A restore ends the session, and `note_entry` or the header of this response may just have revealed one.
             _ if entry.own.session.is_lost() => return Err(Error::SessionLost),
             Some(head) => entry.check_predecessor(head)?,
             None => {}
@@ -319,7 +323,8 @@ impl QueueEntry {
             let own = own.filter(|own| own.create_revision == *revision && !session.is_lost()).ok_or(Error::SessionLost)?;
             let Some(previous) = previous else {
                 // No key is ahead, so this entry is first. But another call with the same foreign lease may have rewritten the key. If that
-                // call is cancelled, it deletes the key unless the mod revision has changed. So write the key once more.
+                // call is cancelled, it deletes the key, provided that the key still has the mod revision of that rewrite. Writing the key
+                // once more prevents the deletion.
                 let is_shared = session.is_foreign() && own.mod_revision != self.modified;
                 return if is_shared { self.own.put(own.value).await } else { Ok(own_at) };
             };
@@ -346,6 +351,7 @@ impl QueueEntry {
     /// `SessionLost` if the key did not exist any more; else as [`Client::txn`].
     pub async fn leave(mut self) -> Result<()> {
         let session = self.own.session.clone();
+        // From now on, a `try_enter` of this session may wait for the guard instead of returning `None`.
         if let Some(guard) = &self.guard {
             guard.releasing();
         }

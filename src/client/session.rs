@@ -9,8 +9,9 @@
 //! # Failures of the cluster
 //! The next renewal is sent a third of the TTL after the last one, and retried until it succeeds, on all members at once if necessary (see
 //! [`renew`](super::remote)). So a session can survive the election of a new Raft leader, or any other failure. A member only has to
-//! respond again in time: at least 100 ms plus a round trip before the margin begins. With a TTL of 15 s, that is any failure of up to 6 s,
-//! and of up to 11 s if the failure begins right at a renewal. A longer TTL survives longer failures.
+//! respond again in time: at least 100 ms plus a round trip before the margin begins. With a TTL of 15 s, a renewal is sent every 5 s, and
+//! the margin begins 11.25 s after the last successful one. So the session survives any failure of up to 6 s, and one of up to 11 s if it
+//! begins right after a renewal. A longer TTL survives longer failures.
 //!
 //! # Restores
 //! A restored store may still have the lease, but with the keys of an earlier time. So a session is lost at the end of its
@@ -99,16 +100,16 @@ impl std::fmt::Debug for Session {
     }
 }
 
-/// The earliest time at which the lease can expire, minus the margin.
+/// How long the session can rely on its lease: until the earliest time at which the lease can expire, minus the margin.
 struct LeaseValidity {
     runtime: Handle,
     began: Instant,
-    /// Milliseconds since `began`.
+    /// The end of the validity, in milliseconds since `began`.
     until_ms: AtomicU64,
     lost: CancellationToken,
 }
 
-/// The time on the clock of the runtime that renews the lease. The caller's runtime may have another one, which a test has paused.
+/// The time on the clock of the runtime that renews the lease. The caller's runtime may have another clock, which a test has paused.
 fn now_on(runtime: &Handle) -> Instant {
     let _entered = runtime.enter();
     Instant::now()
@@ -149,8 +150,9 @@ impl Client {
     pub async fn session_of(&self, lease: i64) -> Result<Session> {
         let sent = now_on(self.backend.runtime());
         let ttl = self.lease_keep_alive(lease).await?;
-        // The renewal had a lower revision than expected. If the cause is a restore, a linearizable read of any key ends the epoch now.
-        // Otherwise the new session would begin in the old epoch, and be lost at once. The read's result does not matter.
+        // The epoch is *in doubt* if the renewal's response had a lower revision than the client expected. The cause is a lagging
+        // member or a restore. After a restore, a linearizable read of any key ends the epoch now; the read's result does not matter.
+        // Without that read, the new session would begin in the old epoch, and be lost at once.
         if self.backend.epochs().is_in_doubt() {
             let _ = self.get("health").await;
         }
@@ -200,8 +202,9 @@ impl Session {
         &self.0.client
     }
 
-    /// Returns when the lease can no longer be relied on. That moment precedes the earliest possible expiry by a margin: a quarter of the
-    /// TTL, from 0.5 s to 5 s. Returns earlier on learning that the lease was revoked, the store was restored, or the client has stopped.
+    /// Waits until the lease can no longer be relied on. That moment precedes the earliest possible expiry by a margin: a quarter of the
+    /// TTL, from 0.5 s to 5 s. The wait ends earlier on learning that the lease was revoked, the store was restored, or the client has
+    /// stopped.
     pub async fn lost(&self) {
         self.0.validity.lost.cancelled().await;
     }
@@ -233,7 +236,7 @@ impl Session {
         self.0.releases.acquire().await.ok()
     }
 
-    /// The locks among the tasks that share the session.
+    /// The in-process locks by which the tasks that share the session take turns at each queue key.
     pub(super) fn key_locks(&self) -> &Arc<KeyLocks> {
         &self.0.audit.key_locks
     }
@@ -291,7 +294,8 @@ impl Session {
     }
 
     /// Puts a key with the session's lease if the stored pair satisfies a condition. Returns the revision, or `None` if the condition is
-    /// false. Each attempt is conditional on the version that it replaces, so that a delayed attempt cannot overwrite a later value.
+    /// false. Each attempt is conditional on the revisions of the pair that it replaces, so that a delayed attempt cannot overwrite a later
+    /// value.
     ///
     /// # Errors
     /// As [`retry`](Self::retry).
@@ -333,12 +337,14 @@ async fn maintain(client: Client, lease: i64, ttl: Duration, validity: Arc<Lease
     tokio::select! {
         biased;
         () = keep_alive(renew, lease, ttl, validity.began, validity) => {}
+        // Without a limit, `timeout` interrupts the audit only when the client stops.
         _ = client.backend.timers().timeout(None, Box::pin(audit.run())) => {}
     }
 }
 
 /// Renews a lease until the session is lost, and cancels `validity.lost` on exit. `renew` takes the timeout after which to try other
-/// members, and whether the previous attempt failed. `confirmed` is the time at which the last successful grant or renewal was sent.
+/// members, and whether the previous attempt failed; it returns the new TTL, or 0 if the lease is gone. `confirmed` is the time at which
+/// the last successful grant or renewal was sent.
 async fn keep_alive<F: Future<Output = Result<i64>>>(
     renew: impl Fn(Duration, bool) -> F,
     lease: i64,

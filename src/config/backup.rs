@@ -53,7 +53,8 @@ pub struct BackupConfig {
     /// Object store options, which override the environment variables. Ignored for a directory.
     pub store_options: StoreOptions,
     /// When to make backups automatically: a cron expression of five fields (minute, hour, day, month, weekday), one of six fields with
-    /// seconds first, or a name such as `@daily`. Times are in UTC. With `None`, backups are made only on demand. Default: `None`.
+    /// seconds first, a name such as `@daily`, or an interval such as `@every 12h`. Times are in UTC. With `None`, backups are made only on
+    /// demand. Default: `None`.
     pub schedule: Option<String>,
     /// Maximum random delay of a scheduled backup, so that not all members read their disks at once; at most [`JITTER_MAX`]. Default: 5 s.
     pub jitter: Duration,
@@ -71,7 +72,7 @@ pub struct BackupConfig {
     pub key_file: Option<PathBuf>,
     /// Counts the bytes that backups write. Default: `None`.
     pub progress: Option<Progress>,
-    /// The [warning](Self::likely_mistake) about `dir` as it was given. It is saved here, because making `dir` absolute hides the mistake.
+    /// The [warning](Self::likely_mistake) about `dir` as it was given. It is saved before `dir` is made absolute, which hides the mistake.
     pub(crate) misspelling: Option<String>,
     /// A cache of what is known about the store, which the clones of these settings may share.
     pub(crate) cache: StoreCache,
@@ -148,8 +149,8 @@ impl BackupConfig {
         Err(Error::Config("this build does not support key files for backups (cargo feature `encryption`)".into()))
     }
 
-    /// A warning if these settings are too weak for an automatic restore. The argument has the names of three settings, for the message,
-    /// because they differ between flags and environment variables.
+    /// A warning if these settings are too weak for an automatic restore. The argument has the names of three settings for the message; the
+    /// caller passes them because flags and environment variables have different names.
     pub(crate) fn self_restore_warning(&self, [restore, continuous, schedule]: [&str; 3]) -> Option<String> {
         match (&self.continuous, &self.schedule) {
             (Some(_), _) => None,
@@ -253,7 +254,8 @@ impl BackupLocation {
         Self::parse_text(location).map_err(wrong)
     }
 
-    /// A warning if a location is a relative directory only because it is misspelled. A leading `./` confirms the directory.
+    /// A warning if a location parses as a relative directory, but was probably meant as something else, such as `~/backups`, `s3:/bucket`
+    /// or `host:/backups`. Only the first component counts, so a leading `./` avoids the warning.
     pub fn likely_mistake(location: &Path) -> Option<String> {
         let text = location.to_str().filter(|text| !text.contains("://"))?;
         let first = text.split('/').next()?;
@@ -355,7 +357,7 @@ pub struct RestoreOptions {
     /// revision. Default: [`BUMP_REVISION`].
     ///
     /// The existing data directory or the backup store may show that the old cluster has come close to the bumped revision. A single-member
-    /// restore then adds the amount to the highest known revision instead. If the new cluster has several members, the restore is refused.
+    /// restore then adds the amount to the highest known revision instead of the backup's. A restore of several members is then refused.
     pub bump_revision: u64,
     /// Whether to mark all earlier revisions as compacted, so that existing watches are cancelled. Must be set if and only if the revision
     /// is bumped. Default: true.
@@ -375,9 +377,10 @@ pub struct RestoreOptions {
     /// Set for an automatic restore or a recovery: the last log index that the store had when the restore was planned. The shipped log is
     /// replayed up to its first gap, and must reach at least this index.
     pub(crate) planned_index: Option<u64>,
+    /// As [`BackupConfig::cache`].
     pub(crate) cache: StoreCache,
-    /// The backup store that is configured for the restored member, which need not be the source of the restore. It may show later
-    /// revisions than the source does.
+    /// The backup store that is configured for the restored member, which need not be the source of the restore. It may show that the old
+    /// cluster has reached later revisions than the source does; see `bump_revision`.
     pub(crate) own_store: Option<PathBuf>,
     /// If an embedded node is restored, the peer URLs in its `JOIN` setting.
     pub(crate) join_urls: Vec<String>,

@@ -72,7 +72,8 @@ impl Config {
                 if url.socket_path().is_none() && url.listen_ip().is_none() {
                     return Err(invalid(setting, url, "a listen URL must have an IP address or localhost"));
                 }
-                // Clients may be served with and without TLS at one address.
+                // Two URLs must not share an address, with one exception: a `listen-client-*` setting may have the address once with TLS
+                // and once without. `other` and `at` are the setting and the URL of an earlier listener.
                 let is_pair =
                     |other: &str, at: &Url| other == setting && other.starts_with("listen-client-") && at.is_tls() != url.is_tls();
                 let taken = bound.iter().find(|(other, at)| at.is_same_address(url) && !is_pair(other, at));
@@ -146,6 +147,7 @@ impl Config {
         if self.initial_cluster_state == ClusterState::Existing && members.len() < 2 {
             return wrong("with initial-cluster-state existing it must contain the cluster's members and this one".into());
         }
+        // Without `initial-cluster`, this member is the only one.
         if members.is_empty() {
             return Ok(());
         }
@@ -156,6 +158,7 @@ impl Config {
         let Some((_, urls)) = members.iter().find(|(name, _)| *name == self.name) else {
             return wrong(format!("it must contain this member, {:?}", self.name));
         };
+        // Host names are not resolved, so `may_be_same_set` lets any name but `localhost` match any host.
         let advertised = &self.initial_advertise_peer_urls;
         if !advertised.is_empty() && !Url::may_be_same_set(urls, advertised) {
             let advertised = comma_separated(advertised);

@@ -121,7 +121,8 @@ impl Proposer {
         self.ctx.admission.check()?;
         self.ctx.leadership.check_voter()?;
         self.ctx.check_not_shedding()?;
-        // Reject a caller whose token is invalid before its command reaches the log.
+        // Reject a caller whose token is invalid before its command reaches the log. A command without an `op` (a login, or a change to
+        // users) is not checked here.
         if let (Some(caller), Some(_)) = (&command.caller, &command.op) {
             caller.check_token()?;
         }
@@ -170,10 +171,11 @@ impl Proposer {
 
     /// Submits a command to the leader, and waits until this member has applied it too.
     async fn propose_to_leader(&self, mut command: Command, deadline: Instant) -> Result<Reply> {
+        // Count the call as in flight until this function returns, so that a member that is leaving waits for it.
         let _call = self.ctx.admission.admit()?;
         let mut backoff = LEADER_BACKOFF;
         while Instant::now() < deadline {
-            // Submit a copy, and keep the command for a retry. A long command is copied on the blocking pool.
+            // Submit a clone, and keep the command for a retry. A command with many operations is cloned on the blocking pool.
             let is_long = has_many_ops(std::slice::from_ref(&command));
             let clone = move || (command.clone(), command);
             let copy;
@@ -206,13 +208,14 @@ impl Proposer {
         let reserved = match self.forwarded.try_reserve(bytes) {
             Some(reserved) => reserved,
             None => match self.ctx.by(deadline, self.forwarded.reserve(bytes)).await {
+                // The queue had no room in time. Nothing was sent, so report a refusal instead of an unknown outcome.
                 Err(Error::Timeout) => return Err(ApplyError::TooManyRequests.into()),
                 reserved => reserved?.map_err(|_| Error::Stopped)?,
             },
         };
 
-        // A batch must fit both the request limit and the response limit, so charge the command for whichever it uses more of. The division
-        // scales the response to the batch's size limit.
+        // A batch has two limits: `COMMANDS.batch_size` for its commands, and `RESPONSE_BYTES` for their responses. The batcher checks only
+        // the first. So scale the response such that `RESPONSE_BYTES` counts as a full batch, and charge the larger of the two sizes.
         let answer_bytes = response_bytes(&command, self.ctx.options.max_request_bytes).min(RESPONSE_BYTES);
         let size = bytes.max(answer_bytes / (RESPONSE_BYTES / COMMANDS.batch_size));
         let wait = self.forwarded.push(command, size, Some(reserved))?;
@@ -239,7 +242,8 @@ impl Proposer {
             biased;
             sent = &mut sending => sent,
             () = self.leader.until_rerouted(leader, ProposeRequest::METHOD.lane()) => {
-                // Commands for the next leader, or on the next stream, need not wait for this response.
+                // The leader, or the stream to it, has changed. Free this batch's slot among those in flight, so that later batches, which
+                // take the new route, need not wait for this response.
                 drop(in_flight);
                 sending.await
             }
@@ -267,8 +271,8 @@ impl Proposer {
 
     /// Executes commands forwarded by another member. All are queued before the first outcome is awaited.
     pub async fn serve(&self, request: ProposeRequest) -> Result<ProposeResponse> {
-        // With an unreliable state the outcomes could be wrong or unknown. A member with an unreliable state leads only until it is
-        // replaced.
+        // The state is *unreliable* if it is corrupt, or if committed entries are not being applied. The outcomes could then be wrong or
+        // unknown. Such a leader is about to be replaced, so it answers like a follower, and the sender retries.
         if !self.ctx.leadership.is_leader() || self.ctx.is_state_unreliable() {
             let outcomes = request.commands.iter().map(|_| Proposed { outcome: Some(Reply::NotLeader(Nothing {})) }).collect();
             return Ok(ProposeResponse { index: 0, term: 0, outcomes });
@@ -308,8 +312,8 @@ impl Proposer {
             };
 
             let mut outcome = Proposed { outcome: Some(reply) };
-            // The response must fit into one message, so report an outcome that does not fit as unknown. That cannot happen if all stored
-            // values are within the request size limit.
+            // The response must fit into one message, with an eighth to spare, so report an outcome that does not fit as unknown. That
+            // cannot happen if all stored values are within the request size limit.
             if bytes + outcome.encoded_len() > MESSAGE_BYTES_MAX - MESSAGE_BYTES_MAX / 8 {
                 outcome.outcome = Some(Reply::Unknown(Nothing {}));
             }

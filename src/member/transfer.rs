@@ -31,7 +31,7 @@ use crate::raft::voters::is_voter;
 const CONFIRMING_POLLS: u32 = 3;
 
 /// For this many polls after a pause of this process, the followers' silence proves nothing: they were sent no heartbeat to answer, and may
-/// have been paused too.
+/// have been paused too. [`POLLS`] polls take one election timeout.
 const RESUMING_POLLS: u32 = POLLS;
 
 /// The number of consecutive polls for a [`Reason::FewerReached`] verdict, by which another member reaches more voters than this leader. It
@@ -58,6 +58,7 @@ impl Confirmation {
             // Act at once: a measured full disk is no false alarm, and no put succeeds until the handover.
             Some(Reason::Unfit(Problem::DiskFull)) if is_disk_measured_full => 1,
             Some(Reason::FewerReached) => FEWER_REACHED_POLLS,
+            // The pause itself may have caused these two verdicts: no contact with a quorum, or no entries accepted by one.
             Some(Reason::NoQuorum | Reason::NoCommit) if self.resuming > 0 => RESUMING_POLLS,
             _ => CONFIRMING_POLLS,
         };
@@ -95,6 +96,7 @@ impl LeadershipTransfer {
         loop {
             let slept = Instant::now();
             self.ctx.next_tick(timeout / POLLS).await;
+            // If the sleep has taken several times its period, this process was paused.
             if slept.elapsed() >= timeout / 2 {
                 confirmation.record_pause();
             }
@@ -112,8 +114,8 @@ impl LeadershipTransfer {
             }
 
             let view = self.fitness.leader_view(began.elapsed());
-            // If the state disk has begun to stall and a handover will follow, let the proposal queue buffer more unwritten changes, so
-            // that writes continue until the handover.
+            // `state_wait` is how long the leader has been waiting for the disk that holds its state. If that disk has begun to stall and a
+            // handover will follow, let the proposal queue buffer more unwritten changes, so that writes continue until the handover.
             let is_stalling = view.state_wait >= timeout / 2;
             self.queue.set_handover_expected(is_stalling && view.has_transferee_for_state_stall());
 
@@ -121,7 +123,8 @@ impl LeadershipTransfer {
             let is_confirmed = confirmation.poll(verdict.map(|verdict| verdict.reason), self.fitness.is_disk_measured_full());
             let Some(StepDown { reason, transferee }) = verdict.filter(|_| is_confirmed) else { continue };
 
-            // Delay this member's next candidacy. It looks healthy to itself in these cases, and would otherwise win the next election.
+            // If this leader's entries reach no quorum, or its followers' requests fail, it still looks healthy to itself, and would win
+            // the next election. So delay its next candidacy.
             if matches!(reason, Reason::NoCommit | Reason::Unserved) {
                 self.election.stand_last();
             }
@@ -167,7 +170,7 @@ impl LeadershipTransfer {
         if limit.is_zero() || !self.ctx.leadership.is_leader() || self.ctx.leadership.transferring_to().is_some() {
             return;
         }
-        // This member now counts as stopping, so the verdict names the best transferee, if any voter is ready.
+        // After `set_stopping` this member counts as unfit, so the verdict names the best transferee, if any voter is ready.
         let Some(to) = self.fitness.leader_view(Duration::ZERO).verdict().and_then(|verdict| verdict.transferee) else { return };
         self.ctx.leadership.record_departure(Problem::Stopping.description());
         if let Err(err) = self.ctx.within(limit, self.move_leader(to)).await.flatten() {
@@ -176,7 +179,7 @@ impl LeadershipTransfer {
     }
 
     /// As [`move_leader`](Self::move_leader), but first waits briefly for the target to be ready, and to respond once more. A leader that
-    /// was just elected may not have heard from it yet, and a transfer to a member that has just died would stop all writes.
+    /// was just elected may not have heard from the target yet, and a transfer to a member that has just died would stop all writes.
     pub async fn move_leader_when_ready(&self, to: u64) -> Result<()> {
         let began = Instant::now();
         // Whether the target's last response arrived after this call began.
@@ -187,6 +190,7 @@ impl LeadershipTransfer {
         loop {
             match self.check_transferee(to) {
                 Ok(()) if has_responded() => break,
+                // `check_transferee` returns this error at once for a target that is not ready, so keep waiting.
                 Ok(()) | Err(Error::Apply(ApplyError::TimeoutLeaderTransfer)) => {}
                 Err(err) => return Err(err),
             }

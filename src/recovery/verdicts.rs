@@ -2,7 +2,8 @@
 //! [arbiter](super::arbiter) supplies the log, and stores the file. A *rival* is a cluster from which this one has diverged. It is
 //! *settled* once that divergence is over.
 //!
-//! For example, cluster B was recovered from c, and its predecessor A has writes on a and b whose loss no operator has accepted.
+//! For example, cluster A ran on the servers a, b and c. An operator has recovered cluster B from c, which makes B the *successor* of A.
+//! The servers a and b have writes that B lacks, and whose loss no operator has accepted.
 //! 1. Server a returns, and meets c. Each stores the other's cluster as a rival. Cluster A stops its writes; B goes on, because A has no
 //!    quorum.
 //! 2. Server b returns, and [adopts](Verdicts::adopt) a's verdict. A majority of A now runs, but A had stopped before that, so B still goes
@@ -26,11 +27,12 @@ use crate::runtime::environment;
 #[cfg(test)]
 mod tests;
 
-/// Maximum stored rivals. When full, a new rival replaces the last entry, and inherits that entry's `stops_writes` if set.
+/// Maximum stored rivals. If the list is full, a new rival replaces the last entry, and inherits that entry's `stops_writes` if set.
 const RIVALS_MAX: usize = 16;
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct Verdicts {
+    /// The part that is stored on disk, including the rivals.
     pub file: VerdictFile,
     /// The summary of the log alone, without the facts that `log_summary` adds. `None` until the log has been read, or if that has failed.
     pub log: Option<LogSummary>,
@@ -44,9 +46,9 @@ pub(super) struct Verdicts {
     pub has_majority: bool,
     /// The voters known to be running. Other voters are tracked only while this server has no leader.
     pub running_voters: Vec<u64>,
-    /// For an embedded node: the clusters that this cluster replaces, according to the record that the node keeps of its cluster. Earlier
-    /// releases stored this only there, so the list corrects the [forks](crate::raft::timeline::forks) in the log summary. Unrelated to
-    /// [`adopt`](Self::adopt).
+    /// For an embedded node: the ids of the clusters that this cluster replaces, from the node's own record of its cluster. Earlier
+    /// releases stored these ids only in that record, so they correct the [forks](crate::raft::timeline::forks) in the log summary.
+    /// Unrelated to [`adopt`](Self::adopt).
     pub adopted: Option<Vec<u64>>,
 }
 
@@ -61,14 +63,14 @@ impl Verdicts {
         let is_recent = |write: LogEnd| self.index_at_start.is_some_and(|start| write.index > start);
         log_summary.has_recent_write = self.file.has_recent_write || log_summary.last_write.is_some_and(is_recent);
 
-        // If this cluster stopped its writes for a successor before a majority of it ran again, it has taken no write since. It then
-        // reports no majority, even once its servers have all returned, so that the successor does not stop too.
+        // Suppose that this cluster stopped its writes for a successor while it had no majority (`had_majority` is false). It has taken no
+        // write since. So it reports no majority, even once its servers have all returned, and the successor need not stop too.
         let has_stopped_without_majority =
             !self.file.had_majority && self.file.rivals.iter().any(|it| it.stops_writes && it.succeeds(&log_summary));
         log_summary.has_majority = self.has_majority && !has_stopped_without_majority;
 
-        // The unreadable part of the log may hold committed writes. Pretend that there is one at the highest possible index, which no other
-        // copy can have. The rule then never concludes that this log can be given up without a loss.
+        // The unreadable part of the log may hold committed writes. Pretend that there is a write at the highest possible index, which no
+        // other server's log can have. The rule then never concludes that this log can be given up without a loss.
         if self.is_cut_short {
             let end = LogEnd { index: u64::MAX, ..log_summary.end.unwrap_or_default() };
             log_summary.last_write = Some(end);
@@ -106,8 +108,8 @@ impl Verdicts {
     }
 
     /// Maps each address at which the rival may have a server to the id of this cluster's current voter there, or to 0 if there is none. A
-    /// different id later shows that a new member has joined from that address. A rival without a majority is not assumed to be at the
-    /// addresses of this cluster's voters, unless it was met there.
+    /// different id later shows that a new member has joined from that address. `rival` is the profile of the server that was met, and
+    /// `has_majority` says whether a majority of the rival's voters runs.
     fn servers_of(&self, rival: &ServerProfile, has_majority: bool) -> BTreeMap<String, u64> {
         // Without a list of its own cluster's voters, this server could not tell a new member from an old one.
         if self.file.voters.is_empty() {
@@ -115,15 +117,16 @@ impl Verdicts {
         }
 
         let own_voter = |url: &String| self.file.voters.get(url).copied().unwrap_or(0);
-        // An address counts if the rival was met there, or if this cluster has no voter there. If the rival has a majority, every address
-        // counts except this server's own.
+        // The address of one of the rival's voters counts in three cases: that voter is the server that was met; this cluster has no voter
+        // at the address; or the rival has a majority, and the address is not this server's own.
         let may_be_at = |(url, id): &(&String, &u64)| {
             **id == rival.member_id || own_voter(url) == 0 || (has_majority && own_voter(url) != self.file.member_id)
         };
         rival.voters.iter().filter(may_be_at).map(|(url, _)| (url.clone(), own_voter(url))).collect()
     }
 
-    /// Records a successor with writes among the `ends` of the timelines in the backup store.
+    /// Records a rival if the backup store shows a successor that has writes. `ends` has a summary of the end of each timeline in the
+    /// store.
     pub fn judge_store(&mut self, ends: &[LogSummary]) {
         if let Some(own) = self.log_summary()
             && let Some(successor) = rule::successor_in_store(&own, ends)
@@ -155,7 +158,7 @@ impl Verdicts {
     /// rival.
     fn add_rival(&mut self, rival: &Rival, witness: &LogSummary) {
         let last_write = |rival: &Rival| rival.log_summary.as_ref().and_then(|log_summary| log_summary.last_write).map(LogEnd::rank);
-        // Store whether this cluster was serving, and had a majority, at the meeting. Otherwise a restart could change the verdict.
+        // Store whether this cluster was taking writes, and had a majority, at the meeting. Otherwise a restart could change the verdict.
         self.file.has_recent_write |= witness.has_recent_write;
         self.file.had_majority |= rival.stops_writes && witness.has_majority;
 
@@ -178,7 +181,8 @@ impl Verdicts {
                 "this cluster now stops its writes for the one from which it has diverged; `quorate status` names the remedy"
             );
         }
-        // Keep the description with the later write. Once set, `stops_writes` stays set, and the earlier ids in `servers` win.
+        // Take the new description if it is of another cluster (the list is full), or has a later write. Once set, `stops_writes` stays
+        // set. For an address that both descriptions have in `servers`, the earlier id is kept.
         if known.is_none() || last_write(rival) > last_write(&earlier) {
             rivals[at] = rival.clone();
         }
@@ -191,15 +195,16 @@ impl Verdicts {
         let Some(own) = self.log_summary() else { return };
         let VerdictFile { rivals, voters, .. } = &mut self.file;
         rivals.retain(|rival| !rival.is_settled(&own, voters));
-        // These two facts were stored for the verdicts on the rivals. A server that has left for a successor keeps them with its data.
+        // `add_rival` stored these two facts for the verdicts on the rivals, so they end with the last rival. But a server that has left
+        // for a successor (`has_yielded`) keeps them with its old data.
         if rivals.is_empty() && !self.file.has_yielded {
             self.file.has_recent_write = false;
             self.file.had_majority = false;
         }
 
-        // `confirmation` holds the conditions for a restored cluster's first start, and `abandoned` the reason why it must not start. Both
-        // are obsolete once the cluster has served. Even an abandoned cluster may have served, if it was started by an earlier release,
-        // which ignores this file.
+        // `confirmation` holds the conditions for a restored cluster's first start, and `abandoned` the reason why that cluster must not
+        // start. Both are obsolete once the cluster has served, that is, has had a leader. Even an abandoned cluster may have served, if it
+        // was started by an earlier release, which ignores the verdict file.
         if self.log.as_ref().is_some_and(LogSummary::has_served) {
             self.file.confirmation = None;
             self.file.abandoned.clear();
@@ -209,8 +214,8 @@ impl Verdicts {
     /// For a server that an operator has restored over its old directory (a *rollback*): returns the evidence if the old cluster
     /// [still serves](rule::is_premature_rollback).
     ///
-    /// If this server is the rollback's sole voter, the rollback is abandoned, because it would otherwise win at the old cluster's next
-    /// restart. If there are several voters, this server may wait until the others are restored too.
+    /// If this server is the restored cluster's sole voter, that cluster is abandoned, because it would otherwise take the old cluster's
+    /// place when the old cluster next restarts. If there are several voters, this server may wait until the others are restored too.
     pub fn check_rollback(&mut self, others: &[ServerProfile], is_sole_voter: bool) -> Option<String> {
         let own = self.log_summary().filter(|_| self.is_manual_restore())?;
         let ServerProfile { cluster_id, name, .. } = others.iter().find(|other| rule::is_premature_rollback(&own, other))?;
@@ -234,8 +239,9 @@ impl Verdicts {
         }
     }
 
-    /// The fate of the stopped server. `has_left` says whether a verdict to join or to abandon still stood when the rule was applied again,
-    /// to the server's final log. `has_yielded` is set if the server has left for a successor.
+    /// The fate of the stopped server. A meeting may have told the server to leave its cluster, that is, to join a successor or to abandon
+    /// its restored cluster. `has_left` says whether that verdict still stood when the rule was applied again, to the server's final log.
+    /// If the verdict was to join, `file.has_yielded` is set too.
     pub fn fate(&self, has_left: bool) -> Fate {
         match self.file.abandoned.clone() {
             _ if has_left && self.file.has_yielded => Fate::Replaced,
@@ -264,6 +270,7 @@ impl Rival {
     /// Whether the divergence is over: either the rival's servers would now join this cluster, or a new member has joined from each of
     /// their addresses. `own` and `voters` describe this cluster.
     fn is_settled(&self, own: &LogSummary, voters: &BTreeMap<String, u64>) -> bool {
+        // The rival's servers join if this cluster is their successor, and they lose no write without an operator's consent.
         let would_join = self.log_summary.as_ref().is_none_or(|it| rule::succeeds(own, it) && rule::loss(own, it) != Loss::Unaccepted);
         let has_new_member = |(url, earlier): (&String, &u64)| voters.get(url).is_some_and(|current| current != earlier);
         would_join || (!self.servers.is_empty() && self.servers.iter().all(has_new_member))
@@ -271,17 +278,19 @@ impl Rival {
 }
 
 impl ServerProfile {
-    /// This cluster's voter at the address of `other`, a server of another cluster. That voter no longer runs, although a delayed message
-    /// from it may just have arrived.
+    /// The id of this cluster's voter at the address where `other`, a server of another cluster, now runs; `None` if that voter is this
+    /// server. The replaced voter no longer runs, although a delayed message from it may just have arrived.
     pub(super) fn voter_replaced_by(&self, other: &ServerProfile) -> Option<u64> {
         let (url, _) = other.voters.iter().find(|(_, id)| **id == other.member_id)?;
         self.voters.get(url).copied().filter(|id| *id != self.member_id)
     }
 
-    /// A copy of this profile, with `has_majority` cleared if the majority depends on a voter whose address now belongs to `other`. A
-    /// machine that has moved from one cluster to the other must not count towards the majority of both.
+    /// This profile as `other`, a server of another cluster, should see it: `has_majority` is cleared if the majority depends on a voter
+    /// whose address now belongs to `other`. A machine that has moved from one cluster to the other must not count towards the majority of
+    /// both.
     pub(super) fn seen_by(&self, other: &ServerProfile) -> ServerProfile {
         let mut profile = self.clone();
+        // `has_quorum` means that the server has a leader. Only a server without a leader derives its majority from `running_voters`.
         if !self.has_quorum
             && self.voter_replaced_by(other).is_some_and(|id| self.running_voters.contains(&id))
             && let Some(log_summary) = &mut profile.log_summary
@@ -293,6 +302,7 @@ impl ServerProfile {
 
     /// The effect of the rivals on this cluster; `None` if there are no rivals.
     pub(crate) fn divergence(&self) -> Option<Divergence> {
+        // Prefer a rival that stops this cluster's writes.
         let rival = self.rivals.iter().max_by_key(|rival| rival.stops_writes)?;
         let side = match self.log_summary.as_ref().zip(rival.log_summary.as_ref()) {
             Some((own, theirs)) if rule::succeeds(theirs, own) => {

@@ -21,6 +21,8 @@
 //!
 //! # Lease lifecycle on the primary
 //!
+//! A lease is in the queue `waiting` until `expired` returns it, and then in the queue `revoking` until its revocation is applied.
+//!
 //! ```text
 //!            renew                   not applied within `revoke_retry`: offered again
 //!           ┌─────┐                          ┌─────┐
@@ -87,8 +89,8 @@ pub const MAX_CHECKPOINTS: usize = 1000;
 /// Work that covers all leases proceeds in steps, and each step visits this many leases. A step takes about a millisecond.
 pub(crate) const STEP_LEASES: usize = 4096;
 
-/// A long lease is checkpointed about this many times per TTL, but at least every `INTERVAL_MAX`. A new leader counts from the last
-/// checkpoint, so a change of leader may extend the lease by one such interval.
+/// A long lease is checkpointed about `INTERVALS_PER_TTL` times per TTL, but at least every `INTERVAL_MAX`. A new leader counts from the
+/// last checkpoint, so a change of leader may extend the lease by one such interval.
 const INTERVALS_PER_TTL: u32 = 8;
 const INTERVAL_MAX: Duration = Duration::from_secs(6 * 3600);
 
@@ -199,9 +201,9 @@ pub struct TimeToLive {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Clock {
     expiry: Duration,
-    /// When `expired` will return the lease again. Set once `expired` has returned it for the first time.
+    /// The time at which `expired` will return the lease again. Set once `expired` has returned it for the first time.
     retry: Option<Duration>,
-    /// When to checkpoint the lease next.
+    /// The time of the lease's next checkpoint.
     checkpoint: Option<Duration>,
 }
 
@@ -627,8 +629,8 @@ impl Lessor {
         self.primary && self.promotion.is_none() && self.queues.revoking.is_empty() && self.next_expiry().is_none_or(|at| at > now)
     }
 
-    /// When [`expired`](Lessor::expired) will next return a lease. The time is in the past if a lease is already due, and `None` if no
-    /// lease will be due.
+    /// The time at which [`expired`](Lessor::expired) will next return a lease. It is in the past if a lease is already due, and `None` if
+    /// no lease will be due.
     pub fn next_expiry(&self) -> Option<Duration> {
         self.queues.next().map(|(at, _)| at.saturating_add(self.postponed))
     }
@@ -660,7 +662,7 @@ impl Lessor {
         due
     }
 
-    /// When to call [`checkpoints_due`](Lessor::checkpoints_due) for the next batch.
+    /// The time at which to call [`checkpoints_due`](Lessor::checkpoints_due) for the next batch.
     pub fn next_checkpoint(&self) -> Option<Duration> {
         let (at, _) = self.queues.checkpoints.first()?;
         Some(round_up(*at, CHECKPOINT_BATCH_SECONDS).saturating_add(self.postponed))
@@ -671,6 +673,7 @@ impl Lessor {
     pub fn time_to_live(&self, id: i64, now: Duration, want_keys: bool) -> Option<TimeToLive> {
         let entry = self.leases.get(&id)?;
         let clock = match self.promotion {
+            // The promotion has not reached this lease yet, so compute the clock that the lease will get.
             Some(promotion) if entry.epoch != self.epoch => Some(promotion.clock_of(entry, &self.options)),
             _ => entry.clock.filter(|_| self.primary),
         };
@@ -753,7 +756,8 @@ impl Lessor {
 /// often than the interval is never checkpointed, and needs no log entries at all.
 fn new_clock(interval: Option<Duration>, ttl: i64, now: Duration, expiry: Duration) -> Clock {
     let checkpoint = interval.map(|interval| match INTERVAL_MAX.min(seconds(ttl) / INTERVALS_PER_TTL) {
-        // A long lease uses a longer interval. Align its checkpoint to a multiple of `interval`, so that many leases share a log entry.
+        // A lease is *long* if its share of the TTL is more than twice `interval`, and then uses that longer interval. Its checkpoint is
+        // moved earlier, to a multiple of `interval`, so that many leases share a log entry.
         longer if longer > 2 * interval => round_up(now.saturating_add(longer - interval), interval.as_secs().max(1)),
         _ => now.saturating_add(interval),
     });

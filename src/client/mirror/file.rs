@@ -37,8 +37,8 @@ const HEAD_BYTES: usize = 12;
 /// The size after which the listing continues in another frame.
 const LISTING_FRAME_BYTES: usize = 1 << 20;
 
-/// The listing is written in several scans, to save memory. The number of scans is limited, because each may have to count all remaining
-/// keys.
+/// The listing is written in several scans, to save memory. A scan takes at least `SCAN_KEYS_MIN` keys, and more if that is needed to
+/// finish in about `SCANS_MAX` scans. The number of scans is limited because each may have to count all remaining keys.
 const SCAN_KEYS_MIN: i64 = if cfg!(test) { 1 } else { 10_000 };
 const SCANS_MAX: i64 = 20;
 
@@ -71,7 +71,7 @@ pub(super) struct Stamp {
 }
 
 impl Frame {
-    /// Returns the bytes written.
+    /// Returns the number of bytes written.
     fn write(&self, file: &mut File) -> io::Result<u64> {
         let body = self.encode_to_vec();
         let mut head = Vec::with_capacity(HEAD_BYTES);
@@ -226,7 +226,7 @@ impl MirrorFile {
             let mut bytes = 0;
             let mut request = RangeRequest::prefix("").with_limit(SCAN_KEYS_MIN);
             loop {
-                // With a limit of 0 bytes the scan keeps no values in memory. They are fetched one at a time below.
+                // The 0 is the number of bytes of values that the scan may hold in memory. The pairs are fetched one at a time below.
                 let scanned = RangeScan::new(&request, pin.at(), 0).run(pin).map_err(io::Error::other)?;
                 let mut last = None;
                 for hit in scanned.hits {

@@ -74,6 +74,7 @@ async fn keep_following(shared: &Arc<Shared>) {
     let mut is_replaced = false;
     loop {
         let (epoch, replaced) = epochs.subscribe();
+        // An epoch ends, and `replaced` is cancelled, when the client notices that the store was restored or replaced.
         is_replaced |= std::mem::replace(&mut last_epoch, epoch) != epoch;
         let member = shared.own_member();
         let began = Instant::now();
@@ -83,6 +84,7 @@ async fn keep_following(shared: &Arc<Shared>) {
             outcome = follow(shared, member.clone(), &mut is_replaced) => outcome,
             () = shared.client.own_member_changed(member.as_ref()) => continue,
         };
+        // After an attempt that has worked for a while, the pauses start short again.
         if began.elapsed() > CONFIRM_INTERVAL {
             backoff.reset();
         }
@@ -104,8 +106,9 @@ async fn keep_following(shared: &Arc<Shared>) {
 
 /// Follows the store until the keys have to be fetched again.
 ///
-/// `is_replaced` is set while the mirror still shows the keys of a store that has since been restored or replaced. The caller sets it when
-/// the client notices a replacement, which ends an *epoch*. It is cleared once reads go to a source with the new store's keys.
+/// `member` is the member in this process, if there is one. `is_replaced` is set while the mirror still shows the keys of a store that has
+/// since been restored or replaced. The caller sets the flag, and this function clears it once reads go to a source with the new store's
+/// keys.
 async fn follow(shared: &Shared, member: Option<LocalBackend>, is_replaced: &mut bool) -> Result<()> {
     let began = SystemTime::now();
     let before = shared.revision_of(&read(&shared.source));
@@ -117,12 +120,14 @@ async fn follow(shared: &Shared, member: Option<LocalBackend>, is_replaced: &mut
             // A lower revision also reveals a restore. The client's epochs cover only this process, so they miss a restore that happened
             // after an earlier process saved the copy to disk.
             *is_replaced |= replica.store().revision() < before;
-            // Until the access check has passed, a proxy may show no revision of the new copy; hence the 0.
+            // The 0 is the copy's *public* revision, up to which a proxy may show it to any caller. Only an access check raises it.
+            // `checks_access` is set if a proxy serves the mirror and the store may have users.
             let copy = LocalCopy::new(replica, 0);
             if shared.checks_access {
                 copy.access.check(shared).await;
             }
-            // Confirm the first copy before it is installed, so that even the first successful read has a confirmation.
+            // The listing was a linearizable read. If no source is installed yet, record that confirmation now, so that even the first
+            // successful read has one.
             if matches!(*read(&shared.source), MirrorSource::Loading) {
                 shared.confirm(began);
             }
@@ -130,7 +135,7 @@ async fn follow(shared: &Shared, member: Option<LocalBackend>, is_replaced: &mut
         }
     };
 
-    // Normally a source is installed once it has caught up with the previous one. A restored store may never do so, so switch now.
+    // Normally a source is installed once it has caught up with the previous one. A restored store may never catch up, so switch now.
     if *is_replaced && shared.install(source.clone(), Switch::Forced) {
         tracing::warn!(before, now = source.store_revision(), "the store was restored: resetting the mirror to its revision");
         *is_replaced = false;
@@ -221,7 +226,7 @@ async fn tidy(shared: &Shared, source: &MirrorSource) -> Result<Infallible> {
 async fn confirm(shared: &Shared, source: &MirrorSource, pause: Duration) -> Result<Option<(SystemTime, i64)>> {
     shared.client.sleep(pause).await?;
     let began = SystemTime::now();
-    // The two sources differ until `source` is installed.
+    // `shared.source`, to which reads go, is still the previous source until `source` is installed.
     let before = source.store_revision().max(shared.revision_of(&read(&shared.source)));
     let revision = probe(shared, 0).await?;
     Ok((revision >= before).then_some((began, revision)))
@@ -338,6 +343,8 @@ impl Follower<'_> {
                     }
                 }
                 () = shared.refresh.notified() => {
+                    // A caller has asked for progress. A watch has an `opening` only if its server ignores the request, and then needs an
+                    // idle check.
                     for watch in &mut self.watches {
                         watch.watcher.request_progress();
                         self.is_refresh_due |= watch.watcher.opening_without_progress().is_some();
@@ -390,8 +397,8 @@ impl Follower<'_> {
             }
         };
 
-        // Signal the watches that a proxy serves from the copy. They end if the copy's history is invalid. Otherwise they move to the
-        // store, which may still have the revisions that they need next.
+        // Signal the watches that a proxy serves from the copy. `invalidated` ends them. `retired` moves them to the store, which may still
+        // have the revisions that they need next.
         match &source {
             MirrorSource::Copy(copy) if is_history_invalid => copy.invalidated.cancel(),
             MirrorSource::Copy(copy) => copy.retired.cancel(),
@@ -441,7 +448,7 @@ impl Follower<'_> {
                 if copy.replica.bytes() + bytes > shared.bytes_max {
                     shared.check_size(copy.replica.bytes_after(&changes)?)?;
                 }
-                // Record the change before it can be read, so that no caller of a proxy sees it without an access check.
+                // Tell the access checks of the change before it can be read, so that no caller of a proxy sees it unchecked.
                 copy.access.changed.store(revision, Ordering::SeqCst);
                 copy.replica.apply(&changes)?;
             }
@@ -482,18 +489,20 @@ impl Follower<'_> {
         let to_confirm = self.confirmation.map(|(_, revision)| revision);
         // Ask for any progress at all if the source still has to catch up with the previous one, or if a caller waits for progress.
         let any_progress = (!self.is_installed || self.is_refresh_due).then_some(newest + 1);
+        // The highest of the three; `None` is less than any revision.
         pending.max(to_confirm).max(any_progress)
     }
 
     /// The idle checks that are due: one for each watch that is behind, has been quiet, and is at a server that ignores progress requests.
     /// `None` if there is no such watch.
     fn idle_checks(&mut self) -> Option<Vec<IdleCheck>> {
+        // Only a copy gets idle checks. If `wanted` is `None`, no watch counts as behind below, because `None` is less than any `Some`.
         let wanted = self.wanted_revision().filter(|_| matches!(self.source, MirrorSource::Copy(_)));
         self.is_refresh_due = false;
 
         let mut checks = Vec::new();
         for PrefixWatch { prefix, watcher, position, idle, .. } in &mut self.watches {
-            // A watch that has just been resumed may still be catching up.
+            // If `opening` has changed, the watch was resumed and may still be catching up, so its quiet period starts again.
             let opening = watcher.opening_without_progress();
             if std::mem::replace(&mut idle.opening, opening) != opening {
                 idle.restart();
@@ -568,7 +577,8 @@ impl MirrorSource {
 }
 
 impl Shared {
-    /// The highest revision that reads of a source may have seen.
+    /// The highest revision that reads of a source may have seen. A member's store may be gone by now, so its reads record their revision
+    /// in `member_revision`.
     fn revision_of(&self, source: &MirrorSource) -> i64 {
         if matches!(source, MirrorSource::Member(_)) { self.member_revision.load(Ordering::Relaxed) } else { source.store_revision() }
     }
@@ -583,7 +593,8 @@ impl Shared {
         let is_forced = switch == Switch::Forced;
         let mut current = write(&self.source);
         let revision = source.store_revision();
-        // Never switch to a stopped member: it may already have handed its keys over, and be about to close its files.
+        // Never switch to a stopped member: the mirrors that read its store may already have copied their keys (see `handover`), and it
+        // then closes its files.
         let is_stopped =
             matches!(&source, MirrorSource::Member(member) if member.upgrade().and_then(|member| member.check_running()).is_err());
         if is_stopped || !condition(&current) || (!is_forced && revision < self.revision_of(&current)) {
@@ -594,6 +605,7 @@ impl Shared {
         drop(current);
 
         match (previous, source) {
+            // The copy was installed already, so there is nothing to signal.
             (MirrorSource::Copy(previous), MirrorSource::Copy(copy)) if Arc::ptr_eq(&previous, &copy) => return true,
             (MirrorSource::Copy(previous), source) => {
                 // Signal to a proxy's watches that the previous copy is no longer updated (`retired`). A switch is forced either because

@@ -35,8 +35,8 @@ pub(crate) struct Records(BTreeMap<String, Name>);
 
 #[derive(Clone, Debug, Default)]
 struct Name {
-    /// When each address was last in an answer. Beyond [`JOIN_MAX`] the highest addresses are dropped, so that all nodes keep the same
-    /// addresses.
+    /// The time at which each address was last in an answer. Beyond [`JOIN_MAX`] the highest addresses are dropped, so that all nodes keep
+    /// the same addresses.
     addresses: BTreeMap<SocketAddr, Instant>,
     /// The error of the last lookup.
     error: Option<String>,
@@ -117,8 +117,8 @@ impl Records {
     }
 }
 
-/// Whether an address is on one of this machine's interfaces. A successful bind would not prove that, because a host may allow binding to
-/// any address.
+/// Whether an address is on one of this machine's interfaces. It is if the system would use the address itself as the source address to
+/// reach it. A successful bind would prove nothing, because a host may allow binding to any address.
 pub(crate) fn is_local(address: SocketAddr) -> bool {
     source_ip(address) == Some(address.ip())
 }

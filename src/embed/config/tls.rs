@@ -17,7 +17,7 @@ pub(in crate::embed) const ETCD: FileNames = FileNames { ca: "TLS_ETCD_CA", cert
 /// HMAC, and test guesses against it.
 const TOKEN_BYTES_MIN: usize = 24;
 
-/// The files that are set, with their variables.
+/// The files that are set, each with the name of its environment variable.
 fn set(names: FileNames, files: &TlsFiles) -> impl Iterator<Item = (&'static str, &PathBuf)> {
     let all = [(names.ca, &files.ca), (names.cert, &files.cert), (names.key, &files.key)];
     all.into_iter().filter_map(|(name, file)| Some((name, file.as_ref()?)))
@@ -116,6 +116,7 @@ fn validate_token(config: &EmbedConfig) -> Result<()> {
     if config.previous_token.is_set() && !config.token.is_set() {
         return invalid("KV_PREVIOUS_TOKEN is set, and KV_TOKEN is not; set both");
     }
+    // Any mode but `Auto` asks for certificates from the token. That needs a token, and excludes certificate files.
     match config.tls_mode {
         TlsMode::Auto => {}
         _ if !config.tls.is_empty() => {
@@ -126,6 +127,7 @@ fn validate_token(config: &EmbedConfig) -> Result<()> {
         TlsMode::Prepare | TlsMode::Required => {}
     }
 
+    // The remaining checks apply only if the node gets its certificate from the cluster's own CA, by means of the token.
     if !config.uses_own_ca() {
         return Ok(());
     }
@@ -136,6 +138,7 @@ fn validate_token(config: &EmbedConfig) -> Result<()> {
         let hint = "use the output of `quorate node token`, or set KV_PLAINTEXT=true if the network is trusted";
         return invalid(format!("KV_TOKEN is too short for TLS, which needs {TOKEN_BYTES_MIN} bytes or more; {hint}"));
     }
+    // With the cluster's own CA, `is_tls` is false only in the mode `Prepare`, in which the node still uses plain text.
     if config.previous_token.is_set() && config.previous_token.len() < TOKEN_BYTES_MIN && config.is_tls() {
         return invalid("KV_PREVIOUS_TOKEN is too short for TLS, and is accepted only with KV_TLS_MODE=prepare; unset it");
     }
@@ -145,16 +148,17 @@ fn validate_token(config: &EmbedConfig) -> Result<()> {
     Ok(())
 }
 
-/// The tokens that are accepted beside the current one: the previous token, and both tokens as earlier releases read them. If the cluster
-/// requires TLS from its own CA, tokens below `TOKEN_BYTES_MIN` are left out, because no node of such a cluster can be using them.
+/// The tokens that are accepted beside the current one: the previous token, and the `former` reading of both tokens, which is the secret
+/// that earlier releases read from the same setting, if it differs. Unset tokens are left out. If the cluster requires TLS from its own CA,
+/// so are tokens below `TOKEN_BYTES_MIN`, because no node of such a cluster can be using them.
 pub(in crate::embed) fn older_tokens(config: &EmbedConfig) -> Vec<Token> {
     let bytes_min = if config.uses_own_ca() && config.is_tls() { TOKEN_BYTES_MIN } else { 1 };
     let tokens = [config.token.former(), config.previous_token.clone(), config.previous_token.former()];
     tokens.into_iter().filter(|token| token.len() >= bytes_min).collect()
 }
 
-/// The TLS settings of the client port and the peer port of the node's server. The node sets only the files; the other settings come from
-/// the host's server configuration.
+/// The TLS settings of the client port and the peer port (the two *planes*) of the node's server. The node sets the files,
+/// `client_cert_auth` and, with the cluster's own CA, `auto_tls`. The other settings come from the host's server configuration.
 pub(super) fn planes(config: &EmbedConfig) -> (TransportSecurity, TransportSecurity) {
     let plane = |files: TlsFiles, set: &TransportSecurity| TransportSecurity {
         client_cert_auth: files.ca.is_some(),

@@ -150,8 +150,8 @@ pub(crate) fn has_many_ops<'a>(txns: impl IntoIterator<Item = &'a TxnRequest>) -
     txns.into_iter().try_fold(INLINE_OPS, subtract_ops).is_none()
 }
 
-/// Checks the number of operations, the nesting, and each operation. As in etcd, the limit for a nested Txn is `max_ops` minus the
-/// operations of its parent.
+/// Checks the number of operations, the nesting, and each operation. As in etcd, a Txn's number of operations is the length of the longest
+/// of its three lists, and the limit for a nested Txn is `max_ops` minus that number. `depth` is the number of levels still allowed.
 fn check_ops(txn: &TxnRequest, max_ops: usize, depth: usize) -> Result<(), ApplyError> {
     let ops = txn.compare.len().max(txn.success.len()).max(txn.failure.len());
     let Some(left) = max_ops.checked_sub(ops) else { return Err(ApplyError::TooManyOps) };
@@ -184,7 +184,9 @@ impl<'a> KeySet<'a> {
         if end.is_some_and(|end| end <= start) {
             return;
         }
+        // The later of two ends. `None` means no upper bound, and so is the later one.
         let later = |a: Option<&'a [u8]>, b: Option<&'a [u8]>| Some(a?.max(b?));
+        // Merge with the last span that starts at or before `start`, if it reaches `start`. Then absorb the spans that start up to `end`.
         if let Some((&first, &last)) = self.spans.range(..=start).next_back()
             && last.is_none_or(|last| last >= start)
         {
@@ -311,6 +313,7 @@ pub(crate) fn is_read_only(txn: &TxnRequest) -> bool {
 /// nothing.
 pub(crate) fn is_serializable(txn: &TxnRequest) -> bool {
     let mut ops = txn.success.iter().chain(&txn.failure).peekable();
+    // False only for a Txn that has compares, but no operations.
     let may_be_stale = txn.compare.is_empty() || ops.peek().is_some();
     may_be_stale && ops.all(|op| matches!(&op.request, Some(Request::RequestRange(range)) if range.serializable))
 }
@@ -344,6 +347,7 @@ fn do_put(writer: &mut Writer<'_>, request: &PutRequest) -> Result<PutResponse> 
         _ => request.value.clone(),
     };
     let lease = match before {
+        // A key's current state always has `meta`.
         Some(KeyState { meta: Some(Meta { lease, .. }), .. }) if request.ignore_lease => lease,
         _ => request.lease,
     };
@@ -445,9 +449,9 @@ fn txn_within(
     Ok(response)
 }
 
-/// Executes the writes of a Txn from etcd's log, which is replayed when an etcd data directory is converted. No client waits for it, so it
-/// gets no response. The limits on work and response size are not enforced: etcd does not have them, so another member may already have
-/// applied the Txn.
+/// Executes the writes of a Txn from etcd's log, which is replayed when an etcd data directory is converted. No client waits for the Txn,
+/// so it gets no response. The limits on work and response size are not enforced: etcd does not have them, so another etcd member may
+/// already have applied the Txn.
 pub(crate) fn unanswered_txn(writer: &mut Writer<'_>, request: &TxnRequest, lease_exists: &dyn Fn(i64) -> bool) -> Result<()> {
     for op in checked_branches(writer, request, lease_exists, &mut Budget::unlimited())?.ops {
         writer.admit_readers();
@@ -541,6 +545,7 @@ fn compare_one(writer: &Writer<'_>, compare: &Compare, budget: &mut Budget) -> R
     for found in writer.state.index.range(start, end).filter_map(|(_, entry)| entry.current()) {
         visited += 1;
         all_hold = check(found)?;
+        // Beyond `WORK_MAX` keys, the charge below fails anyway.
         if !all_hold || visited > WORK_MAX {
             break;
         }
@@ -724,6 +729,7 @@ pub(super) fn check_revision(at: i64, newest: i64, compacted: i64) -> Result<(),
 impl Writer<'_> {
     /// The live keys of a range from `from` on, including this request's own writes.
     fn find<'a>(&'a self, range: &'a KeyRange, from: &'a [u8]) -> impl Iterator<Item = (Bytes, KeyState)> {
+        // `span` is `None` for a single key. So a single key yields only `single`, and any other range only `entries`.
         let single = range.span().is_none().then(|| Some((range.start().clone(), self.current(range.start())?))).flatten();
         let entries = range.span().into_iter().flat_map(move |(_, end)| self.state.index.range(from, end));
         single.into_iter().chain(entries.filter_map(|(key, entry)| entry.current().map(|found| (key.to_vec().into(), found))))

@@ -1,7 +1,8 @@
 //! Joining: how an *unbound* node (one without a cluster) chooses among existing clusters.
 //!
 //! The node learns of a cluster in two ways: the node at an entry of the JOIN list responds with it, or any node *announces* its cluster by
-//! polling this one. The example shows the responses of the listed nodes a, b and c, with cluster ids in hexadecimal:
+//! polling this one. The example shows the responses of the listed nodes a, b and c, with cluster ids in hexadecimal. Its second and third
+//! lines are alternatives:
 //!
 //! ```text
 //! a: "I belong to 7f.."                             recorded, but not joined yet: the others get JOIN_TICKS to respond
@@ -19,7 +20,7 @@
 //!   not persisted, because it will either respond again or cannot be joined anyway.
 //! - After a restore, the clients of the lost cluster still announce it. So the node joins an announced cluster only if no listed node
 //!   belongs to a cluster.
-//! - A node that has accepted a decision, and learns that it was chosen, joins that cluster immediately.
+//! - A node that has accepted a decision as a Paxos acceptor, and then learns of the cluster of that decision, joins it immediately.
 
 use std::collections::BTreeMap;
 
@@ -36,13 +37,15 @@ const ANNOUNCED_MAX: usize = 4;
 /// The clusters that nodes at the entries of the list belong to, and the clusters that have announced themselves.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(super) struct KnownClusters {
+    /// The view of its cluster with which each entry last responded. Here and below, an entry is identified by its index in the list.
     by_entry: BTreeMap<usize, ClusterView>,
     /// The conflicting clusters that were stored before this start, keyed by entry. An entry is removed once it answers again.
     stored: BTreeMap<usize, u128>,
     announced: BTreeMap<u128, ClusterView>,
-    /// When the first cluster was discovered.
+    /// The tick at which the wait for the other entries began: the first report of a cluster by a listed node or, until then, the first
+    /// announcement.
     since: u64,
-    /// When each entry last responded.
+    /// The tick at which each entry last responded.
     answered: BTreeMap<usize, u64>,
 }
 
@@ -61,6 +64,7 @@ impl KnownClusters {
         self.by_entry.get(&entry).map(|known| known.decision.cluster).or_else(|| self.stored.get(&entry).copied())
     }
 
+    /// Follows a change of the list. `moved` gives the new index of an entry, or `None` if the entry is gone.
     pub fn reindex(&mut self, moved: &impl Fn(usize) -> Option<usize>) {
         reindex(&mut self.by_entry, moved);
         reindex(&mut self.stored, moved);
@@ -72,7 +76,8 @@ impl KnownClusters {
         self.announced.remove(&cluster);
     }
 
-    /// Records a response, and whether the node belongs to a cluster.
+    /// Records that an entry has responded, and whether its node belongs to a cluster. [`PaxosNode::discovered_cluster`] records which
+    /// cluster that is.
     pub fn answered(&mut self, entry: usize, now: u64, belongs: bool) {
         self.answered.insert(entry, now);
         self.stored.remove(&entry);
@@ -129,14 +134,18 @@ impl PaxosNode {
         Some(Effect::Save(self.state.clone()))
     }
 
-    /// Whether an entry of the list points to this node, or `None` while that is not known.
+    /// Whether an entry of the list points to this node. The node finds that entry, `own`, by receiving its own response from there. Until
+    /// then the result is `None` during the first [`FRESH_TICKS`], and `Some(false)` afterwards.
     pub fn is_listed(&self) -> Option<bool> {
         if self.own.is_some() { Some(true) } else { (self.now > FRESH_TICKS).then_some(false) }
     }
 
     /// Handles a response saying that the node at an entry belongs to a cluster.
     pub(super) fn discovered_cluster(&mut self, entry: usize, known: ClusterView) -> Vec<Effect> {
+        // A node that already has a cluster only updates its view, or reports a conflict.
         let NodeState::Unbound(unbound) = &self.state else { return self.learn(known) };
+        // `may_join` is false if this node may join only one particular other cluster, or if the cluster is read-only because it has
+        // discovered an older one.
         if !self.may_join(known.decision.cluster) {
             return Vec::new();
         }
@@ -148,6 +157,7 @@ impl PaxosNode {
             self.clusters.since = self.now;
         }
         self.clusters.by_entry.insert(entry, known);
+        // Joining takes precedence, so give up any proposal in flight.
         self.proposal = None;
         Vec::new()
     }
@@ -179,7 +189,8 @@ impl PaxosNode {
         Vec::new()
     }
 
-    /// Whether all other entries have answered since the first cluster was discovered, or have timed out.
+    /// Whether all other entries have answered since the first cluster was discovered, or have timed out. An *optional* entry need not
+    /// answer: it is a further address of a machine that answers at another entry.
     pub(super) fn have_all_answered(&self) -> bool {
         let since = self.clusters.since;
         let has_answered = |entry: usize| self.clusters.answered.get(&entry).is_some_and(|at| *at >= since);

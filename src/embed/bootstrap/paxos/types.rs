@@ -91,11 +91,11 @@ pub struct PromotionGrant {
     pub member: u64,
     /// The cluster's id in Raft, which is not [`Decision::cluster`].
     pub cluster: u64,
-    /// The index of a Raft log entry at which the node is a member. The promotion with the higher index is newer.
+    /// The index of a Raft log entry at which the node is a member. Of two grants, the one with the higher index is newer.
     pub since: u64,
 }
 
-/// The standing of a node within its cluster.
+/// The standing of a node within its cluster. Unlike [`Role`], it tells a promoted client from an ordinary one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum NodeStanding {
     /// A client.
@@ -145,6 +145,7 @@ pub struct Refusal {
 pub enum NodeState {
     /// The node belongs to no cluster yet.
     Unbound(Unbound),
+    /// The node belongs to the cluster `known`.
     Bound {
         role: Role,
         known: ClusterView,
@@ -179,14 +180,14 @@ impl NodeState {
 /// An acceptor's persistent state; empty for a new node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Unbound {
-    /// The id of the JOIN list that `accepted` belongs to, and its entries.
+    /// The [id](JoinList::id) and the addresses of the JOIN list under which `accepted` was accepted.
     pub list: u128,
     pub entries: Vec<String>,
     /// The highest ballot promised: the node takes part in no lower ballot.
     pub promised: Option<Ballot>,
     pub accepted: Option<(Ballot, Decision)>,
-    /// The cluster of each entry of the list, recorded only if the entries belong to several clusters. The node then joins none of those
-    /// clusters.
+    /// Maps the address of each listed node that belongs to a cluster to that cluster. It is filled only if they belong to several
+    /// clusters, and this node then joins none of those.
     pub met: BTreeMap<String, u128>,
 }
 
@@ -203,7 +204,9 @@ pub struct JoinList {
     /// A hash of the addresses, in any order, and the number of servers: equal for nodes with the same configuration.
     pub id: u128,
     pub entries: Vec<String>,
+    /// The number of servers that the cluster is to have.
     pub servers: usize,
+    /// The number of listed nodes that must agree on a decision.
     pub quorum: usize,
 }
 
