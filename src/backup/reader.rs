@@ -11,13 +11,17 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::location;
 use super::store::BackupStore;
-use crate::config::BackupConfig;
+use crate::config::{BackupConfig, BackupLocation};
 use crate::error::{Error, Result};
 use crate::runtime::environment;
 use crate::runtime::tasks::TaskHandle;
 
 /// How long the store may go without a response before it counts as hung.
 pub(super) const STALL_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The same for a bucket that has already responded during this read. Among thousands of requests one may get lost, and the client repeats
+/// it only after 30 s.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(40);
 
 /// How long one call waits for a store that makes progress.
 const CALL_TIMEOUT: Duration = Duration::from_secs(15);
@@ -28,6 +32,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 #[derive(Clone)]
 pub(super) struct OpenStore {
     pub store: Arc<dyn BackupStore>,
+    is_bucket: bool,
     _stop: Arc<DropGuard>,
 }
 
@@ -35,7 +40,8 @@ impl OpenStore {
     /// Checks the settings, without contacting the store.
     pub fn new(config: &BackupConfig) -> Result<OpenStore> {
         let stop = CancellationToken::new();
-        Ok(OpenStore { store: location::existing_store(config, &stop)?, _stop: Arc::new(stop.drop_guard()) })
+        let is_bucket = BackupLocation::is_object_store(&config.dir);
+        Ok(OpenStore { store: location::existing_store(config, &stop)?, is_bucket, _stop: Arc::new(stop.drop_guard()) })
     }
 }
 
@@ -51,6 +57,7 @@ struct PendingRead<T> {
     /// The store's number of responses, and when it last changed.
     responses: u64,
     progress_at: Instant,
+    has_responded: bool,
     polled_at: Instant,
 }
 
@@ -83,7 +90,8 @@ impl<T: Send + 'static> StoreReader<T> {
                 let store = open.store.clone();
                 let responses = store.responses();
                 let job = environment::spawn_blocking(runtime, move || work(&*store));
-                idle.insert(PendingRead { open, job, responses, progress_at: Instant::now(), polled_at: Instant::now() })
+                let now = Instant::now();
+                idle.insert(PendingRead { open, job, responses, progress_at: now, has_responded: false, polled_at: now })
             }
         };
 
@@ -102,8 +110,14 @@ impl<T: Send + 'static> StoreReader<T> {
             let earlier_responses = std::mem::replace(&mut read.responses, read.open.store.responses());
             if read.responses != earlier_responses {
                 read.progress_at = Instant::now();
-            } else if read.progress_at.elapsed() >= self.stall_timeout {
-                let hung = io::Error::new(io::ErrorKind::TimedOut, format!("it has not answered for {:?}", self.stall_timeout));
+                read.has_responded = true;
+            }
+
+            // A caller that has shortened the timeout is holding up a start, and must not wait for a retry.
+            let awaits_retry = read.open.is_bucket && read.has_responded && self.stall_timeout >= STALL_TIMEOUT;
+            let stall_timeout = if awaits_retry { RETRY_TIMEOUT } else { self.stall_timeout };
+            if read.progress_at.elapsed() >= stall_timeout {
+                let hung = io::Error::new(io::ErrorKind::TimedOut, format!("it has not answered for {stall_timeout:?}"));
                 return Err(Error::io("list", read.open.store.path(""), hung));
             }
         }
@@ -121,10 +135,11 @@ mod tests {
 
     use super::*;
 
-    /// Reads for twice the stall timeout, while the clock advances in these steps. The store answers before each step if `is_answering`.
-    async fn read_slowly(step: Duration, is_answering: bool) -> Result<()> {
+    /// Reads for twice the stall timeout, while the clock advances in these steps. The store answers before each of the first
+    /// `answers` steps.
+    async fn read_slowly(step: Duration, mut answers: usize, is_bucket: bool) -> Result<()> {
         let dir = tempfile::tempdir().unwrap();
-        let open = OpenStore::new(&BackupConfig::new(dir.path())).unwrap();
+        let open = OpenStore { is_bucket, ..OpenStore::new(&BackupConfig::new(dir.path())).unwrap() };
         let (finish, finished) = mpsc::channel::<()>();
         let mut finished = Some(finished);
         let mut read = pin!(async {
@@ -147,7 +162,8 @@ mod tests {
                 drop(finish);
                 return read.await;
             }
-            if is_answering {
+            if answers > 0 {
+                answers -= 1;
                 assert!(open.store.open_raw("absent").is_err());
             }
             advance(step).await;
@@ -156,13 +172,20 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn silent_store_counts_as_hung() {
-        let error = read_slowly(POLL_INTERVAL, false).await.unwrap_err();
-        assert!(error.to_string().contains("has not answered"), "{error}");
+        for (answers, is_bucket) in [(0, false), (0, true), (1, false)] {
+            let error = read_slowly(POLL_INTERVAL, answers, is_bucket).await.unwrap_err();
+            assert!(error.to_string().contains("has not answered"), "{error}");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn bucket_that_has_answered_gets_time_to_repeat_a_lost_request() {
+        read_slowly(POLL_INTERVAL, 1, true).await.unwrap();
     }
 
     #[tokio::test(start_paused = true)]
     async fn slow_store_or_paused_process_does_not_count_as_hung() {
-        read_slowly(POLL_INTERVAL, true).await.unwrap();
-        read_slowly(2 * STALL_TIMEOUT, false).await.unwrap();
+        read_slowly(POLL_INTERVAL, usize::MAX, false).await.unwrap();
+        read_slowly(2 * STALL_TIMEOUT, 0, false).await.unwrap();
     }
 }
