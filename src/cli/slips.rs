@@ -53,8 +53,12 @@ pub(super) fn explain(command: &Command, error: &clap::Error, args: &[String]) -
         return of_flag(command, word, args).filter(|_| error.kind() == ErrorKind::UnknownArgument);
     }
 
-    // Leave the error to clap if `word` was not typed. If there is no stray word, `word` stands in for it, with an empty cause.
-    let (stray, cause) = args.contains(word).then(|| cause_of(command, word, args))?.unwrap_or((word, String::new()));
+    // Leave the error to clap if `word` was not typed.
+    if !args.contains(word) {
+        return None;
+    }
+    // If no cause is found, report `word` without one.
+    let (stray, cause) = cause_of(command, word, args).unwrap_or((word, String::new()));
     // The cause names the flag before the word. If that flag takes a secret, the word may be part of the secret, so hide it.
     let is_secret = SECRETS.iter().any(|secret| cause.contains(secret));
     let show = |word| if is_secret { "...".into() } else { without_user(word).escape_debug().to_string() };
@@ -69,7 +73,8 @@ pub(super) fn explain(command: &Command, error: &clap::Error, args: &[String]) -
 /// The error for an unknown flag in two special cases: the "flag" is really the rest of an unquoted password, or it belongs to a command
 /// that is named later on the line.
 fn of_flag(root: &Command, flag: &str, args: &[String]) -> Option<String> {
-    // Matches `--password abc -def` in `args`, which are as typed. clap was given `-def` as `--def`, so `flag` has one more dash.
+    // Matches `--password abc -def` in `args`, which are as typed. As with etcd, a long flag may have one dash, so `-def` was rewritten to
+    // `--def` for clap. `flag` therefore has one more dash than the typed word.
     let is_rest = |words: &&[String]| words[0].starts_with('-') && words[0].ends_with("password") && words[2] == flag[1..];
     if let Some([secret, ..]) = args.windows(3).find(is_rest) {
         return Some(format!("unexpected argument '...' after the value of {}; {QUOTE}", secret.escape_debug()));

@@ -3,10 +3,13 @@
 //! - [`confirm_successor`] holds back a restored cluster while the cluster that it replaces may still run.
 //! - [`other_successor`] finds another cluster for a node that cannot reach the one that it was told to join.
 //!
-//! A cluster that was restored to replace another is the *successor*, and the other is its *predecessor*. The server's *arbiter* decides by
-//! the [recovery rule](crate::recovery::rule) what to do about other clusters; each decision is a *verdict*. The rule compares *profiles*:
-//! the servers' descriptions of themselves and their logs. A node that has to leave its role records a *departure*. The arbiter also runs
-//! the checks of a start, including those of the backup store, in the order of the [lifecycle](crate::recovery::lifecycle).
+//! A cluster that was restored to replace another is the *successor*, and the other is its *predecessor*.
+//!
+//! The server's *arbiter* applies the [recovery rule](crate::recovery::rule) to other clusters, and runs the checks of a start in the order
+//! of the [lifecycle](crate::recovery::lifecycle). The rule compares *profiles*, the servers' descriptions of themselves and their logs,
+//! and its result is a *verdict*.
+//!
+//! A check returns no result. If the node has to leave its role, the code that handles another node's answer records a *departure*.
 //!
 //! In [`run`], two kinds of server get the full check, which polls the other servers and `JOIN`:
 //! - A server that may run on a copied directory, because its address has changed, or another process with its id answers at its own URL.
@@ -100,8 +103,8 @@ pub(in crate::embed) async fn run(node: &NodeContext, config: &EmbedConfig, is_r
         None => drop(peers.await),
     }
 
-    // `set_checked` clears `is_checking`. A node on a copied directory has a departure by now, and keeps the flag. Otherwise it would look
-    // like the original, and another process might give up the id to it.
+    // `set_checked` clears `is_checking`. A node on a copied directory has a departure by now, and keeps the flag. Of two twins, the one
+    // that is still checking yields the id. Without the flag, the original might therefore yield it to this copy.
     if node.departure.borrow().is_none() {
         node.identity.set_checked();
     }

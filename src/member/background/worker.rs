@@ -26,9 +26,9 @@
 //! write is retried.
 //!
 //! Meanwhile, compaction continues in memory, up to [`DEAD_RECORDS_HIGH`] dead records, because a record that is marked dead while it is
-//! only in memory need never be written. But compaction cannot shrink the batch of changes whose write has failed. That batch's sequence
-//! number and its digest of the stored values are fixed, and a part of it may already be in the storage. So a compaction that finds dead
-//! records completes only when that batch and the new marks fit on the disk.
+//! only in memory need never be written. But compaction cannot shrink the batch of changes whose write has failed. A part of that batch
+//! may already be in the storage, so it has to be repeated unchanged. A compaction's marks are written after it. So a compaction that finds
+//! dead records completes only when both that batch and the new marks fit on the disk.
 //!
 //! # When the storage is damaged
 //! The damage is [recorded](crate::storage::damage), so that the member replaces the store. Until then the tasks that do not need the
@@ -364,7 +364,7 @@ impl Worker {
 
         // The revision of the last requested compaction.
         let requested = self.store.revisions().1;
-        // A write takes the pending marks. So they are written once none is pending, unless that write has hit a full disk or a shortage.
+        // The marks are still unwritten while some are pending, or if the write that took them has hit a full disk or a shortage.
         self.has_unwritten_marks &= history.pending_dead_records() > 0 || self.must_reopen();
         // A compaction is complete only when all its dead-record marks are written.
         let compacted = if self.has_unwritten_marks { *self.shared.compacted.borrow() } else { self.store.compaction_done() };

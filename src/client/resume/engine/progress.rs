@@ -1,7 +1,8 @@
 //! The progress requests of a stream.
 //!
 //! A server answers for all watches of the stream at once, and drops the request while any of them is catching up. Responses do not name
-//! their request. So one request is in flight at a time, and it is repeated until some response arrives.
+//! their request. So the client asks for progress once at a time, and repeats that request until some response arrives. Each repetition
+//! counts as a request that was sent.
 
 use std::time::Duration;
 
@@ -48,8 +49,9 @@ impl ProgressRequests {
         self.backoff.reset();
     }
 
-    /// The value that `answered` can reach through the requests that were sent so far. Any further response answers a later request. At
-    /// most `OVERTAKEN_MAX` unanswered requests are counted, because the server may have dropped any number of them.
+    /// The value that `answered` can reach through the requests that were sent so far. Any further response answers a later request. A
+    /// new watch records this value, and trusts only the responses beyond it, because earlier ones may not cover that watch. At most
+    /// `OVERTAKEN_MAX` unanswered requests are counted, because the server may have dropped any number of them.
     pub fn horizon(&self) -> u64 {
         self.answered + self.sent.saturating_sub(self.answered).min(OVERTAKEN_MAX)
     }

@@ -146,19 +146,11 @@ pub enum NodeState {
     /// The node belongs to no cluster yet.
     Unbound(Unbound),
     /// The node belongs to the cluster `known`.
-    Bound {
-        role: Role,
-        known: ClusterView,
-    },
+    Bound { role: Role, known: ClusterView },
     /// A client that was promoted. It becomes a server at its next start, and does not vote until it has the data.
-    Enlisted {
-        known: ClusterView,
-        grant: PromotionGrant,
-    },
+    Enlisted { known: ClusterView, grant: PromotionGrant },
     /// A node that an operator has removed. It no longer participates.
-    Removed {
-        cluster: u128,
-    },
+    Removed { cluster: u128 },
 }
 
 impl NodeState {

@@ -268,8 +268,8 @@ impl CatchUpStep {
                 }
 
                 // If the revision fills the step for this group alone, omit it: drop its events, which are read again while they are sent.
-                // `defer` serves only to take the events back. The `cut` is then moved, so that the group's next step begins after this
-                // revision.
+                // `defer` removes the collected events, and sets the group's `cut` so that the next step would repeat this revision. The
+                // `cut` is then moved, so that the next step begins after it.
                 if omits_large_revisions && served == [group] && event_bytes + events * EVENT_BYTES > limits.queue_bytes {
                     let dropped = group_history.defer(main);
                     event_bytes -= dropped.iter().map(|event| event.kv.encoded_len()).sum::<usize>();
