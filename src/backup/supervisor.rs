@@ -55,7 +55,7 @@ pub(super) enum Subject {
 enum ListingMode<'a> {
     /// A client node, with continuous backups, leaves the store to the servers.
     Never,
-    /// A member with continuous backups uses the listings of its shipper. Only the member that makes the backups, usually the leader, lists.
+    /// A member with continuous backups uses the listings of its shipper, as long as it is the member that makes the backups.
     ByShipper(&'a Shipper),
     /// Without continuous backups, a standalone member lists the store when it becomes responsible for it, and after each backup.
     AfterBackups,
