@@ -1,4 +1,5 @@
-//! The client port's methods: every RPC, in one list. Also the checks that precede each call, and gRPC's server reflection.
+//! The client port's methods: the list of RPCs, to which other modules add those of Auth, health and diagnostics. Also the checks that
+//! precede each call, and gRPC's server reflection.
 
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;

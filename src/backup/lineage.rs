@@ -56,8 +56,8 @@ pub(super) fn replaced_by(source: &Lineage, stored: &[BackupInfo], given_up: &[u
 /// deployment ignores their backups. Any other copy counts like an ordinary timeline, because it may be a real restore.
 pub(super) fn bystanders(backups: &[BackupInfo], own_urls: &[String]) -> Vec<u64> {
     let ends = ends(readable(backups));
-    // `is_foreign_copy` checks that the copy has not run at `own_urls`. It must not have run on any other machine that the original was
-    // still using at its last backup either, because that is where most real restores are made.
+    // Each end is tried as the copy, against each other end as its original. The copy must have run neither at `own_urls`, nor on the
+    // original's machines, where most real restores are made.
     let is_bystander =
         |copy: &Lineage| ends.iter().any(|(_, end)| is_foreign_copy(copy, end, own_urls) && !copy.has_run_at(&end.peer_urls));
     ends.iter().filter(|(_, end)| is_bystander(end)).map(|(_, end)| end.point.cluster_id).collect()
@@ -103,8 +103,8 @@ pub(super) fn rival_of<'a>(live: &Lineage, backups: &'a [BackupInfo]) -> Option<
         others.iter().filter(|(_, other)| is_meant(other)).map(|(backup, _)| *backup).max_by_key(|backup| backup.revision)
     };
 
-    // A rival is either related to this cluster, or has run on its machines. A descendant may have pruned all backups of this cluster,
-    // which leaves `own` empty, so a cluster whose forks name this one counts as related too.
+    // Of the remaining clusters, a rival either shares history with this one, or has run on its machines. Shared history normally shows in
+    // the backups of both. But a descendant may have pruned all backups of this cluster, so its forks are checked too.
     let is_related =
         |other: &Lineage| other.forks.iter().any(|fork| fork.cluster_id == id) || own.iter().any(|(_, end)| end.is_related(other));
     let is_near = |other: &Lineage| is_related(other) || other.has_run_at(&live.peer_urls);
@@ -172,9 +172,9 @@ pub(super) fn latest(backups: &[BackupInfo]) -> Result<&BackupInfo, Doubt<'_>> {
 /// The backups between which an operator has to choose.
 fn candidates<'a>(backups: &'a [BackupInfo], all_ends: &[(&'a BackupInfo, &'a Lineage)]) -> Vec<&'a BackupInfo> {
     let is_open = |lineage: &Lineage| !all_ends.iter().any(|(_, end)| *end != lineage && end.supersedes(lineage));
-    // A backup is open if no end supersedes it. An open backup is usually an end itself, but not always: backups without a timeline id may
-    // come from several bootstraps of one cluster id, and `all_ends` has only one end for them all. So the candidates are the open ends,
-    // plus the last backup of each timeline among the other open backups.
+    // Like an end, any backup is open if no end supersedes it. An open backup is usually an end itself, but not always: backups without a
+    // timeline id may come from several bootstraps of one cluster id, and `all_ends` has only one end for them all. So the candidates are
+    // the open ends, plus the last backup of each timeline among the other open backups.
     let is_end = |lineage: &Lineage| all_ends.iter().any(|(_, end)| *end == lineage);
     let open = readable(backups).filter(|(_, lineage)| is_open(lineage));
     let (open_ends, others): (Vec<_>, Vec<_>) = open.partition(|(_, lineage)| is_end(lineage));

@@ -66,7 +66,7 @@ pub(crate) struct StateMachine {
     pub lessor: Mutex<Lessor>,
     /// Set while a long write updates the lessor's lists of keys in steps, so that they are incomplete. Read it with the lessor locked.
     pub are_keys_moving: AtomicBool,
-    /// How long the long entries keep this member busy.
+    /// The time spent on *long* entries: those that visit many keys, and are therefore applied on a blocking thread.
     pub long_entry_times: Mutex<LongEntryTimes>,
     /// Notified whenever a lease is granted, because the new lease may expire before all other leases.
     pub leases_changed: Notify,

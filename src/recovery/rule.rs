@@ -6,15 +6,16 @@
 //!    membership. Any other cluster is a stranger, and has no effect. A cluster whose servers have
 //!    [restored it without an operator](rests_on_self_restore) is a stranger too, if it has its own list and its own backup store.
 //! 2. **Does one claim the other's place?** It does if it was restored or recovered to replace the other, and is then its *successor*. A
-//!    *fork* in its log summary records the claim. Only on a claim does a server ever join another cluster by itself.
+//!    *fork*, its record of the earlier cluster, holds the claim. Only on a claim does a server ever join another cluster by itself.
 //! 3. **What would be lost, and who has a quorum?** A cluster has a quorum if a majority of its voters runs, with or without a leader.
 //!
 //! The table of outcomes is in `docs/recovery.md`, under "When old servers return". In short, the claimed side joins its successor unless
 //! that would lose writes without an operator's consent. Otherwise the clusters have *diverged*: both keep their data, and at most one
 //! takes writes.
 //!
-//! Without a claim, neither side joins the other. If only one side has a quorum, the other side stops its writes. If both have a quorum,
-//! both stop, with one exception: a side keeps serving if the other has never taken a write, and has inherited none that the first lacks.
+//! Without a claim, neither side joins the other. If only one side has a quorum, the other side stops its writes, unless the side
+//! with the quorum is empty (see the invariants). If both have a quorum, both stop, with one exception: a side keeps serving if the other
+//! has never taken a write, and has inherited none that the first lacks.
 //!
 //! For example, cluster A runs on a, b and c. An operator believes that a and b are lost, and recovers cluster B from c. If a returns with
 //! a write that had not reached c, it joins B and reports that write. If a and b were only cut off and have gone on writing, A and B both
@@ -251,7 +252,8 @@ pub(crate) fn is_chosen_over(keeper: &LogSummary, other: &LogSummary) -> bool {
 pub(crate) fn is_suffix_unacknowledged(keeper: &LogSummary, suffix: &LogSummary) -> bool {
     // Check the fork's consent too, because `loss` sees only the readable part of a damaged suffix, which may show no loss.
     let is_left_behind = forks_from(keeper, suffix).any(|fork| fork.consent() == Consent::LostSuffix) || loss(keeper, suffix) != Loss::None;
-    // Choosing `keeper` acknowledges the loss, unless the choice was a rollback and the old cluster was still serving.
+    // An operator who chooses `keeper` has seen the loss. A rollback beside a cluster that was still serving is no such choice, because the
+    // operator cannot have known of the later writes.
     let is_acknowledged = is_chosen_over(keeper, suffix) && !(suffix.has_recent_write && is_rollback_of(keeper, suffix));
     succeeds(keeper, suffix) && !is_acknowledged && is_left_behind
 }
@@ -295,9 +297,9 @@ fn loss_on_timeline(keeper: &LogSummary, other: &LogSummary) -> Loss {
     let Some(write) = other.last_write else { return Loss::None };
 
     // Whether a log that ends at `end` has `write`. `rank` orders by term, then by index. In Raft, a log with a later term has all
-    // committed entries of earlier terms, but that no longer holds once machines have been rolled back. So a later term supersedes only
-    // entries that may never have been committed: the log must still reach the write's index or the commit index of `other`, whichever is
-    // lower.
+    // committed entries of earlier terms, but that no longer holds once machines have been rolled back. So a later term is not enough. If
+    // `write` is committed, the log must also reach its index. If it is not, it may be lost, but the log must reach the last entry that
+    // `other` has committed.
     let includes_write = |end: LogEnd| match end.term {
         // The term is unknown, as in a fork from an earlier release.
         0 => write.index <= end.index,
@@ -308,9 +310,9 @@ fn loss_on_timeline(keeper: &LogSummary, other: &LogSummary) -> Loss {
     }
 
     let at_fork = |fork: &Fork| {
-        // `Consent::LostSuffix` is for the last writes before a disaster. It does not cover a server that has kept serving. Writes of a
-        // later term than the fork's may be from after the disaster too. The consent covers those only if the old cluster has no quorum,
-        // and the successor was built from a backup, which may predate any number of elections (`covers_later_terms`).
+        // `Consent::LostSuffix` is for the last writes before a disaster. A write lies beyond those if its server has kept serving. So does
+        // a write of a later term than the fork's, if the old cluster has a quorum, or if the successor was built from a server's log. Only
+        // a backup may predate any number of elections (`covers_later_terms`).
         let is_of_later_term = fork.term != 0 && write.term > fork.term;
         let is_beyond_suffix = other.has_recent_write || (is_of_later_term && (other.has_majority || !fork.covers_later_terms));
         if includes_write(LogEnd { term: fork.term, index: fork.index }) {

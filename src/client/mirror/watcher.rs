@@ -23,7 +23,7 @@ use crate::error::Result;
 use crate::proto::etcdserverpb::WatchCreateRequest;
 use crate::state::mvcc::watch::{Session, WatchAnswer};
 
-/// The id of the only watch in a `Session`, which here is a watch stream of the copy.
+/// Each watcher opens its own watch stream on the mirror's copy of the keys. This is the id of that stream's only watch.
 const WATCH_ID: i64 = 0;
 
 struct CopyWatch {

@@ -54,9 +54,9 @@ impl Fitness {
         let is_log_stalled = log.current() >= limit;
         let is_state_stalled = state_steps.current() >= limit;
 
-        // `problem` returns only the most serious reason not to lead. So the rows that test `leading_problem` do not match while this
-        // member also has a more serious problem, which its health reports instead. Damage yields to a stall, because a damaged member may
-        // still serve, and a stalled one cannot.
+        // Some problems are taken from `problem`, which returns only the most serious one. A stopping or quarantined member therefore
+        // reports none of them here; its health has separate fields for those two states. A stall is reported in preference to damage,
+        // because it holds up every request.
         let leading_problem = self.problem();
         let own = first_that_holds([
             (leading_problem == Problem::Rebuilding, Problem::Rebuilding),
