@@ -30,7 +30,8 @@
 //! # Caveats
 //! - Host names are resolved by the system, within the connect timeout. Each address of a name counts as a member, and is called a
 //!   *destination* (`addresses.rs`).
-//! - Keepalive pings respect the limits of etcd servers: they are sent only while a call is in progress, and at most every five seconds.
+//! - Keepalive pings respect the limits of etcd servers: they are sent only while a call is in progress, and by default no more often than
+//!   every five seconds.
 
 use std::convert::Infallible;
 use std::sync::{Arc, Mutex, Weak};

@@ -144,9 +144,9 @@ async fn serve_poll(
     // A twin is another process with this node's id: one of the two runs on a copy of the other's directory. The session, which is random
     // for each start, tells a twin from this node's own poll.
     let is_twin = who.node == node.me().node && theirs.report.as_ref().is_none_or(|report| report.session != node.driver.session);
-    // `is_checking` means that this server has moved, or has found a twin at its own URL, and has not yet ruled out that it runs on a copy
-    // of another node's directory. Only then may this server have to yield its id to the twin. The twin's request may be old, so first send
-    // a request to the twin (`identify`): only a response proves that the twin is running now.
+    // A server that starts at a new address, or finds a twin at its own URL, may itself be the copy. It reports `is_checking` until it has
+    // ruled that out, and only meanwhile can it lose its id to a twin, which `meet_twin` decides. The twin's request may be old, so call
+    // the twin first: only a response proves that it is running now.
     if is_twin
         && node.report().is_checking
         && let Some(twin) = identify(node, &who.peer_url).await.filter(|twin| twin.who.node == who.node)
@@ -161,7 +161,7 @@ async fn serve_poll(
         Sender::Peer => {}
         // The sender is a copy of another node. Tell it the URL of the `holder`, the process that keeps their common id.
         Sender::Duplicate(holder) => return response.holder = holder,
-        // The sender is not another node of this cluster: it is foreign or has this node's id, or this node has no cluster yet.
+        // The sender is not another node of this cluster: it is foreign or this node's own twin, or this node has no cluster yet.
         Sender::Other => return,
     }
 

@@ -686,6 +686,8 @@ impl Wal {
     ///
     /// Only space that is already reserved on the disk counts. Raft cannot recover from a refused write, so the caller checks here first.
     /// That way it never accepts more entries than a nearly full disk can hold.
+    ///
+    /// If the entries have to wait, this also asks the space thread for a segment that is large enough for them.
     pub fn room_for(&self, bytes: usize, pending: usize) -> Room {
         let mut state = self.shared.lock();
         let segment_bytes = self.shared.options.segment_bytes;
@@ -700,7 +702,7 @@ impl Wal {
         // count if a waiting request has asked for a larger one: it is about to be replaced, and the replacement may fail.
         let next = state.next.as_ref().map(|next| next.capacity).filter(|capacity| *capacity >= state.next_bytes_min);
         // The room in both segments. A queued entry that does not fit into the current segment goes to the next one, and the end of the
-        // current one stays unused. That gap is smaller than the entry, so subtracting `queued_bytes` allows for it.
+        // current one stays unused. That gap is an extra cost, beyond the entry's own bytes in `needed`. It is at most `queued_bytes`.
         let with_next = state.room.saturating_sub(state.queued_bytes) + next.unwrap_or(0);
         if needed <= state.room.max(with_next) {
             return Room::Available;

@@ -109,7 +109,8 @@ struct Http2Connection {
     windows: Windows,
     app: App,
     usage: Arc<ConnectionUsage>,
-    /// Estimates the memory of the headers that h2 has buffered, and pauses reading after each batch of frames until it is resumed.
+    /// Estimates the memory of the headers that h2 has buffered, and pauses reading after each batch of frames until it is resumed. It
+    /// also tells how far h2 has read, for the preface and for a GOAWAY.
     meter: SharedMeter,
     /// Whether this client has ever sent headers of more than 1 KiB on the wire, the size from which the meter counts them. Until then,
     /// calls are not charged for their headers. From then on, [`SMALL_HEADERS_MAX`] decides which limit they are charged to.
@@ -344,7 +345,9 @@ impl Http2Connection {
         }
     }
 
-    /// Alternates between accepting requests and responding to them.
+    /// Alternates between accepting requests and responding to them. Each turn takes the received requests from h2, starts them, and polls
+    /// the running calls. A request starts only while `may_accept` holds, which depends on memory and on room in the socket, and can change
+    /// at each step. The loop ends after a turn in which nothing has happened; h2 or a call then wakes the task.
     fn take_turns(&mut self, cx: &mut Context<'_>) -> Poll<Ended> {
         let is_told_to_stop = !self.is_draining && self.stop.as_mut().poll(cx).is_ready();
         // Start one waiting request now, while the socket has room. The turns below poll h2, which may refill the socket at once with large
