@@ -80,7 +80,7 @@ pub(super) fn latest_for(catalog: &Catalog, own_urls: &[String], has_key: bool) 
     refuse_copy(&chain.base, catalog, own_urls).map(|()| chain)
 }
 
-/// Refuses `base` if it belongs to a copy of this deployment's cluster that has run at none of `own_urls`.
+/// Refuses `base` if it belongs to a copy of this deployment's cluster, and that copy has run at none of `own_urls`.
 ///
 /// The caller has already dropped the [bystanders](lineage::bystanders). But a copy of the cluster is no bystander if it has run on a
 /// machine that was still a voter in the deployment's last backup. Such a copy may be a trial or a real restore, so the operator has to

@@ -210,8 +210,8 @@ impl LeaseKeeper {
     /// `NotLeader`; `TimeoutLeaderFail` if this member may have been deposed; `LeaseNotFound`.
     fn try_renew(&self, id: i64, asked: Instant) -> Result<Renewal, ApplyError> {
         let mut lessor = lock(&self.ctx.machine.lessor);
-        // The lessor is *primary* while its clocks run. `has_fault` is true only in a simulation that injects this bug on purpose.
-        if lessor.is_primary() && !self.is_confirmed(asked) && !environment::has_fault(environment::Fault::UnsureRenewals) {
+        // The lessor is *primary* while its clocks run. `has_planted_bug` is true only in a simulation that injects this bug on purpose.
+        if lessor.is_primary() && !self.is_confirmed(asked) && !environment::has_planted_bug(environment::Fault::UnsureRenewals) {
             return Err(ApplyError::TimeoutLeaderFail);
         }
         let renewal = lessor.renew(id, self.ctx.machine.expiry_time());

@@ -67,8 +67,8 @@ impl ReadIndex {
         // fails). The removal waits for the calls that were admitted.
         self.ctx.check_not_shedding()?;
         let _call = self.ctx.admission.admit()?;
-        // `has_fault` is true only in a simulation that injects this bug on purpose.
-        if environment::has_fault(environment::Fault::UnconfirmedReads) && self.ctx.leadership.is_leader() {
+        // `has_planted_bug` is true only in a simulation that injects this bug on purpose.
+        if environment::has_planted_bug(environment::Fault::UnconfirmedReads) && self.ctx.leadership.is_leader() {
             return Ok(());
         }
         Box::pin(self.wait_for_confirmation(self.ctx.deadline())).await

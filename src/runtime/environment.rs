@@ -170,7 +170,7 @@ mod system {
     }
 
     /// Whether the simulation injects this bug.
-    pub(crate) const fn has_fault(_: super::Fault) -> bool {
+    pub(crate) const fn has_planted_bug(_: super::Fault) -> bool {
         false
     }
 

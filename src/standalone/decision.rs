@@ -12,7 +12,7 @@ use crate::proto::standalone::response::State;
 use crate::proto::standalone::{Empty, Peer, Running};
 use crate::raft::timeline::forks::are_related;
 use crate::recovery::rule;
-use crate::runtime::environment::{Fault, has_fault};
+use crate::runtime::environment::{Fault, has_planted_bug};
 
 #[cfg(test)]
 mod tests;
@@ -117,7 +117,7 @@ fn obstacle(own: &Empty, Answer { peer: Peer { name, .. }, state, .. }: &Answer)
         Ok(State::Removed(_)) => has_former_data(name),
         Ok(State::Joining(_) | State::Starting(_) | State::Running(_)) => format!("{name} is starting"),
         // A bug that only the simulation injects, to prove that its checks find it.
-        Err(_) if has_fault(Fault::SilentMembersIgnored) => return None,
+        Err(_) if has_planted_bug(Fault::SilentMembersIgnored) => return None,
         Err(why) => format!("{name} does not answer ({why})"),
     })
 }

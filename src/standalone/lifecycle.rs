@@ -36,7 +36,7 @@ use crate::proto::standalone::{Join, Peer, Reserve, Response};
 use crate::recovery::arbiter::Arbiter;
 use crate::recovery::lifecycle::{Facts, Obstacle, Peers, Step as DataStep, Subject};
 use crate::recovery::rebuild;
-use crate::runtime::environment::{self, Fault, has_fault};
+use crate::runtime::environment::{self, Fault, has_planted_bug};
 use crate::server::{IdScheme, Server, bootstrap_identity, is_blank};
 use crate::storage::dir::Identity;
 use crate::storage::files::when_unlocked;
@@ -137,8 +137,8 @@ impl<M: Machine> Lifecycle<'_, M> {
         loop {
             let Some(mode) = stop.run_until_cancelled(Box::pin(self.prepare(password.is_some()))).await else { return Ok(()) };
             // Only a member with an arbiter has a *profile*: the arbiter's description of the member and its cluster. The server needs two
-            // facts from it. If the cluster has diverged from another, so that each has writes that the other lacks, that must take effect
-            // before the first request. And with an arbiter, the server starts even if its peers belong to another cluster.
+            // facts from it. If the cluster has diverged from another, so that each has writes that the other lacks, writes must be refused
+            // from the first request on. And with an arbiter, the server starts even if its peers belong to another cluster.
             let profile = self.port.profile();
             let divergence = profile.as_ref().and_then(ServerProfile::divergence);
             let member_ids = match mode? {
@@ -550,7 +550,7 @@ impl<M: Machine> Lifecycle<'_, M> {
     /// has no leader, or has a divergence to pass on.
     async fn poll_others(&self, member: &Member, arbiter: &Arbiter) -> End {
         // A bug that only the simulation injects, to prove that its checks find it.
-        if has_fault(Fault::StrandedMembersStay) {
+        if has_planted_bug(Fault::StrandedMembersStay) {
             return pending().await;
         }
 

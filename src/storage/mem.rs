@@ -393,7 +393,7 @@ impl Backend for Mem {
 
     fn reclaim(&self, max_bytes: usize) -> Result<bool> {
         // A deliberate bug, which the simulation turns on to prove that its checks notice it.
-        if environment::has_fault(environment::Fault::WasteIsKept) {
+        if environment::has_planted_bug(environment::Fault::WasteIsKept) {
             return Ok(false);
         }
         let mut inner = self.lock();

@@ -442,7 +442,7 @@ impl Wal {
     /// - An [`Error::Io`] with `is_disk_full()` if both the disk and the current segment are full.
     pub fn append(&self, entries: Vec<LogEntry>, done: WriteCallback) -> Result<()> {
         #[cfg(feature = "simulation")]
-        if crate::runtime::environment::has_fault(crate::runtime::environment::Fault::EarlyAcknowledgement) {
+        if crate::runtime::environment::has_planted_bug(crate::runtime::environment::Fault::EarlyAcknowledgement) {
             self.append_entries(entries, Box::new(|_| ()))?;
             done(Ok(()));
             return Ok(());

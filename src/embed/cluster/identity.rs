@@ -33,7 +33,7 @@ use tokio::time::Instant;
 use crate::embed::bootstrap::client::host_port;
 use crate::embed::bootstrap::paxos::{ClusterView, NodeInfo, Role};
 use crate::proto::node::Report;
-use crate::runtime::environment::{Fault, has_fault};
+use crate::runtime::environment::{Fault, has_planted_bug};
 use crate::util::sync::lock;
 
 /// How long a *duplicate* (a pair of twins, of this node or of another) must persist before it causes a warning. Most copies find out
@@ -53,8 +53,8 @@ fn has_moved(view: &ClusterView, who: &NodeInfo) -> bool {
 pub(in crate::embed) fn previous_url<'a>(contact: Option<&'a NodeInfo>, view: &'a ClusterView, who: &NodeInfo) -> Option<&'a str> {
     let known = contact.or_else(|| view.servers.iter().find(|server| server.node == who.node))?;
     let is_elsewhere = host_port(&known.peer_url) != host_port(&who.peer_url);
-    // `has_fault` is true only in a simulation that injects a bug on purpose; this fault turns the detection of copies off.
-    if is_elsewhere && !has_fault(Fault::CopiesAccepted) { Some(known.peer_url.as_str()) } else { None }
+    // `has_planted_bug` is true only in a simulation that injects a bug on purpose; this fault turns the detection of copies off.
+    if is_elsewhere && !has_planted_bug(Fault::CopiesAccepted) { Some(known.peer_url.as_str()) } else { None }
 }
 
 /// One run of a node.
@@ -73,7 +73,7 @@ impl<'a> Run<'a> {
     /// Whether these are different runs of one node.
     pub fn is_twin_of(self, other: Run<'_>) -> bool {
         let differs = self.session != other.session || host_port(&self.who.peer_url) != host_port(&other.who.peer_url);
-        self.who.node == other.who.node && differs && !has_fault(Fault::CopiesAccepted)
+        self.who.node == other.who.node && differs && !has_planted_bug(Fault::CopiesAccepted)
     }
 }
 

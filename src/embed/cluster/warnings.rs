@@ -14,7 +14,7 @@ use crate::embed::bootstrap::client::host_port;
 use crate::embed::bootstrap::paxos::{NodeInfo, Role};
 use crate::embed::bootstrap::wire::from_id;
 use crate::proto::node::Assessment;
-use crate::runtime::environment::{Fault, has_fault};
+use crate::runtime::environment::{Fault, has_planted_bug};
 use crate::telemetry::status::{Clients, NodeWarning, TroubledClient, unix_ms};
 
 /// A larger offset between the clocks of two nodes is a warning.
@@ -53,7 +53,7 @@ pub(in crate::embed) fn assessment(node: &NodeContext) -> Option<Assessment> {
 pub(in crate::embed) fn check_redundancy(node: &NodeContext) -> Result<(), String> {
     match assessment(node) {
         // `BlindHealth` is a fault that only a simulation injects.
-        Some(assessment) if assessment.pending.is_empty() || has_fault(Fault::BlindHealth) => Ok(()),
+        Some(assessment) if assessment.pending.is_empty() || has_planted_bug(Fault::BlindHealth) => Ok(()),
         Some(assessment) => Err(assessment.pending),
         None => Err(UNASSESSED.into()),
     }

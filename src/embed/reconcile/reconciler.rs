@@ -47,7 +47,7 @@ use crate::embed::bootstrap::client::host_port;
 use crate::embed::bootstrap::paxos::NodeId;
 use crate::embed::placement::{Placement, next_move};
 use crate::proto::node::Assessment;
-use crate::runtime::environment::{Fault, has_fault};
+use crate::runtime::environment::{Fault, has_planted_bug};
 
 /// A longer gap between two observations restarts all timers, because this process was stalled and may have missed messages.
 const GAP_MAX: Duration = Duration::from_secs(5);
@@ -430,8 +430,8 @@ impl<'a> Planner<'a> {
         }
 
         let is_due = self.tenure().and_then(|tenure| tenure.short_since).is_some_and(|since| self.now - since >= after);
-        // `has_fault` is true only in a simulation that injects this bug on purpose.
-        let step = if is_due && !has_fault(Fault::NoRefill) { self.promote(&clients, Purpose::Grow) } else { None };
+        // `has_planted_bug` is true only in a simulation that injects this bug on purpose.
+        let step = if is_due && !has_planted_bug(Fault::NoRefill) { self.promote(&clients, Purpose::Grow) } else { None };
         Plan { step, ..at_risk(format!("{shortage}: clients are promoted after {after:?}")) }
     }
 

@@ -53,8 +53,8 @@ pub(in crate::embed) async fn stage(node: &NodeContext, config: &EmbedConfig, di
     let recovery = &node.recovery;
     let inherited = inherited_record(node, recovery.ordered_servers.load(Ordering::Relaxed));
     let staging = Arc::new(NodeStaging { config: config.clone(), dir, inherited });
-    // The rebuilder confirms the new cluster before it is installed. For that it gets the `arbiter`, which stands for this node's own
-    // server, if any, and a future that asks the other servers for their `profiles`: the facts about their clusters.
+    // Before the new cluster is installed, the rebuilder checks that the old one does not still run, and that no writes of this node's
+    // server would be lost. The `arbiter` knows that server's log, and `profiles` asks the other servers about their clusters.
     recovery.rebuilder.stage(order, staging, recovery.arbiter(), Box::pin(start_check::profiles(node))).await
 }
 
@@ -72,8 +72,11 @@ impl Staging for NodeStaging {
     }
 
     fn restore(&self, file: &Path, point: Option<&RestorePoint>, options: RestoreOptions, takeover: &Takeover) -> Result<ServerDir> {
-        // `point` is set only for a backup from the backup store. So the fold applies `with_former_clusters` once, or not at all.
-        let inherited = point.into_iter().fold(self.inherited.clone(), with_former_clusters);
+        // `point` is set only for a backup from the backup store.
+        let inherited = match point {
+            Some(point) => with_former_clusters(self.inherited.clone(), point),
+            None => self.inherited.clone(),
+        };
         restore::stage(file, &self.config, &options, inherited, takeover)?;
         Ok(restore::staged_server(self.dir.path()))
     }

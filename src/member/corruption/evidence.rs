@@ -13,7 +13,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::runtime::environment::{Fault, has_fault};
+use crate::runtime::environment::{Fault, has_planted_bug};
 
 /// The result of comparing hashes.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -101,8 +101,8 @@ impl Suspects {
 
         // Comparing the cached hashes of one compaction a second time proves nothing new.
         let is_independent = |earlier: &HashSource| *earlier == HashSource::Recomputed || *earlier != comparison.source;
-        // `has_fault` is true only in a simulation that injects this bug on purpose.
-        let has_failed_before = |id: &u64| self.0.get(id).is_some_and(is_independent) || has_fault(Fault::UnpinnedHashes);
+        // `has_planted_bug` is true only in a simulation that injects this bug on purpose.
+        let has_failed_before = |id: &u64| self.0.get(id).is_some_and(is_independent) || has_planted_bug(Fault::UnpinnedHashes);
         let confirmed: Vec<u64> = failed.iter().copied().filter(has_failed_before).collect();
 
         // An earlier suspect stays one only if this comparison says nothing about it, or if it has failed again.

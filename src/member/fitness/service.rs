@@ -22,7 +22,7 @@ use super::super::leader_client::{CALL_KINDS, CallActivity, LeaderClient};
 use super::lag::LagDetector;
 use super::outcome::{FailureDetector, Suspects, WaitLimits};
 use crate::proto::stream::Condition;
-use crate::runtime::environment::{Fault, has_fault};
+use crate::runtime::environment::{Fault, has_planted_bug};
 use crate::util::sync::lock;
 
 /// Requests count as failing after a stall of this many election timeouts, and of at least [`STALL_MIN`]. A stall is a time with neither an
@@ -156,10 +156,10 @@ impl Service {
             detector.poll(activity, is_transferring, period, limits);
         }
 
-        // Report a leader that fails this member, and remember that leader as a suspect unless it is this member itself. `has_fault` is
+        // Report a leader that fails this member, and remember that leader as a suspect unless it is this member itself. `has_planted_bug` is
         // true only in a simulation that injects the named bug on purpose.
         let fails = hears_leader && (findings.is_starved || state.requests.iter().any(FailureDetector::is_failing));
-        state.failing_leader = (fails && !has_fault(Fault::OutcomesIgnored)).then_some(leader);
+        state.failing_leader = (fails && !has_planted_bug(Fault::OutcomesIgnored)).then_some(leader);
         let suspect = if is_leader { None } else { state.failing_leader.map(|leader| (leader, term)) };
         state.suspects.poll(suspect, period, timeout);
 
@@ -167,7 +167,7 @@ impl Service {
         // entries, to replace its state, always sheds them.
         let is_behind = state.lag.lag() >= ctx.request_timeout();
         drop(state);
-        let sheds = is_behind && peers.iter().any(|peer| !peer.is_lagging) && !has_fault(Fault::NoShedding);
+        let sheds = is_behind && peers.iter().any(|peer| !peer.is_lagging) && !has_planted_bug(Fault::NoShedding);
         ctx.set_shedding(sheds || ctx.machine.is_paused());
         applied < cluster_commit || activities.iter().any(|activity| activity.is_waiting)
     }

@@ -106,8 +106,8 @@ impl LeaderView {
             return Some(StepDown { reason: Reason::Removed, transferee: None });
         }
         if !self.has_quorum {
-            // `has_fault` is true only in a simulation that injects this bug on purpose.
-            if environment::has_fault(Fault::NoCheckQuorum) {
+            // `has_planted_bug` is true only in a simulation that injects this bug on purpose.
+            if environment::has_planted_bug(Fault::NoCheckQuorum) {
                 return None;
             }
             return Some(StepDown { reason: Reason::NoQuorum, transferee: self.best(|follower| self.can_replace(follower)) });
@@ -126,7 +126,7 @@ impl LeaderView {
             Problem::None | Problem::NotReplicating | Problem::Behind | Problem::RequestsFailing => false,
             Problem::LogStalled => is_faster(follower.condition.log_delay_ms, self.log_wait) && self.can_replace(follower),
             Problem::StateStalled => self.has_faster_state_disk(follower),
-            Problem::DiskFull => self.can_replace(follower) && !environment::has_fault(Fault::NoHandoverOnFullDisk),
+            Problem::DiskFull => self.can_replace(follower) && !environment::has_planted_bug(Fault::NoHandoverOnFullDisk),
             Problem::ApplyBacklog => !self.has_long_entry && self.can_replace(follower),
             // As `can_replace`, except that this member counts towards the transferee's quorum, because it still stores entries.
             Problem::Damaged => can_lead(&follower.condition, None, &self.voter_sets),

@@ -16,7 +16,7 @@ use crate::error::{Error, Result, StartFailure};
 use crate::member::context::MemberContext;
 use crate::raft::voters::is_only_voter;
 use crate::raft::{Membership, Vote};
-use crate::runtime::environment::{Fault, has_fault};
+use crate::runtime::environment::{Fault, has_planted_bug};
 
 /// The highest log index at which the cluster is known to have had a voter other than this member; 0 if none is known.
 #[derive(Clone, Copy, Debug, Default)]
@@ -29,8 +29,8 @@ impl OtherVotersAt {
     /// # Errors
     /// `Failed` if the log is outdated.
     pub fn check(self, id: u64, index: u64, membership: &Membership) -> Result<()> {
-        // `has_fault` is true only in a simulation that injects this bug on purpose.
-        if self.0 <= index || !is_only_voter(membership, id) || has_fault(Fault::OutdatedDataServed) {
+        // `has_planted_bug` is true only in a simulation that injects this bug on purpose.
+        if self.0 <= index || !is_only_voter(membership, id) || has_planted_bug(Fault::OutdatedDataServed) {
             return Ok(());
         }
 
@@ -51,7 +51,7 @@ fn outdated(id: u64) -> Error {
 /// # Errors
 /// `Failed` if this member was stopped.
 pub(in crate::member) fn check_leader(ctx: &MemberContext, leader: &Vote) -> Result<()> {
-    if !ctx.votes_alone() || has_fault(Fault::OutdatedDataServed) {
+    if !ctx.votes_alone() || has_planted_bug(Fault::OutdatedDataServed) {
         return Ok(());
     }
 

@@ -12,7 +12,7 @@ use crate::proto::peer::change_request::Change;
 use crate::raft::members::can_be_stored;
 use crate::raft::voters::{is_only_voter, quorum};
 use crate::raft::{LogId, Membership};
-use crate::runtime::environment::{Fault, has_fault};
+use crate::runtime::environment::{Fault, has_planted_bug};
 
 /// The maximum number of entries that a learner may lack at its promotion. After the promotion, commits may have to wait until the new
 /// voter has those entries. As in etcd, the learner may also lack no more than a tenth of the log.
@@ -98,8 +98,8 @@ impl MembershipView {
     /// Whether one more voter would leave the quorum as it is, and so can only add to the fault tolerance.
     pub fn has_room_for_voter(&self) -> bool {
         let voters = self.membership.voter_ids().count();
-        // `has_fault` is true only in a simulation that injects this bug on purpose.
-        quorum(voters + 1) == quorum(voters) && !has_fault(Fault::HiddenVoters)
+        // `has_planted_bug` is true only in a simulation that injects this bug on purpose.
+        quorum(voters + 1) == quorum(voters) && !has_planted_bug(Fault::HiddenVoters)
     }
 
     /// Plans the membership that results from applying `change` to the voters and the members.

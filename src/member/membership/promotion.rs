@@ -72,7 +72,7 @@ use crate::proto::peer::{Enlist, Enlisted};
 use crate::raft::Membership;
 use crate::raft::members::can_be_stored;
 use crate::raft::voters::quorum;
-use crate::runtime::environment::{Fault, has_fault};
+use crate::runtime::environment::{Fault, has_planted_bug};
 use crate::util::stopwatch::Stopwatch;
 use crate::util::sync::lock;
 
@@ -245,13 +245,14 @@ impl MembershipView {
         }
 
         // A server may vote before it has the log (`may_lag`) on two conditions. It must not replace a working server. And the voters that
-        // stay must be able to commit without it. `has_fault` is true only in a simulation that injects a bug here on purpose.
+        // stay must be able to commit without it. `has_planted_bug` is true only in a simulation that injects a bug here on purpose.
         let staying: BTreeSet<u64> = voters.difference(&replaced).copied().collect();
         // The number of voters stays the same, and none of the replaced ones is up.
         let replaces_dead_voters = goal.len() == voters.len() && self.count_active(&replaced) == 0;
         let fills_vacancy = replaced.is_empty() && added.len() == 1;
-        let may_lag =
-            (replaces_dead_voters || fills_vacancy) && self.count_active(&staying) >= quorum(goal.len()) && !has_fault(Fault::HiddenVoters);
+        let may_lag = (replaces_dead_voters || fills_vacancy)
+            && self.count_active(&staying) >= quorum(goal.len())
+            && !has_planted_bug(Fault::HiddenVoters);
         let is_ready = added.keys().all(|id| self.is_active(*id) && (may_lag || self.is_in_sync(*id)));
 
         // The joint membership needs a majority of both sets.

@@ -27,7 +27,7 @@ use crate::net::resolver::Resolver;
 use crate::proto::RawMessage;
 use crate::proto::peer::MembersRequest;
 use crate::proto::stream::{Condition, Hello, Lane};
-use crate::runtime::environment::{Fault, has_fault};
+use crate::runtime::environment::{Fault, has_planted_bug};
 use crate::telemetry::metrics::CloseReason;
 use crate::telemetry::metrics::peers::PeerMetrics;
 use crate::util::log_limiter::LogLimiter;
@@ -380,7 +380,7 @@ impl Link {
     pub(super) async fn check_session(self: &Arc<Self>, hello: &Hello) -> Result<(), Status> {
         let other = || lock(&self.state).stream(Lane::Control).filter(|stream| stream.hello.session != hello.session).cloned();
         // A simulation can inject this fault to turn the check off.
-        while !has_fault(Fault::CopiesAccepted)
+        while !has_planted_bug(Fault::CopiesAccepted)
             && let Some(stream) = other()
         {
             let limit = self.local.ping_interval;

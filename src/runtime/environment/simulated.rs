@@ -37,7 +37,7 @@ thread_local! {
     static PROCESS: RefCell<Option<Arc<Process>>> = const { RefCell::new(None) };
 }
 
-/// Simulates the environment on this thread, from a seed, until the guard is dropped. `fault` is a bug to inject; see [`has_fault`]. Call
+/// Simulates the environment on this thread, from a seed, until the guard is dropped. `fault` is a bug to inject; see [`has_planted_bug`]. Call
 /// this on the simulation's runtime.
 pub(crate) fn enter(seed: u64, fault: Option<super::Fault>) -> Entered {
     RNG.set(Some(StdRng::seed_from_u64(seed)));
@@ -104,7 +104,7 @@ pub(crate) fn is_simulated() -> bool {
 }
 
 /// Whether the simulation injects this bug.
-pub(crate) fn has_fault(fault: super::Fault) -> bool {
+pub(crate) fn has_planted_bug(fault: super::Fault) -> bool {
     FAULT.get() == Some(fault)
 }
 

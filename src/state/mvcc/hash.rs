@@ -37,7 +37,7 @@
 use std::sync::Arc;
 
 use crate::error::{ApplyError, Result};
-use crate::runtime::environment::{Fault, has_fault};
+use crate::runtime::environment::{Fault, has_planted_bug};
 use crate::runtime::throttle::yield_if_throttled;
 use crate::storage::Revision;
 use crate::util::sync::lock;
@@ -258,7 +258,7 @@ impl Store {
             return Err(ApplyError::Compacted.into());
         }
         // An injected bug, for tests: this pin does not protect the older records that the hash also reads.
-        if has_fault(Fault::UnpinnedHashes) {
+        if has_planted_bug(Fault::UnpinnedHashes) {
             pin = self.pin(at)?;
         }
 

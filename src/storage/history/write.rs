@@ -11,7 +11,7 @@
 //!
 //! A [`BatchDraft`] collects the changes of a batch, block by block. Building a draft changes no other state, so an error (such as an
 //! unreadable block) has no effect. Then [`History::publish`] turns the differences between the old and new block descriptions into puts,
-//! deletes and new totals. That function is the only place where a stored value is added to or removed from the digest.
+//! deletes and new totals. It also updates the digest for blocks, their bitmaps and metas; the draft does so for chunks.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -225,7 +225,7 @@ impl History {
                 yield_if_throttled();
             }
         }
-        // Without a packed block, all records are leading ones.
+        // Without a packed block, all records are leading ones. They are added last, once the marks have changed the existing blocks.
         let leading = leading.unwrap_or_else(|| std::mem::take(&mut items));
         draft.add_blocks(&items, true);
 

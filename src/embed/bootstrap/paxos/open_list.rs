@@ -1,4 +1,4 @@
-//! Open lists, whose entries are DNS records and change over time.
+//! Open lists: a `JOIN` whose entries are DNS records, and change over time.
 //!
 //! Nodes cannot agree on the size of such a list, so a majority of it means nothing. Instead a proposer needs *every* entry that it knows
 //! of, and at least as many nodes as there are to be servers. Two such quorums share an acceptor as soon as the two proposers see one
@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{EntryStatus, NodeId, PaxosNode};
-use crate::runtime::environment::{Fault, has_fault};
+use crate::runtime::environment::{Fault, has_planted_bug};
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub(crate) struct OpenList {
@@ -30,6 +30,8 @@ impl PaxosNode {
             return;
         }
 
+        // State is kept by an entry's position in the list, so move it to the new positions. `own_again` has the further entries that lead
+        // to this node, and `self.entries` the status of each entry.
         let before = std::mem::replace(&mut self.list.entries, entries.clone());
         let moved = |at: usize| entries.iter().position(|entry| Some(entry) == before.get(at));
         self.own = self.own.and_then(moved);
@@ -47,7 +49,7 @@ impl PaxosNode {
     /// Whether an entry takes no part in a quorum.
     pub(crate) fn is_optional(&self, at: usize) -> bool {
         let is_alias = |open: &OpenList| open.optional.contains(&at) || self.own_again.contains(&at);
-        self.open.as_ref().is_some_and(|open| is_alias(open) || has_fault(Fault::SilentRecordsIgnored))
+        self.open.as_ref().is_some_and(|open| is_alias(open) || has_planted_bug(Fault::SilentRecordsIgnored))
     }
 
     /// The number of servers that a cluster of the ready nodes would have.
