@@ -48,6 +48,7 @@ impl OpenStore {
 /// Runs one read at a time, with a result of type `T`.
 pub(crate) struct StoreReader<T> {
     read: Option<PendingRead<T>>,
+    /// [`STALL_TIMEOUT`], unless the caller cannot wait that long.
     pub(super) stall_timeout: Duration,
 }
 
@@ -113,7 +114,7 @@ impl<T: Send + 'static> StoreReader<T> {
                 read.has_responded = true;
             }
 
-            // A caller that has shortened the timeout is holding up a start, and must not wait for a retry.
+            // The check before a server's start uses a shorter timeout, because it delays that start. It must not wait for a retry.
             let awaits_retry = read.open.is_bucket && read.has_responded && self.stall_timeout >= STALL_TIMEOUT;
             let stall_timeout = if awaits_retry { RETRY_TIMEOUT } else { self.stall_timeout };
             if read.progress_at.elapsed() >= stall_timeout {

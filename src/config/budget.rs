@@ -110,7 +110,7 @@ impl Config {
         // cache fills half of the eighth, and the other half is for freed memory that the allocator keeps.
         let cache_share = self.value_cache_bytes.unwrap_or(0).clamp(limit / 8, limit / 4);
         let fixed = BASE_BYTES + cache_share + log_cache_bytes + 2 * unwritten_bytes + proposal_bytes;
-        // The ceiling takes the fixed memory of a process without a member, and of a process with one.
+        // A client node or a proxy needs only `BASE_BYTES` as fixed memory. A process that runs a member needs all of `fixed`.
         let ceiling = self.memory_ceiling().map(|bytes| Ceiling::new(bytes, BASE_BYTES, fixed));
         Budget {
             memory_limit: limit,

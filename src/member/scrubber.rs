@@ -11,7 +11,8 @@
 //! record exists, a pass reads the values through the page cache too, because a value may be damaged there and intact on the disk. A pass
 //! verifies only checksums, so it never clears the record of an inconsistency in the history's structure.
 //!
-//! While the state is known to be damaged, a pass begins every ten minutes, and skips the log unless it finds the state intact.
+//! While the state is known to be damaged, the next pass begins after at most ten minutes, and skips the log unless it finds the state
+//! intact.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -1,4 +1,4 @@
-//! gRPC channels to members. All are built the same way: TCP, TLS if the URL is `https`, and HTTP/2 with coalesced writes.
+//! gRPC channels to members. All are built the same way: TCP or a Unix socket, TLS if the URL is `https`, and HTTP/2 with coalesced writes.
 //!
 //! ```text
 //! http://   TCP ──────────────────> HTTP/2 preface ──> the server's first byte ──> a channel

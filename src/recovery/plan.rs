@@ -175,7 +175,8 @@ impl Candidate {
 
         match loss {
             Loss::None => true,
-            // An operator has accepted this loss. That counts only if the successor has a server, or the writes are already set aside.
+            // An operator has accepted this loss. That counts only if a server holds the successor's data, or if `other`, which has the
+            // lost writes, is already set aside.
             Loss::Chosen | Loss::Suffix => is_running_successor || other.source.kind() == Kind::SetAside,
             Loss::Unaccepted => false,
         }

@@ -696,7 +696,8 @@ impl Wal {
             return Room::Exhausted;
         }
 
-        // The usual case: the entries fit with a generous allowance. The factor 2 covers the overhead of frames.
+        // First test: do the entries fit behind everything that is queued, with a generous allowance? That is the usual case. The factor 2
+        // covers the overhead of frames.
         let needed = state.queued_bytes + 2 * (bytes + pending) as u64 + HEADROOM_BYTES.min(segment_bytes / 4);
         // `state.room` is the space left in the current segment, and `next` is the size of the prepared one. A prepared segment does not
         // count if a waiting request has asked for a larger one: it is about to be replaced, and the replacement may fail.
@@ -711,7 +712,7 @@ impl Wal {
             return Room::Exhausted;
         }
 
-        // Otherwise the entries must wait until nothing is ahead of them, and a segment is ready that holds them on their own.
+        // Second test, for large entries or little space: once nothing is ahead of the entries, does one segment hold them on their own?
         let is_idle = state.queued_bytes + pending as u64 == 0;
         // If the segment that would take the entries is too small, request a larger one before accepting them. Otherwise they could end up
         // waiting for a full disk, with a vote queued behind them. Earlier entries may depend on the prepared segment, so it is replaced

@@ -37,8 +37,8 @@ thread_local! {
     static PROCESS: RefCell<Option<Arc<Process>>> = const { RefCell::new(None) };
 }
 
-/// Simulates the environment on this thread, from a seed, until the guard is dropped. `fault` is a bug to inject; see [`has_planted_bug`]. Call
-/// this on the simulation's runtime.
+/// Simulates the environment on this thread, from a seed, until the guard is dropped. `fault` is a bug to inject; see [`has_planted_bug`].
+/// Call this on the simulation's runtime.
 pub(crate) fn enter(seed: u64, fault: Option<super::Fault>) -> Entered {
     RNG.set(Some(StdRng::seed_from_u64(seed)));
     FAULT.set(fault);
