@@ -8,7 +8,7 @@
 //!
 //! # Invariants
 //! - A call [on behalf of](Client::on_behalf_of) a caller carries only that caller's token. Neither the proxy's own login nor the name in
-//!   its certificate applies.
+//!   its certificate applies. That method lists the exceptions, for embedded clusters.
 
 use futures_util::stream::BoxStream;
 use http::HeaderValue;

@@ -95,7 +95,6 @@ impl LeaderCheck {
                 if now.state != ServerState::Leader || self.ctx.vote()?.leader_id != vote.leader_id {
                     return None;
                 }
-                // `has_planted_bug` is true only in a simulation that injects this bug on purpose.
                 if has_applied_own_term(&now) || environment::has_planted_bug(Fault::EarlyReads) {
                     return Some((vote, now.membership_config.clone()));
                 }

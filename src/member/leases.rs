@@ -210,7 +210,7 @@ impl LeaseKeeper {
     /// `NotLeader`; `TimeoutLeaderFail` if this member may have been deposed; `LeaseNotFound`.
     fn try_renew(&self, id: i64, asked: Instant) -> Result<Renewal, ApplyError> {
         let mut lessor = lock(&self.ctx.machine.lessor);
-        // The lessor is *primary* while its clocks run. `has_planted_bug` is true only in a simulation that injects this bug on purpose.
+        // The lessor is *primary* while its clocks run.
         if lessor.is_primary() && !self.is_confirmed(asked) && !environment::has_planted_bug(environment::Fault::UnsureRenewals) {
             return Err(ApplyError::TimeoutLeaderFail);
         }

@@ -106,7 +106,6 @@ async fn purge(ctx: &MemberContext, durable: u64, retained_bytes: u64) {
     let durable = durable.min(registered());
 
     // The entries up to `forced` exceed the size limit or lie in or before a damaged segment, so they go even if they are needed.
-    // `has_planted_bug` is true only in a simulation that injects this bug on purpose.
     let first_within_limit = if environment::has_planted_bug(Fault::UnboundedLog) { 0 } else { ctx.wal.first_within(retained_bytes) };
     let forced = first_within_limit.saturating_sub(1).min(durable);
     // Purge the entries that no member and no backup needs, and at least those up to `forced`.

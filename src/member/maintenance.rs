@@ -1,14 +1,13 @@
 //! Bounds storage use: the space quota, and compaction of old revisions. The [bound on memory](super::memory) acts like the quota. A
 //! further task here makes the background writer, which removes compacted records, check for work after entries are applied.
 //!
-//! The member that has exceeded its quota is the *owner* of the alarm. The *fill* is the usage as a fraction of the quota. The table lists
-//! each event, its effect or the further condition, and the result:
+//! The member that has exceeded its quota is the *owner* of the alarm. The *fill* is the usage as a fraction of the quota.
 //!
-//! ```text
-//! put over the quota        ->  NOSPACE alarm for this member, put rejected     every member rejects puts
-//! compaction, deletions     ->  usage has fallen, to at most 90 % of the quota  alarms raised by quotas are disarmed
-//! owner restarts or is down ->  the usage is at most 90 % of the quota          the owner's alarm is disarmed
-//! ```
+//! | event | result |
+//! |---|---|
+//! | a put would exceed a member's quota | it is rejected, and that member raises NOSPACE. Every member then rejects puts |
+//! | compactions or deletions lower the fill to 90 % | the alarms that quotas have raised are disarmed |
+//! | the owner restarts or is down, and the fill is at most 90 % | the owner's alarm is disarmed |
 //!
 //! # Invariants
 //! - Requests that free space are never rejected for lack of space.
@@ -155,8 +154,8 @@ impl Maintenance {
         let (newest, compacted) = self.ctx.store().revisions();
         self.background.compacted().wait_for(|done| *done >= compacted).await.map_err(|_| Error::Stopped)?;
 
-        // `is_reached` includes the reclaimable keys. `count` is the used fraction of the bound without them. If only the former is at the
-        // bound, then compacting one revision further makes room.
+        // If the bound is reached, but would not be without the reclaimable keys, then compacting one revision further makes room. `count`
+        // is the used fraction of the bound without those keys.
         if newest > compacted && self.memory.is_reached(&self.ctx) && memory::count(&self.ctx) < 1.0 {
             match self.compact(CompactionRequest { revision: compacted + 1, physical: true }).await {
                 Ok(_) | Err(Error::Apply(ApplyError::Compacted)) => {}

@@ -67,7 +67,6 @@ impl ReadIndex {
         // fails). The removal waits for the calls that were admitted.
         self.ctx.check_not_shedding()?;
         let _call = self.ctx.admission.admit()?;
-        // `has_planted_bug` is true only in a simulation that injects this bug on purpose.
         if environment::has_planted_bug(environment::Fault::UnconfirmedReads) && self.ctx.leadership.is_leader() {
             return Ok(());
         }

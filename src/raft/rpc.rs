@@ -164,7 +164,6 @@ impl MemberClient {
         let previous = request.previous.map(log_id_from_proto);
         // The entry up to which the member's log matches if the call succeeds.
         let last = request.entries.last().and_then(|entry| entry.id).map(log_id_from_proto).or(previous);
-        // `has_planted_bug` is true only in a simulation that injects this bug on purpose.
         let drops_late = self.sends_heartbeats && environment::has_planted_bug(Fault::LateRepliesDropped);
         let limit = if drops_late { self.network.election_timeout / 10 } else { self.reply_limit() };
         let response = route.call(method, request, limit);

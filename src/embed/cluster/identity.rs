@@ -53,7 +53,6 @@ fn has_moved(view: &ClusterView, who: &NodeInfo) -> bool {
 pub(in crate::embed) fn previous_url<'a>(contact: Option<&'a NodeInfo>, view: &'a ClusterView, who: &NodeInfo) -> Option<&'a str> {
     let known = contact.or_else(|| view.servers.iter().find(|server| server.node == who.node))?;
     let is_elsewhere = host_port(&known.peer_url) != host_port(&who.peer_url);
-    // `has_planted_bug` is true only in a simulation that injects a bug on purpose; this fault turns the detection of copies off.
     if is_elsewhere && !has_planted_bug(Fault::CopiesAccepted) { Some(known.peer_url.as_str()) } else { None }
 }
 

@@ -148,9 +148,11 @@ fn validate_token(config: &EmbedConfig) -> Result<()> {
     Ok(())
 }
 
-/// The tokens that are accepted beside the current one: the previous token, and the `former` reading of both tokens, which is the secret
-/// that earlier releases read from the same setting, if it differs. Unset tokens are left out. If the cluster requires TLS from its own CA,
-/// so are tokens below `TOKEN_BYTES_MIN`, because no node of such a cluster can be using them.
+/// The tokens that are accepted beside the current one:
+/// - The previous token, during a rotation.
+/// - The `former` reading of either token. Earlier releases did not clean up a setting's text, and so may have read another secret from it.
+///
+/// If the cluster requires TLS from its own CA, tokens below `TOKEN_BYTES_MIN` are left out, because none of its nodes can be using them.
 pub(in crate::embed) fn older_tokens(config: &EmbedConfig) -> Vec<Token> {
     let bytes_min = if config.uses_own_ca() && config.is_tls() { TOKEN_BYTES_MIN } else { 1 };
     let tokens = [config.token.former(), config.previous_token.clone(), config.previous_token.former()];

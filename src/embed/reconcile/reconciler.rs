@@ -430,7 +430,6 @@ impl<'a> Planner<'a> {
         }
 
         let is_due = self.tenure().and_then(|tenure| tenure.short_since).is_some_and(|since| self.now - since >= after);
-        // `has_planted_bug` is true only in a simulation that injects this bug on purpose.
         let step = if is_due && !has_planted_bug(Fault::NoRefill) { self.promote(&clients, Purpose::Grow) } else { None };
         Plan { step, ..at_risk(format!("{shortage}: clients are promoted after {after:?}")) }
     }

@@ -101,7 +101,6 @@ impl Suspects {
 
         // Comparing the cached hashes of one compaction a second time proves nothing new.
         let is_independent = |earlier: &HashSource| *earlier == HashSource::Recomputed || *earlier != comparison.source;
-        // `has_planted_bug` is true only in a simulation that injects this bug on purpose.
         let has_failed_before = |id: &u64| self.0.get(id).is_some_and(is_independent) || has_planted_bug(Fault::UnpinnedHashes);
         let confirmed: Vec<u64> = failed.iter().copied().filter(has_failed_before).collect();
 

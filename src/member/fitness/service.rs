@@ -156,8 +156,7 @@ impl Service {
             detector.poll(activity, is_transferring, period, limits);
         }
 
-        // Report a leader that fails this member, and remember that leader as a suspect unless it is this member itself. `has_planted_bug`
-        // is true only in a simulation that injects the named bug on purpose.
+        // Report a leader that fails this member, and remember that leader as a suspect unless it is this member itself.
         let fails = hears_leader && (findings.is_starved || state.requests.iter().any(FailureDetector::is_failing));
         state.failing_leader = (fails && !has_planted_bug(Fault::OutcomesIgnored)).then_some(leader);
         let suspect = if is_leader { None } else { state.failing_leader.map(|leader| (leader, term)) };

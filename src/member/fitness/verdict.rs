@@ -106,7 +106,6 @@ impl LeaderView {
             return Some(StepDown { reason: Reason::Removed, transferee: None });
         }
         if !self.has_quorum {
-            // `has_planted_bug` is true only in a simulation that injects this bug on purpose.
             if environment::has_planted_bug(Fault::NoCheckQuorum) {
                 return None;
             }

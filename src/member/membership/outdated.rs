@@ -29,7 +29,6 @@ impl OtherVotersAt {
     /// # Errors
     /// `Failed` if the log is outdated.
     pub fn check(self, id: u64, index: u64, membership: &Membership) -> Result<()> {
-        // `has_planted_bug` is true only in a simulation that injects this bug on purpose.
         if self.0 <= index || !is_only_voter(membership, id) || has_planted_bug(Fault::OutdatedDataServed) {
             return Ok(());
         }

@@ -98,7 +98,6 @@ impl MembershipView {
     /// Whether one more voter would leave the quorum as it is, and so can only add to the fault tolerance.
     pub fn has_room_for_voter(&self) -> bool {
         let voters = self.membership.voter_ids().count();
-        // `has_planted_bug` is true only in a simulation that injects this bug on purpose.
         quorum(voters + 1) == quorum(voters) && !has_planted_bug(Fault::HiddenVoters)
     }
 

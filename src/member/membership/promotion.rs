@@ -245,7 +245,7 @@ impl MembershipView {
         }
 
         // A server may vote before it has the log (`may_lag`) on two conditions. It must not replace a working server. And the voters that
-        // stay must be able to commit without it. `has_planted_bug` is true only in a simulation that injects a bug here on purpose.
+        // stay must be able to commit without it.
         let staying: BTreeSet<u64> = voters.difference(&replaced).copied().collect();
         // The number of voters stays the same, and none of the replaced ones is up.
         let replaces_dead_voters = goal.len() == voters.len() && self.count_active(&replaced) == 0;

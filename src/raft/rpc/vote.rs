@@ -66,7 +66,6 @@ impl MemberClient {
             transfer: rpc.leadership_transfer_from.is_some(),
             ask_only,
         };
-        // `has_planted_bug` is true only in a simulation that injects this bug on purpose.
         let drops_late = environment::has_planted_bug(Fault::LateRepliesDropped);
         let response = self.call(request, if drops_late { self.network.election_timeout * 3 / 8 } else { self.reply_limit() }).await?;
         Ok(VoteResponse::new(vote_from_proto(response.vote.unwrap_or_default()), response.last.map(log_id_from_proto), response.granted))
