@@ -18,6 +18,7 @@ use super::maker::{BackupMaker, RunsSchedule};
 use super::shipper::Shipper;
 use super::store::{BackupInfo, BackupStore, LastTry};
 use super::{choice, newest};
+use crate::config::BackupLocation;
 use crate::error::Result;
 use crate::member::Member;
 use crate::proto::node::Origin;
@@ -31,6 +32,9 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How often a member lists a store that has a problem.
 const RETRY_INTERVAL: Duration = Duration::from_secs(60);
+
+/// How often a member lists a directory without backups. It may be the mount point of a share that has the backups of an earlier cluster.
+const EMPTY_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The facts that an embedded node adds to the settings of its backups.
 pub(crate) struct NodeSite {
@@ -154,13 +158,15 @@ impl Supervisor {
                 // The two remaining modes list the store here, but only if the last listing is outdated.
                 _ if last.as_ref().is_some_and(|last| last.is_current(attempts)) => {}
                 ListingMode::AfterBackups | ListingMode::Periodic(_) => {
-                    self.list().await;
+                    let is_empty = self.list().await;
                     self.expect_schedule();
 
-                    // A node lists again at its interval. A standalone member does so only while the store has a problem.
-                    let has_problem = backups.store_problems().iter().any(Option::is_some);
-                    let delay =
-                        if let ListingMode::Periodic(interval) = mode { Some(interval) } else { has_problem.then_some(RETRY_INTERVAL) };
+                    // A node lists again at its interval. A standalone member does so only while the store is empty, or has a problem.
+                    let delay = match mode {
+                        ListingMode::Periodic(interval) => Some(interval),
+                        _ if is_empty && !BackupLocation::is_object_store(&self.maker.config.dir) => Some(EMPTY_INTERVAL),
+                        _ => backups.store_problems().iter().any(Option::is_some).then_some(RETRY_INTERVAL),
+                    };
                     last = Some(LastListing { attempts, expires: delay.map(|delay| Instant::now() + delay) });
                 }
             }
@@ -189,8 +195,8 @@ impl Supervisor {
         }
     }
 
-    /// Lists the store, and updates the health from the result.
-    async fn list(&self) {
+    /// Lists the store, and updates the health from the result. Returns whether the store was read, and has no backups.
+    async fn list(&self) -> bool {
         // Catch up first, because a new leader may not have applied the entry with its timeline's id yet. If that fails, list anyway.
         if let Subject::Member(member) = &self.subject {
             let _ = member.reads.barrier().await;
@@ -210,6 +216,7 @@ impl Supervisor {
         };
 
         let listing = self.maker.read_store(read).await;
+        let is_empty = listing.as_ref().is_ok_and(|(catalog, ..)| catalog.backups.is_empty());
         let has_failed = self.maker.activity().last_try.as_ref().is_some_and(|last| last.outcome.is_err());
         let problem = match listing {
             Ok((catalog, last_try, warning)) => {
@@ -226,6 +233,7 @@ impl Supervisor {
             Err(error) => Some(format!("the backup store is not usable: {error}")),
         };
         self.counters.backups.set_problem(StoreProblem::Other, problem);
+        is_empty
     }
 
     /// Updates the time of the newest backup from a listing. `last_try` is the stored result of the last attempt, by any process.

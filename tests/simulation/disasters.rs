@@ -79,6 +79,7 @@ pub const AUTO: Suite = Suite {
     test: "auto_disaster_seeds",
     run: |seed, fault, record_events| run(Mode::Auto, seed, fault, record_events),
     failed_before: &[
+        (381_180, "members with only scheduled backups did not report the earlier backups in a store that was mounted late"),
         (6_000_107, "a self-restore took the backups of a copy on a machine that a shrink had retired"),
         (7_000_069, "a cluster that was kept reported its own writes as set aside"),
         (8_100_118, "a leader waited for a hung store before it stopped"),
