@@ -133,7 +133,7 @@ impl Candidate {
     fn covers(&self, other: &Candidate) -> bool {
         let own = &self.log_summary;
         let theirs = &other.log_summary;
-        // What is lost if this copy replaces `other`. An operator has accepted a `Chosen` loss by choosing a side, and a `Suffix` loss, the
+        // The loss if this copy replaces `other`. An operator has accepted a `Chosen` loss by choosing a side, and a `Suffix` loss, the
         // last writes before a disaster, without seeing those writes.
         let loss = rule::loss(own, theirs);
 

@@ -108,7 +108,7 @@ pub(super) fn check_log_exists(dir: &DataDir, log: &LogState) -> Result<()> {
 /// The two degrees to which a start can be cancelled.
 #[derive(Clone, Copy)]
 pub(super) struct Cancellation<'a> {
-    /// Returns whether to stop waiting for other members. A transfer that is under way continues.
+    /// Returns whether to stop waiting for other members. A transfer that is in progress continues.
     pub given_up: &'a (dyn Fn() -> bool + Sync),
     /// Returns whether to end even a transfer that makes progress.
     pub is_aborted: &'a (dyn Fn() -> bool + Sync),

@@ -14,7 +14,7 @@ use crate::proto::etcdserverpb::WatchCreateRequest;
 pub(in crate::client) struct Cursor {
     /// `start_revision` is the first revision that was not delivered, or 0 until a watch of current changes is created.
     pub request: WatchCreateRequest,
-    /// What the watch has seen of the store's history. A remote source is checked against it, to detect a restore.
+    /// The store's history, as the watch has seen it. A remote source is checked against it, to detect a restore.
     pub seen: SeenHistory,
     /// The first revision, once the watch is created.
     pub start: Option<i64>,

@@ -1,4 +1,4 @@
-//! What the rest of a node needs to know from its polls of other nodes:
+//! The results of a node's polls of other nodes, for the rest of that node:
 //! - whether `JOIN` is *vacant*, that is, leads to no node of this cluster;
 //! - whether the servers refuse this node's token;
 //! - by how much to slow the polls in a large cluster.

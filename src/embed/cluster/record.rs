@@ -157,7 +157,7 @@ impl Record {
         }
     }
 
-    /// What the TLS layer checks at this time: the trusted CAs, the ids that are removed or revoked, and the pins.
+    /// The TLS layer's trust settings at this time: the trusted CAs, the ids that are removed or revoked, and the pins.
     pub(in crate::embed) fn trust(&self, now: SystemTime) -> Trust {
         let id = |node: &str| u128::from_str_radix(node, 16).ok();
         let revoked = self.ledger.iter().flat_map(|ledger| &ledger.entries).filter(|(_, entry)| entry.is_revoked).map(|(id, _)| id);

@@ -57,7 +57,7 @@ pub(crate) struct AuthChannel {
     pub(super) credentials: Credentials,
     /// The login in flight on this channel. It has no timeout: a call that times out discards the channel, which aborts the login.
     pub(super) login: Arc<SingleFlight<TokenVersion, Status>>,
-    /// What is known about the server on the current socket: whether it belongs to the client's cluster, and whether it has accepted the
+    /// The state of the server on the current socket: whether it belongs to the client's cluster, and whether it has accepted the
     /// user's token.
     pub(in crate::client::remote) server: Arc<ServerIdentity>,
     cluster: Option<HeaderValue>,
