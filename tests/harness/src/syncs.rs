@@ -85,8 +85,8 @@ fn supervise(listener: &Listener, state: &Weak<Mutex<State>>) {
         let call = listener.receive(timeout);
         let State { delay, stalled, suspended } = &mut *state.lock().unwrap();
         if let Some(call) = call {
-            let has_planted_bug = stalled.is_some() || !delay.is_zero();
-            match has_planted_bug.then(|| synced_disk(&call)).flatten() {
+            let has_fault = stalled.is_some() || !delay.is_zero();
+            match has_fault.then(|| synced_disk(&call)).flatten() {
                 Some(disk) => suspended.push(Suspended { call, disk, since: Instant::now() }),
                 None => listener.resume(&call),
             }
