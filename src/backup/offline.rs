@@ -1,5 +1,5 @@
 //! A state machine that applies log entries without a running member: etcd's entries during an import, or a member's own entries during an
-//! inspection or an export.
+//! inspection, an export or a restore.
 
 use std::fs::Permissions;
 use std::os::unix::fs::PermissionsExt;

@@ -62,6 +62,7 @@ enum ListingMode<'a> {
     /// A member with continuous backups uses the listings of its shipper, as long as it is the member that makes the backups.
     ByShipper(&'a Shipper),
     /// Without continuous backups, a standalone member lists the store when it becomes responsible for it, and after each backup.
+    /// It also lists periodically while the store has a problem, or is a directory without backups.
     AfterBackups,
     /// Without continuous backups, a node lists the store after each backup and at this interval. It does so in any role, because its host
     /// may ask for the newest backup.

@@ -3,7 +3,7 @@
 //! Both depend on the [`Kind`] of the restore. The result is stored in the new timeline's [forks](crate::raft::timeline::forks). When a
 //! server of an earlier cluster meets the new cluster, the [recovery rule](crate::recovery::rule) reads those forks.
 //!
-//! Each fork has a [`Consent`], which says what an operator has agreed to lose of the earlier timeline: nothing, the *lost suffix* (its
+//! Each fork has a [`Consent`], which names the earlier timeline's writes that may be lost: nothing, the *lost suffix* (its
 //! last writes before a disaster), or all later writes. A fork can also be marked as unclaimed. A cluster's *family* is the cluster itself
 //! and the clusters that it claims.
 //!

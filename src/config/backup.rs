@@ -74,7 +74,7 @@ pub struct BackupConfig {
     pub progress: Option<Progress>,
     /// The [warning](Self::likely_mistake) about `dir` as it was given. It is saved before `dir` is made absolute, which hides the mistake.
     pub(crate) misspelling: Option<String>,
-    /// A cache of what is known about the store, which the clones of these settings may share.
+    /// A cache of facts about the store, which the clones of these settings may share.
     pub(crate) cache: StoreCache,
 }
 

@@ -1,4 +1,4 @@
-//! A slot for a cache of what is known about a backup store, shared by all parts of one node or member. The slot is a field of the backup
+//! A slot for a cache of facts about a backup store, shared by all parts of one node or member. The slot is a field of the backup
 //! settings, because each part opens the store from its own clone of those settings.
 
 use std::any::Any;

@@ -397,7 +397,7 @@ impl StatusSource for Report {
                 _ => NodeRole::Client,
             };
             let (servers, store) = self.client_status.ask().await;
-            // The write access is unknown until the first probe. Until then, report writes as refused, with what the node is waiting for.
+            // The write access is unknown until the first probe. Until then, report writes as refused, with the reason for the node's wait.
             let access = metrics.counters.node.write_access().unwrap_or_else(|| {
                 let Availability { reason, since, .. } = self.availability.borrow().clone();
                 WriteAccess { refusal: Some(self.waiting_for().unwrap_or(reason)), since }

@@ -139,7 +139,7 @@ async fn serve_poll(
         return log_refusal(node, Some(who.node), &format!("node {} ({}) was removed from the cluster", who.node, who.name));
     }
 
-    // The *view* is what the sender knows of its cluster, such as the list of servers.
+    // The *view* is the sender's knowledge of its cluster, such as the list of servers.
     let view = theirs.view.clone().and_then(wire::known_from).filter(|view| view.decision.cluster == cluster);
     // A twin is another process with this node's id: one of the two runs on a copy of the other's directory. The session, which is random
     // for each start, tells a twin from this node's own poll.

@@ -111,7 +111,7 @@ impl NodeControls {
         *lock(&self.store_check) == StoreCheck::Pending
     }
 
-    /// Marks the store check as done. The arbiter also calls this once when it attaches to the member: leaving `NoArbiter` is what enables
+    /// Marks the store check as done. The arbiter also calls this once when it attaches to the member: only leaving `NoArbiter` enables
     /// requests.
     pub fn complete_store_check(&self) {
         *lock(&self.store_check) = StoreCheck::Idle;

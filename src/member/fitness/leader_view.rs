@@ -1,5 +1,5 @@
 //! Builds the [`LeaderView`] from Raft's metrics and the followers' reports. The view holds the facts from which a leader decides whether
-//! another member should lead. A *report*, or *condition*, is what a member says in its pings: its own problems, the healthy voters that it
+//! another member should lead. A *report*, or *condition*, is the content of a member's pings: its own problems, the healthy voters that it
 //! reaches (`reaches`), and the leaders that fail to serve it. A leader *fails to serve* a member if that member's requests fail, or
 //! entries do not arrive there. `failing_leader` names the present leader in that case, and `failed_leaders` recent other ones.
 

@@ -107,7 +107,7 @@ impl Replica {
     pub fn apply(&self, changes: &[KeyValue]) -> Result<()> {
         let Some(revision) = changes.first().map(|kv| kv.mod_revision).filter(|at| *at > self.store.revision()) else { return Ok(()) };
 
-        // `superseded` is the size of what becomes history: the pairs that were live, plus all changes, minus the pairs that are live
+        // `superseded` is the size of the new history: the pairs that were live, plus all changes, minus the pairs that are live
         // afterwards. That leaves the replaced or deleted pairs, and the tombstones.
         let live = self.bytes_after(changes)?;
         let mut sizes = lock(&self.sizes);

@@ -59,7 +59,7 @@ fn abridged(items: &[String]) -> String {
     }
 }
 
-/// The `result` line: what is lost, and what the operator should do next.
+/// The `result` line: the losses, and the operator's next step.
 fn advice(found: &Inspection, is_saved: bool, has_tried_salvage: bool) -> String {
     if found.damage.is_empty() {
         return "intact".into();
