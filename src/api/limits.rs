@@ -301,12 +301,17 @@ impl ConnectionUsage {
         matches!(&self.place, Place::Socket { slot, .. } if slot.port == Port::Probe)
     }
 
-    /// Closes the client's connection. Only the first reason is counted and logged.
+    /// Closes the client's connection at once.
     pub fn close(&self, reason: CloseReason) {
+        self.record_close(reason);
+        self.closing.cancel();
+    }
+
+    /// Counts and logs the reason for which the connection ends, unless it already has one.
+    pub fn record_close(&self, reason: CloseReason) {
         if !self.client().has_close_reason.swap(true, Ordering::Relaxed) {
             self.limits.closed.record(reason, self.address);
         }
-        self.closing.cancel();
     }
 
     /// Records the certificate that the client has presented.

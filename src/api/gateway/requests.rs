@@ -92,6 +92,19 @@ impl Requests {
             }
         }
     }
+
+    /// Discards the rest of the body, such as the last chunk after a value. HTTP/1 cannot reuse a connection with an unread body. Gives up
+    /// if the rest stalls, fails, or is larger than a value may be.
+    pub async fn discard_rest(mut self) {
+        let mut timeout = ArrivalTimeout::default();
+        let mut bytes = 0;
+        while !self.body.is_end_stream()
+            && bytes <= self.limit
+            && let Some(Some(Ok(frame))) = timeout.next(0, self.body.frame()).await
+        {
+            bytes += frame.data_ref().map_or(0, Bytes::len);
+        }
+    }
 }
 
 #[cfg(test)]

@@ -54,8 +54,7 @@ async fn send(server: &TestServer, method: &str, path: &str, headers: &str, body
     let request = format!("{method} {path} HTTP/1.0\r\nHost: x\r\nContent-Length: {}\r\n{headers}\r\n{body}", body.len());
     stream.write_all(request.as_bytes()).await.unwrap();
     let mut answer = Vec::new();
-    // A server that rejects a large body may reset the connection.
-    let _ = stream.read_to_end(&mut answer).await;
+    stream.read_to_end(&mut answer).await.unwrap();
     parse(&String::from_utf8(answer).unwrap())
 }
 

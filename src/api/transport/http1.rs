@@ -7,6 +7,9 @@
 //! Only a write can tell a half-closed connection from a disconnect, because a closed socket answers it with a reset. So while a
 //! half-closed client waits for its response, the server *probes* it with interim responses (`100 Continue`), which HTTP/1.1 clients skip.
 //! If a probe fails, the client has gone, and its request is dropped.
+//!
+//! A request may be answered before its body has arrived, for example with an error. The connection then ends, but the server lets the
+//! client close it first. Otherwise the rest of the body would reset the connection, and the client could lose the response.
 
 use std::convert::Infallible;
 use std::future::poll_fn;
@@ -18,6 +21,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use http::{Request, Version};
+use http_body::Body;
 use http_body_util::BodyExt;
 use hyper::body::Incoming;
 use hyper_util::rt::{TokioIo, TokioTimer};
@@ -59,6 +63,8 @@ struct Shared {
     end_of_input: EndOfInput,
     /// Whether a client that understands interim responses is waiting for the head of a response.
     may_probe: AtomicBool,
+    /// Whether the latest request has a body.
+    has_body: AtomicBool,
 }
 
 /// Serves an HTTP/1 connection until it closes.
@@ -75,6 +81,7 @@ pub(super) async fn serve(io: ConnectionIo, usage: Arc<ConnectionUsage>, app: Ap
         let http = app.current().http.clone().unwrap_or_else(|| first.clone());
         let usage = service_usage.clone();
         let shared = service_shared.clone();
+        shared.has_body.store(!request.body().is_end_stream(), Ordering::Relaxed);
         // If a handler ignores the body, hyper skips it or closes the connection.
         let mut request = request.map(|body| body.map_err(Into::into).boxed_unsync());
         request.extensions_mut().insert(shared.end_of_input.clone());
@@ -123,15 +130,26 @@ pub(super) async fn serve(io: ConnectionIo, usage: Arc<ConnectionUsage>, app: Ap
         }
     };
 
-    match ended {
-        Ok(()) => {
-            if let Some(session) = shared.session.get().and_then(Session::take) {
-                session.await;
-            }
+    let may_have_input = match ended {
+        Ok(()) => match shared.session.get().and_then(Session::take) {
+            Some(session) => return session.await,
+            None => shared.has_body.load(Ordering::Relaxed),
+        },
+        Err(err) if err.is_timeout() => return usage.close(CloseReason::Idle),
+        Err(err) if err.is_parse() => {
+            usage.record_close(CloseReason::ProtocolError);
+            true
         }
-        Err(err) if err.is_timeout() => usage.close(CloseReason::Idle),
-        Err(err) if err.is_parse() => usage.close(CloseReason::ProtocolError),
-        Err(err) => tracing::debug!(error = %err, "an HTTP/1 connection failed"),
+        Err(err) => return tracing::debug!(error = %err, "an HTTP/1 connection failed"),
+    };
+
+    // A stopping server does not wait, because a client may not notice for long that its idle connection has ended.
+    if may_have_input {
+        tokio::select! {
+            biased;
+            () = poll_fn(|cx| lock(&io.0).poll_peer_closed(cx)) => {}
+            () = stop.cancelled() => {}
+        }
     }
 }
 

@@ -46,8 +46,8 @@ const GATHER_MAX: usize = 64 << 10;
 /// Maximum buffer capacity that is retained after a flush. It is also at most a 64th of a stream's flow control window.
 const GATHER_KEPT: usize = 8 << 10;
 
-/// How long a drained connection waits for the peer to close it. Bytes that reach a closed socket reset the connection, and the peer may
-/// then lose responses that it has not read yet.
+/// How long a connection that has ended waits for the peer to close it, if the peer may still be sending. Bytes that reach a closed socket
+/// reset the connection, and the peer may then lose responses that it has not read yet.
 pub(super) const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Maximum bytes that are read ahead to see whether the peer has closed its side.
@@ -238,7 +238,7 @@ pub(super) struct ConnectionIo {
     /// The authority filter (`None` once it is no longer needed), and its unread output.
     filter: Option<AuthorityFilter>,
     filtered: BytesMut,
-    /// Limits the wait for the peer to close. It is set once a drained connection has been shut down for writing.
+    /// Limits the wait for the peer to close. It is set once the connection has been shut down for writing.
     close_timer: Option<Pin<Box<Sleep>>>,
 }
 
@@ -391,7 +391,7 @@ impl ConnectionIo {
     }
 
     /// Discards input until the peer closes the connection, for at most [`CLOSE_TIMEOUT`].
-    fn poll_peer_closed(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+    pub fn poll_peer_closed(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         let mut discarded = [0; 1024];
         while self.close_timer.get_or_insert_with(|| Box::pin(sleep(CLOSE_TIMEOUT))).as_mut().poll(cx).is_pending() {
             let mut buf = ReadBuf::new(&mut discarded);

@@ -108,6 +108,45 @@ async fn slow_body_is_answered() {
 }
 
 #[tokio::test]
+async fn late_end_of_a_body_keeps_the_connection_open() {
+    let (_server, port) = start_on_unix().await;
+    let mut stream = port.connect().await;
+    let request = "POST /v3/kv/put HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\ne\r\n{\"key\":\"aw==\"}\r\n";
+    pause_clock();
+    for _ in 0..2 {
+        stream.write_all(request.as_bytes()).await.unwrap();
+        sleep(REQUEST_TIMEOUT / 2).await;
+        stream.write_all(b"0\r\n\r\n").await.unwrap();
+    }
+    stream.shutdown().await.unwrap();
+    assert_eq!(read_all(stream).await.matches("200 OK").count(), 2);
+}
+
+#[tokio::test]
+async fn value_in_a_body_that_never_ends_is_answered() {
+    let (_server, port) = start_on_unix().await;
+    let mut stream = send_head(&port, "/v3/kv/put", 100).await;
+    stream.write_all(br#"{"key":"aw=="}"#).await.unwrap();
+    pause_clock();
+    assert_eq!(parse(&read_all(stream).await).0, 200);
+}
+
+#[tokio::test]
+async fn refused_client_may_finish_its_request() {
+    let (_server, port) = start_on_unix().await;
+    // More than the socket holds, so the client is still writing when the response is complete.
+    let filler = "x".repeat(1 << 20);
+    let unknown_path = format!("POST /v3/nothing HTTP/1.1\r\nHost: x\r\nContent-Length: {}\r\n\r\n{filler}", filler.len());
+    let large_head = format!("POST /v3/kv/put HTTP/1.1\r\nHost: {filler}\r\n\r\n");
+    pause_clock();
+    for (request, code) in [(unknown_path, 404), (large_head, 431)] {
+        let mut stream = port.connect().await;
+        stream.write_all(request.as_bytes()).await.unwrap();
+        assert_eq!(parse(&read_all(stream).await).0, code);
+    }
+}
+
+#[tokio::test]
 async fn half_closed_call_is_answered() {
     let (_server, port) = start_on_unix().await;
     // The key is `later`, so the call is still running when the end is seen.
