@@ -1,10 +1,14 @@
 //! Batches requests while earlier ones are in flight, so that a thousand callers cost only a few log entries or messages.
 //!
 //! ```text
-//! push a, b, c   ->  next(): [a, b, c]    in flight
-//! push d, e      ->  next(): [d, e]       also in flight, if the limit is two batches
-//! push f, g          queued until a batch completes and its permit is dropped
+//! push a, b      ->  next(): [a, b]       in flight
+//! push c             queued, because it would be a smaller batch
+//! push d         ->  next(): [c, d]       also in flight, if the limit is two batches
+//! push e, f          queued until a batch completes and its permit is dropped
 //! ```
+//!
+//! A batch joins those in flight only if it is at least as long as the previous one. The callers of a completed batch return one by one.
+//! Without the rule, the first of them would take the free slot, and all others would wait for it while the disk is idle.
 //!
 //! On a high-latency link, waiting for a batch to complete would delay a request by up to one extra round trip. Batches beyond the limit
 //! are therefore dispatched too, but *paced*: at intervals that are a small fraction of the round trip. The number of paced batches in
@@ -53,7 +57,8 @@ pub(super) struct BatchLimits {
 /// Requests of type `T`, each answered with an `R`.
 pub(super) struct Batcher<T, R> {
     limits: BatchLimits,
-    waiting: Mutex<Vec<(T, ReplySender<R>)>>,
+    queue: Mutex<Queue<T, R>>,
+    /// Notified when the queue gets its first request, and when it reaches the length of the previous batch.
     pushed: Notify,
     /// One permit for each byte of `limits.queue_bytes` that is not reserved.
     free_bytes: Arc<Semaphore>,
@@ -62,6 +67,12 @@ pub(super) struct Batcher<T, R> {
     paced: Arc<Semaphore>,
     /// When the last batch was dispatched.
     dispatched: Mutex<Instant>,
+}
+
+struct Queue<T, R> {
+    waiting: Vec<(T, ReplySender<R>)>,
+    /// The number of requests in the previous batch.
+    previous_len: usize,
 }
 
 /// Delivers the response to a request's caller.
@@ -119,12 +130,13 @@ impl<T, R> Batcher<T, R> {
         let in_flight = Arc::new(Semaphore::new(limits.in_flight));
         let paced = Arc::new(Semaphore::new(PACED_PERMITS as usize));
         let dispatched = Mutex::new(Instant::now());
-        Batcher { limits, waiting: Mutex::default(), pushed: Notify::new(), free_bytes, in_flight, paced, dispatched }
+        let queue = Mutex::new(Queue { waiting: Vec::new(), previous_len: 0 });
+        Batcher { limits, queue, pushed: Notify::new(), free_bytes, in_flight, paced, dispatched }
     }
 
     /// The number of queued requests.
     pub fn len(&self) -> usize {
-        lock(&self.waiting).len()
+        lock(&self.queue).waiting.len()
     }
 
     /// Bytes of queued and in-flight requests.
@@ -149,17 +161,16 @@ impl<T, R> Batcher<T, R> {
     pub fn push(&self, request: T, size: usize, reserved: Option<OwnedSemaphorePermit>) -> Result<oneshot::Receiver<R>, ApplyError> {
         let (reply, answer) = oneshot::channel();
         let caller = ReplySender { reply, size, runtime: environment::connection_runtime(), _reserved: reserved };
-        let is_first = {
-            let mut waiting = lock(&self.waiting);
+        let should_notify = {
+            let Queue { waiting, previous_len } = &mut *lock(&self.queue);
             if waiting.len() >= self.limits.queue_len {
                 return Err(ApplyError::TooManyRequests);
             }
             waiting.push((request, caller));
-            waiting.len() == 1
+            waiting.len() == 1 || waiting.len() == *previous_len
         };
 
-        // `next` waits for a notification only while the queue is empty.
-        if is_first {
+        if should_notify {
             self.pushed.notify_one();
         }
         Ok(answer)
@@ -170,15 +181,10 @@ impl<T, R> Batcher<T, R> {
     /// happens.
     pub async fn next(&self, round_trip: impl Fn() -> Duration) -> Option<(Vec<(T, ReplySender<R>)>, OwnedSemaphorePermit)> {
         loop {
-            while self.len() == 0 {
-                #[cfg(test)]
-                crate::util::sync::interleavings::switch();
-                self.pushed.notified().await;
-            }
-
+            self.until(|queue| !queue.waiting.is_empty()).await;
             let in_flight = tokio::select! {
                 biased;
-                permit = self.in_flight.clone().acquire_owned() => permit.ok()?,
+                permit = self.slot() => permit.ok()?,
                 Some(permit) = async { self.paced_slot(round_trip()).await } => permit,
             };
 
@@ -189,6 +195,26 @@ impl<T, R> Batcher<T, R> {
                 return Some((batch, in_flight));
             }
         }
+    }
+
+    /// Waits until the queue meets a condition whose changes are [notified](Self::pushed).
+    async fn until(&self, condition: fn(&Queue<T, R>) -> bool) {
+        while !condition(&lock(&self.queue)) {
+            #[cfg(test)]
+            crate::util::sync::interleavings::switch();
+            self.pushed.notified().await;
+        }
+    }
+
+    /// Waits until a batch may be dispatched without pacing: when it is as long as the previous one and a slot is free, or when all slots
+    /// are free.
+    async fn slot(&self) -> Result<OwnedSemaphorePermit, AcquireError> {
+        tokio::select! {
+            biased;
+            () = self.until(|queue| queue.waiting.len() >= queue.previous_len) => {}
+            all = self.in_flight.acquire_many(self.limits.in_flight as u32) => drop(all?),
+        }
+        self.in_flight.clone().acquire_owned().await
     }
 
     /// Waits until a paced batch may be dispatched. Returns `None` if the round trip is too short for pacing.
@@ -212,7 +238,7 @@ impl<T, R> Batcher<T, R> {
     /// Takes a batch of queued requests, which may be empty.
     pub fn take(&self) -> Vec<(T, ReplySender<R>)> {
         let mut batch = {
-            let mut waiting = lock(&self.waiting);
+            let Queue { waiting, previous_len } = &mut *lock(&self.queue);
             let mut len = 0;
             let mut size = 0_usize;
             for (_, caller) in waiting.iter().take(self.limits.batch_len) {
@@ -223,8 +249,9 @@ impl<T, R> Batcher<T, R> {
                 len += 1;
             }
 
+            *previous_len = len;
             let rest = waiting.split_off(len);
-            std::mem::replace(&mut *waiting, rest)
+            std::mem::replace(waiting, rest)
         };
 
         batch.retain(|(_, caller)| !caller.is_gone());
@@ -268,10 +295,50 @@ mod tests {
         // Two batches may be in flight.
         let (second, _permit) = next(&batcher).unwrap();
         assert_eq!(second, [6, 7]);
-        let _answer = push(8, 0);
+        let _answers = [push(8, 0), push(9, 0)];
         assert!(next(&batcher).is_none());
         drop(permit);
-        assert_eq!(next(&batcher).unwrap().0, [8]);
+        assert_eq!(next(&batcher).unwrap().0, [8, 9]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn shorter_batch_waits_until_it_has_grown_or_is_alone() {
+        let batcher = Batcher::<u32, u32>::new(LIMITS);
+        let push = |request| batcher.push(request, 0, None).unwrap();
+        let pause = Duration::from_secs(1);
+        let began = Instant::now();
+        let _answers = [push(1), push(2), push(3)];
+        let (_, first) = next(&batcher).unwrap();
+
+        let _answer = push(4);
+        let push_later = async {
+            tokio::time::sleep(pause).await;
+            [push(5), push(6)]
+        };
+        let (second, _answers) = tokio::join!(batcher.next(|| Duration::ZERO), push_later);
+        assert_eq!((second.as_ref().unwrap().0.len(), began.elapsed()), (3, pause));
+
+        let _answer = push(7);
+        let complete_later = async {
+            drop(first);
+            tokio::time::sleep(pause).await;
+            drop(second);
+        };
+        let (third, ()) = tokio::join!(async { (batcher.next(|| Duration::ZERO).await.unwrap().0.len(), began.elapsed()) }, complete_later);
+        assert_eq!(third, (1, 2 * pause));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn shorter_batch_on_a_distant_link_waits_only_for_its_pace() {
+        let batcher = Batcher::<u32, u32>::new(LIMITS);
+        let pace = Duration::from_millis(4);
+        let began = Instant::now();
+        let _answers = [1, 2].map(|request| batcher.push(request, 0, None).unwrap());
+        let _first = next(&batcher).unwrap();
+
+        let _answer = batcher.push(3, 0, None).unwrap();
+        let (second, _permit) = batcher.next(|| PACED_PER_ROUND_TRIP_MAX * pace).await.unwrap();
+        assert_eq!((second.len(), began.elapsed()), (1, pace));
     }
 
     #[tokio::test(start_paused = true)]
@@ -387,6 +454,24 @@ mod tests {
             }
             callers.into_iter().for_each(|caller| caller.join().unwrap());
             assert_eq!((batcher.len(), batcher.bytes()), (0, 0));
+        });
+    }
+
+    /// The first batch stays in flight, so only the growth of the queue can release the second.
+    #[test]
+    fn in_any_interleaving_a_grown_batch_is_dispatched() {
+        crate::util::sync::interleavings::explore(|| {
+            let batcher = Arc::new(Batcher::new(LIMITS));
+            let _answers = [1, 2, 3].map(|request| batcher.push(request, 0, None).unwrap());
+            let _first = next(&batcher).unwrap();
+
+            let callers = [4, 5, 6].map(|request| {
+                let batcher = batcher.clone();
+                shuttle::thread::spawn(move || batcher.push(request, 0, None).unwrap())
+            });
+            let (second, _in_flight) = shuttle::future::block_on(batcher.next(|| Duration::ZERO)).unwrap();
+            assert_eq!(second.len(), 3);
+            callers.into_iter().for_each(|caller| drop(caller.join()));
         });
     }
 
