@@ -58,19 +58,14 @@ fn takes_puts(condition: &Condition) -> bool {
 
 impl Fitness {
     /// Whether full disks prevent puts. That is so if all of these hold:
+    /// - Some voter's disk is full. A voter may also fail to take puts for another reason, such as lag.
     /// - The connected voters are a quorum.
     /// - The voters that can take puts are not a quorum.
-    /// - Some voter's disk is full.
     pub fn is_quorum_full(&self) -> bool {
-        let is_quorum_connected = || self.is_quorum_with(true, |_| true);
-        let has_quorum_with_room = self.is_quorum_with(!self.is_disk_full(), takes_puts);
-        if has_quorum_with_room || !is_quorum_connected() {
-            return false;
-        }
-
-        // A voter may also fail to take puts for another reason, such as lag, so check that a disk really is full.
+        // Every proposal asks this, so the cheapest condition comes first.
         let stored = self.ctx.raft.metrics().borrow_watched().membership_config.clone();
-        self.is_disk_full() || stored.voter_ids().any(|id| self.condition_of(id).as_ref().is_some_and(is_full))
+        let is_any_full = self.is_disk_full() || stored.voter_ids().any(|id| self.condition_of(id).as_ref().is_some_and(is_full));
+        is_any_full && self.is_quorum_with(true, |_| true) && !self.is_quorum_with(!self.is_disk_full(), takes_puts)
     }
 
     /// Whether this member, a follower with a full disk, may refuse an entry with puts. It may if the other voters form a quorum without

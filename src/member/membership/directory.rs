@@ -168,6 +168,8 @@ impl ClusterMembership {
             let has_final_role = membership.membership().get_node(&id).is_some_and(|member| votes || !member.voter_to_be);
             // Wait until this member is listed and awaits no promotion, and until there are peers.
             if !has_final_role || membership.nodes().count() == 1 {
+                // The metrics change with every entry, so a sole member does not follow them.
+                self.ctx.leadership.peers().await;
                 if metrics.changed().await.is_err() {
                     return;
                 }
