@@ -58,8 +58,6 @@ pub(crate) mod transport;
 mod upgrade;
 pub(crate) mod watch;
 
-#[cfg(feature = "internals")]
-pub(crate) use grpc::frame;
 pub(crate) use grpc::{
     Admission, CallInfo, Credentials, MESSAGE_OVERHEAD, OpenedStream, PREFIX, Requests, Responses, Router, STREAM_STALL,
 };

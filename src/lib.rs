@@ -185,9 +185,6 @@ pub use telemetry::{metrics, spans};
 #[cfg(fuzzing)]
 #[doc(hidden)]
 pub use test_support::fuzz;
-#[cfg(feature = "internals")]
-#[doc(hidden)]
-pub use test_support::internals;
 #[cfg(feature = "simulation")]
 #[doc(hidden)]
 pub use test_support::sim;

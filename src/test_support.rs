@@ -4,11 +4,8 @@
 //! |---|---|---|
 //! | `sim` | simulated clusters of members or of nodes | the feature `simulation` |
 //! | `fuzz` | the fuzz targets | `--cfg fuzzing` |
-//! | `internals` | the micro-benchmarks | the feature `internals` |
 
 #[cfg(fuzzing)]
 pub mod fuzz;
-#[cfg(feature = "internals")]
-pub mod internals;
 #[cfg(feature = "simulation")]
 pub mod sim;

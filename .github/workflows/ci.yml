@@ -35,7 +35,7 @@ jobs:
           - upgrades
           - etcd-suites snapshots
           - deploy monitoring etcd-client
-          - package micro file-systems
+          - package library file-systems
           - floors
           - simulation
           - exploration

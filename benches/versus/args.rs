@@ -1,6 +1,5 @@
 //! The command line.
 
-use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -8,10 +7,7 @@ use clap::builder::RangedU64ValueParser;
 use harness::bench::positive;
 
 use crate::member::Side;
-use crate::rows::{
-    CLUSTER_ROWS, COST_ROWS, DELAY_LARGE_ROW, DELAY_ROWS, EMBEDDED_ROWS, LIMITS, MEMORY_AND_START, NODE_ROWS, PAUSES, PROXY_ROWS, ROWS,
-    Row, USER_ROWS,
-};
+use crate::rows::{CLUSTER_ROWS, COST_ROWS, LIBRARY_CLUSTER_ROWS, LIBRARY_ROWS, ROWS, Row};
 use crate::sustained::{SOAK, WORKLOADS};
 use crate::wire::Result;
 
@@ -19,14 +15,14 @@ use crate::wire::Result;
 #[derive(clap::Parser)]
 pub struct Args {
     /// Binary of A
-    #[arg(long, required_unless_present = "endpoints_a")]
+    #[arg(long, required_unless_present_any = ["endpoints_a", "is_library"])]
     etcd: Option<PathBuf>,
     /// Binary of B
     #[arg(long, default_value = env!("CARGO_BIN_EXE_quorate"))]
     quorate: PathBuf,
-    /// An earlier build of B; without it, the row costs-baseline is skipped
-    #[arg(long)]
-    pub baseline: Option<PathBuf>,
+    /// Compare the stores as libraries, called without a socket; needs Go, and no binaries
+    #[arg(long = "library", conflicts_with_all = ["etcd", "quorate", "args_a", "args_b", "endpoints_a", "endpoints_b"])]
+    pub is_library: bool,
     /// Members on each side, 1 or 3; three members have their own rows
     #[arg(long, default_value_t = 1)]
     pub members: usize,
@@ -48,8 +44,8 @@ pub struct Args {
     /// The same for B
     #[arg(long, value_delimiter = ',')]
     pids_b: Vec<u32>,
-    /// Rows by name or by the name's first part, such as put-64,get,limits [default: all]
-    #[arg(long, value_delimiter = ',', value_parser = row_name)]
+    /// Rows by name or by the name's first part, such as put-64,get [default: all]
+    #[arg(long, value_delimiter = ',')]
     rows: Vec<String>,
     /// Rounds, A and B in turn
     #[arg(long, default_value_t = 5, default_value_if("is_quick", "true", "1"), value_parser = positive::<usize>())]
@@ -67,18 +63,6 @@ pub struct Args {
     /// Smoke test: one round of half a second with little data; the figures mean nothing
     #[arg(long = "quick")]
     pub is_quick: bool,
-    /// Only measure the main rows with growing numbers of keys and revisions
-    #[arg(long)]
-    growth: bool,
-    /// Numbers of keys; implies --growth [default: 10000,100000,1000000,5000000]
-    #[arg(long, value_delimiter = ',')]
-    growth_keys: Option<Vec<u64>>,
-    /// Numbers of versions of --keys keys; implies --growth [default: 1,10,100]
-    #[arg(long, value_delimiter = ',')]
-    growth_versions: Option<Vec<u64>>,
-    /// Only measure gets and puts with B at these thread counts; needs many --connections
-    #[arg(long, value_delimiter = ',', conflicts_with = "endpoints_b")]
-    pub server_threads: Vec<usize>,
     /// Length of a side's run in the rows sustained and soak, which run only if they are named
     #[arg(long = "sustained-seconds", value_name = "S", default_value = "300", value_parser = seconds)]
     #[arg(default_value_if("is_quick", "true", "30"))]
@@ -98,7 +82,7 @@ pub struct Args {
     /// Directory for the servers' data; not a tmpfs
     #[arg(long, default_value = env!("CARGO_TARGET_TMPDIR"))]
     pub dir: PathBuf,
-    /// Directory for versus.md, versus.json and the plots
+    /// Directory for the report, as Markdown and JSON, and its plot
     #[arg(long, default_value = "target/versus")]
     pub out: PathBuf,
 }
@@ -106,23 +90,19 @@ pub struct Args {
 impl Args {
     /// Checks the rules that involve several arguments.
     pub fn check(&self) -> Result<()> {
-        let problem = match self.members {
-            0 | 2 | 4.. => "--members: 1 or 3",
-            3 if !self.server_threads.is_empty() => "--server-threads: only for a single member",
-            1 if self.rows.iter().any(|name| !single_member_names().chain(optional_names()).any(|known| matches(name, known))) => {
-                "--rows: some of these need --members 3"
-            }
-            _ if self.has_endpoints()
-                && self
-                    .rows
-                    .iter()
-                    .any(|name| ["costs", "delay", "nodes", "proxy", "sustained", "soak"].iter().any(|own| name.starts_with(own))) =>
-            {
-                "--rows: costs, delay, nodes, proxy, sustained and soak are for members that the harness starts"
-            }
-            _ => return Ok(()),
-        };
-        Err(problem.into())
+        if ![1, 3].contains(&self.members) {
+            return Err("--members: 1 or 3".into());
+        }
+
+        // The costs and the sustained load need members that the harness starts.
+        let mut names: Vec<&str> = self.known_rows().map(|row| row.name).collect();
+        if !self.is_library && !self.has_endpoints() {
+            names.extend(WORKLOADS.iter().chain([&SOAK]).map(|workload| workload.name).chain(COST_ROWS));
+        }
+        match self.rows.iter().find(|wanted| !names.iter().any(|name| matches(wanted, name))) {
+            Some(unknown) => Err(format!("--rows: there is no {unknown}; with these options, the rows are {}", names.join(" ")).into()),
+            None => Ok(()),
+        }
     }
 
     /// Side 0 is A, and side 1 is B.
@@ -140,70 +120,43 @@ impl Args {
         !self.endpoints_a.is_empty() || !self.endpoints_b.is_empty()
     }
 
-    /// The numbers of keys and of versions at which growth is measured; `None` if this run does not measure growth.
-    pub fn growth(&self) -> Option<Vec<(u64, u64)>> {
-        let (keys, versions): (&[u64], &[u64]) =
-            if self.is_quick { (&[2000, 4000], &[1, 3]) } else { (&[10_000, 100_000, 1_000_000, 5_000_000], &[1, 10, 100]) };
-        let by_keys = self.growth_keys.as_deref().unwrap_or(keys).iter().map(|keys| (*keys, 1));
-        let versions = self.growth_versions.as_deref().unwrap_or(versions).iter().filter(|versions| **versions > 1);
-        let sizes = by_keys.chain(versions.map(|versions| (self.keys, *versions)));
-        (self.growth || self.growth_keys.is_some() || self.growth_versions.is_some()).then(|| sizes.collect())
-    }
-
-    /// Whether a row or section was selected, or, if none was selected, runs by default with this number of members.
+    /// Whether `--rows` names a row.
     pub fn wants(&self, name: &str) -> bool {
-        match self.members {
-            _ if !self.rows.is_empty() => self.rows.iter().any(|wanted| matches(wanted, name)),
-            1 => single_member_names().any(|known| known == name),
-            _ => cluster_names().any(|known| known == name),
-        }
+        self.rows.iter().any(|wanted| matches(wanted, name))
     }
 
     pub fn wants_costs(&self) -> bool {
         COST_ROWS.iter().any(|name| self.wants(name))
     }
 
-    /// The selected rows of the main comparison.
+    /// The rows that are measured in rounds: those that `--rows` names, or else the default ones.
     pub fn compared_rows(&self) -> Vec<&'static Row> {
-        let own = if self.members == 1 { &[] } else { CLUSTER_ROWS };
-        let others = ROWS.iter().filter(|row| own.iter().all(|own| own.name != row.name));
-        own.iter().chain(others).filter(|row| self.wants(row.name)).collect()
+        if self.rows.is_empty() {
+            return self.default_rows().iter().collect();
+        }
+        self.known_rows().filter(|row| self.wants(row.name)).collect()
     }
 
-    /// Returns the selected rows, or a section's default rows if none were selected. Rows that write come last, so that the read-only rows
-    /// see the reported number of keys.
-    pub fn rows_or(&self, usual: &[&str]) -> Vec<&'static Row> {
-        let is_wanted = |row: &&Row| if self.rows.is_empty() { usual.contains(&row.name) } else { self.wants(row.name) };
-        let mut rows: Vec<&Row> = ROWS.iter().filter(is_wanted).collect();
-        rows.sort_by_key(|row| !row.is_read_only());
-        rows
+    fn default_rows(&self) -> &'static [Row] {
+        match (self.is_library, self.members) {
+            (true, 1) => LIBRARY_ROWS,
+            (true, _) => LIBRARY_CLUSTER_ROWS,
+            (false, 1) => ROWS,
+            (false, _) => CLUSTER_ROWS,
+        }
     }
-}
 
-fn cluster_names() -> impl Iterator<Item = &'static str> {
-    CLUSTER_ROWS.iter().chain(DELAY_ROWS).chain([&DELAY_LARGE_ROW]).chain(NODE_ROWS).map(|row| row.name).chain([LIMITS])
-}
-
-fn single_member_names() -> impl Iterator<Item = &'static str> {
-    ROWS.iter().chain(EMBEDDED_ROWS).chain(USER_ROWS).map(|row| row.name).chain([LIMITS, MEMORY_AND_START]).chain(PAUSES)
-}
-
-/// The rows that run only if they are named.
-fn optional_names() -> impl Iterator<Item = &'static str> {
-    WORKLOADS.iter().chain([&SOAK]).map(|workload| workload.name).chain(PROXY_ROWS).chain(COST_ROWS)
+    /// The default rows. Over gRPC, three members can also run the other rows of a single member.
+    fn known_rows(&self) -> impl Iterator<Item = &'static Row> {
+        let own = self.default_rows();
+        let others = if self.is_library { &[] } else { ROWS };
+        own.iter().chain(others.iter().filter(|row| own.iter().all(|own| own.name != row.name)))
+    }
 }
 
 /// `put` stands for `put-1`, `put-64` and so on.
 fn matches(wanted: &str, name: &str) -> bool {
     wanted == name || name.split_once('-').is_some_and(|(family, _)| family == wanted)
-}
-
-fn row_name(name: &str) -> Result<String> {
-    let names: BTreeSet<_> = single_member_names().chain(cluster_names()).chain(optional_names()).collect();
-    if !names.iter().any(|known| matches(name, known)) {
-        return Err(format!("the rows are {}", Vec::from_iter(names).join(" ")).into());
-    }
-    Ok(name.into())
 }
 
 fn fraction(text: &str) -> Result<f64> {
@@ -238,13 +191,13 @@ mod tests {
         assert!(!three.wants("soak"));
         assert!(parse("--etcd etcd --rows sustained").unwrap().wants("sustained-4k"));
         let costs = parse("--etcd etcd --rows costs --scale 0.5").unwrap();
-        assert!(costs.wants("costs-puts-4k") && !three.wants("costs-hash"));
+        assert!(costs.wants("costs-save") && !three.wants_costs());
         assert_eq!(costs.scale, 0.5);
-        assert!(three.wants("delay-put-1") && !three.wants("memory") && three.compared_rows().len() == CLUSTER_ROWS.len());
-        let args = parse("--endpoints-a http://a:1,http://b:2 --pids-a 7,8 --growth-keys 3000 --args-b --threads=2").unwrap();
+        assert_eq!(three.compared_rows().len(), CLUSTER_ROWS.len());
+        assert_eq!(parse("--library --rows put").unwrap().compared_rows().len(), 2);
+        let args = parse("--endpoints-a http://a:1,http://b:2 --pids-a 7,8 --args-b --threads=2").unwrap();
         assert_eq!((args.side(0).endpoints.len(), args.side(0).pids.len()), (2, 2));
         assert_eq!(args.side(1).flags, ["--threads=2"]);
-        assert_eq!(args.growth().unwrap(), [(3000, 1), (100_000, 10), (100_000, 100)]);
     }
 
     #[test]
@@ -255,10 +208,11 @@ mod tests {
             "--etcd x --rounds 0",
             "--etcd x --keys 10",
             "--etcd x --members 2",
-            "--etcd x --rows delay",
-            "--endpoints-a http://a:1 --members 3 --rows nodes",
+            "--etcd x --rows put-1-follower",
+            "--endpoints-a http://a:1 --rows costs",
             "--etcd x --seconds -1",
-            "--etcd x --server-threads 2 --members 3",
+            "--library --etcd x",
+            "--library --rows sustained",
             "--etcd x --scale 0",
             "--etcd x --what 1",
             "--etcd x --keys many",

@@ -1,6 +1,5 @@
 //! The closed loop of one client, and the counters that the clients of a thread share.
 
-use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::mpsc::Sender;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -44,9 +43,6 @@ pub struct Shared {
     pub phase: watch::Receiver<Phase>,
     pub tally: Mutex<Tally>,
     pub signals: Sender<Signal>,
-    /// The interval between the starts of two clients, and the number of clients that have started.
-    pub stagger: Duration,
-    pub started: AtomicU32,
 }
 
 impl Shared {
@@ -92,9 +88,6 @@ pub async fn drive(mut client: impl Client, shared: Arc<Shared>) {
         Ok(()) => {
             if phase.wait_for(|phase| *phase > Phase::SetUp).await.is_err() {
                 return;
-            }
-            if !shared.stagger.is_zero() {
-                tokio::time::sleep(shared.stagger * shared.started.fetch_add(1, Ordering::Relaxed)).await;
             }
             while *phase.borrow() < Phase::Last {
                 let began = Instant::now();

@@ -1,4 +1,4 @@
-//! Ratios between the two sides, and their verdicts.
+//! Ratios between the two sides.
 //!
 //! A [`Finding`] is one line of the first table: one metric of one row, with one value for each round and side. Rounds are paired: the
 //! ratio is the median of the rounds' ratios, with minimum and maximum, so that anything that slows down the whole machine cancels out.
@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use crate::format::{count, size, three_digits, time};
 use crate::load::Round;
-use crate::rows::{Bound, Metric, Row};
+use crate::rows::{Metric, Row};
 use crate::stats::Spread;
 
 /// One row, with the rounds of both sides.
@@ -40,28 +40,21 @@ impl Measured {
         Some([mean(&self.sides[0])?, mean(&self.sides[1])?])
     }
 
-    pub fn median(&self, side: usize, metric: Metric) -> Option<f64> {
-        Spread::of(&values(&self.sides[side], metric)).map(|spread| spread.median)
-    }
-
     pub fn errors(&self) -> u64 {
         self.sides.iter().flatten().map(|round| round.errors.count).sum()
     }
 
-    /// Returns one finding for each bound. A row without bounds gets a single finding for its throughput.
+    /// The throughput, the CPU time and, if the row writes, the bytes written.
     pub fn findings(&self) -> Vec<Finding> {
-        let finding = |metric, bound| Finding {
+        let finding = |metric| Finding {
             title: self.row.title.to_string(),
             metric,
             sides: self.pairs(metric),
             overall: if metric == Metric::Written { self.written() } else { None },
-            bound,
             errors: self.errors(),
         };
-        match self.row.bounds {
-            [] => vec![finding(Metric::Throughput, None)],
-            bounds => bounds.iter().map(|bound| finding(bound.metric, Some(*bound))).collect(),
-        }
+        let written = (!self.row.is_read_only()).then_some(Metric::Written);
+        [Metric::Throughput, Metric::Cpu].into_iter().chain(written).map(finding).collect()
     }
 }
 
@@ -77,11 +70,11 @@ pub fn value(round: &Round, metric: Metric) -> Option<f64> {
         Metric::Cpu => Some(round.per_operation(round.server?.cpu_s * 1e6)),
         Metric::Written => Some(round.per_operation(round.server?.written_mb * 1e6)),
         Metric::Memory => Some(round.server?.resident_mb * 1e6),
-        Metric::Disk | Metric::StartTime | Metric::Pause | Metric::Growth => None,
+        Metric::Disk => None,
     }
 }
 
-/// One metric of both sides, and its bound.
+/// One metric of both sides.
 #[derive(Clone)]
 pub struct Finding {
     pub title: String,
@@ -89,48 +82,15 @@ pub struct Finding {
     pub sides: [Vec<f64>; 2],
     /// The values of both sides over all rounds. If set, they are used instead of the medians.
     pub overall: Option<[f64; 2]>,
-    pub bound: Option<Bound>,
     pub errors: u64,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Verdict {
-    /// The aim is reached.
-    Aim,
-    Pass,
-    Miss,
-    /// Responses were wrong or missing, so the figures mean nothing.
-    Errors,
-    /// One side could not be measured.
-    Unknown,
-    /// There is no bound.
-    None,
-}
-
 impl Finding {
-    /// Returns the spread of the ratio of B to A. If `overall` is set, the ratio over all rounds replaces the median. For a metric that
-    /// compares a server with itself, returns the spread of B's values alone.
+    /// Returns the spread of the ratio of B to A. If `overall` is set, the ratio over all rounds replaces the median.
     pub fn ratio(&self) -> Option<Spread> {
         let [a, b] = &self.sides;
-        if matches!(self.metric, Metric::Pause | Metric::Growth) {
-            return Spread::of(b);
-        }
         let within = Spread::of(&a.iter().zip(b).map(|(a, b)| b / a).collect::<Vec<_>>())?;
         Some(self.overall.map_or(within, |[a, b]| Spread { median: b / a, ..within }))
-    }
-
-    pub fn verdict(&self) -> Verdict {
-        let Some(bound) = self.bound else { return Verdict::None };
-        if self.errors > 0 {
-            return Verdict::Errors;
-        }
-        let Some(ratio) = self.ratio() else { return Verdict::Unknown };
-        let holds = |limit: f64| if self.metric.higher_is_better() { ratio.median >= limit } else { ratio.median <= limit };
-        match (holds(bound.must), holds(bound.aim)) {
-            (true, true) => Verdict::Aim,
-            (true, false) => Verdict::Pass,
-            (false, _) => Verdict::Miss,
-        }
     }
 
     /// A, B and the ratio, as cells of a table.
@@ -147,8 +107,6 @@ impl Finding {
         json!({
             "title": self.title, "metric": self.metric.key(), "a": self.sides[0], "b": self.sides[1], "errors": self.errors,
             "ratio": self.ratio().map(|ratio| json!({ "median": ratio.median, "min": ratio.min, "max": ratio.max })),
-            "must": self.bound.map(|bound| bound.must), "aim": self.bound.map(|bound| bound.aim),
-            "verdict": format!("{:?}", self.verdict()).to_lowercase(),
         })
     }
 }
@@ -160,8 +118,7 @@ pub fn show_median(metric: Metric, values: &[f64]) -> String {
 fn show(metric: Metric, value: f64) -> String {
     match metric {
         Metric::Throughput => count(value),
-        Metric::P50 | Metric::P99 | Metric::Cpu | Metric::StartTime => time(value),
+        Metric::P50 | Metric::P99 | Metric::Cpu => time(value),
         Metric::Written | Metric::Memory | Metric::Disk => size(value),
-        Metric::Pause | Metric::Growth => format!("{} x", three_digits(value)),
     }
 }

@@ -10,25 +10,23 @@
 //! ```
 //!
 //! The load is closed-loop: a slow server gets fewer requests, and its quantiles apply to the request rate that it sustains.
-//! The load of [`pause`](crate::pause) does not wait for responses, and is used to measure stalls.
 //!
 //! The clients of one thread share a few connections and one current-thread runtime. Every response is checked; an unexpected one counts as
 //! an error, and a row with errors has no result.
 
-use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
 use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use bytes::{Bytes, BytesMut};
+use futures_util::{StreamExt, TryStreamExt, stream};
 use harness::Usage;
 use http::Request;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 use crate::client::{Client, Phase, Shared, Signal, Tally, drive};
-use crate::embedded::Direct;
 use crate::machine;
 use crate::member::Cluster;
 use crate::requests::{Check, LOAD_BATCH, PUT, RANGE, Stamp, TXN, load_txn, value};
@@ -42,15 +40,13 @@ use crate::wire::{Channel, Result, block_on, lock, within};
 const TIMEOUT: Duration = Duration::from_secs(30);
 /// The pause between the last response and the reading of CPU time and bytes. A server's work right after a response belongs to the round;
 /// work that it defers for longer falls into its next round, because the server is suspended while the other server is measured.
-const SETTLE: Duration = Duration::from_millis(250);
+pub const SETTLE: Duration = Duration::from_millis(250);
 /// Time limit for loading data before a measurement.
 const BULK_TIMEOUT: Duration = Duration::from_secs(3600);
 /// Concurrent transactions while data is loaded.
-const LOAD_CLIENTS: u64 = 16;
+const LOAD_CLIENTS: usize = 16;
 /// Connections for these transactions.
 const LOAD_CONNECTIONS: usize = 4;
-/// Transactions between two progress reports.
-const LOAD_PROGRESS: u64 = 500;
 
 /// The settings of a row's measurement.
 #[derive(Clone)]
@@ -63,8 +59,6 @@ pub struct Settings {
     pub threads: usize,
     pub warm: Duration,
     pub measured: Duration,
-    /// The clients start at even intervals within this part of the warm-up, so that they do not move in lockstep over a slow link.
-    pub stagger: Duration,
 }
 
 /// The result of one round of one row.
@@ -101,9 +95,6 @@ pub fn run(cluster: &Cluster, row: &Row, settings: &Settings) -> Result<Round> {
     let threads = match row.work {
         // All writers of a fan-out row wait for the same watchers, so they share a thread.
         Work::FanOut { .. } => 1,
-        // An in-process read runs on its caller's thread. Use twice the threads, because over gRPC the generator and the server have a core
-        // each.
-        Work::Get { .. } if cluster.direct.is_some() => (2 * settings.threads).min(row.clients),
         _ => settings.threads.clamp(1, row.clients),
     };
     let (endpoints, mut workers) = (cluster.endpoints_at(row.target)?, Vec::new());
@@ -112,13 +103,10 @@ pub fn run(cluster: &Cluster, row: &Row, settings: &Settings) -> Result<Round> {
             row: *row,
             settings: settings.clone(),
             endpoints: endpoints.clone(),
-            direct: cluster.direct.clone(),
             clients: (thread..row.clients).step_by(threads).collect(),
             connections: settings.connections.div_ceil(threads),
         };
-        let stagger = settings.stagger / u32::try_from(job.clients.len().max(1))?;
-        let shared =
-            Shared { phase: watcher.clone(), tally: Mutex::default(), signals: signals.clone(), stagger, started: AtomicU32::new(0) };
+        let shared = Shared { phase: watcher.clone(), tally: Mutex::default(), signals: signals.clone() };
         workers.push(thread::Builder::new().name(format!("load-{thread}")).spawn(move || job.work(Arc::new(shared)))?);
     }
     drop((signals, watcher));
@@ -193,7 +181,6 @@ struct Job {
     row: Row,
     settings: Settings,
     endpoints: Vec<String>,
-    direct: Option<quorate::Client>,
     /// The indexes of this thread's clients among all clients of the row.
     clients: Vec<usize>,
     connections: usize,
@@ -221,11 +208,6 @@ impl Job {
 
     async fn spawn(&self, tasks: &mut JoinSet<()>, shared: &Arc<Shared>) -> Result<()> {
         let Settings { keys, value_bytes, .. } = self.settings;
-        if let Some(direct) = &self.direct {
-            let direct = |client: &usize| Direct::new(direct.clone(), self.row.work, *client, keys, value_bytes);
-            tasks.extend(self.clients.iter().map(|client| drive(direct(client), shared.clone())));
-            return Ok(());
-        }
         let channels = Channel::connect_all(&self.endpoints, self.connections.min(self.clients.len()).max(1)).await?;
         let channel = |index: usize| channels.get(index % channels.len()).expect("there is at least one").clone();
         let mine = || self.clients.iter().enumerate().map(|(index, client)| (*client, channel(index)));
@@ -246,9 +228,9 @@ impl Job {
             }
         };
         match self.row.work {
-            Work::Put | Work::Null => stamped(Stamp::put(value_bytes), PUT, 1, Check::Put, tasks),
+            Work::Put => stamped(Stamp::put(value_bytes), PUT, 1, Check::Put, tasks),
             Work::Get { serializable } => stamped(Stamp::get(serializable), RANGE, 1, Check::Range(1), tasks),
-            Work::Range | Work::NullRange => stamped(Stamp::range(), RANGE, RANGE_KEYS, Check::Range(RANGE_KEYS), tasks),
+            Work::Range => stamped(Stamp::range(), RANGE, RANGE_KEYS, Check::Range(RANGE_KEYS), tasks),
             Work::Txn => stamped(Stamp::txn(value_bytes), TXN, 1, Check::Txn, tasks),
             Work::FanOut { watchers } => {
                 let fan = Arc::new(Fan::new(FAN_OUT_WRITERS, watchers));
@@ -307,47 +289,51 @@ impl Client for Unary {
     }
 }
 
-/// Writes `keys` keys, in transactions of [`LOAD_BATCH`] puts, once for each version. `progress` regularly gets the number of puts
-/// sent.
-pub fn load(cluster: &Cluster, keys: u64, versions: u64, value_bytes: usize, progress: fn(u64)) -> Result<()> {
-    for version in 0..versions {
-        let value = Bytes::from(value(value_bytes));
-        bulk(cluster, TXN, keys.div_ceil(LOAD_BATCH), LOAD_CLIENTS, move |batch, _| {
-            let first = batch * LOAD_BATCH;
-            if batch.is_multiple_of(LOAD_PROGRESS) {
-                progress(version * keys + first);
-            }
-            load_txn(first..(first + LOAD_BATCH).min(keys), &value)
-        })?;
-    }
-    Ok(())
-}
-
-/// Sends a number of requests with limited concurrency. `make` gets ascending numbers, and a buffer to use.
-pub fn bulk(
-    cluster: &Cluster,
-    method: &str,
-    requests: u64,
-    clients: u64,
-    make: impl Fn(u64, &mut BytesMut) -> Bytes + Send + Sync + 'static,
-) -> Result<()> {
-    let shared = Arc::new((AtomicU64::new(0), make));
+/// Writes `keys` keys, in transactions of [`LOAD_BATCH`] puts.
+pub fn fill(cluster: &Cluster, keys: u64, value_bytes: usize) -> Result<()> {
+    let value = Bytes::from(value(value_bytes));
     let all = async {
-        let channels = Channel::connect_all(&cluster.endpoints, cluster.endpoints.len().max(LOAD_CONNECTIONS)).await?;
-        let mut tasks = JoinSet::new();
-        for (_, channel) in (0..clients.min(requests)).zip(channels.iter().cycle()) {
-            let (mut channel, mut buffer, shared) = (channel.clone(), BytesMut::new(), shared.clone());
-            let method = channel.method(method);
-            tasks.spawn(async move {
-                while let number = shared.0.fetch_add(1, Ordering::Relaxed)
-                    && number < requests
-                {
-                    channel.unary(&method, (shared.1)(number, &mut buffer)).await?;
-                }
-                Result::Ok(())
-            });
-        }
-        tasks.join_all().await.into_iter().collect()
+        let channels = Channel::connect_all(&cluster.endpoints, LOAD_CONNECTIONS).await?;
+        let txns = (0..keys).step_by(LOAD_BATCH as usize).zip(channels.into_iter().cycle()).map(|(first, mut channel)| {
+            let txn = load_txn(first..(first + LOAD_BATCH).min(keys), &value);
+            async move { channel.unary(&channel.method(TXN), txn).await.map(drop) }
+        });
+        stream::iter(txns).buffer_unordered(LOAD_CLIENTS).try_collect().await
     };
     block_on(within(BULK_TIMEOUT, "loading the data", all))
+}
+
+#[cfg(test)]
+#[allow(unused)] // See main.rs.
+mod tests {
+    use quorate::{Config, Server};
+
+    use super::*;
+    use crate::rows::ROWS;
+
+    #[test]
+    fn only_expected_responses_are_counted() {
+        let runtime = tokio::runtime::Runtime::new().unwrap();
+        let dir = tempfile::tempdir().unwrap();
+        let mut config = Config::default();
+        config.data_dir = Some(dir.path().join("data"));
+        config.listen_client_urls = vec!["http://127.0.0.1:0".parse().unwrap()];
+        config.listen_peer_urls = Vec::new();
+        let server = runtime.block_on(Server::start(config)).unwrap();
+        let cluster = Cluster::join("quorate", &[format!("http://{}", server.client_addrs()[0])], &[]).unwrap();
+
+        let time = Duration::from_millis(50);
+        let settings = Settings { keys: 200, value_bytes: 256, connections: 4, threads: 2, warm: time, measured: time };
+        let get = ROWS.iter().find(|row| row.name == "get-64").unwrap();
+        // A round in which every response comes before or after the measured time shows nothing.
+        let rounds = || (0..100).map(|_| run(&cluster, get, &settings).unwrap());
+
+        let without_keys = rounds().find(|round| round.errors.count > 0).unwrap();
+        assert_eq!(without_keys.accounted_operations, 0);
+
+        fill(&cluster, settings.keys, settings.value_bytes).unwrap();
+        let with_keys = rounds().find(|round| round.operations > 0).unwrap();
+        assert_eq!(with_keys.errors.first, None);
+        runtime.block_on(server.shutdown()).unwrap();
+    }
 }

@@ -1,4 +1,4 @@
-//! The SVG plots: panels with one line for each side, on a white background, so that they are readable on light and dark pages.
+//! The SVG plot of sustained load: panels with one line for each side, on a white background that suits light and dark pages.
 
 use std::ops::Range;
 
@@ -8,10 +8,7 @@ use plotters::coord::types::RangedCoordf64;
 use plotters::prelude::*;
 
 use crate::format::{size, time, whole};
-use crate::pause::Event;
-use crate::report::{Report, Size};
-use crate::rows::{DELAY_ROWS, Metric, Work};
-use crate::scaling::{Scaling, ThreadCosts};
+use crate::report::Report;
 use crate::sustained::{Level, Series, Window};
 use crate::wire::Result;
 
@@ -32,16 +29,10 @@ struct Axis {
     show: fn(f64) -> String,
 }
 
-const THROUGHPUT: Axis = Axis { is_log: false, ..count_axis("operations/s") };
-
-const fn count_axis(title: &'static str) -> Axis {
-    Axis { title, is_log: true, show: |number| whole(number.round() as u64) }
-}
+const THROUGHPUT: Axis = Axis { title: "operations/s", is_log: false, show: |number| whole(number.round() as u64) };
 
 /// Ticks are round numbers, so trailing zeros are removed.
-const fn latency_axis(title: &'static str) -> Axis {
-    Axis { title, is_log: true, show: |us| time(us).replace(".00 ", " ").replace(".0 ", " ") }
-}
+const P99: Axis = Axis { title: "p99", is_log: true, show: |us| time(us).replace(".00 ", " ").replace(".0 ", " ") };
 
 struct Panel {
     title: String,
@@ -49,8 +40,6 @@ struct Panel {
     y: Axis,
     /// The points of A and B.
     lines: [Vec<(f64, f64)>; 2],
-    /// The end of the event, for A and B.
-    marks: [Option<f64>; 2],
 }
 
 /// A grid of panels.
@@ -59,67 +48,6 @@ pub struct Plot {
     legend: [String; 2],
     panels: Vec<Panel>,
     columns: usize,
-}
-
-/// Throughput and p99 as a function of the number of clients, for put and get.
-pub fn clients(report: &Report) -> Plot {
-    let get = |serializable| Work::Get { serializable };
-    let mut panels = Vec::new();
-    for (metric, y) in [(Metric::Throughput, THROUGHPUT), (Metric::P99, latency_axis("p99"))] {
-        for (title, work) in [("put", Work::Put), ("linearizable get", get(false)), ("serializable get", get(true))] {
-            let rows = || report.rows.iter().filter(|row| row.row.work == work);
-            let line = |side| rows().filter_map(|row| Some((row.row.clients as f64, row.median(side, metric)?))).collect();
-            panels.extend((rows().count() > 1).then(|| Panel::new(title, count_axis("clients"), y, [0, 1].map(line))));
-        }
-    }
-    Plot { title: "Throughput and latency over clients", legend: report.names.clone(), columns: panels.len() / 2, panels }
-}
-
-/// The median latency as a function of the round-trip time between the members.
-pub fn delays(report: &Report) -> Plot {
-    let panels = DELAY_ROWS.iter().filter_map(|row| {
-        let points = || report.delayed.iter().filter(|point| point.measured.row.name == row.name && point.round_trip_ms > 0);
-        let line = |side| points().filter_map(|at| Some((at.round_trip_ms as f64, at.measured.median(side, Metric::P50)?))).collect();
-        points().next().map(|_| Panel::new(row.title, count_axis("round trip, ms"), latency_axis("p50"), [0, 1].map(line)))
-    });
-    Plot { title: "Latency over the round trip between three members", legend: report.names.clone(), panels: panels.collect(), columns: 2 }
-}
-
-/// Latency over time around each event in the last round. Each point is the maximum within a tenth of a second.
-pub fn pauses(report: &Report) -> Plot {
-    // Rounding removes the floating-point noise of ticks, and adding zero turns -0 into 0.
-    let show = |s: f64| ((s * 1e3).round() / 1e3 + 0.0).to_string();
-    let x = Axis { title: "s since the event began; the dashed line is its end", is_log: false, show };
-    let panels = report.pause_events.iter().map(|&event| {
-        let phases = [0, 1].map(|side| report.phases(side, event).last());
-        let lines = phases.map(|phase| phase.iter().flat_map(|phase| &phase.points).map(|at| (at.at_s, at.latency.max_us)).collect());
-        let marks = if event == Event::Quiet { [None, None] } else { phases.map(|phase| phase.map(|phase| phase.took_s)) };
-        Panel { marks, ..Panel::new(&format!("put, {}", event.title()), x, latency_axis("greatest latency in 0.1 s"), lines) }
-    });
-    Plot { title: "Put latency during maintenance and logins", legend: report.names.clone(), panels: panels.collect(), columns: 2 }
-}
-
-/// Throughput as a function of the number of keys, with one version per key.
-pub fn growth(report: &Report) -> Plot {
-    let sizes: Vec<&Size> = report.sizes.iter().filter(|size| size.versions == 1).collect();
-    let rows = if sizes.len() > 1 { &sizes[0].rows[..] } else { &[] };
-    let panels = rows.iter().enumerate().map(|(index, row)| {
-        let point = |size: &Size, side| Some((size.keys as f64, size.rows.get(index)?.median(side, Metric::Throughput)?));
-        let line = |side| sizes.iter().filter_map(|size| point(size, side)).collect();
-        Panel::new(row.row.title, count_axis("keys"), THROUGHPUT, [0, 1].map(line))
-    });
-    Plot { title: "Throughput over the number of keys", legend: report.names.clone(), panels: panels.collect(), columns: 3 }
-}
-
-/// The second server's measured throughput and its ceiling, as a function of its thread count.
-pub fn threads(report: &Report) -> Plot {
-    let panels = report.scaling.iter().filter_map(|Scaling(row)| {
-        let measured = row.iter().filter_map(|(threads, row)| Some((*threads as f64, row.median(1, Metric::Throughput)?)));
-        let ceiling = row.iter().map(|(threads, row)| (*threads as f64, ThreadCosts::of(&row.sides[1]).ceiling()));
-        Some(Panel::new(row.first()?.1.row.title, count_axis("threads"), THROUGHPUT, [measured.collect(), ceiling.collect()]))
-    });
-    let legend = ["measured on this machine".into(), "ceiling, with a core for each thread".into()];
-    Plot { title: "Throughput over the server's threads", legend, panels: panels.collect(), columns: 2 }
 }
 
 /// Speed and size over time under sustained load, with one column for each workload.
@@ -134,7 +62,7 @@ pub fn sustained(report: &Report) -> Plot {
         panels.extend(report.sustained.iter().map(|row| Panel::new(row.workload.title, x, y, row.sides.each_ref().map(line))));
     };
     add(THROUGHPUT, &Series::per_second);
-    add(latency_axis("p99"), &|_, window| window.p99_us());
+    add(P99, &|_, window| window.p99_us());
     for level in Level::ALL {
         add(Axis { title: level.title(), is_log: false, show: size }, &|_, window| window.mean(level));
     }
@@ -169,38 +97,26 @@ impl Panel {
     fn new(title: &str, x: Axis, y: Axis, mut lines: [Vec<(f64, f64)>; 2]) -> Self {
         let fits = |axis: Axis, value: f64| value.is_finite() && (!axis.is_log || value > 0.0);
         lines.iter_mut().for_each(|line| line.retain(|point| fits(x, point.0) && fits(y, point.1)));
-        Self { title: title.into(), x, y, lines, marks: [None; 2] }
+        Self { title: title.into(), x, y, lines }
     }
 
     fn draw(&self, area: &DrawingArea<SVGBackend, Shift>) -> Result<()> {
         let area = area.margin(10, 4, 8, 20).titled(&self.title, (FONT.0, FONT.1, FontStyle::Bold))?;
-        let (mut xs, mut ys): (Vec<f64>, Vec<f64>) = self.lines.iter().flatten().copied().unzip();
+        let (xs, mut ys): (Vec<f64>, Vec<f64>) = self.lines.iter().flatten().copied().unzip();
         if xs.is_empty() {
             return Ok(area.draw(&Text::new("not measured", (64, 20), FONT.into_font()))?);
         }
         // The time axis starts when the load starts, but a linear y axis starts at zero.
         ys.extend((!self.y.is_log).then_some(0.0));
-        let (mut x, y) = (Scale::around(&xs, self.x.is_log), Scale::around(&ys, self.y.is_log));
-        // Label each number of clients or keys individually, because there are only a few.
-        if self.x.is_log {
-            xs.sort_by(f64::total_cmp);
-            xs.dedup();
-            x.ticks = xs;
-        }
+        let (x, y) = (Scale::around(&xs, self.x.is_log), Scale::around(&ys, self.y.is_log));
         let mut chart = ChartBuilder::on(&area).margin_top(4).x_label_area_size(36).y_label_area_size(64).build_cartesian_2d(x, y)?;
         let (show_x, show_y) = (|x: &f64| (self.x.show)(*x), |y: &f64| (self.y.show)(*y));
         let mut mesh = chart.configure_mesh();
         mesh.x_desc(self.x.title).x_label_formatter(&show_x).y_desc(self.y.title).y_label_formatter(&show_y);
         mesh.label_style(FONT).light_line_style(TRANSPARENT).bold_line_style(BLACK.mix(0.13)).axis_style(BLACK.mix(0.4)).draw()?;
 
-        let (x_range, y_range) = (chart.x_range(), chart.y_range());
-        for ((line, mark), colour) in self.lines.iter().zip(self.marks).zip(COLOURS) {
-            if let Some(at) = mark.filter(|at| x_range.contains(at)) {
-                chart.draw_series(DashedLineSeries::new([(at, y_range.start), (at, y_range.end)], 3, 3, colour.into()))?;
-            }
-            // Draw dots if each point is a separate measurement.
-            let radius = if line.len() <= 12 { 3 } else { 0 };
-            chart.draw_series(LineSeries::new(line.iter().copied(), colour.filled().stroke_width(2)).point_size(radius))?;
+        for (line, colour) in self.lines.iter().zip(COLOURS) {
+            chart.draw_series(LineSeries::new(line.iter().copied(), colour.filled().stroke_width(2)))?;
         }
         Ok(())
     }
@@ -255,41 +171,22 @@ impl Ranged for Scale {
 #[allow(unused)] // See main.rs.
 mod tests {
     use super::*;
-    use crate::finding::Measured;
-    use crate::load::Round;
-    use crate::pause::{Phase, Point};
-    use crate::rows::ROWS;
-    use crate::stats::Latency;
-
-    fn report() -> Report {
-        let latency = |us| Latency { p50_us: us, p99_us: us, max_us: us };
-        let round = |per_second| vec![Round { seconds: 1.0, operations: per_second, latency: latency(900.0), ..Round::default() }];
-        let rows = || ROWS.iter().map(|row| Measured { row: *row, sides: [round(1000), round(3000)] }).collect();
-        let points = || (-5..20).map(|at| Point { at_s: f64::from(at) / 10.0, latency: latency(f64::from(at + 6) * 100.0) }).collect();
-        let phase = |event| Phase { event, took_s: 0.4, amount: 0, latency: latency(1.0), errors: Default::default(), points: points() };
-        let size = |keys| Size { keys, versions: 1, rows: rows() };
-        Report {
-            names: ["etcd & co".into(), "quorate".into()],
-            rows: rows(),
-            pause_events: Event::ALL.into(),
-            pauses: vec![[Event::ALL.map(phase).into(), Vec::new()]],
-            sizes: vec![size(1000), size(2000)],
-            ..Report::default()
-        }
-    }
+    use crate::sustained::{Sustained, WORKLOADS};
 
     #[test]
-    fn plots_are_well_formed() {
-        let report = report();
-        for (plot, panels) in [(clients(&report), 6), (pauses(&report), Event::ALL.len()), (growth(&report), ROWS.len())] {
-            let svg = plot.svg().unwrap().unwrap();
-            // The plot and each panel have a bold title.
-            assert_eq!(svg.matches("bold").count(), 1 + panels);
-            assert!(svg.ends_with("</svg>\n"));
-            assert!(!svg.contains("NaN") && !svg.contains("inf") && !svg.contains("etcd & co"), "{svg}");
-            assert_eq!(svg.matches("<text").count(), svg.matches("</text>").count());
-        }
-        assert!([clients, delays, pauses, growth, threads].iter().all(|plot| plot(&Report::default()).svg().unwrap().is_none()));
+    fn plot_is_well_formed() {
+        let mut series = Series::default();
+        series.window_s = 1.0;
+        series.windows.resize_with(3, Window::default);
+        let sustained_rows = vec![Sustained { workload: &WORKLOADS[0], sides: [None, Some(series)] }];
+        let report = Report { names: ["etcd & co".into(), "quorate".into()], sustained: sustained_rows, ..Report::default() };
+
+        let svg = sustained(&report).svg().unwrap().unwrap();
+        // The plot and each of its five panels have a bold title.
+        assert_eq!(svg.matches("bold").count(), 6);
+        assert!(svg.ends_with("</svg>\n"));
+        assert!(!svg.contains("NaN") && !svg.contains("inf") && !svg.contains("etcd & co"), "{svg}");
+        assert!(sustained(&Report::default()).svg().unwrap().is_none());
     }
 
     #[test]

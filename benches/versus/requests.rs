@@ -29,13 +29,10 @@ pub const LEASE_GRANT: &str = "/etcdserverpb.Lease/LeaseGrant";
 pub const LEASE_REVOKE: &str = "/etcdserverpb.Lease/LeaseRevoke";
 pub const LEASE_KEEP_ALIVE: &str = "/etcdserverpb.Lease/LeaseKeepAlive";
 pub const STATUS: &str = "/etcdserverpb.Maintenance/Status";
-pub const DEFRAGMENT: &str = "/etcdserverpb.Maintenance/Defragment";
 pub const SNAPSHOT: &str = "/etcdserverpb.Maintenance/Snapshot";
 
 /// The prefix of all keys that the harness writes. It never deletes any other key.
 pub const PREFIX: &str = "/versus/";
-/// A key with a placeholder for its number.
-const KEY: &str = "/versus/things/00000000";
 /// The prefix of the watch rows' keys.
 pub const FAN_PREFIX: &str = "/versus/fan/";
 /// Digits of a number in a key, and the length of every placeholder.
@@ -130,14 +127,6 @@ fn write_digits(buffer: &mut [u8], at: usize, mut number: u64) {
     }
 }
 
-/// The same as [`key`], without the cost of formatting.
-pub fn quick_key(buffer: &mut BytesMut, number: u64) -> Bytes {
-    buffer.reserve(KEY.len());
-    buffer.put_slice(KEY.as_bytes());
-    write_digits(buffer, KEY.len() - DIGITS, number);
-    buffer.split().freeze()
-}
-
 fn hole_key(hole: &str) -> Bytes {
     format!("{PREFIX}things/{hole}").into()
 }
@@ -220,7 +209,6 @@ mod tests {
     #[test]
     fn key_numbers_round_trip() {
         assert_eq!(number_of(fan_key(17).as_bytes()), Some(17));
-        assert_eq!(quick_key(&mut BytesMut::new(), 1042), key(1042));
         assert_eq!(number_of(b"short"), None);
         assert_eq!(number_of(b"/versus/things/0000x042"), None);
     }

@@ -16,7 +16,7 @@ use crate::finding::Finding;
 use crate::format::{section, size};
 use crate::member::Cluster;
 use crate::requests::{COMPACT, PUT, STATUS, Stamp};
-use crate::rows::{Bound, Metric, Target};
+use crate::rows::{Metric, Target};
 use crate::stats::{Errors, Histogram, Rng};
 use crate::wire::{Channel, Result, block_on, call, lock, within};
 
@@ -51,40 +51,16 @@ pub struct Workload {
     pub title: &'static str,
     keys: &'static [Keys],
     pub quota_bytes: u64,
-    bounds: &'static [Bound],
-}
-
-const fn bound(metric: Metric, must: f64, aim: f64) -> Bound {
-    Bound { metric, must, aim }
 }
 
 const SMALL: Keys = Keys { count: 100_000, value_bytes: 256, percent: 100 };
 const MEDIUM: Keys = Keys { count: 10_000, value_bytes: 4000, percent: 100 };
 const LARGE: Keys = Keys { count: 400, value_bytes: 100_000, percent: 100 };
-const DISK: Bound = bound(Metric::Disk, 2.0, 1.0);
 
 pub const WORKLOADS: &[Workload] = &[
-    Workload {
-        name: "sustained-256",
-        title: "100k keys of 256 B",
-        keys: &[SMALL],
-        quota_bytes: 2 << 30,
-        bounds: &[bound(Metric::Throughput, 2.5, 4.0), bound(Metric::Cpu, 0.3, 0.2), bound(Metric::P99, 0.5, 0.25), DISK],
-    },
-    Workload {
-        name: "sustained-4k",
-        title: "10k keys of 4 kB",
-        keys: &[MEDIUM],
-        quota_bytes: 2 << 30,
-        bounds: &[bound(Metric::Throughput, 2.3, 4.0), DISK],
-    },
-    Workload {
-        name: "sustained-100k",
-        title: "400 keys of 100 kB",
-        keys: &[LARGE],
-        quota_bytes: 2 << 30,
-        bounds: &[bound(Metric::Throughput, 1.5, 2.5), bound(Metric::P99, 1.0, 0.5), DISK],
-    },
+    Workload { name: "sustained-256", title: "100k keys of 256 B", keys: &[SMALL], quota_bytes: 2 << 30 },
+    Workload { name: "sustained-4k", title: "10k keys of 4 kB", keys: &[MEDIUM], quota_bytes: 2 << 30 },
+    Workload { name: "sustained-100k", title: "400 keys of 100 kB", keys: &[LARGE], quota_bytes: 2 << 30 },
 ];
 
 /// Runs on the second server alone, with a tight quota and on disks of the size that the manual asks for.
@@ -93,7 +69,6 @@ pub const SOAK: Workload = Workload {
     title: "mixed sizes",
     keys: &[Keys { percent: 80, ..SMALL }, Keys { percent: 17, ..MEDIUM }, Keys { percent: 3, ..LARGE }],
     quota_bytes: 512 << 20,
-    bounds: &[],
 };
 
 impl Workload {
@@ -222,7 +197,6 @@ impl Sustained {
                 metric,
                 sides: [windows_a, windows_b],
                 overall: Some([all_a, all_b]),
-                bound: self.workload.bounds.iter().copied().find(|bound| bound.metric == metric),
                 errors: b.errors.count,
             }
         };

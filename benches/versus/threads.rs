@@ -1,17 +1,10 @@
-//! The CPU time of a server's threads, and the throughput that it could reach with more cores.
-//!
-//! A server is limited by its busiest thread: with threads that take 8 and 2 us per operation, no number of cores gives more than 125,000
-//! operations per second. So a two-core machine can show the throughput ceiling of a sixteen-core machine, but not the cost of contention
-//! for shared caches and memory.
+//! The CPU time of a server's threads. The busiest one limits the server, however many cores it has.
 
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::PathBuf;
 
 use harness::Usage;
-
-/// The core counts for which the report predicts a rate.
-pub const CORES: [f64; 4] = [2.0, 4.0, 8.0, 16.0];
 
 /// A thread's CPU time during a round.
 #[derive(Clone, Debug, PartialEq)]
@@ -31,11 +24,6 @@ pub fn times_since(pids: &[u32], then: &BTreeMap<PathBuf, f64>) -> Vec<ThreadTim
     used
 }
 
-/// Operations per second with `cores` cores, given an operation's CPU time in all threads and in the busiest one.
-pub fn ceiling(cores: f64, all_us: f64, busiest_us: f64) -> f64 {
-    (cores * 1e6 / all_us).min(1e6 / busiest_us)
-}
-
 #[cfg(test)]
 #[allow(unused)] // See main.rs.
 mod tests {
@@ -52,11 +40,5 @@ mod tests {
         });
         let used = busy.unwrap().join().unwrap();
         assert!(used.iter().any(|thread| thread.name == "busy"), "{used:?}");
-    }
-
-    #[test]
-    fn busiest_thread_is_the_limit() {
-        assert_eq!(CORES.map(|cores| ceiling(cores, 10.0, 8.0)), [125_000.0; 4]);
-        assert_eq!(CORES.map(|cores| ceiling(cores, 10.0, 2.0)), [200_000.0, 400_000.0, 500_000.0, 500_000.0]);
     }
 }

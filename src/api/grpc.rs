@@ -75,7 +75,7 @@ use call::{ServerCall, deadline_exceeded};
 pub(super) use duplex::begin_message;
 pub(crate) use duplex::{OpenedStream, Replies, Requests};
 pub(crate) use format::PREFIX;
-#[cfg(any(feature = "gateway", feature = "internals"))]
+#[cfg(feature = "gateway")]
 pub(crate) use format::frame;
 pub(super) use format::undecodable;
 use format::{is_grpc, refuse, timeout};

@@ -35,8 +35,8 @@
 //! record up to 31 times when records arrive one at a time.
 //!
 //! # Measurements
-//! 1M records of 300 bytes; CPU time of the calling thread on a busy 2-core machine (`tests/measure.rs`). Where two figures are given, the
-//! first is for the in-memory backend and the second for sled.
+//! 1M records of 300 bytes; CPU time of the calling thread on a busy 2-core machine. Where two figures are given, the first
+//! is for the in-memory backend and the second for sled.
 //! - Append and commit: 0.04 us.
 //! - `write_out`: 0.5 and 1.3 us per record, at 4000 records per call.
 //! - A cached `get`: 0.1 us if its block is in the CPU cache, otherwise about 1 us.

@@ -36,7 +36,7 @@
 //!
 //! # Measurements
 //! sled was faster with segments of 2 MiB than with 512 KiB or 8 MiB. Segments of 512 KiB also caused blob files. sled's `mode` has no
-//! effect, as 0.34.7 never reads it. `sled/tests/measure.rs` prints the speed and size of this backend.
+//! effect, as 0.34.7 never reads it.
 //!
 //! # Caveats
 //! - A `CURRENT` that names generation 0 means that the creation of the first generation was interrupted, or that the store was

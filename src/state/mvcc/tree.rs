@@ -196,7 +196,7 @@ impl<V: Weighted> Tree<V> {
     }
 
     /// Removes an entry and returns its value.
-    #[cfg(any(test, feature = "internals"))]
+    #[cfg(test)]
     pub fn remove(&mut self, key: &[u8]) -> Option<V> {
         match self.descend(key) {
             (leaf, Ok(i)) => Some(self.remove_at(leaf, i)),

@@ -13,7 +13,6 @@ use crate::storage::keys::{Key, tag};
 use crate::storage::mem::{Content, Fault, Mem};
 
 mod damage;
-mod measure;
 mod reading;
 mod scripts;
 mod writing;

@@ -12,7 +12,6 @@ use std::thread;
 use std::time::Duration;
 
 mod failures;
-mod measure;
 mod values;
 
 type Map = BTreeMap<Vec<u8>, Bytes>;

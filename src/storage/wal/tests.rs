@@ -5,7 +5,6 @@ use super::*;
 use std::sync::mpsc::{Receiver, Sender, channel};
 
 mod chaos;
-mod figures;
 mod scripts;
 
 fn options(segment_bytes: u64) -> WalOptions {

@@ -12,7 +12,7 @@
 //! | refused descriptors and threads, and interrupted calls | [`shortages`] |
 //! | checks of a recorded history | [`checkers`] |
 //! | HTTP, TLS, users, an object store | [`http1`], [`TlsClient`], [`certificates`], [`secure`], [`users`], [`bucket`] |
-//! | a benchmark's main function and measurements | [`mod@bench`], [`Usage`] |
+//! | a benchmark's flags and measurements | [`mod@bench`], [`Usage`] |
 //!
 //! # Faults
 //!

@@ -1,7 +1,7 @@
 //! A process's resource usage, as reported by the kernel.
 
 use std::collections::BTreeMap;
-use std::fs::{read_dir, read_to_string, write};
+use std::fs::{read_dir, read_to_string};
 use std::io::Result;
 use std::path::PathBuf;
 
@@ -9,9 +9,8 @@ use std::path::PathBuf;
 pub struct Usage {
     /// User and system time, with a resolution of 10 ms.
     pub cpu_s: f64,
-    /// Resident memory in MB. Both this value and the peak are 0 for a process that has exited.
+    /// Resident memory in MB. It is 0 for a process that has exited.
     pub resident_mb: f64,
-    pub peak_mb: f64,
     /// Bytes written to disk, in MB.
     pub written_mb: f64,
 }
@@ -28,7 +27,6 @@ impl Usage {
         Ok(Usage {
             cpu_s: ticks / rustix::param::clock_ticks_per_second() as f64,
             resident_mb: line("VmRSS:") * 1024.0 / 1e6,
-            peak_mb: line("VmHWM:") * 1024.0 / 1e6,
             written_mb: line("write_bytes:") / 1e6,
         })
     }
@@ -40,7 +38,6 @@ impl Usage {
             Ok(Usage {
                 cpu_s: sum.cpu_s + one.cpu_s,
                 resident_mb: sum.resident_mb + one.resident_mb,
-                peak_mb: sum.peak_mb + one.peak_mb,
                 written_mb: sum.written_mb + one.written_mb,
             })
         })
@@ -56,11 +53,5 @@ impl Usage {
         let threads = pids.iter().flat_map(|pid| read_dir(format!("/proc/{pid}/task"))).flatten().flatten();
         let nanoseconds = |thread: &PathBuf| read_to_string(thread.join("schedstat")).ok()?.split(' ').next()?.parse::<f64>().ok();
         threads.map(|entry| entry.path()).filter_map(|thread| nanoseconds(&thread).map(|time| (thread, time / 1e9))).collect()
-    }
-
-    /// Resets the peak, and returns the current usage.
-    pub fn reset_peak(pid: u32) -> Result<Usage> {
-        write(format!("/proc/{pid}/clear_refs"), "5")?;
-        Usage::of(pid)
     }
 }

@@ -163,7 +163,6 @@ async fn groups_keys_without_slashes_and_accepts_its_own_prefixes() {
     }
 }
 
-/// The benchmark `usage` does the same with a million prefixes.
 #[tokio::test]
 async fn finds_the_largest_of_more_prefixes_than_it_tracks() {
     const TXNS: usize = 20;
