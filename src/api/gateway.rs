@@ -212,7 +212,11 @@ impl Gateway {
         // As in etcd, an empty body is an empty message, and any data after the first value is ignored.
         let may_idle = false;
         let json = requests.next(may_idle).await?.unwrap_or_else(|| Bytes::from_static(b"{}"));
-        requests.discard_rest().await;
+        // HTTP/1 cannot reuse a connection with an unread body. The body of a WebSocket, in contrast, lasts until the socket closes.
+        if head.extensions.get::<EndOfInput>().is_some() {
+            requests.discard_rest().await;
+        }
+
         let message = encode(&self.permits, route, json).await?;
         let send = |mut send: SendStream<Bytes>, _| async move {
             // A send error surfaces in the response.

@@ -1,6 +1,7 @@
 //! Reads requests from an HTTP body, which holds consecutive JSON values.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use http_body::Body;
@@ -14,6 +15,9 @@ use crate::budget::memory::{Charge, SMALL_BYTES, guarded};
 
 /// A value is charged at this multiple of its size, because it is in memory twice: as JSON, and as the message that it is converted to.
 const COPIES: usize = 2;
+
+/// How long the end of a body may lag behind its value. It is short, because the value holds its memory meanwhile.
+const REST_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Yields the values of a body as they arrive.
 pub(super) struct Requests {
@@ -93,17 +97,10 @@ impl Requests {
         }
     }
 
-    /// Discards the rest of the body, such as the last chunk after a value. HTTP/1 cannot reuse a connection with an unread body. Gives up
-    /// if the rest stalls, fails, or is larger than a value may be.
+    /// Discards the rest of the body, such as the last chunk after a value, for at most [`REST_TIMEOUT`].
     pub async fn discard_rest(mut self) {
-        let mut timeout = ArrivalTimeout::default();
-        let mut bytes = 0;
-        while !self.body.is_end_stream()
-            && bytes <= self.limit
-            && let Some(Some(Ok(frame))) = timeout.next(0, self.body.frame()).await
-        {
-            bytes += frame.data_ref().map_or(0, Bytes::len);
-        }
+        let discard = async { while let Some(Ok(_)) = self.body.frame().await {} };
+        let _ = tokio::time::timeout(REST_TIMEOUT, discard).await;
     }
 }
 

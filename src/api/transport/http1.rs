@@ -8,8 +8,9 @@
 //! half-closed client waits for its response, the server *probes* it with interim responses (`100 Continue`), which HTTP/1.1 clients skip.
 //! If a probe fails, the client has gone, and its request is dropped.
 //!
-//! A request may be answered before its body has arrived, for example with an error. The connection then ends, but the server lets the
-//! client close it first. Otherwise the rest of the body would reset the connection, and the client could lose the response.
+//! A request may be answered before its body has arrived, for example with an error. The connection then ends, but the server gives the
+//! client [a moment](super::socket::CLOSE_TIMEOUT) to close it first. Otherwise the rest of the body would reset the connection, and the
+//! client could lose the response.
 
 use std::convert::Infallible;
 use std::future::poll_fn;

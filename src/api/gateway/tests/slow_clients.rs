@@ -115,7 +115,7 @@ async fn late_end_of_a_body_keeps_the_connection_open() {
     pause_clock();
     for _ in 0..2 {
         stream.write_all(request.as_bytes()).await.unwrap();
-        sleep(REQUEST_TIMEOUT / 2).await;
+        sleep(Duration::from_millis(300)).await;
         stream.write_all(b"0\r\n\r\n").await.unwrap();
     }
     stream.shutdown().await.unwrap();
@@ -129,6 +129,16 @@ async fn value_in_a_body_that_never_ends_is_answered() {
     stream.write_all(br#"{"key":"aw=="}"#).await.unwrap();
     pause_clock();
     assert_eq!(parse(&read_all(stream).await).0, 200);
+}
+
+#[tokio::test]
+async fn call_over_websocket_does_not_wait_for_further_messages() {
+    let (_server, port) = start_on_unix().await;
+    let mut socket = open_websocket(port.connect().await, "/v3/kv/put").await;
+    pause_clock();
+    socket.send(SocketMessage::text(r#"{"key":"aw=="}"#)).await.unwrap();
+    let response = tokio::time::timeout(Duration::from_millis(500), socket.next()).await.unwrap();
+    assert_eq!(response.unwrap().unwrap().to_text().unwrap(), r#"{"prev_kv":{"key":"aw=="}}"#);
 }
 
 #[tokio::test]
