@@ -11,6 +11,9 @@ use crate::rows::{CLUSTER_ROWS, COST_ROWS, LIBRARY_CLUSTER_ROWS, LIBRARY_ROWS, R
 use crate::sustained::{SOAK, WORKLOADS};
 use crate::wire::Result;
 
+/// The pause after loading the keys, before bytes are counted. By then quorate has synced its state and etcd has committed.
+const REST: Duration = Duration::from_secs(7);
+
 /// Compares two etcd-compatible servers: A, which is etcd, and B, which is quorate.
 #[derive(clap::Parser)]
 pub struct Args {
@@ -135,6 +138,11 @@ impl Args {
             return self.default_rows().iter().collect();
         }
         self.known_rows().filter(|row| self.wants(row.name)).collect()
+    }
+
+    /// The pause between loading the keys and a row's first round.
+    pub fn rest_before(&self, row: &Row) -> Duration {
+        if row.is_read_only() || self.is_quick { Duration::ZERO } else { REST }
     }
 
     fn default_rows(&self) -> &'static [Row] {

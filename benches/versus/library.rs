@@ -48,6 +48,7 @@ pub fn run(args: &Args, report: &mut Report, log: &dyn Fn(&str)) -> Result<()> {
         report.names = [a.name.clone(), b.name.clone()];
         a.round(row, WARM_UP)?;
         b.round(row, WARM_UP)?;
+        std::thread::sleep(args.rest_before(row));
 
         let mut measured = Measured { row: *row, sides: Default::default() };
         for number in 1..=args.rounds {

@@ -79,9 +79,6 @@ use crate::rows::Row;
 use crate::sustained::{SOAK, Series, Sustained, WORKLOADS, Workload};
 use crate::wire::Result;
 
-/// The pause after loading the keys, before bytes are counted. By then quorate has synced its state and etcd has committed.
-const REST: Duration = Duration::from_secs(7);
-
 fn main() -> ExitCode {
     let args: Vec<String> = std::env::args().skip(1).collect();
     let outcome = match args.split_first() {
@@ -236,9 +233,7 @@ impl Run {
                 Some(both) if row.is_read_only() => both,
                 _ => [self.fresh(0)?, self.fresh(1)?],
             };
-            if !row.is_read_only() && !self.args.is_quick {
-                std::thread::sleep(REST);
-            }
+            std::thread::sleep(self.args.rest_before(row));
             self.report.rows.push(self.measure(&both, row)?);
             clusters = row.is_read_only().then_some(both);
         }

@@ -7,8 +7,9 @@
 //! push e, f          queued until a batch completes and its permit is dropped
 //! ```
 //!
-//! A batch joins those in flight only if it is at least as long as the previous one. The callers of a completed batch return one by one.
-//! Without the rule, the first of them would take the free slot, and all others would wait for it while the disk is idle.
+//! While a batch is in flight, the next one must be at least as long, unless it is paced. The reason is that the callers of a completed
+//! batch return one by one. Without the rule, the first caller would take the free slot alone, and the disk would be idle while all other
+//! callers wait for a slot.
 //!
 //! On a high-latency link, waiting for a batch to complete would delay a request by up to one extra round trip. Batches beyond the limit
 //! are therefore dispatched too, but *paced*: at intervals that are a small fraction of the round trip. The number of paced batches in

@@ -103,7 +103,7 @@ class BillOfMaterials(Case):
         root, components = self.document["metadata"]["component"], self.document["components"]
         self.assertEqual(root["hashes"][0]["content"], hashlib.sha256(BINARY.read_bytes()).hexdigest())
         scopes = {component["name"]: component["scope"] for component in components}
-        self.assertEqual([scopes.get(name) for name in ("openraft", "protox", "criterion")], ["required", "excluded", None])
+        self.assertEqual([scopes.get(name) for name in ("openraft", "protox", "proptest")], ["required", "excluded", None])
         self.assertEqual("musl" in scopes, IS_STATIC)
         needed = {reference for entry in self.document["dependencies"] for reference in entry["dependsOn"]}
         self.assertEqual(needed, {component["bom-ref"] for component in components})

@@ -22,7 +22,7 @@ import (
 	"go.etcd.io/etcd/server/v3/etcdserver/api/v3client"
 )
 
-// These equal the constants of the same names on the Rust side.
+// These equal QUOTA_BYTES, LOAD_BATCH and LIST_KEYS on the Rust side.
 const (
 	quotaBytes = 16 << 30
 	loadBatch  = 100

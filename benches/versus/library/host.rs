@@ -34,13 +34,16 @@ pub fn run(args: &[String]) -> Result<()> {
         let host = Host { client: store.client(), client_port, keys: keys.parse()?, value: value.clone() };
         println!("quorate {}", env!("CARGO_PKG_VERSION"));
 
+        // A mirror is loaded only once, so that its cost falls into no measured round.
+        let mut mirror = None;
+
         // This thread is none of the runtime's workers, so it may block.
         for command in std::io::stdin().lines() {
             match command?.split(' ').collect::<Vec<_>>()[..] {
                 ["leads"] => println!("{}", host.leads().await?),
                 ["fill"] => host.fill().await.map(|()| println!("done"))?,
                 [call, tasks, milliseconds] => {
-                    let call = host.prepare(call).await?;
+                    let call = host.prepare(call, &mut mirror).await?;
                     let began = Instant::now();
                     let calls = host.load(call, tasks.parse()?, Duration::from_millis(milliseconds.parse()?)).await?;
                     println!("{calls} {}", began.elapsed().as_secs_f64());
@@ -114,15 +117,16 @@ impl Host {
         Ok(())
     }
 
-    async fn prepare(&self, call: &str) -> Result<Call> {
+    async fn prepare(&self, call: &str, mirror: &mut Option<Mirror>) -> Result<Call> {
         Ok(match call {
             "put" => Call::Put,
             "get" => Call::Get,
             "list" => Call::List,
+            "mirror" if let Some(loaded) = mirror => Call::Mirror(loaded.clone()),
             // Only a remote client's mirror is a copy, as on a client node. The member's own client would read the store.
             "mirror" => {
                 let remote = Client::remote(format!("http://127.0.0.1:{}", self.client_port), RemoteOptions::default())?;
-                Call::Mirror(remote.mirror(PREFIX).await?)
+                Call::Mirror(mirror.insert(remote.mirror(PREFIX).await?).clone())
             }
             _ => return Err(format!("there is no call {call:?}").into()),
         })
@@ -145,7 +149,7 @@ impl Host {
         };
         let tasks: JoinSet<_> = (0..tasks).map(task).collect();
 
-        // Reads complete without yielding, so the runtime's timers may not run until the tasks have ended.
+        // A mirror's reads never yield, so the runtime's timers may not run until the tasks have ended.
         std::thread::sleep(length);
         is_over.store(true, Ordering::Relaxed);
         tasks.join_all().await.into_iter().sum()
