@@ -240,9 +240,10 @@ fn chunks<T: Send + 'static>(
         let read_chunk = move || {
             let mut kvs = Vec::new();
             let mut read_bytes = 0;
+            // A chunk that begins in memory is read on the connection's thread, so it ends before the first pair that is on disk.
             while kvs.len() < keys
                 && read_bytes < bytes
-                && let Some(hit) = hits.next()
+                && let Some(hit) = hits.next_if(|hit| on_disk || hit.kv.is_some())
             {
                 let kv = hit.fetch(pin_and_charge.0.as_ref(), keys_only)?;
                 read_bytes += kv.encoded_len();
@@ -279,6 +280,27 @@ fn unsupported_in_stream(request: &RangeRequest) -> Option<&'static str> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::state::auth::Caller;
+    use crate::{Config, Server};
+
+    /// The connection's thread may also run Raft, so it must not wait for the disk.
+    #[tokio::test]
+    async fn pairs_on_disk_are_read_on_a_blocking_thread() {
+        let dir = tempfile::tempdir().unwrap();
+        let server = Server::start(Config::default().with_data_dir(dir.path()).without_listeners()).await.unwrap();
+        // Nine of these values are held in memory. A chunk has room for two, so the ninth and the tenth would fit into the same chunk.
+        for key in 0..10 {
+            server.client().put(format!("k{key}"), vec![7_u8; 900_000]).await.unwrap();
+        }
+        let answer = server.member().range(&Caller::host(), &RangeRequest::prefix("k")).await.unwrap();
+        assert_eq!(answer.result.hits.iter().filter(|hit| hit.kv.is_some()).count(), 9);
+
+        let note_thread = |chunk: RangeResponse| vec![std::thread::current().id(); chunk.kvs.len()];
+        let threads = chunks(server.member().clone(), answer, None, usize::MAX, usize::MAX, note_thread).try_concat().await.unwrap();
+        assert_eq!(threads.len(), 10);
+        assert_ne!(threads[9], std::thread::current().id());
+        server.shutdown().await.unwrap();
+    }
 
     /// The messages are those of etcd 3.7.4.
     #[test]
