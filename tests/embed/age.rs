@@ -4,6 +4,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use harness::bucket::{Fault, Store};
+use harness::certificates::replace;
 use harness::nodes::{configs, get, places, put, start, until_writable};
 use harness::secure::Pki;
 use harness::{TIMEOUT, eventually, until, until_some};
@@ -240,4 +241,19 @@ async fn expired_peer_certificate_is_reported_only_while_a_peer_has_tls() {
 
     server.client().member_remove(learner.id).await.unwrap();
     until("its report ends", async || !has_gauge("peer-cert-file", 1)).await;
+}
+
+#[tokio::test]
+async fn expired_ca_file_is_reported_with_auto_tls() {
+    let pki = Pki::new();
+    replace(&pki.ca_file, &pki.ca.sign_expired("the CA", &[]).cert);
+    let mut config = pki.server(pki.dir.path());
+    config.client_transport_security.cert_file = None;
+    config.client_transport_security.key_file = None;
+    config.client_transport_security.auto_tls = true;
+    let server = Server::start(config).await.unwrap();
+
+    let gauge = "quorate_certificate_expiring{setting=\"trusted-ca-file\"} 1";
+    until("the CA is reported", async || server.metrics().text().contains(gauge)).await;
+    assert!(!server.metrics().text().contains("setting=\"cert-file\""), "the generated certificate is reported");
 }

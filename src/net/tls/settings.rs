@@ -217,12 +217,9 @@ impl Settings {
     }
 
     /// The expiries of a loaded chain, and of its CA if the CA is from a file. `cert_name` is the setting that names the chain's file.
-    /// Empty if any server is trusted, as with generated certificates, which are not verified.
+    /// The chain is left out if any server is trusted, as with generated certificates, which are not verified.
     fn expiries(&self, cert_name: &str, chain: &[CertificateDer<'_>], trusted: Option<&TrustedCertificates>) -> Vec<Expiry> {
-        if self.trusts_any_server {
-            return Vec::new();
-        }
-
+        let chain = if self.trusts_any_server { &[] } else { chain };
         let from_file = trusted.filter(|_| self.files.trusted_ca_file.is_some());
         let authorities: Vec<_> = from_file.into_iter().flat_map(TrustedCertificates::iter).cloned().collect();
         // `validities` returns two optional periods, the chain's and then the CA's. Pair each with the name of its setting.
