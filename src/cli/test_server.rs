@@ -104,9 +104,9 @@ pub(super) fn parse(matches: &ArgMatches) -> Result<Invocation> {
     Ok(Invocation::TestServer(Box::new(TestServerCommand { config: run.config, log: run.log, ..command })))
 }
 
-/// Whether the test server overrides a member's flag: one for a name, an address, a directory, a certificate, or a socket.
+/// Whether the test server overrides or ignores a member's flag, such as one for a name, an address, a directory or a certificate.
 fn has_no_effect(flag: &str) -> bool {
-    const NAMES: [&str; 12] = [
+    const NAMES: [&str; 15] = [
         "name",
         "data-dir",
         "wal-dir",
@@ -114,9 +114,12 @@ fn has_no_effect(flag: &str) -> bool {
         "key-file",
         "trusted-ca-file",
         "auto-tls",
+        "self-signed-cert-validity",
         "force-new-cluster",
         "initial-cluster",
-        "initial-corrupt-check",
+        "initial-cluster-state",
+        "experimental-initial-corrupt-check",
+        "scrub-interval",
         "socket-reuse-port",
         "threads",
     ];
@@ -162,5 +165,17 @@ mod tests {
         let (addresses, warnings) = parsed("-- --listen-client-urls=http://0.0.0.0:1,http://127.0.0.2:2 --data-dir d --max-txn-ops 9");
         assert_eq!(addresses, ["0.0.0.0:1"]);
         assert!(matches!(&warnings[..], [dir, url] if dir.contains("--data-dir") && url.contains("127.0.0.2:2")), "{warnings:?}");
+    }
+
+    #[test]
+    fn ignored_flags_are_warned_of() {
+        for (name, value) in [
+            ("experimental-initial-corrupt-check", "true"),
+            ("initial-cluster-state", "existing"),
+            ("scrub-interval", "1h"),
+            ("self-signed-cert-validity", "2"),
+        ] {
+            assert_eq!(parsed(&format!("-- --{name}={value}")).1, [format!("--{name} has no effect on a test server")]);
+        }
     }
 }
