@@ -200,11 +200,12 @@ impl BucketClient {
         }
     }
 
-    /// Switches to uploads with checksums, if `error` asks for them by naming the header `Content-MD5`. Returns whether this call has made
-    /// the switch, in which case the upload is worth repeating.
+    /// Switches to uploads with checksums, if `error` asks for them by naming the header `Content-MD5`. Returns whether the upload is worth
+    /// repeating once, regardless of whether a concurrent upload has already made the switch.
     fn enable_checksums(&self, error: &Error) -> bool {
-        let is_demanded = error.to_string().to_ascii_lowercase().contains("content-md5");
-        is_demanded && self.stores.with_checksums.is_some() && !self.needs_checksums.swap(true, Ordering::Relaxed)
+        let is_demanded = self.stores.with_checksums.is_some() && error.to_string().to_ascii_lowercase().contains("content-md5");
+        self.needs_checksums.fetch_or(is_demanded, Ordering::Relaxed);
+        is_demanded
     }
 
     /// Runs a request on the request thread, and waits for the result.

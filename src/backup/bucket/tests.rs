@@ -144,6 +144,50 @@ fn panic_in_a_request_is_an_error_and_not_a_shutdown() {
     assert!(matches!(bucket.client.request("read", "x", panics), Err(Error::Io { .. })));
 }
 
+/// A log segment and a heartbeat may both be in flight when a bucket with Object Lock first asks for a checksum.
+#[test]
+fn concurrent_uploads_are_both_repeated_with_checksums() {
+    use std::io::{BufRead, BufReader, Write};
+
+    let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let endpoint = format!("http://{}", listener.local_addr().unwrap());
+    let options = [
+        ("aws_endpoint", endpoint.as_str()),
+        ("aws_allow_http", "true"),
+        ("aws_access_key_id", "a"),
+        ("aws_secret_access_key", "hunter2"),
+        ("aws_region", "r"),
+    ];
+    let bucket = bucket("s3://bucket", &options).unwrap();
+
+    // The store waits for two uploads before it responds to either. It refuses the first pair, and accepts the second.
+    let store = std::thread::spawn(move || {
+        let refusal = "<Error><Code>InvalidRequest</Code><Message>Content-MD5 is required</Message></Error>";
+        for (has_checksum, status, body) in [(false, "400 Bad Request", refusal), (true, "200 OK", "")] {
+            let streams = [(); 2].map(|()| listener.accept().unwrap().0);
+            for mut stream in streams {
+                let lines = BufReader::new(&stream).lines().map(|line| line.unwrap());
+                let request: Vec<String> = lines.take_while(|line| line != "content").collect();
+                assert_eq!(request.iter().any(|line| line.starts_with("x-amz-checksum-sha256:")), has_checksum, "{request:?}");
+                let response = format!("HTTP/1.1 {status}\r\netag: \"1\"\r\ncontent-length: {}\r\n\r\n{body}", body.len());
+                stream.write_all(response.as_bytes()).unwrap();
+            }
+        }
+    });
+
+    let (sender, outcomes) = mpsc::channel();
+    for name in ["segment", "heartbeat"] {
+        let client = bucket.client.clone();
+        let sender = sender.clone();
+        std::thread::spawn(move || drop(sender.send(client.put(name, &Bytes::from_static(b"content\n")))));
+    }
+    drop(sender);
+    for outcome in outcomes {
+        outcome.unwrap();
+    }
+    store.join().unwrap();
+}
+
 /// A plain request names its absolute URL, and a TLS connection starts with `CONNECT`. The store's name is never resolved.
 #[test]
 fn requests_go_through_the_configured_proxy() {
