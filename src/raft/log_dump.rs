@@ -104,7 +104,6 @@ fn print_remaining(wal_dir: &Path, next: &mut u64, has_header: &mut bool, json: 
             if state.first < state.next() { format!("entries {} to {}", state.first, state.next() - 1) } else { "no entries".into() };
         line = format!("# {range}; known to be committed up to index {committed}\n");
     }
-    *has_header = true;
 
     loop {
         let entries = log.entries(*next..u64::MAX, READ_BYTES)?;
@@ -120,12 +119,14 @@ fn print_remaining(wal_dir: &Path, next: &mut u64, has_header: &mut bool, json: 
             write_entry(&entry, index <= committed, json, &mut line);
             printed(out.write_all(line.as_bytes()))?;
             line.clear();
+            *has_header = true;
             *next = index + 1;
         }
     }
 
     // If there were no entries, `line` still holds the header.
     printed(out.write_all(line.as_bytes()))?;
+    *has_header = true;
     printed(out.flush())
 }
 
@@ -477,6 +478,36 @@ mod tests {
         assert_eq!(lines[2]["commands"], json!([{ "unknown": true }]));
         assert_eq!(lines[2]["committed"], false);
         assert_eq!(printed(dir.path(), 5, true), "");
+    }
+
+    /// An output on which one call of `write` or `flush` fails, after `calls_left` successful calls.
+    struct FailsOnce {
+        calls_left: i32,
+        bytes: Vec<u8>,
+    }
+
+    impl Write for FailsOnce {
+        fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
+            self.flush()?;
+            self.bytes.write(bytes)
+        }
+
+        fn flush(&mut self) -> std::io::Result<()> {
+            self.calls_left -= 1;
+            if self.calls_left == -1 { Err(std::io::ErrorKind::WouldBlock.into()) } else { Ok(()) }
+        }
+    }
+
+    #[test]
+    fn header_is_printed_once_after_a_retry() {
+        let dir = tempfile::tempdir().unwrap();
+        let _wal = log(dir.path());
+        // From index 5 on, the header is the only line.
+        for (from, calls_left) in [(0, 0), (0, 1), (5, 0), (5, 1)] {
+            let mut out = FailsOnce { calls_left, bytes: Vec::new() };
+            print(dir.path(), from, false, &mut out).unwrap();
+            assert_eq!(String::from_utf8(out.bytes).unwrap(), printed(dir.path(), from, false), "from {from}, call {calls_left}");
+        }
     }
 
     #[test]
