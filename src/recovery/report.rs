@@ -134,9 +134,12 @@ fn describe(side: &Side, plan: &Plan, sources: &[&Source]) -> RecoverySide {
     // revisions start after the last fork from its cluster, or else after the cluster's first revision. Two sides on one timeline have no
     // record of where they diverged, so no range is reported for them.
     let forks = others().flat_map(|other| rule::forks_from(other, own).chain(rule::forks_from(own, other)));
-    let last_shared = forks.filter(|fork| fork.cluster_id == own.cluster_id).map(|fork| fork.revision).fold(own.first_revision, i64::max);
+    let last_fork = forks.filter(|fork| fork.cluster_id == own.cluster_id).max_by_key(|fork| (fork.revision, fork.is_ancestor));
+    let last_shared = last_fork.map_or(0, |fork| fork.revision).max(own.first_revision);
+    // Revision 0 means "unknown", both as a first revision and in the fork from an ancestor.
+    let is_start_known = last_shared > 0 && last_fork.is_none_or(|fork| fork.revision > 0 || !fork.is_ancestor);
     let revision = own.revision.max(head.revision);
-    let is_range_known = revision > last_shared && !others().any(|other| other.shares_timeline(own));
+    let is_range_known = is_start_known && revision > last_shared && !others().any(|other| other.shares_timeline(own));
 
     // Whether `revision` covers all of the side's writes. It need not for a server without a quorum, which cannot apply its uncommitted
     // entries. It never does for a backup, whose revision is only a lower bound.
@@ -208,8 +211,8 @@ mod tests {
         source
     }
 
-    /// Describes the sides of cluster 1 and of its successor. Each source is at a participant of its own.
-    fn sides(sources: &[&Source]) -> [RecoverySide; 2] {
+    /// Describes all sides. Each source is at a participant of its own.
+    fn all_sides(sources: &[&Source]) -> Vec<RecoverySide> {
         let participant = |(id, source): (u128, &&Source)| plan::Participant {
             id,
             name: format!("n{id}"),
@@ -218,7 +221,12 @@ mod tests {
             ..Default::default()
         };
         let plan = plan::plan(&(1..).zip(sources).map(participant).collect::<Vec<_>>(), None).unwrap();
-        let sides = Outline::new(Some(&plan), sources, Vec::new(), Vec::new()).sides;
+        Outline::new(Some(&plan), sources, Vec::new(), Vec::new()).sides
+    }
+
+    /// Describes the sides of cluster 1 and of its successor.
+    fn sides(sources: &[&Source]) -> [RecoverySide; 2] {
+        let sides = all_sides(sources);
         [1, 2].map(|cluster_id| sides.iter().find(|side| side.cluster_id == cluster_id).unwrap().clone())
     }
 
@@ -234,6 +242,28 @@ mod tests {
         let [old, new] = sides(&[&survivor(5), &successor(1)]);
         assert_eq!((old.own_revisions, old.may_have_more_writes), (Some(4..=6), false));
         assert_eq!((new.own_revisions, new.may_have_more_writes), (Some(1001..=1001), false));
+    }
+
+    /// Release 0.1.4 does not record the revision at which a restored cluster begins.
+    #[test]
+    fn own_writes_are_unknown_without_a_first_revision() {
+        let mut restored = successor(1);
+        restored.log_summary.as_mut().unwrap().first_revision = 0;
+        assert_eq!(sides(&[&survivor(5), &restored]).map(|side| side.own_revisions), [Some(4..=6), None]);
+    }
+
+    /// A cluster whose disks were rolled back begins a new timeline, which has left the one in the backup store at an unknown point.
+    #[test]
+    fn own_writes_are_unknown_if_the_fork_has_no_position() {
+        let mut rolled_back = server(1, 1, 5);
+        let log_summary = rolled_back.log_summary.as_mut().unwrap();
+        log_summary.timeline = 2;
+        log_summary.first_revision = 0;
+        log_summary.forks = vec![Fork::at(TimelinePoint::at_entry(1, 1, 0, 0), 0, Consent::None)];
+        let backup = Source { kind: Kind::Backup.into(), ..server(1, 1, 7) };
+
+        let ranges: Vec<_> = all_sides(&[&rolled_back, &backup]).into_iter().map(|side| side.own_revisions).collect();
+        assert_eq!(ranges, [None, None]);
     }
 
     #[test]
