@@ -373,6 +373,10 @@ mod tests {
         for moved in 0..=2 * parts.len() {
             let _ = fs::remove_dir_all(&data_dir);
             let first = restore(&file, &config(&data_dir), 0).unwrap();
+            // Only the former node has a key. With that key, a node that has certificate files would refuse to start.
+            if moved == 1 {
+                fs::write(data_dir.join(node_dir::KEY), "former key").unwrap();
+            }
             let working = begin_staging(&data_dir).unwrap();
             let mut validated = config(&data_dir);
             validated.validate().unwrap();
@@ -388,7 +392,8 @@ mod tests {
             finish_interrupted(&data_dir).unwrap();
             assert!(!working.exists(), "after {moved} moves");
             let expected = if moved == 0 { first } else { second };
-            let (_, state) = NodeDir::open(&data_dir, &DirOptions::default()).unwrap();
+            let (node, state) = NodeDir::open(&data_dir, &DirOptions::default()).unwrap();
+            assert!(!node.has_key(), "after {moved} moves");
             assert_eq!(token(&state.known().unwrap().decision), expected.cluster, "after {moved} moves");
             let identity = identity_in(&data_dir.join("server/member")).unwrap().unwrap();
             assert_eq!(identity.cluster_id, expected.server.cluster_id, "after {moved} moves");

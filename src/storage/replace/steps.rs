@@ -8,6 +8,10 @@
 //!   new marker is moved in last. So a directory with a marker never has a mix of old and new parts.
 //! - The marker is also staged last. So if the staging directory has a marker, all new parts were written, and each is either still staged
 //!   or already in place.
+//!
+//! # Caveats
+//! - If an installation is interrupted before it has moved anything, and no old part has a new counterpart, the old optional parts stay.
+//!   They cannot be told apart from new parts that have already arrived.
 
 use std::fs;
 use std::io;
@@ -84,7 +88,7 @@ impl Parts {
     fn install_with(&self, dir: &Path, rename: Rename<'_>) -> Result<Option<PathBuf>> {
         // The required parts are listed even if they are missing, so that their rename fails and the installation is rolled back.
         let new = [vec![self.marker, self.data], present(self.optional, &dir.join(RESTORING))].concat();
-        self.swap(dir, &present(&self.all(), dir), &new, rename)
+        self.swap(dir, present(&self.all(), dir), &new, rename)
     }
 
     /// Completes an installation that was interrupted between its first and its last rename. Returns whether there was one.
@@ -98,8 +102,9 @@ impl Parts {
         if dir.join(self.marker).exists() || !new.contains(&self.marker) {
             return Ok(false);
         }
-        // Move aside the old parts that are still in the way of a staged one. An old optional part without a staged counterpart stays.
-        self.swap(dir, &present(&new, dir), &new, RENAME).map(|_| true)
+        // All old parts leave before a new one arrives. So if one is still in the way of a staged part, every part in `dir` is old.
+        let old = if present(&new, dir).is_empty() { Vec::new() } else { present(&self.all(), dir) };
+        self.swap(dir, old, &new, RENAME).map(|_| true)
     }
 
     fn all(&self) -> Vec<&'static str> {
@@ -108,7 +113,10 @@ impl Parts {
 
     /// Moves the `old` parts aside, and the `new` ones into place. A list that has the marker has it first. The marker must leave first and
     /// arrive last, so `new` is moved in reverse order.
-    fn swap(&self, dir: &Path, old: &[&str], new: &[&str], rename: Rename<'_>) -> Result<Option<PathBuf>> {
+    fn swap(&self, dir: &Path, mut old: Vec<&'static str>, new: &[&'static str], rename: Rename<'_>) -> Result<Option<PathBuf>> {
+        // The parts that are in the way of a new one leave last, because they show `finish_interrupted` that old parts remain.
+        old.sort_by_key(|part| (*part != self.marker, new.contains(part)));
+
         // `aside` is a new subdirectory for the old parts: `old-<time>`, the second of the free names.
         let aside = (!old.is_empty()).then(|| free_names(dir).1);
         if let Some(aside) = &aside {
@@ -143,12 +151,14 @@ mod tests {
     /// Each part leaves, and each arrives.
     const RENAMES: usize = 6;
 
-    /// Installs new parts over old ones. The renames for which `fails` holds, counted from 0, have no effect.
-    fn install(fails: impl Fn(usize) -> bool) -> (tempfile::TempDir, Result<Option<PathBuf>>) {
+    /// Installs the parts `new` over a full set of old ones. The renames for which `fails` holds, counted from 0, have no effect.
+    fn install(new: &[&str], fails: impl Fn(usize) -> bool) -> (tempfile::TempDir, Result<Option<PathBuf>>) {
         let dir = tempfile::tempdir().unwrap();
         let staging = PARTS.begin(dir.path()).unwrap();
         for part in PARTS.all() {
             fs::write(dir.path().join(part), "old").unwrap();
+        }
+        for part in new {
             fs::write(staging.join(part), "new").unwrap();
         }
 
@@ -171,7 +181,7 @@ mod tests {
     fn installation_is_completed_after_a_crash_at_any_rename() {
         for crash in 0..=RENAMES {
             // After a crash, nothing is undone either.
-            let (dir, _) = install(|rename| rename >= crash);
+            let (dir, _) = install(&PARTS.all(), |rename| rename >= crash);
             let dir = dir.path();
             assert_eq!(PARTS.finish_interrupted(dir).unwrap(), (1..RENAMES).contains(&crash), "{crash}");
 
@@ -182,9 +192,19 @@ mod tests {
     }
 
     #[test]
+    fn old_part_without_a_new_counterpart_is_set_aside_after_a_crash() {
+        for crash in 1..RENAMES {
+            let (dir, _) = install(&[PARTS.marker, PARTS.data], |rename| rename >= crash);
+            PARTS.finish_interrupted(dir.path()).unwrap();
+            assert_eq!(texts(dir.path()), ["new"; 2], "{crash}");
+            assert_eq!(texts_set_aside(dir.path()), ["old"; 3], "{crash}");
+        }
+    }
+
+    #[test]
     fn failure_of_any_rename_is_undone() {
         for failing in 0..RENAMES {
-            let (dir, outcome) = install(|rename| rename == failing);
+            let (dir, outcome) = install(&PARTS.all(), |rename| rename == failing);
             assert!(matches!(outcome, Err(Error::Io { .. })), "{failing}: {outcome:?}");
             assert_eq!(texts(dir.path()), ["old"; 3], "{failing}");
             assert!(files::list_with_prefix(dir.path(), OLD).unwrap().is_empty(), "{failing}");
