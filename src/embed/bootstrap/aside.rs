@@ -47,22 +47,26 @@ pub(super) fn move_to_staging(dir: &Path, entries: &[&str]) -> Result<()> {
 
 /// Turns the staged data, if there is any, into the newest copy, and deletes the copies that it makes obsolete. Returns the new copy.
 /// `logs` is `KV_WAL_DIR`, if set. It then has a staging directory too, and each copy keeps its log in `logs/removed-<time>/`. `server` is
-/// the name of the server's directory within a copy.
-pub(super) fn keep_staged(dir: &Path, logs: Option<&Path>, server: &str) -> Result<Option<PathBuf>> {
+/// the name of the server's directory within a copy. `node` is the present id of the node.
+pub(super) fn keep_staged(dir: &Path, logs: Option<&Path>, server: &str, node: NodeId) -> Result<Option<PathBuf>> {
     if !dir.join(STAGING).exists() {
         return Ok(None);
     }
     // `dir` comes last, because its staging directory marks the work as unfinished.
     let roots = || logs.into_iter().chain([dir]);
 
-    let times = list_with_prefix(dir, ASIDE)?.into_iter().filter_map(|(time, _)| NaiveDateTime::parse_from_str(&time, TIME_FORMAT).ok());
-    let mut older: Vec<NaiveDateTime> = times.collect();
-    older.sort();
+    let older = times_of_copies(dir)?;
     let now = DateTime::<Utc>::from(environment::now()).naive_utc();
     // The new name must sort last, even if the clock has gone back.
     let after_newest = older.last().and_then(|last| last.checked_add_signed(TimeDelta::milliseconds(1)));
-    let time = after_newest.map_or(now, |next| next.max(now));
-    let name = |time: &NaiveDateTime| format!("{ASIDE}{}", time.format(TIME_FORMAT));
+    let mut time = after_newest.map_or(now, |next| next.max(now));
+
+    // An interrupted call may have renamed only the log. The data must then get the same name, because the log is found by that name.
+    if let Some(logs) = logs.filter(|logs| !logs.join(STAGING).exists()) {
+        let owner = if_usable(state_file::read(&dir.join(STAGING)))?.flatten().map_or(node, |(owner, _)| owner);
+        let is_unpaired = |time: &NaiveDateTime| Some(time) > older.last() && logs.join(name(time)).join(owner.to_string()).exists();
+        time = if_usable(times_of_copies(logs))?.unwrap_or_default().into_iter().rfind(is_unpaired).unwrap_or(time);
+    }
 
     for root in roots().filter(|root| root.join(STAGING).exists()) {
         rename_within(&root.join(STAGING), &root.join(name(&time)))?;
@@ -78,6 +82,19 @@ pub(super) fn keep_staged(dir: &Path, logs: Option<&Path>, server: &str) -> Resu
         }
     }
     Ok(Some(dir.join(name(&time))))
+}
+
+/// The name of the copy that was made at `time`.
+fn name(time: &NaiveDateTime) -> String {
+    format!("{ASIDE}{}", time.format(TIME_FORMAT))
+}
+
+/// The times in the names of the copies in `root`, oldest first.
+fn times_of_copies(root: &Path) -> Result<Vec<NaiveDateTime>> {
+    let times = list_with_prefix(root, ASIDE)?.into_iter().filter_map(|(time, _)| NaiveDateTime::parse_from_str(&time, TIME_FORMAT).ok());
+    let mut times: Vec<NaiveDateTime> = times.collect();
+    times.sort();
+    Ok(times)
 }
 
 /// The former servers of the node `node` from which a cluster can be recovered: those that were replaced by a quorum, by a restore, or by a

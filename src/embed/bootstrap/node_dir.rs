@@ -95,7 +95,7 @@ impl NodeDir {
         };
 
         // Rename the staging directory, if there is one, to `removed-<time>/`. It may be from `resume`, or from an interrupted start.
-        if let Some(aside) = aside::keep_staged(path, options.wal_dir.as_deref(), SERVER)? {
+        if let Some(aside) = aside::keep_staged(path, options.wal_dir.as_deref(), SERVER, node)? {
             tracing::warn!(path = %aside.display(), "this node is no longer a server, has left its cluster, or was a copy: its data was set aside");
         }
         Ok((node, state))
@@ -311,6 +311,30 @@ mod tests {
         assert!(state == bound(Role::Client) && !dir.server().exists());
         assert_eq!(marks_aside(&path, SERVER), ["3", "4", "5"]);
         assert_eq!(marks_aside(&logs, &dir.node().to_string()), ["3", "4", "5"]);
+    }
+
+    #[test]
+    fn log_and_data_get_the_same_name_after_a_crash_between_their_renames() {
+        // The second node starts over, so its log is named after its former id.
+        for state in [bound(Role::Client), NodeState::Removed { cluster: 7 }] {
+            let root = tempfile::tempdir().unwrap();
+            let path = root.path().join("data");
+            let logs = root.path().join("logs");
+            let options = DirOptions { wal_dir: Some(logs.clone()), ..DirOptions::default() };
+            let owner = leave(&path, &options, &state, "old");
+            NodeDir::open(&path, &options).unwrap();
+
+            // Undo the second rename, and date the first one back. The newest log belongs to another node.
+            let (time, copy) = list_with_prefix(&path, ASIDE).unwrap().pop().unwrap();
+            fs::rename(copy, path.join(STAGING)).unwrap();
+            fs::rename(logs.join(format!("{ASIDE}{time}")), logs.join(format!("{ASIDE}20200101T000000.000Z"))).unwrap();
+            fs::create_dir_all(logs.join(format!("{ASIDE}20210101T000000.000Z")).join(NodeId(1).to_string())).unwrap();
+
+            NodeDir::open(&path, &options).unwrap();
+            assert_eq!(marks_aside(&path, SERVER), ["old"]);
+            let (time, _) = list_with_prefix(&path, ASIDE).unwrap().pop().unwrap();
+            assert!(logs.join(format!("{ASIDE}{time}")).join(owner.to_string()).join("mark").exists(), "{state:?}");
+        }
     }
 
     #[test]
