@@ -84,6 +84,8 @@ struct SimDiskState {
     hold_syncs: bool,
     /// While set, file syncs fail for lack of space.
     refuses_overwrites: bool,
+    /// While set, renames fail for lack of space.
+    refuses_renames: bool,
     hold_creates: bool,
     /// The error of each call that needs a descriptor.
     open_errno: Option<i32>,
@@ -269,6 +271,10 @@ impl SimDisk {
         self.shared.1.notify_all();
     }
 
+    pub fn refuse_renames(&self, refuses: bool) {
+        self.inner().refuses_renames = refuses;
+    }
+
     pub fn refuse_descriptors(&self, errno: Option<i32>) {
         self.inner().open_errno = errno;
     }
@@ -335,6 +341,9 @@ impl Disk for SimDisk {
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
         let mut inner = self.inner();
         inner.alive(inner.era)?;
+        if inner.refuses_renames {
+            return Err(error(ENOSPC));
+        }
         assert!(inner.names.contains_key(from), "rename {from} to {to}");
         if let Some(replaced) = inner.names.get(to) {
             assert!(!to.ends_with(".spare"), "{to} already exists");

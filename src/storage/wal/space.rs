@@ -314,14 +314,13 @@ fn prepare(shared: &WalShared, sequence: u64, capacity: u64, spare: Option<&str>
         };
         file.write_at(&header.encode(), 0).map_err(failure(disk, "write to", from))?;
         file.sync().map_err(failure(disk, SYNC, from))?;
+        disk.rename(from, &segment_name(sequence)).map_err(failure(disk, "rename", from))?;
         Ok(file)
     })();
     let file = made.inspect_err(|_| {
         // Free the file's space, which may be needed elsewhere.
         let _ = disk.remove(from);
     })?;
-    let name = segment_name(sequence);
-    disk.rename(from, &name).map_err(failure(disk, "rename", from))?;
     disk.sync().map_err(failure(disk, SYNC, ""))?;
     Ok(Segment::new(sequence, header.salt, capacity, file))
 }

@@ -296,6 +296,28 @@ fn newest_segments_within_a_size_are_found_and_spares_can_be_dropped() {
 }
 
 #[test]
+fn spare_that_cannot_be_renamed_is_not_leaked() {
+    let disk = SimDisk::new(3);
+    let (wal, _) = open(&disk, options(8192)).unwrap();
+    let answers = Answers::new();
+    // Each segment holds one entry.
+    append(&wal, &answers, 0..6, 5000);
+    wait_for_next_segment(&wal);
+    durable(|done| wal.purge(id(1, 4), done)).unwrap();
+    wait_until(|| wal.shared.lock().purged.is_empty());
+
+    // The entry takes the prepared segment, and the next one is made from a spare.
+    disk.refuse_renames(true);
+    append(&wal, &answers, 6..7, 5000);
+    wait_until(|| wal.space_low());
+    disk.refuse_renames(false);
+    wait_for_next_segment(&wal);
+
+    let on_disk: usize = disk.names().iter().map(|name| disk.content(name).len()).sum();
+    assert_eq!(on_disk as u64, wal.metrics().disk_bytes, "{:?}", disk.names());
+}
+
+#[test]
 fn wake_ups_do_not_postpone_the_retry_on_a_full_disk() {
     let disk = SimDisk::new(3);
     disk.set_free(8192);
