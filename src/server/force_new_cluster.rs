@@ -14,6 +14,10 @@
 //! - Nothing is changed while a majority is still up.
 //! - The flag takes effect once. Later starts with the flag still set only warn; otherwise each start would drop the members that have
 //!   joined since. A start without the flag re-arms it.
+//!
+//! # Caveats
+//! - If a start is interrupted after it has stored the new id, but before it has appended its entries, the old id is lost. The next start
+//!   with the flag keeps all data, but its timeline names the wrong parent, so the old cluster's backups count as another cluster's.
 
 use futures_util::StreamExt;
 
@@ -72,7 +76,8 @@ pub(super) async fn leave_others(dir: &mut DataDir, wal: &Wal, membership: &Memb
         return Err(Error::Config(what));
     }
 
-    // Set the id first: if startup is interrupted now, the next start resumes here.
+    // Set the id first: under the old id, the vote that `append_forced` stores would make this member an unelected leader of the old
+    // cluster. If startup is interrupted now, the next start resumes here.
     let old = std::mem::replace(&mut identity.cluster_id, environment::random().max(1));
     dir.set_cluster(identity.cluster_id)?;
 
