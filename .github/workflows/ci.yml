@@ -39,6 +39,7 @@ jobs:
           - floors
           - simulation
           - exploration
+          - coverage
           - fuzz
           - soak
           - sustained

@@ -49,7 +49,7 @@ jobs:
         run: rustup target add aarch64-apple-darwin
       - if: inputs.stages == 'arm'
         run: rustup target add aarch64-unknown-linux-gnu
-      - if: contains(inputs.stages, 'kubernetes') || contains(inputs.stages, 'chart') || contains(inputs.stages, 'drill')
+      - if: contains(inputs.stages, 'kubernetes') || contains(inputs.stages, 'chart') || contains(inputs.stages, 'drill') || inputs.stages == 'coverage'
         uses: mamba-org/setup-micromamba@v2
         with:
           micromamba-binary-path: /usr/local/bin/micromamba
