@@ -13,9 +13,8 @@
 //!   the end of `db`) before sled gets a batch: a batch that does not fit is refused without any change. Part of the reserve is kept for
 //!   very small batches, so that deletes still work on a full disk and free space inside the file. If sled runs out of space anyway, the
 //!   handle can no longer be used for reads or writes. Without fsync, no space is reserved.
-//! - **sled trusts the newest [summary](super::summary) of its pages,** even one that is half written or describes another log. Summaries
-//!   are therefore removed before the database is opened. If the log may be damaged, intact summaries stay, because they let sled skip the
-//!   older part of the log.
+//! - **sled trusts the newest [summary](super::summary) of its pages,** even one that is half written or describes another log. Those
+//!   are therefore removed before the database is opened. Any other summary must stay.
 //! - **sled's cache has no effective bound.** Each of its 256 shards must collect 64 page accesses before anything is evicted: with pages
 //!   of 100 KiB that is 1.6 GB, whatever `cache_capacity` says. The [`CacheTrimmer`] therefore keeps a second tree of tiny pages, at least
 //!   one per shard, and reads them in proportion to the bytes read and written. This limits sled's memory to the trimmer's window of 16 MiB
@@ -192,9 +191,10 @@ impl Generation {
         // A missing file is reported when the database is opened.
         let db = path.join("db");
         let log = if db.exists() { retry_read(|| check_log(&db, SEGMENT_BYTES))? } else { Default::default() };
-        let copy = RetainedCopy::make_if_suspect(&path, &log)?;
-        // Remove sled's summaries first. If the log may be damaged, intact ones stay; see the module docs.
-        match summary::discard(&path, &log).and_then(|()| Generation::open(dir, number, fsync)) {
+        let unusable = summary::unusable(&path, &log, SEGMENT_BYTES)?;
+        let copy = RetainedCopy::make_if_suspect(&path, &log, !unusable.is_empty())?;
+        let removed = unusable.iter().try_for_each(|file| fs::remove_file(file).map_err(|err| Error::io("remove", file, err)));
+        match removed.and_then(|()| Generation::open(dir, number, fsync)) {
             Ok(generation) => Ok((generation, copy)),
             Err(error) => {
                 // Undo sled's changes by restoring the copy. But if another handle has locked the files, leave them alone and drop the

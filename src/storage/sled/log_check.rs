@@ -32,6 +32,7 @@
 //! - The log is never modified.
 //! - No file content causes a panic, and every reported offset lies within the file.
 
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
@@ -217,16 +218,49 @@ pub(super) fn check_live_segment(path: &Path, at: u64, bytes: &[u8], segment_byt
     Ok(())
 }
 
+/// Whether an intact log proves that it has never ended at `position`, because that is inside a message or beyond the last one.
+///
+/// # Errors
+/// `Io` if the file cannot be read.
+pub(super) fn cannot_have_ended_at(path: &Path, segment_bytes: usize, position: i64) -> Result<bool> {
+    let read_error = |err| Error::io("read", path, err);
+    let file = File::open(path).map_err(read_error)?;
+    let segments = segments_by_position(&file, segment_bytes).map_err(read_error)?;
+    let Some((&newest, _)) = segments.last_key_value() else { return Ok(false) };
+
+    // A log whose last segment is full ends at the start of the next one. An older segment that is missing has been reused.
+    let within = position.rem_euclid(segment_bytes as i64);
+    let start = position - within;
+    let Some(&offset) = segments.get(&start).filter(|_| within > 0) else {
+        return Ok(position.saturating_sub(newest) > segment_bytes as i64);
+    };
+
+    let mut buffer = vec![0; segment_bytes];
+    let bytes = read_segment(&file, offset, &mut buffer).map_err(read_error)?;
+    let mut at = SEGMENT_HEADER;
+    while at < within as usize {
+        match parse_message(bytes, at, segment_number(start, segment_bytes)) {
+            Some(message) if message.is_intact => at = message.end,
+            // A damaged message proves nothing. Nor does the end of an older segment, which may be partly reused.
+            damaged => return Ok(damaged.is_none() && start == newest),
+        }
+    }
+    Ok(at > within as usize)
+}
+
 /// The highest log position in any intact segment header.
 fn newest_position(path: &Path, segment_bytes: usize) -> io::Result<Option<i64>> {
-    let file = File::open(path)?;
+    Ok(segments_by_position(&File::open(path)?, segment_bytes)?.into_keys().next_back())
+}
+
+/// The file offset of each segment with an intact header, by its log position.
+fn segments_by_position(file: &File, segment_bytes: usize) -> io::Result<BTreeMap<i64, u64>> {
     let mut buffer = [0; SEGMENT_HEADER];
-    let mut newest: Option<i64> = None;
+    let mut segments = BTreeMap::new();
     for offset in (0..file.metadata()?.len()).step_by(segment_bytes) {
-        let header = read_segment(&file, offset, &mut buffer)?;
-        newest = newest.max(segment_position(header));
+        segments.extend(segment_position(read_segment(file, offset, &mut buffer)?).map(|position| (position, offset)));
     }
-    Ok(newest)
+    Ok(segments)
 }
 
 /// Reads a segment, or as much of it as the file holds.

@@ -1,15 +1,19 @@
 //! sled's summaries of its pages (`snap.POSITION`), which it writes when it opens a database, and reads at the next open.
 //!
-//! The log alone holds the same information, and sled trusts a summary blindly. If an operator copies an older backup over the directory, a
-//! newer summary stays behind and describes another log. sled then fails, or overwrites intact pages. So summaries are removed before
-//! opening, unless they are needed to get past damage in the log. Either way, the history's checksums decide whether the state is intact.
+//! sled trusts a summary blindly. If an operator copies an older backup over the directory, a newer summary stays behind and describes
+//! another log. sled then fails, or overwrites intact pages. Such a summary is removed before opening, and the history's checksums then
+//! decide whether the state is intact.
+//!
+//! # Invariants
+//! - An intact summary is removed only if the log contradicts it. The log alone may not suffice: sled clears unused segments once it has
+//!   written a summary. Without that summary, it may start at a cleared segment, take the whole log for empty, and erase it.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use super::log_check::LogFindings;
+use super::log_check::{LogFindings, cannot_have_ended_at};
 use crate::error::{Error, Result};
-use crate::storage::damage::damaged;
+use crate::storage::damage::{damaged, retry_read};
 use crate::storage::files::list_with_prefix;
 use crate::storage::uncached;
 
@@ -33,18 +37,28 @@ pub(super) fn verify_small_file(path: &Path) -> Result<()> {
     }
 }
 
-/// Removes the summaries before a database is opened. If the log may be damaged, intact summaries stay: with a summary, sled skips the
-/// older part of the log, where the damage may be.
+/// The summaries that are damaged or describe another log. A log that may be damaged contradicts no summary. With a summary, sled even
+/// skips the older part of the log, where the damage may be.
 ///
 /// # Errors
 /// `Io`.
-pub(super) fn discard(path: &Path, log: &LogFindings) -> Result<()> {
-    for file in small_files(path).filter(|file| !file.ends_with("conf")) {
-        if log.suspect.is_none() || matches!(verify_small_file(&file), Err(Error::Corrupt { .. })) {
-            fs::remove_file(&file).map_err(|err| Error::io("remove", &file, err))?;
+pub(super) fn unusable(path: &Path, log: &LogFindings, segment_bytes: usize) -> Result<Vec<PathBuf>> {
+    let db = path.join("db");
+    let is_log_intact = log.suspect.is_none() && db.exists();
+    let mut unusable = Vec::new();
+    for file in small_files(path) {
+        let Some(position) = position_of(&file) else { continue };
+        let is_foreign = is_log_intact && retry_read(|| cannot_have_ended_at(&db, segment_bytes, position))?;
+        if is_foreign || matches!(verify_small_file(&file), Err(Error::Corrupt { .. })) {
+            unusable.push(file);
         }
     }
-    Ok(())
+    Ok(unusable)
+}
+
+/// The end of the log at the time of a summary. `None` if the file is no summary.
+fn position_of(file: &Path) -> Option<i64> {
+    i64::from_str_radix(file.file_name()?.to_str()?.strip_prefix(PREFIX)?, 16).ok()
 }
 
 /// Removes the summary that sled leaves half written if it is killed, or runs out of space, while it opens a database.

@@ -82,6 +82,32 @@ fn assert_corrupt(error: &Error, file: &str) {
     assert!(matches!(error, Error::Corrupt { path, .. } if path.ends_with(file)), "{error}");
 }
 
+/// Each open clears the segments that hold no live page. One of them may be the segment at which sled would begin to look for the end of
+/// the log, if it had no summary.
+#[test]
+fn state_survives_restarts_after_its_older_segments_were_cleared() {
+    let dir = tempdir();
+    let open = || Sled::open(dir.path()).inspect(|backend| backend.accept().unwrap()).unwrap();
+    let batches: Vec<_> = (0..1000).map(|version| puts(0..4, version, 1000)).collect();
+    let backend = open();
+    batches.iter().for_each(|batch| backend.apply(batch).unwrap());
+    backend.sync().unwrap();
+    drop(backend);
+
+    for restart in 0..3 {
+        assert_eq!(dump(&open()).unwrap(), replay(batches.last()), "restart {restart}");
+    }
+
+    // This log does need its summary. If that is damaged, the start is rejected, and must leave the log as it was.
+    let generation = dir.path().join("gen-0000001");
+    let summary = summary::small_files(&generation).find(|file| !file.ends_with("conf")).unwrap();
+    let intact = fs::read(&summary).unwrap();
+    fs::write(&summary, &intact[1..]).unwrap();
+    assert_eq!(dump(&Sled::open(dir.path()).unwrap()).unwrap(), Map::new());
+    fs::write(&summary, intact).unwrap();
+    assert_eq!(dump(&open()).unwrap(), replay(batches.last()));
+}
+
 #[test]
 fn copies_open_after_they_were_copied_back_over_their_directory() {
     // The later writes end before those of the second copy, just after them, or in another segment.
