@@ -144,8 +144,9 @@ pub(super) async fn serve(io: ConnectionIo, usage: Arc<ConnectionUsage>, app: Ap
         Err(err) => return tracing::debug!(error = %err, "an HTTP/1 connection failed"),
     };
 
-    // A stopping server does not wait, because a client may not notice for long that its idle connection has ended.
-    if may_have_input {
+    // A stopping server does not wait, because a client may not notice for long that its idle connection has ended. Nor does a full
+    // port, which needs its few remaining slots for health checks.
+    if may_have_input && !usage.is_probe() {
         tokio::select! {
             biased;
             () = poll_fn(|cx| lock(&io.0).poll_peer_closed(cx)) => {}

@@ -230,6 +230,15 @@ async fn full_port_answers_health_checks() {
 }
 
 #[tokio::test]
+async fn answered_request_with_a_body_frees_the_slot_of_health_checks_at_once() {
+    let server = with_full_port().await;
+    let mut stream = TcpStream::connect(server.addr).await.unwrap();
+    stream.write_all(b"POST /v3/kv/put HTTP/1.1\r\nHost: x\r\nContent-Length: 2\r\n\r\n{}").await.unwrap();
+    stream.read_to_end(&mut Vec::new()).await.unwrap();
+    assert_eq!(server.limits.slots.free(Port::Probe), 1);
+}
+
+#[tokio::test]
 async fn clients_cannot_keep_the_slots_of_health_checks() {
     pause_clock();
     for start in [&b""[..], PREFACE, b"GET /health HTTP/1.1\r\nHost"] {
