@@ -5,7 +5,7 @@
 //!   CURRENT                names the current generation and its value files; see `sled/current.rs`
 //!   gen-0000002/           0700; a sled database: db, conf, snap.*, blobs/ are sled's own
 //!   gen-0000003/           a generation that is being filled or removed; if the process dies, the next start removes it
-//!   gen-0000002.keep/      a copy made when sled's log looks suspect, kept until the state is verified; see `sled/retained.rs`
+//!   gen-0000002.keep/      a copy made when sled's files look suspect, kept until the state is verified; see `sled/retained.rs`
 //!   values-0000001/        the value files
 //!   trash/                 directories that could not be removed for lack of a descriptor; see `sled/retired.rs`
 //!   reserve                space for getting out of a full disk; see `sled/reserve.rs`

@@ -177,7 +177,7 @@ impl Generation {
         made
     }
 
-    /// Opens the current generation at startup. If its log may be damaged, a copy of the generation's directory is made first and returned.
+    /// Opens the current generation at startup. If its files may be damaged, a copy of its directory is made first and returned.
     pub(super) fn open_current(dir: &Path, number: u64, fsync: bool) -> Result<(Generation, Option<RetainedCopy>)> {
         let path = dir.join(directory_name(GENERATION, number));
         RetainedCopy::recover(&path)?;

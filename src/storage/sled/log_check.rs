@@ -241,7 +241,7 @@ pub(super) fn cannot_have_ended_at(path: &Path, segment_bytes: usize, position: 
     while at < within as usize {
         match parse_message(bytes, at, segment_number(start, segment_bytes)) {
             Some(message) if message.is_intact => at = message.end,
-            // A damaged message proves nothing. Nor does the end of an older segment, which may be partly reused.
+            // A wrong checksum proves nothing. Nor does the end of an older segment, which may be partly reused.
             damaged => return Ok(damaged.is_none() && start == newest),
         }
     }

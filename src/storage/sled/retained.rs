@@ -48,8 +48,8 @@ impl RetainedCopy {
             return Ok(None);
         }
         match RetainedCopy::make(path) {
-            // If the log is not suspect, the copy is a precaution, and a full disk must not prevent the start.
-            Err(error) if error.is_disk_full() && suspect.is_none() => {
+            // If the log only has an ambiguous end, the copy is a precaution, and a full disk must not prevent the start.
+            Err(error) if error.is_disk_full() && suspect.is_none() && !loses_summary => {
                 tracing::warn!(path = %db.display(), "no space for a copy of the state's log, opening the state without a copy");
                 Ok(None)
             }

@@ -98,7 +98,7 @@ fn state_survives_restarts_after_its_older_segments_were_cleared() {
         assert_eq!(dump(&open()).unwrap(), replay(batches.last()), "restart {restart}");
     }
 
-    // This log does need its summary. If that is damaged, the start is rejected, and must leave the log as it was.
+    // This log does need its summary. Without it the state looks empty, so a member does not accept it, and the log must remain.
     let generation = dir.path().join("gen-0000001");
     let summary = summary::small_files(&generation).find(|file| !file.ends_with("conf")).unwrap();
     let intact = fs::read(&summary).unwrap();
