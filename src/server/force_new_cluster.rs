@@ -14,10 +14,8 @@
 //! - Nothing is changed while a majority is still up.
 //! - The flag takes effect once. Later starts with the flag still set only warn; otherwise each start would drop the members that have
 //!   joined since. A start without the flag re-arms it.
-//!
-//! # Caveats
-//! - If a start is interrupted after it has stored the new id, but before it has appended its entries, the old id is lost. The next start
-//!   with the flag keeps all data, but its timeline names the wrong parent, so the old cluster's backups count as another cluster's.
+//! - If a start is interrupted after it has stored the new id, the next start completes the change, even without the flag: the member can
+//!   no longer return to the old cluster. If the id is still the old one, nothing has changed.
 
 use futures_util::StreamExt;
 
@@ -30,34 +28,48 @@ use crate::proto::internal::timeline_change::Change;
 use crate::raft::log::append_forced;
 use crate::raft::{Membership, timeline};
 use crate::runtime::environment;
-use crate::storage::dir::DataDir;
+use crate::storage::dir::{DataDir, Forcing, Identity};
 use crate::storage::wal::Wal;
 
-/// Makes this member the sole member of a new cluster. `membership` is the latest membership in the directory. Returns whether the
-/// directory has a new cluster id: false if the member was alone already, or if the flag was applied before.
+/// If `is_requested`, makes this member the sole member of a new cluster, whose id it stores in `dir`. `membership` is the latest
+/// membership in the directory.
 ///
 /// # Errors
 /// `Config` if the responding members form a majority with this member; `Removed`; `Io`.
-pub(super) async fn leave_others(dir: &mut DataDir, wal: &Wal, membership: &Membership, connector: &ChannelConnector) -> Result<bool> {
-    if dir.was_forced() {
-        tracing::warn!(
-            "force-new-cluster was already applied at an earlier start, and has no effect now: remove the flag. To apply it again, start \
-             once without it"
-        );
-        return Ok(false);
+pub(super) async fn apply(
+    is_requested: bool,
+    dir: &mut DataDir,
+    wal: &Wal,
+    membership: &Membership,
+    connector: &ChannelConnector,
+) -> Result<()> {
+    let identity = dir.identity().cloned().ok_or_else(|| Error::Failed("the data directory has no identity".into()))?;
+    let is_alone = membership.nodes().all(|(id, _)| *id == identity.member_id);
+    match dir.forcing()? {
+        Some(Forcing::Done) if is_requested => {
+            tracing::warn!(
+                "force-new-cluster was already applied at an earlier start, and has no effect now: remove the flag. To apply it again, \
+                 start once without it"
+            );
+            return Ok(());
+        }
+        // The member has already left, has always been alone, or is starting for the first time.
+        _ if is_alone => {}
+        Some(Forcing::Begun { old_cluster }) if old_cluster != identity.cluster_id => {
+            leave(dir, wal, membership, identity.member_id, old_cluster).await?;
+        }
+        _ if is_requested => {
+            refuse_if_majority_is_up(&identity, membership, connector).await?;
+            leave(dir, wal, membership, identity.member_id, identity.cluster_id).await?;
+        }
+        _ => {}
     }
 
-    let mut identity = dir.identity().cloned().ok_or_else(|| Error::Failed("the data directory has no identity".into()))?;
-    if membership.nodes().all(|(id, _)| *id == identity.member_id) {
-        // The member is alone, or is starting for the first time. Mark the flag as applied anyway, so that a later start does not drop the
-        // members that have joined by then.
-        dir.set_forced(true)?;
-        return Ok(false);
-    }
+    // The flag counts as applied even if the member was alone, so that a later start does not drop the members that have joined by then.
+    dir.set_forcing(is_requested.then_some(Forcing::Done))
+}
 
-    // Refuse if the cluster still has a quorum.
-    let own = membership.get_node(&identity.member_id).cloned().ok_or(Error::Removed)?;
-    let others: Vec<u64> = membership.nodes().map(|(&id, _)| id).filter(|id| *id != identity.member_id).collect();
+async fn refuse_if_majority_is_up(identity: &Identity, membership: &Membership, connector: &ChannelConnector) -> Result<()> {
     let voters: Vec<u64> = membership.voter_ids().collect();
     let urls = voters.iter().filter(|id| **id != identity.member_id).filter_map(|id| membership.get_node(id)?.peer_urls.first().cloned());
     let mut answers = members_at_each(urls, connector);
@@ -75,23 +87,29 @@ pub(super) async fn leave_others(dir: &mut DataDir, wal: &Wal, membership: &Memb
         );
         return Err(Error::Config(what));
     }
+    Ok(())
+}
+
+/// Leaves the cluster `old`. Can be repeated until the entries are appended, which is atomic.
+async fn leave(dir: &mut DataDir, wal: &Wal, membership: &Membership, member_id: u64, old: u64) -> Result<()> {
+    let own = membership.get_node(&member_id).cloned().ok_or(Error::Removed)?;
 
     // Set the id first: under the old id, the vote that `append_forced` stores would make this member an unelected leader of the old
-    // cluster. If startup is interrupted now, the next start resumes here.
-    let old = std::mem::replace(&mut identity.cluster_id, environment::random().max(1));
-    dir.set_cluster(identity.cluster_id)?;
+    // cluster.
+    let new = environment::random().max(1);
+    dir.set_forcing(Some(Forcing::Begun { old_cluster: old }))?;
+    dir.set_cluster(new)?;
 
     // The new timeline continues the old cluster's after this member's last entry, and gives up any later writes. The timeline id 0
     // stands for all timelines of the old cluster.
     let (term, index) = wal.log_state().last.map_or((0, 0), |last| (last.term, last.index));
     let fork = Fork { term, index, is_ancestor: true, ..Fork::replacing(old, 0, Consent::LostSuffix) };
-    append_forced(wal, identity.member_id, own, timeline::command(Change::ForcedFrom(old), vec![fork])).await?;
-    dir.set_forced(true)?;
+    append_forced(wal, member_id, own, timeline::command(Change::ForcedFrom(old), vec![fork])).await?;
     tracing::warn!(
         old = %format_args!("{old:x}"),
-        new = %format_args!("{:x}", identity.cluster_id),
-        left = others.len(),
+        new = %format_args!("{new:x}"),
+        left = membership.nodes().count() - 1,
         "force-new-cluster: this member is the only one of a new cluster. Move the others' data away before they join it"
     );
-    Ok(true)
+    Ok(())
 }

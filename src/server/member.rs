@@ -149,13 +149,8 @@ impl OpenMember {
             ignore_full_disk(dir.set_name(&config.name))?;
         }
 
-        if config.force_new_cluster && super::force_new_cluster::leave_others(&mut dir, &wal, &membership, &connector).await? {
-            // This member is now alone in a new cluster, whose id `leave_others` has stored.
-            identity = dir.identity().cloned().ok_or(Error::Removed)?;
-        } else if !config.force_new_cluster {
-            // `force-new-cluster` takes effect only once. A start without the flag lets it take effect again.
-            dir.set_forced(false)?;
-        }
+        super::force_new_cluster::apply(config.force_new_cluster, &mut dir, &wal, &membership, &connector).await?;
+        identity.cluster_id = dir.identity().map_or(identity.cluster_id, |stored| stored.cluster_id);
 
         if discovered.is_none() && !identity.joined && wal.log_state().last.is_none() {
             // A member with an empty log that has not `joined` an existing cluster has yet to bootstrap. If its first start was

@@ -6,7 +6,7 @@
 //!     LOCK                    locked exclusively while a server runs
 //!     identity                format version, cluster id, member id, name and incarnation
 //!     removed                 the member was removed from its cluster
-//!     forced                  --force-new-cluster was applied; removed by the first start without that flag
+//!     forced                  the progress of --force-new-cluster; see `Forcing`
 //!     restored-at             the revision at which a restore created this member
 //!     verdict                 whether this cluster joins another after a recovery, or has diverged from it; see `verdict_file`
 //!     backup-store            the backup directory in which the member has seen its continuous backup
@@ -101,6 +101,15 @@ impl Identity {
     }
 }
 
+/// The progress of `--force-new-cluster`, as stored in the file `forced`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Forcing {
+    /// The member has begun to leave its cluster. The file holds that cluster's id, in hexadecimal.
+    Begun { old_cluster: u64 },
+    /// The flag was applied, and every start since has also had the flag. The file is empty.
+    Done,
+}
+
 /// A data directory, locked by this server until it is dropped.
 #[derive(Debug)]
 pub(crate) struct DataDir {
@@ -177,24 +186,31 @@ impl DataDir {
         Ok(())
     }
 
-    /// Whether `--force-new-cluster` has made this member a cluster of its own, and every start since has also had that flag.
-    pub fn was_forced(&self) -> bool {
-        self.member.join(FORCED).exists()
-    }
-
-    /// Durably sets or clears the flag that [`was_forced`](Self::was_forced) returns.
+    /// The progress of `--force-new-cluster`.
     ///
     /// # Errors
     /// `Io`.
-    pub fn set_forced(&self, is_forced: bool) -> Result<()> {
-        match is_forced {
-            true => write_whole(&self.member, FORCED, b""),
-            false if self.was_forced() => {
-                let path = self.member.join(FORCED);
+    pub fn forcing(&self) -> Result<Option<Forcing>> {
+        let path = self.member.join(FORCED);
+        let Some(content) = read_existing(&path).map_err(|err| Error::io("read", &path, err))? else { return Ok(None) };
+        let old_cluster = u64::from_str_radix(&String::from_utf8_lossy(&content), 16);
+        Ok(Some(old_cluster.map_or(Forcing::Done, |old_cluster| Forcing::Begun { old_cluster })))
+    }
+
+    /// Durably sets or clears the value that [`forcing`](Self::forcing) returns.
+    ///
+    /// # Errors
+    /// `Io`.
+    pub fn set_forcing(&self, forcing: Option<Forcing>) -> Result<()> {
+        let path = self.member.join(FORCED);
+        match forcing {
+            Some(Forcing::Begun { old_cluster }) => write_whole(&self.member, FORCED, format!("{old_cluster:x}").as_bytes()),
+            Some(Forcing::Done) => write_whole(&self.member, FORCED, b""),
+            None if path.exists() => {
                 fs::remove_file(&path).map_err(|err| Error::io("remove", &path, err))?;
                 sync_dir(&self.member)
             }
-            false => Ok(()),
+            None => Ok(()),
         }
     }
 

@@ -91,6 +91,45 @@ async fn members_share_a_timeline_until_a_cluster_is_forced() {
     assert_eq!(latest(&store), Ok(after));
 }
 
+/// Leaves a directory as a start with `force-new-cluster` does that is killed before it appends its entries.
+fn interrupt_forcing(data_dir: &Path, new_cluster: Option<&str>) {
+    let member = data_dir.join("member");
+    let identity = fs::read_to_string(member.join("identity")).unwrap();
+    let old_cluster = identity.lines().find_map(|line| line.strip_prefix("cluster ")).unwrap();
+    fs::write(member.join("forced"), old_cluster).unwrap();
+
+    let (fields, _) = identity.split_once("crc32c ").unwrap();
+    let fields = fields.replace(old_cluster, new_cluster.unwrap_or(old_cluster));
+    fs::write(member.join("identity"), format!("{fields}crc32c {:08x}\n", crc32c::crc32c(fields.as_bytes()))).unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn interrupted_forcing_is_completed_once_the_id_has_changed() {
+    let home = tempfile::tempdir().unwrap();
+    let stores = [0, 1].map(|at| home.path().join(format!("store-{at}")));
+    let ports = in_process::ports();
+    let config = |at| in_process::config(home.path(), &ports, at);
+    stop_all(start_all(config).await).await;
+
+    // The id is unchanged, so a start without the flag returns to the old cluster.
+    interrupt_forcing(&config(0).data_dir.unwrap(), None);
+    let servers = start_all(config).await;
+    let before = write_and_save(&servers[0], &stores[0], 1).await;
+    assert_eq!(write_and_save(&servers[1], &stores[1], 1).await.timeline, before.timeline);
+    stop_all(servers).await;
+
+    for (at, has_flag) in [(0, true), (1, false)] {
+        let mut config = config(at);
+        config.force_new_cluster = has_flag;
+        interrupt_forcing(config.data_dir.as_ref().unwrap(), Some("0123456789abcdef"));
+        let server = Server::start(config).await.unwrap();
+        let after = write_and_save(&server, &stores[at], 1).await;
+        server.shutdown().await.unwrap();
+        assert_ne!(after.cluster_id, before.cluster_id);
+        assert_eq!(latest(&stores[at]), Ok(after), "the new timeline continues the old cluster's");
+    }
+}
+
 #[tokio::test]
 async fn restore_continues_the_line_unless_its_parent_goes_on() {
     let home = tempfile::tempdir().unwrap();
